@@ -7,7 +7,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use halfmoon_api::invocations::{Invocation, Progress};
 use halfmoon_api::{ErrorAnswer, ErrorCode, header, path};
-use halfmoon_roots::command::{Appends, Ended, Invoked};
+use halfmoon_roots::command::{Appends, Ended, Invoked, NotDone};
 use halfmoon_wire::{InstanceId, SeqNum};
 use serde::Serialize;
 use serde::de::IgnoredAny;
@@ -62,11 +62,25 @@ impl Problem {
             .repeatable()
     }
 
-    /// A deployment, or a change of a table, may have been made. It does no harm to make it twice.
+    /// A change, such as a deployment, may have been made. It does no harm to make it twice.
     pub(super) fn unsure_of_change(why: impl ToString) -> Self {
         Self::new(ErrorCode::Unknown, why)
             .hint("it may have been done; send the request again")
             .repeatable()
+    }
+
+    /// A command has no result. `refused` is the code if the command breaks a rule.
+    pub(super) fn not_done(why: NotDone, refused: ErrorCode) -> Self {
+        match why {
+            NotDone::UnknownTable(_) => {
+                Self::new(ErrorCode::UnknownTable, why).hint("GET /v1/tables lists them")
+            }
+            NotDone::SnapshotGone => Self::new(ErrorCode::SnapshotGone, why).hint("begin again"),
+            NotDone::Refused(_) => Self::new(refused, why),
+            NotDone::Busy(_) => Self::new(ErrorCode::Overloaded, why).repeatable(),
+            NotDone::Unavailable(_) => Self::unavailable(why),
+            NotDone::Unsure(_) => Self::unsure_of_change(why),
+        }
     }
 }
 

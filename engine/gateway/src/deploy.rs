@@ -15,7 +15,7 @@ use halfmoon_api::functions::DeployQuery;
 use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_registry::variables;
-use halfmoon_roots::command::{Command, DeployBinary, DeployFailed, Released};
+use halfmoon_roots::command::{Command, DeployBinary, NotDone, Released};
 use halfmoon_roots::describe_deployment;
 use halfmoon_workers::binaries::Unpacked;
 use halfmoon_workers::bundles::{self, BundleError, Runnable};
@@ -110,7 +110,8 @@ async fn try_deploy(
     let (reach, prune) = (caller.reach(), query.prune);
     let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
-    let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)??;
+    let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)?;
+    let released = released.map_err(not_deployed)?;
     if let Some(unpacked) = unpacked {
         let binaries = context.binaries.clone();
         if let Ok(Err(error)) = blocking(move || binaries.store_unpacked(version, &unpacked)).await
@@ -129,14 +130,8 @@ pub(super) fn answer_with(released: Released) -> Response {
     response
 }
 
-impl From<DeployFailed> for Problem {
-    fn from(failed: DeployFailed) -> Self {
-        match failed {
-            DeployFailed::Refused(why) => Self::new(ErrorCode::DeployRefused, why),
-            DeployFailed::Unavailable(why) => Self::unavailable(why),
-            DeployFailed::Unsure(why) => Self::unsure_of_change(why),
-        }
-    }
+pub(super) fn not_deployed(why: NotDone) -> Problem {
+    Problem::not_done(why, ErrorCode::DeployRefused)
 }
 
 fn parse_protocol(name: &str) -> Result<Protocol, Problem> {

@@ -33,10 +33,9 @@ use tokio::time::timeout;
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::ask;
+use super::ask::{Unanswered, ask};
 use super::peers::{Peer, PeerError, Reply};
 use super::routes::InPath;
-
 pub(super) use history::history;
 pub(super) use list::list;
 use locate::{Location, find};
@@ -161,16 +160,22 @@ async fn try_resume(
             let mut path = path_of(path::RESUME, id);
             path.extend(version.map(|version| format!("?version={version}")));
             let response = post_to(peer, context, requester, id, &path).await;
-            return response.map_err(|why| Problem::unavailable(no_answer(peer.engine, &why)));
+            return response.map_err(|why| match why {
+                PeerError::NotRunning => Problem::unavailable(no_answer(peer.engine, &why)),
+                PeerError::NoAnswer(_) => Problem::unsure_of_change(no_answer(peer.engine, &why)),
+            });
         }
         Location::Unreachable { engine, why, .. } => {
             return Err(Problem::unavailable(no_answer(engine, &why)));
         }
     };
 
-    match ask(context, |reply| Command::Resume(id, choice, reply)).await? {
+    match ask(context, |reply| Command::Resume(id, choice, reply))
+        .await
+        .map_err(Unanswered::of_change)?
+    {
         Resumed::Yes => Ok(answer::invocation(id, Invoked::Running)),
-        Resumed::Unavailable(why) => Err(Problem::unavailable(why)),
+        Resumed::NotDone(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
         Resumed::Runs => Err(not_parked(format!("{id} runs, and none of its attempts has failed"))),
         Resumed::SetAside => {
             let why = format!("{id} is set aside, so it cannot go on");
@@ -241,12 +246,12 @@ async fn try_cancel(
 
     // Cancelling works even if the invocation's engine does not answer. This engine appends the request to
     // the log. The invocation's engine finds it there, or else its heir does.
-    let end = match ask(context, |reply| command(id, reply)).await? {
+    let end = match ask(context, |reply| command(id, reply)).await.map_err(Unanswered::of_change)? {
         Cancelled::Ended(status) => {
             return Ok(answer_status(context, id, status, ShowQuery::default()));
         }
         Cancelled::Unknown => return Err(unknown(id)),
-        Cancelled::Unavailable(why) => return Err(Problem::unavailable(why)),
+        Cancelled::NotDone(why) => return Err(Problem::not_done(why, ErrorCode::BadRequest)),
         Cancelled::Asked(None) => return Ok(answer::invocation(id, Invoked::Running)),
         Cancelled::Asked(Some(end)) => end,
     };
@@ -284,7 +289,7 @@ async fn try_retry(
         return response.map_err(Problem::unavailable);
     }
 
-    match ask(context, |reply| Command::Restart(id, reply)).await? {
+    match ask(context, |reply| Command::Restart(id, reply)).await.map_err(Unanswered::of_change)? {
         Restarted::Started(outcome) => Ok(answer::invocation(id, outcome)),
         Restarted::NotFailed(status) => Err(not_failed(id, status)),
         Restarted::Gone => {

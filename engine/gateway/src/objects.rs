@@ -17,7 +17,7 @@ use halfmoon_api::objects::{
 use halfmoon_api::{ErrorCode, objects as api};
 use halfmoon_registry::names;
 use halfmoon_roots::command::Command;
-use halfmoon_roots::data::{DataCommand, DataFailed, Left, Moment, Reply, Scan, Snapshot};
+use halfmoon_roots::data::{DataCommand, Left, Moment, Reply, Scan, Snapshot};
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
@@ -233,19 +233,7 @@ async fn ask<T>(
     let answer = ask_until(context, Instant::now() + ANSWER_WITHIN, command).await;
     let result = answer.map_err(|why| if is_change { why.of_change() } else { why.into() })?;
 
-    result.map_err(|failed| match failed {
-        DataFailed::UnknownTable => tables::unknown(table),
-        DataFailed::SnapshotGone => Problem::new(
-            ErrorCode::SnapshotGone,
-            "the moment of the first page is not kept any more: no page was asked for in a minute, the log \
-             is half full, or an engine has failed",
-        )
-        .hint("begin again"),
-        DataFailed::Refused(why) => Problem::new(ErrorCode::TableRefused, why),
-        DataFailed::Busy(why) => Problem::new(ErrorCode::Overloaded, why).repeatable(),
-        DataFailed::Unavailable(why) => Problem::unavailable(why),
-        DataFailed::Unsure(why) => Problem::unsure_of_change(why),
-    })
+    result.map_err(tables::not_done)
 }
 
 /// Where a scan goes on. Clients get it as `next`, and pass it as `after`.

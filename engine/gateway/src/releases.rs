@@ -17,7 +17,7 @@ use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_for_list, ask_until};
-use super::deploy::{DEPLOY_WITHIN, answer_with};
+use super::deploy::{DEPLOY_WITHIN, answer_with, not_deployed};
 use super::routes::InPath;
 use super::tokens::Right;
 
@@ -58,7 +58,7 @@ pub(super) async fn rollback(
     let answer = ask_until(&context, Instant::now() + DEPLOY_WITHIN, |reply| {
         Command::Rollback(rollback, reply)
     });
-    Ok(answer_with(answer.await.map_err(Unanswered::of_change)??))
+    Ok(answer_with(answer.await.map_err(Unanswered::of_change)?.map_err(not_deployed)?))
 }
 
 pub(super) async fn undeploy(
@@ -74,7 +74,8 @@ pub(super) async fn undeploy(
     });
     let cursor = answer
         .await
-        .map_err(Unanswered::of_change)??
+        .map_err(Unanswered::of_change)?
+        .map_err(not_deployed)?
         .ok_or_else(|| answer::unknown_function(&[]))?;
     Ok(answer::document(StatusCode::OK, &Undeployed { cursor: cursor.0 }))
 }

@@ -11,7 +11,7 @@ use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::secrets::{SecretsQuery, VALUE_MAX_BYTES};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_roots::command::{Command, DeployFailed};
+use halfmoon_roots::command::Command;
 use halfmoon_roots::secrets::Change;
 
 use super::access::Caller;
@@ -82,9 +82,7 @@ fn removal_of(caller: &Caller, name: &str, request: &Request) -> Result<Change, 
 async fn make(context: &Context, change: Change) -> Result<Response, Problem> {
     let command = |reply| Command::ChangeSecret(Box::new(change), reply);
     let answer = ask_until(context, Instant::now() + CHANGE_WITHIN, command).await;
-    match answer.map_err(Unanswered::of_change)? {
-        Ok(changed) => Ok(answer::document(StatusCode::OK, &changed)),
-        Err(DeployFailed::Refused(why)) => Err(Problem::new(ErrorCode::SecretRefused, why)),
-        Err(failed) => Err(failed.into()),
-    }
+    let changed = answer.map_err(Unanswered::of_change)?;
+    let changed = changed.map_err(|why| Problem::not_done(why, ErrorCode::SecretRefused))?;
+    Ok(answer::document(StatusCode::OK, &changed))
 }

@@ -11,8 +11,7 @@ use axum::response::{IntoResponse, Response};
 use halfmoon_api::tables::{AdoptQuery, ResolveQuery, SetTableQuery, TableSet};
 use halfmoon_api::{ErrorCode, tables as api};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_roots::SetFailed;
-use halfmoon_roots::command::{Command, Resolve, Resolved};
+use halfmoon_roots::command::{Command, NotDone, Resolve, Resolved};
 use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::transition::LoggingPolicy;
 
@@ -50,7 +49,7 @@ async fn try_set(
 
     let command = |reply| Command::SetTable(name.clone(), policy, reply);
     let set = ask(context, command).await.map_err(Unanswered::of_change)?;
-    set.map_err(|failed| problem(failed, &name))?;
+    set.map_err(not_done)?;
     let set = TableSet { name, protocol: protocol.as_str().into() };
     Ok(answer::document(StatusCode::ACCEPTED, &set))
 }
@@ -67,17 +66,8 @@ pub(super) async fn adopt(
         Problem::bad_request(error.body_text()).hint("POST /v1/tables/NAME/adopt?accept_loss=true")
     })?;
     let adopted = ask(&context, |reply| Command::Adopt(name.clone(), query, reply)).await;
-    let era = adopted.map_err(Unanswered::of_change)?.map_err(|failed| problem(failed, &name))?;
+    let era = adopted.map_err(Unanswered::of_change)?.map_err(not_done)?;
     Ok(answer::document(StatusCode::OK, &api::Adopted { name, era }))
-}
-
-fn problem(failed: SetFailed, table: &str) -> Problem {
-    match failed {
-        SetFailed::Unknown => unknown(table),
-        SetFailed::Refused(why) => Problem::new(ErrorCode::TableRefused, why),
-        SetFailed::Unavailable(why) => Problem::unavailable(why),
-        SetFailed::Unsure(why) => Problem::unsure_of_change(why),
-    }
 }
 
 /// Gives a promise a value, unless it has one.
@@ -114,7 +104,7 @@ pub(super) async fn resolve(
             ErrorCode::ResolvedOtherwise,
             "the promise has another value, and keeps it",
         )),
-        Ok(Resolved::UnknownTable) => Err(unknown(&table)),
+        Ok(Resolved::UnknownTable) => Err(not_done(NotDone::UnknownTable(table))),
         Ok(Resolved::NotWatched) => {
             let why = format!("table {table} is not watched, so it has no promises");
             Err(Problem::new(ErrorCode::TableRefused, why)
@@ -135,9 +125,8 @@ pub(super) fn full_name(caller: &Caller, table: &str) -> Result<String, Problem>
     Ok(names::table(namespace, table))
 }
 
-pub(super) fn unknown(table: &str) -> Problem {
-    Problem::new(ErrorCode::UnknownTable, format!("there is no table {table}"))
-        .hint("GET /v1/tables lists them")
+pub(super) fn not_done(why: NotDone) -> Problem {
+    Problem::not_done(why, ErrorCode::TableRefused)
 }
 
 fn parse_policy(protocol: &str, prefer: &str) -> Result<LoggingPolicy, Problem> {

@@ -18,7 +18,7 @@ use halfmoon_meta::{MetaStore, NodeEntry, nodes};
 use halfmoon_registry::manifest::Deploy;
 use halfmoon_registry::variables::Variables;
 use halfmoon_roots::command::{
-    Appends, Command, Consistency, DeployFailed, Ended, Invoke, Invoked, RootStatus, Wait,
+    Appends, Command, Consistency, Ended, Invoke, Invoked, NotDone, RootStatus, Wait,
 };
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, Role, SeqNum};
 use halfmoon_workers::bundles::Runnable;

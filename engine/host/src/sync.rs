@@ -2,68 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
-use std::pin::{Pin, pin};
-use std::rc::Rc;
+use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 pub use futures_util::future::Either;
 use futures_util::future::select;
-
-/// The sending end of a one-shot channel within one thread. [`slot`] makes one.
-pub struct SlotSender<T>(Rc<Shared<T>>);
-
-/// The receiving end of a one-shot channel: a future of the value of a [`SlotSender`]. The result is `None`
-/// if the [`SlotSender`] is dropped without one.
-pub struct SlotReceiver<T>(Rc<Shared<T>>);
-
-/// What both ends of a slot share.
-struct Shared<T> {
-    value: RefCell<Option<T>>,
-    waker: RefCell<Option<Waker>>,
-    /// Whether the [`SlotSender`] is gone.
-    closed: Cell<bool>,
-}
-
-/// Makes a slot for one value. One task sends the value, and another one receives it.
-pub fn slot<T>() -> (SlotSender<T>, SlotReceiver<T>) {
-    let shared = Rc::new(Shared {
-        value: RefCell::new(None),
-        waker: RefCell::new(None),
-        closed: Cell::new(false),
-    });
-    (SlotSender(Rc::clone(&shared)), SlotReceiver(shared))
-}
-
-impl<T> SlotSender<T> {
-    /// Sends the value.
-    pub fn send(self, value: T) {
-        *self.0.value.borrow_mut() = Some(value);
-    }
-}
-
-impl<T> Drop for SlotSender<T> {
-    fn drop(&mut self) {
-        self.0.closed.set(true);
-        if let Some(waker) = self.0.waker.borrow_mut().take() {
-            waker.wake();
-        }
-    }
-}
-
-impl<T> Future for SlotReceiver<T> {
-    type Output = Option<T>;
-
-    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<T>> {
-        if let Some(value) = self.0.value.borrow_mut().take() {
-            return Poll::Ready(Some(value));
-        }
-        if self.0.closed.get() {
-            return Poll::Ready(None);
-        }
-        *self.0.waker.borrow_mut() = Some(context.waker().clone());
-        Poll::Pending
-    }
-}
 
 /// A flag that one task waits for. The task *takes* the flag, which clears it.
 #[derive(Default)]
@@ -123,23 +66,12 @@ pub async fn first_of<A, B>(
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+
     use super::*;
 
     fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
         future.poll(&mut Context::from_waker(Waker::noop()))
-    }
-
-    #[test]
-    fn a_task_gets_the_value_or_learns_that_none_will_come() {
-        let (sender, receiver) = slot::<u32>();
-        let mut receiver = pin!(receiver);
-        assert!(poll(receiver.as_mut()).is_pending());
-        sender.send(7);
-        assert_eq!(poll(receiver.as_mut()), Poll::Ready(Some(7)));
-
-        let (sender, receiver) = slot::<u32>();
-        drop(sender);
-        assert_eq!(poll(pin!(receiver)), Poll::Ready(None));
     }
 
     #[test]

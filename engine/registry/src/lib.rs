@@ -8,14 +8,16 @@
 pub mod calendar;
 pub mod manifest;
 pub mod names;
+mod record;
 mod registry;
 pub mod variables;
 pub mod walls;
 mod webhook;
 
 pub use names::FunctionName;
+pub use record::Record;
 pub use registry::{
-    Applied, CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function,
-    Owner, Registry, Release,
+    CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function, Owner,
+    Registry, Release,
 };
 pub use webhook::WebhookSpec;

@@ -181,20 +181,6 @@ pub struct Deploy {
     pub manifest: Manifest,
 }
 
-/// The payload of a registry record: a function is removed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Undeploy {
-    /// The function's full name.
-    pub undeploy: String,
-}
-
-/// The payload of a registry record: a table is removed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct DropTable {
-    /// The table's full name.
-    pub drop_table: String,
-}
-
 /// The JSON in the record of a deployment.
 #[derive(Serialize, Deserialize)]
 struct DeployRecord<D> {

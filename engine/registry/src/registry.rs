@@ -27,14 +27,13 @@ use std::rc::Rc;
 
 use halfmoon_protocol as protocol;
 use halfmoon_protocol::{Mode, TableSpec, Transitions};
-use halfmoon_wire::registry::Deployment;
-use halfmoon_wire::transition::{Phase, Transition};
+use halfmoon_wire::transition::Phase;
 use halfmoon_wire::{DecodeError, SeqNum, broken};
 
+use crate::Record;
 use crate::calendar::Calendar;
 use crate::manifest::{
-    Deploy, DropTable, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Undeploy,
-    Version,
+    Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
 };
 use crate::names::{self, BadName, FunctionName};
 use crate::walls::Reach;
@@ -88,19 +87,6 @@ pub struct Registry {
     walls_from: Option<SeqNum>,
     /// The last claim of each table that has one, by the table's full name.
     claims: BTreeMap<String, Rc<Claim>>,
-}
-
-/// What a record of the registry has done.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Applied {
-    /// A binary is deployed.
-    Deployed(Deploy),
-    /// A function is removed.
-    Removed(FunctionName),
-    /// The table with this full name is removed.
-    TableRemoved(String),
-    /// The owner of the external table with this full name is known.
-    Claimed(String),
 }
 
 /// Why a deployment cannot be made.
@@ -221,36 +207,42 @@ pub enum DeployError {
 }
 
 impl Registry {
-    /// Applies the record at `seq`, which deploys a binary or removes a function. Records come in ascending
-    /// order.
-    pub fn apply(&mut self, seq: SeqNum, payload: &[u8]) -> Result<Applied, DeployError> {
-        let Deployment { unused, text } = Deployment::parse(payload)?;
-        if let Ok(Undeploy { undeploy }) = serde_json::from_slice(text) {
-            let name = FunctionName::parse(&undeploy, names::DEFAULT_NAMESPACE)?;
-            self.note_record(seq, unused);
-            self.removals.entry(name.clone()).or_default().push(seq);
-            return Ok(Applied::Removed(name));
+    /// Applies the record at `seq`, and returns what it says. Records come in ascending order.
+    pub fn apply(&mut self, seq: SeqNum, payload: &[u8]) -> Result<Record, DeployError> {
+        let (record, unused) = Record::parse(seq, payload)?;
+        match &record {
+            Record::Deploy(deploy) => self.apply_deploy(seq, deploy, unused)?,
+            Record::Undeploy(name) => {
+                self.note_record(seq, unused);
+                self.removals.entry(name.clone()).or_default().push(seq);
+            }
+            Record::DropTable(table) => {
+                self.note_record(seq, unused);
+                self.table_removals.entry(table.clone()).or_default().push(seq);
+            }
+            Record::Claim(claim) => {
+                self.apply_claim(claim.clone())?;
+                self.note_record(seq, unused);
+            }
+            Record::Walls => self.walls_from = self.walls_from.or(Some(seq)),
+            Record::Transition(change) => self.transitions.apply(seq, change.clone()),
         }
-        if let Ok(DropTable { drop_table }) = serde_json::from_slice(text) {
-            self.note_record(seq, unused);
-            self.table_removals.entry(drop_table.clone()).or_default().push(seq);
-            return Ok(Applied::TableRemoved(drop_table));
-        }
-        if let Some(claim) = Claim::parse(text, seq) {
-            let table = claim.table.clone();
-            self.apply_claim(claim)?;
-            self.note_record(seq, unused);
-            return Ok(Applied::Claimed(table));
-        }
+        Ok(record)
+    }
 
-        let deploy = Deploy::parse(text)?;
-        self.check_rules(&deploy)?;
+    fn apply_deploy(
+        &mut self,
+        seq: SeqNum,
+        deploy: &Deploy,
+        unused: Vec<Version>,
+    ) -> Result<(), DeployError> {
+        self.check_rules(deploy)?;
         let removed = deploy.removes.iter().map(|name| FunctionName::new(&deploy.namespace, name));
         for name in removed.collect::<Result<Vec<_>, _>>()? {
             self.removals.entry(name).or_default().push(seq);
         }
 
-        self.note_release(seq, &deploy);
+        self.note_release(seq, deploy);
         self.note_record(seq, unused);
         self.unused.remove(&deploy.version);
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
@@ -279,14 +271,14 @@ impl Registry {
             self.functions.entry(name).or_default().push((seq, function));
         }
 
-        Ok(Applied::Deployed(deploy))
+        Ok(())
     }
 
     /// Notes the position of a record, and the binaries that it names as unused.
-    fn note_record(&mut self, seq: SeqNum, unused: Vec<[u8; 32]>) {
+    fn note_record(&mut self, seq: SeqNum, unused: Vec<Version>) {
         self.deployments.push(seq);
-        self.releases.retain(|(_, version), _| !unused.contains(&version.0));
-        self.unused.extend(unused.into_iter().map(Version));
+        self.releases.retain(|(_, version), _| !unused.contains(version));
+        self.unused.extend(unused);
     }
 
     /// Checks whether a deployment may be made. It has to keep to G2 and to the limits, and its functions
@@ -442,11 +434,6 @@ impl Registry {
         self.reaches.get(&seq)
     }
 
-    /// Notes the record at `seq` from which on reaches count.
-    pub fn raise_walls(&mut self, seq: SeqNum) {
-        self.walls_from.get_or_insert(seq);
-    }
-
     /// Whether reaches count for roots that begin now.
     pub const fn has_walls(&self) -> bool {
         self.walls_from.is_some()
@@ -455,11 +442,6 @@ impl Registry {
     /// Whether any deployment has a reach.
     pub fn has_reaches(&self) -> bool {
         !self.reaches.is_empty()
-    }
-
-    /// Notes the change of a table at `seq`. Changes come in ascending order.
-    pub fn apply_transition(&mut self, seq: SeqNum, change: Transition) {
-        self.transitions.apply(seq, change);
     }
 
     /// The tables that were not always logged as they are declared, and how each is logged.
@@ -668,6 +650,8 @@ impl From<Order> for protocol::Order {
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_wire::registry::Deployment;
+
     use super::*;
     use crate::manifest::Manifest;
 

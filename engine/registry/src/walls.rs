@@ -5,7 +5,7 @@
 //! - W2. The reach of a function is that of the deployment which has brought its version, as of the position
 //!   at which its root sees functions. A callee has its own reach, and not that of its caller.
 //! - W3. Engines of older releases ignore a reach. So it counts only for roots that begin after the record
-//!   `RECORD`, which is appended once no such engine is left.
+//!   [`Walls`](crate::Record::Walls), which is appended once no such engine is left.
 //!
 //! All of this is in the log. So the decision is the same in every attempt, on every engine, and after a
 //! restore.
@@ -13,9 +13,6 @@
 use serde::{Deserialize, Serialize};
 
 use crate::names::FunctionName;
-
-/// The payload of the registry record from which on reaches count (W3).
-pub const RECORD: &[u8] = br#"{"walls":true}"#;
 
 /// What the functions of a deployment may call and spawn, besides their own namespace. Each entry is a whole
 /// namespace (`bank`), or one function (`bank.balance`).

@@ -4,6 +4,7 @@
 pub(crate) mod backoff;
 mod deployments;
 mod ended;
+mod fullness;
 pub(crate) mod horizons;
 pub(crate) mod journal;
 mod look;
@@ -36,10 +37,11 @@ use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 use deployments::Deployments;
 pub use ended::Ended;
 pub(crate) use ended::client_end;
+pub(crate) use fullness::Fullness;
 use horizons::{Horizon, Horizons};
 pub(crate) use look::Look;
 use meter::Meter;
-pub use not_done::DeployFailed;
+pub use not_done::NotDone;
 use scratch::Scratch;
 use secrets::{Keyring, SecretsKey};
 use stores::{StoreParts, Stores};
@@ -53,6 +55,8 @@ const UPGRADE_CHECK_NS: u64 = 1_000_000_000;
 pub(crate) const AGREE_WITHIN_NS: u64 = 15_000_000_000;
 /// The pause between two looks while a command waits for that, in ns.
 pub(crate) const TRY_EVERY_NS: u64 = 200_000_000;
+/// The longest pause between two tries of an append before which other records have come, in ns.
+const CONFLICT_PAUSE_MAX_NS: u64 = 100_000_000;
 
 /// What all tasks of an engine share.
 pub(crate) struct Base {
@@ -160,16 +164,12 @@ impl Base {
     }
 
     /// Waits a moment for a lane version to become active. `what` needs that version.
-    pub(crate) async fn require_version(
-        &self,
-        version: u16,
-        what: &str,
-    ) -> Result<(), DeployFailed> {
+    pub(crate) async fn require_version(&self, version: u16, what: &str) -> Result<(), NotDone> {
         let until_ns = self.executor.now_ns() + AGREE_WITHIN_NS;
         let mut tries = 0;
         while !self.log.is_version_active(version) {
             if self.executor.now_ns() >= until_ns {
-                return Err(DeployFailed::Refused(format!(
+                return Err(NotDone::Refused(format!(
                     "{what} only once all nodes speak lane version {version}; `halfmoon node list` shows \
                      which ones do not"
                 )));
@@ -249,14 +249,31 @@ impl Base {
         backoff::backoff_ns(failures, self.random.draw())
     }
 
+    /// Makes an append whose condition fails if another record comes first. `append` returns `None` then, and
+    /// is called again after a pause, up to `tries_max` times in all. After that, the result is `None`, too.
+    pub(crate) async fn append_until_first<T, E>(
+        &self,
+        tries_max: u32,
+        mut append: impl AsyncFnMut() -> Result<Option<T>, E>,
+    ) -> Result<Option<T>, E> {
+        for tries in 0..tries_max {
+            if tries > 0 {
+                self.executor.sleep(self.backoff_ns(tries).min(CONFLICT_PAUSE_MAX_NS)).await;
+            }
+            if let Some(appended) = append().await? {
+                return Ok(Some(appended));
+            }
+        }
+        Ok(None)
+    }
+
+    /// How full the log is.
+    pub(crate) fn fullness(&self) -> Fullness {
+        Fullness::of(self.log.places())
+    }
+
     /// Puts the [least horizon](Self::least_horizon) into the engine's next reports to the sequencer.
     pub(crate) fn report_least_horizon(&self) {
         self.log.set_least_horizon(self.least_horizon());
     }
-}
-
-/// Whether half of the log's places are taken. The other half is for functions.
-pub(crate) fn is_log_crowded(base: &Base) -> bool {
-    let places = base.log.places();
-    places.taken >= places.max / 2
 }

@@ -26,7 +26,7 @@ use halfmoon_protocol::root::{self, Request};
 use halfmoon_registry::FunctionName;
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordRef, SeqNum, tag};
 
-use crate::base::Base;
+use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
 use history::Trails;
 use roots::{EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts};
@@ -40,9 +40,6 @@ use webhooks::Rates;
 /// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests
 /// are refused.
 const ROOTS_MAX: usize = 16 * 1024;
-/// The log has a limited number of *places*: each record takes one for each of its tags. One in this many
-/// places is kept for roots that have begun.
-const LOG_RESERVE: u64 = 8;
 /// The beds of an engine: for roots that are parked, or wait long for their next attempt. A function that has
 /// its share of them gets no further requests. If it is alone, its share is 262,144.
 const BEDS: usize = 384 * 1024;
@@ -346,12 +343,11 @@ impl Calls {
         id: InstanceId,
         function: &FunctionName,
     ) -> Result<Seat, String> {
-        let places = self.base.log.places();
         // The last places in the log are for roots that have begun, here or on another engine, so that these
         // can end.
         let has_begun = || self.base.log.tag_len(tag::step(id)) > 0;
-        let max_for_new = places.max - places.max / LOG_RESERVE;
-        if places.taken >= max_for_new && !has_begun() {
+        if self.base.fullness() == Fullness::Full && !has_begun() {
+            let places = self.base.log.places();
             return Err(format!(
                 "the log is full: {} of {} places are taken; new invocations are refused",
                 places.taken, places.max

@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use crate::base::secrets;
 pub use crate::base::tree::Appends;
-pub use crate::base::{DeployFailed, Ended};
+pub use crate::base::{Ended, NotDone};
 use crate::calls::history::{self, Known};
 pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
@@ -26,8 +26,7 @@ use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
 pub use crate::tables::releasing::{DeployBinary, Deployed, Released, Rollback, Undeployed};
-use crate::tables::switching::{self, SetFailed};
-use crate::tables::{external, releasing};
+use crate::tables::{external, releasing, switching};
 pub use queue::{COMMANDS_MAX, Commands};
 
 /// A command, with the channel for its answer.
@@ -65,9 +64,9 @@ pub enum Command {
     /// List roots.
     List(Box<Filter>, oneshot::Sender<Listing>),
     /// Decide how the table with this full name is logged.
-    SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), SetFailed>>),
+    SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), NotDone>>),
     /// Make this cluster the owner of the external table with this full name. The answer is its era.
-    Adopt(String, halfmoon_api::tables::AdoptQuery, oneshot::Sender<Result<u32, SetFailed>>),
+    Adopt(String, halfmoon_api::tables::AdoptQuery, oneshot::Sender<Result<u32, NotDone>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
     /// Deploy an earlier version again.
@@ -75,7 +74,7 @@ pub enum Command {
     /// Remove a function.
     Undeploy(FunctionName, oneshot::Sender<Undeployed>),
     /// Set or remove a secret.
-    ChangeSecret(Box<secrets::Change>, oneshot::Sender<Result<SecretChanged, DeployFailed>>),
+    ChangeSecret(Box<secrets::Change>, oneshot::Sender<Result<SecretChanged, NotDone>>),
     /// List the secrets of a namespace. The error says why that is not possible now.
     ListSecrets(String, oneshot::Sender<Result<Secrets, String>>),
     /// List the versions that are kept.

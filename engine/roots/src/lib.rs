@@ -59,4 +59,3 @@ pub use command::carry_out;
 pub use engine::Engine;
 pub use status::{describe, describe_deployment};
 pub use tables::data;
-pub use tables::switching::SetFailed;

@@ -37,9 +37,9 @@ use halfmoon_channel::{Doorbell, Inbox, SendError};
 use halfmoon_host::AcquireError;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_host::operation::Message;
-use halfmoon_host::sync::SlotSender;
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
+use tokio::sync::oneshot;
 
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
@@ -73,7 +73,7 @@ pub struct WorkerStatus {
 struct PendingRequest {
     version: Version,
     is_root: bool,
-    answer: SlotSender<Result<WorkerId, AcquireError>>,
+    answer: oneshot::Sender<Result<WorkerId, AcquireError>>,
 }
 
 /// Which invocations get workers.
@@ -287,7 +287,7 @@ impl Workers {
         match self.requests.borrow_mut().remove(&ticket) {
             Some(request) => {
                 self.assigned.borrow_mut().insert(ticket, id);
-                request.answer.send(Ok(id));
+                request.answer.send(Ok(id)).ok();
             }
             None => self.note_left(id, ticket),
         }
@@ -298,7 +298,7 @@ impl Workers {
         let request = self.requests.borrow_mut().remove(&ticket);
         let Some(PendingRequest { version, answer, .. }) = request else { return };
         let why = self.start_errors.borrow().get(&version).cloned();
-        answer.send(Err(why.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()))));
+        answer.send(Err(why.unwrap_or_else(|| AcquireError::DoesNotStart(String::new())))).ok();
     }
 
     fn update_metrics(&self) {

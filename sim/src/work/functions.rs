@@ -15,12 +15,12 @@ use std::sync::Arc;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_protocol::intents::Owner;
 use halfmoon_roots::command::{
-    Command, Consistency, DeployBinary, DeployFailed, Deployed, Ended, Filter, Invoke, Invoked,
+    Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke, Invoked, NotDone,
     RootStatus, State, Wait,
 };
 use halfmoon_roots::secrets::Change;
 use halfmoon_roots::stores::StoreParts;
-use halfmoon_roots::{AWAKE_MAX, Engine, Parts, Scratch, SetFailed, carry_out};
+use halfmoon_roots::{AWAKE_MAX, Engine, Parts, Scratch, carry_out};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{InstanceId, SeqNum};
@@ -355,7 +355,7 @@ impl Client {
         let table = SWITCHED_TABLES[self.random.index(SWITCHED_TABLES.len())];
         let policy = POLICIES[self.random.index(POLICIES.len())];
         let set = self.ask(|reply| Command::SetTable(table.to_owned(), policy, reply)).await;
-        if let Some(Err(SetFailed::Refused(why))) = set {
+        if let Some(Err(NotDone::Refused(why))) = set {
             self.work.report(SWITCHES, format!("{table}: {why}"));
         }
     }
@@ -529,9 +529,9 @@ impl Client {
             match deployed {
                 Some(Ok(_)) => return,
                 // The store is away.
-                Some(Err(DeployFailed::Refused(why))) if why.contains("in the store") => {}
-                Some(Err(DeployFailed::Refused(why))) => return self.work.report(DEPLOYED, why),
-                Some(Err(DeployFailed::Unavailable(_) | DeployFailed::Unsure(_))) | None => {}
+                Some(Err(NotDone::Refused(why))) if why.contains("in the store") => {}
+                Some(Err(NotDone::Refused(why))) => return self.work.report(DEPLOYED, why),
+                Some(Err(_)) | None => {}
             }
             self.engine.executor().sleep(MILLI).await;
         }

@@ -179,7 +179,7 @@ fn a_binary_is_deployed_with_its_manifest() {
     let fixture = Fixture::new(|command| {
         let Command::Deploy(binary, reply) = command else { panic!("{command:?}") };
         if binary.namespace == "full" {
-            let refused = DeployFailed::Refused("the cluster is full".into());
+            let refused = NotDone::Refused("the cluster is full".into());
             return reply.send(Err(refused)).unwrap();
         }
         let deploy = Deploy {

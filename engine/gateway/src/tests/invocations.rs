@@ -112,7 +112,9 @@ fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
             let mut resumed = resumed.lock().unwrap();
             let outcome = match id.0 {
                 1 if resumed.contains(&id) => Resumed::Yes,
-                1 => Resumed::Unavailable("the next attempt has just begun".into()),
+                1 => {
+                    Resumed::NotDone(NotDone::Unavailable("the next attempt has just begun".into()))
+                }
                 2 => Resumed::NotHere,
                 3 => Resumed::Runs,
                 _ => Resumed::SetAside,
@@ -125,6 +127,21 @@ fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
     let handled = fixture.send("POST", "/v1/invocations/resume?function=f", "", "").json();
     let have_failed = [0, 1, 2, 3].map(|index| handled["invocations"][index]["error"].is_object());
     assert_eq!(have_failed, [false, false, false, true], "{handled}");
+}
+
+#[test]
+fn a_cancel_or_a_retry_that_the_engine_has_taken_and_not_answered_is_unknown() {
+    let fixture = Fixture::new(|command| {
+        if let Command::Status(_, reply) = command {
+            let (function, error) = ("f".to_owned(), "failed".to_owned());
+            reply.send(RootStatus::Parked { function, attempts: 1, error }).unwrap();
+        }
+    });
+
+    for act in ["cancel", "cancel?force=true", "resume", "retry"] {
+        let path = format!("/v1/invocations/{}/{act}", InstanceId(1));
+        assert_eq!(fixture.send("POST", &path, "", "").code(), "unknown", "{act}");
+    }
 }
 
 /// Invocation 1 ends when it is cancelled, 2 goes on for a while, 3 had ended before, and others are unknown.

@@ -1,6 +1,5 @@
 //! Functions and clients that exhaust a resource: workers, tasks, memory, or places in the log.
 
-use std::future::Future as _;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

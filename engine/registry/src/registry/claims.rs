@@ -6,7 +6,6 @@
 use std::rc::Rc;
 
 use halfmoon_wire::SeqNum;
-use serde::{Deserialize, Serialize};
 
 use super::{DeployError, Registry};
 use crate::manifest::{Deploy, TableDecl};
@@ -37,16 +36,6 @@ pub struct Claim {
     pub since: SeqNum,
 }
 
-/// The payload of a claim's record.
-#[derive(Serialize, Deserialize)]
-struct Record {
-    claim_table: String,
-    store: String,
-    /// In hexadecimal digits.
-    cluster: String,
-    era: u32,
-}
-
 impl Claim {
     /// The namespace of the table.
     pub fn namespace(&self) -> &str {
@@ -56,20 +45,6 @@ impl Claim {
     /// Whether this is the claim of an adoption that has come after this position. A table begins in era 1.
     pub fn is_adopted_after(&self, position: SeqNum) -> bool {
         self.owner.era > 1 && position < self.since
-    }
-
-    /// The text of the claim's record.
-    pub fn to_bytes(&self) -> Vec<u8> {
-        let (claim_table, store) = (self.table.clone(), self.store.clone());
-        let (cluster, era) = (format!("{:032x}", self.owner.cluster), self.owner.era);
-        serde_json::to_vec(&Record { claim_table, store, cluster, era })
-            .expect("a claim has only texts and numbers")
-    }
-
-    pub(super) fn parse(text: &[u8], since: SeqNum) -> Option<Self> {
-        let Record { claim_table, store, cluster, era } = serde_json::from_slice(text).ok()?;
-        let owner = Owner { cluster: u128::from_str_radix(&cluster, 16).ok()?, era };
-        Some(Self { table: claim_table, store, owner, since })
     }
 }
 

@@ -11,8 +11,7 @@ use bytes::Bytes;
 use halfmoon_client::{LogError, StateError};
 use halfmoon_host::sync::Notify;
 use halfmoon_protocol::ops::{Base as ProtocolBase, Object, Ops as _, Written};
-use halfmoon_registry::{Applied, walls};
-use halfmoon_wire::transition::Transition;
+use halfmoon_registry::Record;
 use halfmoon_wire::{RecordRef, SeqNum, registry};
 
 use crate::base::Base;
@@ -48,9 +47,6 @@ impl Base {
     /// deployments from the state store, the record is queued.
     pub(crate) fn apply_deploy(&self, record: RecordRef<'_>) {
         let (seq, payload) = (record.seq(), record.payload());
-        if !Transition::is_transition(payload) {
-            self.deployments.last.set(seq);
-        }
         if let Some(early) = &mut *self.deployments.early.borrow_mut() {
             early.insert(seq, payload.to_vec());
             return;
@@ -62,30 +58,25 @@ impl Base {
 
     /// Adds a deployment, or a change of how a table is logged, to the registry.
     fn register(&self, seq: SeqNum, payload: &[u8]) {
-        if Transition::is_transition(payload) {
-            match Transition::parse(payload) {
-                Ok(change) => self.registry.borrow_mut().apply_transition(seq, change),
-                Err(error) => tracing::warn!(%seq, %error, "a change of a table is skipped"),
-            }
+        let applied = self.registry.borrow_mut().apply(seq, payload);
+        if let Ok(Record::Transition(_)) = applied {
             return self.deployments.table_changed.notify();
         }
 
-        if payload == walls::RECORD {
-            return self.registry.borrow_mut().raise_walls(seq);
-        }
-
+        self.deployments.last.set(seq);
         self.stores.changed.notify();
-        match self.registry.borrow_mut().apply(seq, payload) {
-            Ok(Applied::Claimed(table)) => tracing::info!(table, "a table is claimed"),
-            Ok(Applied::Removed(function)) => tracing::info!(%function, "a function is removed"),
-            Ok(Applied::TableRemoved(table)) => tracing::info!(table, "a table is removed"),
-            Ok(Applied::Deployed(deploy)) => tracing::info!(
+        match applied {
+            Ok(Record::Walls | Record::Transition(_)) => {}
+            Ok(Record::Claim(claim)) => tracing::info!(table = claim.table, "a table is claimed"),
+            Ok(Record::Undeploy(function)) => tracing::info!(%function, "a function is removed"),
+            Ok(Record::DropTable(table)) => tracing::info!(table, "a table is removed"),
+            Ok(Record::Deploy(deploy)) => tracing::info!(
                 namespace = deploy.namespace,
                 version = %deploy.version,
                 functions = deploy.manifest.functions.len(),
                 "deployed"
             ),
-            Err(error) => tracing::warn!(%seq, %error, "a deployment is skipped"),
+            Err(error) => tracing::warn!(%seq, %error, "a record of the registry is skipped"),
         }
     }
 
@@ -102,9 +93,6 @@ impl Base {
         all.extend(folded);
 
         for (seq, payload) in &all {
-            if !Transition::is_transition(payload) {
-                self.deployments.last.set(self.deployments.last.get().max(*seq));
-            }
             self.register(*seq, payload);
         }
 

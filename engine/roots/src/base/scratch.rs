@@ -5,19 +5,17 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use halfmoon_client::{Executor, LentMemory};
+use halfmoon_client::LentMemory;
 use halfmoon_transport::{HeapMemory, Memory, RegionId, memory};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
-
-/// The pause between two checks of whether the memory is free, in ns.
-const PAUSE_NS: u64 = 1_000_000;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The scratch memory of an engine.
 pub struct Scratch {
     memory: Arc<HeapMemory>,
     region: RegionId,
-    /// Whatever uses the memory has a clone of this. The memory is free while there is no clone.
-    hold: Rc<()>,
+    /// Has one permit, which whoever uses the memory holds.
+    turn: Arc<Semaphore>,
 }
 
 /// The scratch memory, taken for one value. It is free again once this is dropped and no node can write
@@ -26,7 +24,7 @@ pub(crate) struct Borrowed {
     memory: Arc<HeapMemory>,
     region: RegionId,
     capacity: u32,
-    hold: Rc<()>,
+    hold: Rc<OwnedSemaphorePermit>,
 }
 
 impl Scratch {
@@ -40,16 +38,15 @@ impl Scratch {
     /// Makes scratch memory of `memory`, which peers know as `region`.
     #[must_use]
     pub fn new(memory: Arc<HeapMemory>, region: RegionId) -> Self {
-        Self { memory, region, hold: Rc::new(()) }
+        Self { memory, region, turn: Arc::new(Semaphore::new(1)) }
     }
 
     /// Waits until the memory is free, and takes it for a value of `len` bytes.
-    pub(crate) async fn borrow(&self, executor: &Executor, len: usize) -> Borrowed {
-        while Rc::strong_count(&self.hold) > 1 {
-            executor.sleep(PAUSE_NS).await;
-        }
+    pub(crate) async fn borrow(&self, len: usize) -> Borrowed {
+        let turn =
+            Arc::clone(&self.turn).acquire_owned().await.expect("nobody closes the semaphore");
         let capacity = u32::try_from(len.min(self.memory.len_bytes())).unwrap_or(u32::MAX);
-        let (memory, hold) = (Arc::clone(&self.memory), Rc::clone(&self.hold));
+        let (memory, hold) = (Arc::clone(&self.memory), Rc::new(turn));
         Borrowed { memory, region: self.region, capacity, hold }
     }
 }

@@ -20,9 +20,8 @@ use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::version::WAITING;
 use serde::{Deserialize, Serialize};
 
-use crate::base::Base;
 use crate::base::ops::Halt;
-use crate::base::{DeployFailed, Look, tail_lease};
+use crate::base::{Base, Look, NotDone, tail_lease};
 use cache::Cache;
 use key::Unopened;
 pub use key::{BadKey, SecretsKey};
@@ -34,8 +33,6 @@ const TABLE: &str = "halfmoon.secrets";
 
 /// How often a change is tried while others of the same namespace come first.
 const TRIES_MAX: u32 = 64;
-/// The longest pause between two tries, in ns.
-const PAUSE_MAX_NS: u64 = 100_000_000;
 
 const NO_KEY: &str =
     "this engine has no key for secrets; name its file with the setting `secrets_key`";
@@ -76,36 +73,31 @@ struct Listed {
 }
 
 /// Sets or removes a secret.
-pub(crate) async fn change(base: &Rc<Base>, change: Change) -> Result<SecretChanged, DeployFailed> {
-    tail_lease::renew(base).await.map_err(unavailable)?;
+pub(crate) async fn change(base: &Rc<Base>, change: Change) -> Result<SecretChanged, NotDone> {
+    tail_lease::renew(base).await?;
     // Records that belong to no instance came with waiting.
     base.require_version(WAITING, "secrets are stored").await?;
 
-    for tries in 0..TRIES_MAX {
-        if let Some(changed) = try_change(base, &change).await? {
-            return Ok(changed);
-        }
-        base.executor.sleep(base.backoff_ns(tries).min(PAUSE_MAX_NS)).await;
-    }
-    Err(unavailable("other changes of secrets came first each time"))
+    let changed = base.append_until_first(TRIES_MAX, || try_change(base, &change)).await?;
+    changed.ok_or_else(|| NotDone::unavailable("other changes of secrets came first each time"))
 }
 
 /// `None`: another change has come first.
 async fn try_change(
     base: &Rc<Base>,
     Change { namespace, name, value }: &Change,
-) -> Result<Option<SecretChanged>, DeployFailed> {
+) -> Result<Option<SecretChanged>, NotDone> {
     let look = Look::new(base);
-    let mut list = read_list(&look, namespace).await.map_err(unavailable)?;
+    let mut list = read_list(&look, namespace).await.map_err(NotDone::unavailable)?;
     let existed = list.remove(name).is_some();
     let (guard, secret) = (list_object(namespace), secret_object(namespace, name));
 
     let sealed = match (value, &base.secrets.key) {
         (None, _) if !existed => return Ok(Some(SecretChanged { existed, cursor: look.at().0 })),
         (None, _) => None,
-        (Some(_), None) => return Err(DeployFailed::Refused(NO_KEY.to_owned())),
+        (Some(_), None) => return Err(NotDone::Refused(NO_KEY.to_owned())),
         (Some(_), Some(_)) if list.len() >= SECRETS_MAX => {
-            return Err(DeployFailed::Refused(format!(
+            return Err(NotDone::Refused(format!(
                 "the namespace {namespace} has {SECRETS_MAX} secrets, and may have no more"
             )));
         }
@@ -120,8 +112,8 @@ async fn try_change(
     let writes = [(&guard, (!list.is_empty()).then(|| text.into())), (&secret, sealed)];
     match guarded::write(&look.ops, &guard, &writes, look.at()).await {
         Ok(written) => Ok(written.map(|cursor| SecretChanged { existed, cursor: cursor.0 })),
-        Err(Stop::Ops(error)) => Err(DeployFailed::Unsure(error.to_string())),
-        Err(stop) => Err(unavailable(stop)),
+        Err(Stop::Ops(error)) => Err(NotDone::unsure(error)),
+        Err(stop) => Err(NotDone::unavailable(stop)),
     }
 }
 
@@ -197,10 +189,6 @@ fn list_object(namespace: &str) -> Object {
 
 fn secret_object(namespace: &str, name: &str) -> Object {
     Object { table: TABLE.to_owned(), key: format!("{namespace}.{name}").into() }
-}
-
-fn unavailable(why: impl fmt::Display) -> DeployFailed {
-    DeployFailed::Unavailable(why.to_string())
 }
 
 /// Leaves out the value.

@@ -9,9 +9,9 @@ use halfmoon_wire::payload::Provenance;
 use halfmoon_wire::{InstanceId, NodeId, SeqNum};
 use tokio::sync::oneshot;
 
-use crate::base::Ended;
 use crate::base::trace::Caller;
 use crate::base::tree::Appends;
+use crate::base::{Ended, NotDone};
 
 /// How fresh a root's reads are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -213,8 +213,8 @@ pub enum Resumed {
     SetAside,
     /// The engine does not have the root.
     NotHere,
-    /// The log cannot take the choice of a version now.
-    Unavailable(String),
+    /// The log has not taken the request, or it is unknown whether it has.
+    NotDone(NotDone),
 }
 
 /// The answer to [`Command::Cancel`](crate::command::Command::Cancel).
@@ -226,8 +226,8 @@ pub enum Cancelled {
     Ended(RootStatus),
     /// Neither this engine nor the log knows the root.
     Unknown,
-    /// The log cannot take the request now.
-    Unavailable(String),
+    /// The log has not taken the request, or it is unknown whether it has.
+    NotDone(NotDone),
 }
 
 /// The answer to [`Command::Restart`](crate::command::Command::Restart).

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::base::ops::EngineOps;
 use crate::base::tree::Tree;
-use crate::base::{Base, Look, client_end};
+use crate::base::{Base, Look, NotDone, client_end};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, sleepers};
@@ -19,9 +19,6 @@ use crate::calls::{Calls, sleepers};
 /// How long the sequencer may take to say where the log ends, in ns. After that, a question about a root is
 /// answered with "cannot tell now". This is less than the gateway waits.
 const TAIL_WITHIN_NS: u64 = 5_000_000_000;
-
-/// How often a request to resume a root looks whether the root's suspension is over, in ns.
-const CHANGED_CHECK_NS: u64 = 5_000_000;
 
 /// The id under which the log already has the call with this key, if it has one.
 pub(crate) fn known_id(base: &Base, invoke: &Invoke) -> Option<InstanceId> {
@@ -123,18 +120,17 @@ fn unfinished_status(base: &Base, id: InstanceId) -> RootStatus {
 pub(crate) async fn resume(calls: &Rc<Calls>, id: InstanceId, choice: Option<Choice>) -> Resumed {
     let Newest { id, status, .. } = roots::newest_root(calls, id).await;
     if let RootStatus::Unavailable(why) = status {
-        return Resumed::Unavailable(why);
+        return Resumed::NotDone(NotDone::Unavailable(why));
     }
 
     loop {
         let root = calls.roots.borrow().get(&id).cloned();
         let Some(root) = root else { return sleepers::resume(&calls.base, id, choice).await };
-        if !root.is_being_changed.replace(true) {
-            let resumed = roots::resume(calls, &root, choice).await;
-            root.is_being_changed.set(false);
-            return resumed;
+        let _turn = root.change.acquire().await;
+        // The root may have been suspended meanwhile, and even woken again.
+        if calls.roots.borrow().get(&id).is_some_and(|now| Rc::ptr_eq(now, &root)) {
+            return roots::resume(calls, &root, choice).await;
         }
-        calls.base.executor.sleep(CHANGED_CHECK_NS).await;
     }
 }
 
@@ -144,11 +140,11 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
-        RootStatus::Unavailable(why) => return Cancelled::Unavailable(why),
+        RootStatus::Unavailable(why) => return Cancelled::NotDone(NotDone::Unavailable(why)),
         ended @ RootStatus::Ended { .. } => {
             for id in BTreeSet::from([asked, id]) {
                 if let Err(stop) = sleepers::dismiss_failure(&calls.base, id).await {
-                    return Cancelled::Unavailable(stop.to_string());
+                    return Cancelled::NotDone(stop.into());
                 }
             }
             return Cancelled::Ended(ended);
@@ -162,7 +158,7 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
 
     let how = match sleepers::cancel(&calls.base, id, force).await {
         Ok(how) => how,
-        Err(why) => return Cancelled::Unavailable(why),
+        Err(why) => return Cancelled::NotDone(why),
     };
 
     let root = calls.roots.borrow().get(&id).cloned();

@@ -5,19 +5,16 @@ mod reads;
 mod snapshots;
 mod writes;
 
-use std::cell::Cell;
 use std::rc::Rc;
 
 use halfmoon_api::objects::Object;
 use halfmoon_protocol::TableSpec;
 use halfmoon_wire::SeqNum;
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::scans::Scans;
-use crate::base::Base;
-use crate::base::ops::{Halt, describe};
 use crate::base::stores::External;
-use crate::base::tail_lease;
+use crate::base::{Base, NotDone, tail_lease};
 pub use snapshots::Snapshot;
 use snapshots::Snapshots;
 
@@ -25,11 +22,9 @@ use snapshots::Snapshots;
 const AT_ONCE_MAX: usize = 8;
 /// How long a request waits for its turn, or for room in the log, in ns.
 const WAIT_MAX_NS: u64 = 5_000_000_000;
-/// How often a request that waits looks again, in ns.
-const LOOK_EVERY_NS: u64 = 2_000_000;
 
 /// The channel for the answer to a [`DataCommand`].
-pub type Reply<T> = oneshot::Sender<Result<T, DataFailed>>;
+pub type Reply<T> = oneshot::Sender<Result<T, NotDone>>;
 
 /// A command about the objects of a table. The first field is the table's full name.
 #[derive(Debug)]
@@ -99,34 +94,17 @@ pub enum Left {
     Nothing,
 }
 
-/// Why a [`DataCommand`] has no result.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum DataFailed {
-    /// There is no such table.
-    UnknownTable,
-    /// The moment of the earlier pages is not kept any more.
-    SnapshotGone,
-    /// The table or the value does not allow this. Nothing was written.
-    Refused(String),
-    /// The engine or the log has no room now. Nothing was written.
-    Busy(String),
-    /// The cluster cannot serve now. Nothing was written.
-    Unavailable(String),
-    /// Some objects may be written, or all.
-    Unsure(String),
-}
-
 /// What an engine keeps for these commands.
 pub(crate) struct Data {
     scans: Rc<Scans>,
-    /// The number of commands that have their turn.
-    at_work: Cell<usize>,
+    /// Commands take turns, in the order in which they have come.
+    turns: Semaphore,
     pub(crate) snapshots: Snapshots,
 }
 
 impl Data {
     pub(crate) fn new(scans: Rc<Scans>) -> Self {
-        Self { scans, at_work: Cell::new(0), snapshots: Snapshots::default() }
+        Self { scans, turns: Semaphore::new(AT_ONCE_MAX), snapshots: Snapshots::default() }
     }
 }
 
@@ -159,56 +137,34 @@ async fn answer<T>(
     base: &Rc<Base>,
     data: &Data,
     reply: Reply<T>,
-    work: impl Future<Output = Result<T, DataFailed>>,
+    work: impl Future<Output = Result<T, NotDone>>,
 ) {
-    let at_work = &data.at_work;
-    let crowd = || (at_work.get() >= AT_ONCE_MAX).then_some("many requests use tables here");
-    if let Err(busy) = wait_while(base, crowd).await {
-        reply.send(Err(busy)).ok();
+    let turn = base.executor.timeout_at(base.now_ns() + WAIT_MAX_NS, data.turns.acquire());
+    let Ok(_turn) = turn.await else {
+        reply.send(Err(NotDone::Busy("many requests use tables here".to_owned()))).ok();
         return;
-    }
+    };
 
-    at_work.update(|count| count + 1);
     let renewed = tail_lease::renew(base).await;
     // A client that has given up may have written newer values through another engine.
     if !reply.is_closed() {
         let result = match renewed {
             Ok(()) => work.await,
-            Err(error) => Err(DataFailed::Unavailable(error.to_string())),
+            Err(error) => Err(error.into()),
         };
         reply.send(result).ok();
     }
-    at_work.update(|count| count - 1);
-}
-
-/// Waits for a moment while there is a hindrance.
-async fn wait_while(
-    base: &Base,
-    hindrance: impl Fn() -> Option<&'static str>,
-) -> Result<(), DataFailed> {
-    let until_ns = base.now_ns() + WAIT_MAX_NS;
-    while let Some(why) = hindrance() {
-        if base.now_ns() >= until_ns {
-            return Err(DataFailed::Busy(why.to_owned()));
-        }
-        base.executor.sleep(LOOK_EVERY_NS).await;
-    }
-    Ok(())
 }
 
 /// A table as a root uses it that began at `at`.
-fn table_at(base: &Rc<Base>, name: &str, at: SeqNum) -> Result<TableSpec, DataFailed> {
+fn table_at(base: &Rc<Base>, name: &str, at: SeqNum) -> Result<TableSpec, NotDone> {
     check_owner(base, name)?;
-    let (namespace, table) = name.split_once('/').ok_or(DataFailed::UnknownTable)?;
-    base.registry.borrow().table_for(namespace, table, at, at).ok_or(DataFailed::UnknownTable)
+    let spec = |(namespace, table)| base.registry.borrow().table_for(namespace, table, at, at);
+    name.split_once('/').and_then(spec).ok_or_else(|| NotDone::UnknownTable(name.to_owned()))
 }
 
 /// Checks that a table is not an external one of another cluster.
-fn check_owner(base: &Rc<Base>, name: &str) -> Result<(), DataFailed> {
+fn check_owner(base: &Rc<Base>, name: &str) -> Result<(), NotDone> {
     let checked = External::of(base, name).map_or(Ok(()), |table| table.check_owner());
-    checked.map_err(|error| DataFailed::Refused(error.to_string()))
-}
-
-fn unavailable(stop: Halt) -> DataFailed {
-    DataFailed::Unavailable(describe(&stop))
+    checked.map_err(NotDone::refused)
 }

@@ -4,21 +4,18 @@
 //! record of the registry may have come since. That also makes a rollback safe without storing its binary
 //! again, because only such a record can name the binary as unused.
 
-use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use halfmoon_client::{AppendRequest, Appended, LogError};
-use halfmoon_registry::manifest::{Deploy, DropTable, Manifest, Protocol, Undeploy, Version};
+use halfmoon_client::{AppendRequest, Appended};
+use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
-use halfmoon_registry::{Changes, Claim, FunctionName, Registry, names, variables};
-use halfmoon_wire::registry::Deployment;
+use halfmoon_registry::{Changes, Claim, FunctionName, Record, Registry, names, variables};
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
 use halfmoon_wire::{Condition, SeqNum, broken, tag};
 
 use super::external;
-use crate::base::Base;
-use crate::base::{DeployFailed, tail_lease};
+use crate::base::{Base, NotDone, tail_lease};
 use crate::tables::{switching, walls};
 
 /// How long storing a binary may take, in ns.
@@ -60,7 +57,7 @@ pub struct Rollback {
 }
 
 /// The answer to a deployment.
-pub type Deployed = Result<Released, DeployFailed>;
+pub type Deployed = Result<Released, NotDone>;
 
 /// A deployment that is in the log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -75,20 +72,13 @@ pub struct Released {
 
 /// The answer to [`Command::Undeploy`]: a position at which the function is removed. `None` if there has
 /// never been such a function.
-pub type Undeployed = Result<Option<SeqNum>, DeployFailed>;
-
-/// A record of the registry that is about to be appended.
-struct Record {
-    text: Vec<u8>,
-    /// The binaries that it names as unused.
-    unused: Vec<Version>,
-}
+pub type Undeployed = Result<Option<SeqNum>, NotDone>;
 
 /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
 pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
     let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
     if !base.deployments.are_known() {
-        tail_lease::renew(&base).await.map_err(unavailable)?;
+        tail_lease::renew(&base).await?;
     }
 
     let wanted = Deploy {
@@ -112,7 +102,7 @@ pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
     base.state
         .put_binary(version.0, &binary, held.get(), deadline_ns)
         .await
-        .map_err(|error| unavailable(format!("cannot store the binary: {error}")))?;
+        .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))?;
 
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
     release(&base, horizon, prune, |registry| {
@@ -125,7 +115,7 @@ pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
 /// Deploys a version again whose binary is kept.
 pub(crate) async fn roll_back(base: Rc<Base>, rollback: Rollback) -> Deployed {
     // Deployments that went through another engine a moment ago count, too.
-    tail_lease::renew(&base).await.map_err(unavailable)?;
+    tail_lease::renew(&base).await?;
     let wanted = kept_deployment(&base.registry.borrow(), &rollback)?;
     prepare_for(&base, &wanted, true).await?;
 
@@ -135,51 +125,49 @@ pub(crate) async fn roll_back(base: Rc<Base>, rollback: Rollback) -> Deployed {
 
 /// Removes a function, unless it is removed already.
 pub(crate) async fn undeploy(base: Rc<Base>, function: FunctionName) -> Undeployed {
-    tail_lease::renew(&base).await.map_err(unavailable)?;
+    tail_lease::renew(&base).await?;
     if base.registry.borrow().function(&function, SeqNum::MAX).is_none() {
         return Ok(base.registry.borrow().last_version(&function).map(|_| base.log.applied()));
     }
     base.require_version(REMOVALS, "functions are removed").await?;
 
-    let text = serde_json::to_vec(&Undeploy { undeploy: function.to_string() }).map_err(refused)?;
     let appended = append_to_registry(&base, SeqNum::MAX, |registry| {
         let unused = registry.unused_without(&function, base.deployments.versions_kept);
-        Ok((Record { text: text.clone(), unused }, ()))
+        Ok((Record::Undeploy(function.clone()), unused))
     });
-    appended.await.map(|(cursor, ())| Some(cursor))
+    appended.await.map(Some)
 }
 
 /// Removes a table, unless the binary of a deployed function declares it. Returns that function.
 pub(crate) async fn remove_table(
     base: &Base,
     table: &str,
-) -> Result<Option<FunctionName>, DeployFailed> {
+) -> Result<Option<FunctionName>, NotDone> {
     let declarer = base.registry.borrow().declarer(table).cloned();
     if declarer.is_some() || !base.registry.borrow().has_table(table) {
         return Ok(declarer);
     }
 
-    let text = serde_json::to_vec(&DropTable { drop_table: table.to_owned() }).map_err(refused)?;
     let appended = append_to_registry(base, SeqNum::MAX, |registry| {
         if registry.declarer(table).is_some() {
-            return Err(unavailable("a deployment has just declared the table"));
+            return Err(NotDone::unavailable("a deployment has just declared the table"));
         }
-        Ok((Record { text: text.clone(), unused: Vec::new() }, ()))
+        Ok((Record::DropTable(table.to_owned()), Vec::new()))
     });
     appended.await.map(|_| None)
 }
 
 /// Logs who owns an external table.
-pub(crate) async fn log_claim(base: &Base, claim: &Claim) -> Result<(), DeployFailed> {
+pub(crate) async fn log_claim(base: &Base, claim: &Claim) -> Result<(), NotDone> {
     let appended = append_to_registry(base, SeqNum::MAX, |registry| {
-        registry.check_claim(claim).map_err(refused)?;
-        Ok((Record { text: claim.to_bytes(), unused: Vec::new() }, ()))
+        registry.check_claim(claim).map_err(NotDone::refused)?;
+        Ok((Record::Claim(claim.clone()), Vec::new()))
     });
     appended.await.map(drop)
 }
 
 /// Makes the cluster ready for a deployment.
-async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<(), DeployFailed> {
+async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<(), NotDone> {
     if let Some((version, what)) = deploy.manifest.needs() {
         base.require_version(version, what).await?;
     }
@@ -194,7 +182,7 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
         base.require_version(REMOVALS, "functions are removed").await?;
     }
     if deploy.reach.is_some() {
-        walls::raise_for_deployment(base).await.map_err(unavailable)?;
+        walls::raise_for_deployment(base).await.map_err(NotDone::unavailable)?;
     }
 
     if deploy.manifest.tables.iter().any(|table| table.store.is_some()) {
@@ -205,7 +193,7 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
     // safe point to move on. So the tables are made ready before the deployment holds the safe point.
     for table in deploy.manifest.tables.iter().filter(|table| table.transactional) {
         let table = names::table(&deploy.namespace, &table.name);
-        switching::ready_for_transactions(base, &table).await.map_err(unavailable)?;
+        switching::ready_for_transactions(base, &table).await.map_err(NotDone::unavailable)?;
     }
     Ok(())
 }
@@ -215,76 +203,83 @@ async fn release(
     base: &Base,
     horizon: SeqNum,
     prune: bool,
-    wanted: impl Fn(&Registry) -> Result<Deploy, DeployFailed>,
+    wanted: impl Fn(&Registry) -> Result<Deploy, NotDone>,
 ) -> Deployed {
+    let mut last = None;
     let appended = append_to_registry(base, horizon, |registry| {
         let wanted = wanted(registry)?;
         let changes = registry.changes(&wanted);
         let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
         let deploy = Deploy { time_s: Some((base.clock_ns)() / 1_000_000_000), removes, ..wanted };
 
-        registry.check(&deploy).map_err(refused)?;
-        let text = deploy.to_bytes().map_err(refused)?;
+        registry.check(&deploy).map_err(NotDone::refused)?;
         let unused = registry.unused_after(&deploy, base.deployments.versions_kept);
-        Ok((Record { text, unused }, (deploy, changes)))
+        last = Some((deploy.clone(), changes));
+        Ok((Record::Deploy(deploy), unused))
     });
-    appended.await.map(|(cursor, (deploy, changes))| Released { cursor, deploy, changes })
+    let cursor = appended.await?;
+    let (deploy, changes) = last.expect("a record was made before it was appended");
+    Ok(Released { cursor, deploy, changes })
 }
 
-/// Appends the record that `make` returns. If another record comes first, `make` is asked again. Returns
-/// the position, and what `make` has returned beside the record.
-async fn append_to_registry<T>(
+/// Appends the record that `make` returns, with the binaries that it names as unused. If another record comes
+/// first, `make` is asked again. Returns the position.
+async fn append_to_registry(
     base: &Base,
     horizon: SeqNum,
-    make: impl Fn(&Registry) -> Result<(Record, T), DeployFailed>,
-) -> Result<(SeqNum, T), DeployFailed> {
-    for _ in 0..TRIES_MAX {
-        let after = base.log.applied();
-        let (Record { text, unused }, made) = make(&base.registry.borrow())?;
-        let unused = unused.into_iter().map(|version| version.0).collect();
-        let request = AppendRequest {
-            horizon,
-            conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
-            tags: &[tag::registry()],
-            payload: &Deployment { unused, text: &text }.encode(),
-        };
+    mut make: impl FnMut(&Registry) -> Result<(Record, Vec<Version>), NotDone>,
+) -> Result<SeqNum, NotDone> {
+    let append = async || {
+        let (record, unused) = make(&base.registry.borrow())?;
+        try_append(base, horizon, &record, &unused).await
+    };
+    let seq = base.append_until_first(TRIES_MAX, append).await?;
+    seq.ok_or_else(|| NotDone::unavailable("other deployments came first each time"))
+}
 
-        match base.log.append(&request).await {
-            Ok(Appended::At(seq)) => return Ok((seq, made)),
-            Ok(Appended::Conflict { .. }) => {}
-            Ok(other) => return Err(unavailable(format!("the log refused it: {other:?}"))),
-            Err(error @ LogError::Unknown) => {
-                return Err(DeployFailed::Unsure(error.to_string()));
-            }
-            Err(error) => return Err(unavailable(error)),
-        }
+/// Appends a record, and returns its position. `None`: the log has a record of the registry that this engine
+/// had not applied.
+pub(super) async fn try_append(
+    base: &Base,
+    horizon: SeqNum,
+    record: &Record,
+    unused: &[Version],
+) -> Result<Option<SeqNum>, NotDone> {
+    let request = AppendRequest {
+        horizon,
+        conditions: &[Condition::NothingAfter { tag: tag::registry(), after: base.log.applied() }],
+        tags: &[tag::registry()],
+        payload: &record.encode(unused).map_err(NotDone::refused)?,
+    };
+    match base.log.append(&request).await? {
+        Appended::At(seq) => Ok(Some(seq)),
+        Appended::Conflict { .. } => Ok(None),
+        other @ (Appended::Gap { .. }
+        | Appended::RootGone { .. }
+        | Appended::Evicted
+        | Appended::Invalid) => Err(NotDone::unavailable(format!("the log refused it: {other:?}"))),
     }
-    Err(unavailable("other deployments came first each time"))
 }
 
 /// The deployment that a rollback asks for, with the reach of the rollback.
-fn kept_deployment(registry: &Registry, rollback: &Rollback) -> Result<Deploy, DeployFailed> {
+fn kept_deployment(registry: &Registry, rollback: &Rollback) -> Result<Deploy, NotDone> {
     let Rollback { namespace, version, reach, may_publish } = rollback;
     let mut fitting = registry.releases().map(|release| &release.deploy).filter(|deploy| {
         deploy.namespace == *namespace && deploy.version.to_string().starts_with(version)
     });
     match (fitting.next(), fitting.next()) {
-        (Some(deploy), None) if !may_publish && deploy.manifest.public_webhook().is_some() => Err(
-            refused("this version has a public webhook, so the token needs the right `publish`"),
-        ),
+        (Some(deploy), None) if !may_publish && deploy.manifest.public_webhook().is_some() => {
+            Err(NotDone::refused(
+                "this version has a public webhook, so the token needs the right `publish`",
+            ))
+        }
         (Some(deploy), None) => Ok(Deploy { reach: reach.clone(), ..deploy.clone() }),
-        (Some(_), Some(_)) => Err(refused(format!("several versions begin with {version}"))),
-        (None, _) => Err(refused(format!(
+        (Some(_), Some(_)) => {
+            Err(NotDone::refused(format!("several versions begin with {version}")))
+        }
+        (None, _) => Err(NotDone::refused(format!(
             "the namespace {namespace} keeps no version {version}; `halfmoon versions` lists those that are \
              kept"
         ))),
     }
-}
-
-fn unavailable(why: impl Display) -> DeployFailed {
-    DeployFailed::Unavailable(why.to_string())
-}
-
-fn refused(why: impl Display) -> DeployFailed {
-    DeployFailed::Refused(why.to_string())
 }

@@ -29,10 +29,9 @@ use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
 use halfmoon_wire::version::SWITCHING;
 use halfmoon_wire::{Evict, Incarnation, NodeId, SeqNum};
 
-use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt, OpsError};
-use crate::base::tail_lease;
 use crate::base::tree::Tree;
+use crate::base::{Base, NotDone, tail_lease};
 use auto::{Choices, ChosenSwitch};
 pub(crate) use show::describe;
 use table_state::{TableState, before_switch, changed_state, table_state};
@@ -83,23 +82,6 @@ struct LastChange {
     seq: SeqNum,
     /// When this engine saw the change, in ns.
     seen_ns: u64,
-}
-
-/// Why an operator's decision was not logged.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum SetFailed {
-    /// There is no such table.
-    #[error("there is no such table")]
-    Unknown,
-    /// The table cannot have this protocol.
-    #[error("{0}")]
-    Refused(String),
-    /// The cluster cannot take the decision now.
-    #[error("{0}")]
-    Unavailable(String),
-    /// The change may be in the log, or may still get there.
-    #[error("{0}")]
-    Unsure(String),
 }
 
 impl Switches {
@@ -306,41 +288,41 @@ pub(crate) async fn set(
     base: &Rc<Base>,
     table: &str,
     policy: LoggingPolicy,
-) -> Result<(), SetFailed> {
-    let unavailable = |why: &dyn std::fmt::Display| SetFailed::Unavailable(why.to_string());
-    tail_lease::renew(base).await.map_err(|error| unavailable(&error))?;
+) -> Result<(), NotDone> {
+    tail_lease::renew(base).await?;
+    let set = base.append_until_first(TRIES_MAX, || try_set(base, table, policy)).await?;
+    set.ok_or_else(|| NotDone::unavailable("others deploy or decide all the time"))
+}
 
-    for _ in 0..TRIES_MAX {
-        let declared = base.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
-        let Some(state) = table_state(base, table) else { return Err(refusal(&declared)) };
-
-        if !base.log.is_version_active(SWITCHING) {
-            let why = "some nodes run an older release, or did so a moment ago; tables can be switched \
-                once all of them run this one";
-            return Err(unavailable(&why));
-        }
-
-        // A repeated request leaves the switch to the engine that is at work on it.
-        if state.phase.is_switching() && state.change.policy == policy {
-            return Ok(());
-        }
-
-        let upto = state.upto;
-        let mut next = state.change_by(base);
-        next.policy = policy;
-        next.takeovers = 0;
-        match change(&ops(base), upto, &next).await {
-            Ok(true) => return Ok(()),
-            Ok(false) => base.executor.sleep(base.backoff_ns(1)).await,
-            Err(stop) => return Err(SetFailed::Unsure(stop.to_string())),
-        }
+/// `None`: a deployment or another decision has come first.
+async fn try_set(
+    base: &Rc<Base>,
+    table: &str,
+    policy: LoggingPolicy,
+) -> Result<Option<()>, NotDone> {
+    let declared = base.registry.borrow().declared(table);
+    let declared = declared.ok_or_else(|| NotDone::UnknownTable(table.to_owned()))?;
+    let state = table_state(base, table).ok_or_else(|| refusal(&declared))?;
+    if !base.log.is_version_active(SWITCHING) {
+        return Err(NotDone::unavailable(
+            "some nodes run an older release, or did so a moment ago; tables can be switched once all of \
+             them run this one",
+        ));
     }
-    Err(unavailable(&"others deploy or decide all the time"))
+
+    // A repeated request leaves the switch to the engine that is at work on it.
+    if state.phase.is_switching() && state.change.policy == policy {
+        return Ok(Some(()));
+    }
+
+    let upto = state.upto;
+    let next = Transition { policy, takeovers: 0, ..state.change_by(base) };
+    Ok(change(&ops(base), upto, &next).await.map_err(NotDone::unsure)?.then_some(()))
 }
 
 /// Makes sure that transactions can use a table, which needs `halfmoon-read` for that. If the system has
 /// chosen another protocol, this switches the table back, and waits until that is done.
-pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Result<(), SetFailed> {
+pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Result<(), NotDone> {
     let needs_switch_back = |state: TableState| state.is_by_system() && state.phase != Phase::Read;
     if !table_state(base, table).is_some_and(needs_switch_back) {
         return Ok(());
@@ -352,7 +334,7 @@ pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Resu
         if base.now_ns() >= deadline_ns {
             let why =
                 format!("table {table} is still being switched to halfmoon-read; deploy again");
-            return Err(SetFailed::Unavailable(why));
+            return Err(NotDone::Unavailable(why));
         }
         base.executor.sleep(CHECK_SOON_NS).await;
     }
@@ -360,7 +342,7 @@ pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Resu
 }
 
 /// Why the protocol of a table cannot change.
-fn refusal(declared: &TableSpec) -> SetFailed {
+fn refusal(declared: &TableSpec) -> NotDone {
     let why = if declared.is_external {
         "a table in a store keeps its protocol"
     } else if declared.transactional {
@@ -368,7 +350,7 @@ fn refusal(declared: &TableSpec) -> SetFailed {
     } else {
         "only tables that are logged by halfmoon-read or halfmoon-write can be switched"
     };
-    SetFailed::Refused(why.to_owned())
+    NotDone::Refused(why.to_owned())
 }
 
 /// Whether an error is an outage, after which a switch goes on.

@@ -2,20 +2,19 @@
 
 use std::rc::Rc;
 
-use halfmoon_client::{AppendRequest, LogError};
-use halfmoon_registry::walls::RECORD;
+use halfmoon_registry::Record;
 use halfmoon_wire::version::WALLS;
-use halfmoon_wire::{Condition, SeqNum, broken, tag};
+use halfmoon_wire::{SeqNum, broken};
 
-use crate::base::Base;
-use crate::base::{AGREE_WITHIN_NS, TRY_EVERY_NS};
+use super::releasing;
+use crate::base::{AGREE_WITHIN_NS, Base, NotDone, TRY_EVERY_NS};
 
 /// The pause between two tries to raise the walls in the background, in ns. Each one may ask the metadata store.
 const CHECK_EVERY_NS: u64 = 5_000_000_000;
 
 /// Raises the walls for a deployment that has a reach. If nodes of an older release keep them down, the
 /// deployment is made all the same, and [`raise_after_upgrade`] raises them later.
-pub(crate) async fn raise_for_deployment(base: &Base) -> Result<(), LogError> {
+pub(crate) async fn raise_for_deployment(base: &Base) -> Result<(), NotDone> {
     let until_ns = base.now_ns() + AGREE_WITHIN_NS;
     while !try_raise(base).await? {
         if base.now_ns() >= until_ns {
@@ -41,19 +40,12 @@ pub(crate) async fn raise_after_upgrade(base: Rc<Base>) {
     }
 }
 
-/// Appends [`RECORD`], if it is missing and all nodes know it. Returns whether the registry has it.
-async fn try_raise(base: &Base) -> Result<bool, LogError> {
+/// Appends [`Record::Walls`], if it is missing and all nodes know it. Returns whether the registry has it.
+async fn try_raise(base: &Base) -> Result<bool, NotDone> {
     let has_walls = || base.registry.borrow().has_walls();
     if !has_walls() && (base.log.is_version_active(WALLS) || broken!(WallsBeforeUpgrade)) {
         // Another engine may append the record at the same time. The condition lets only one of them in.
-        let after = base.log.applied();
-        let request = AppendRequest {
-            horizon: SeqNum::MAX,
-            conditions: &[Condition::NothingAfter { tag: tag::registry(), after }],
-            tags: &[tag::registry()],
-            payload: RECORD,
-        };
-        base.log.append(&request).await?;
+        releasing::try_append(base, SeqNum::MAX, &Record::Walls, &[]).await?;
     }
     Ok(has_walls())
 }

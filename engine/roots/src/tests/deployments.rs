@@ -4,7 +4,7 @@ use halfmoon_registry::manifest::Version;
 use tokio::sync::oneshot;
 
 use crate::carry_out;
-use crate::command::{Command, DeployFailed, Deployed};
+use crate::command::{Command, Deployed, NotDone};
 use crate::testing::{ROUNDS_MAX, TestEngine, deployment};
 
 const MANIFEST: &[u8] = br#"{"functions":[{"name":"f"}]}"#;
@@ -51,7 +51,7 @@ pub(super) fn a_late_deployment_is_refused() {
         };
 
         if is_late {
-            assert!(matches!(deployed, Err(DeployFailed::Unavailable(_))), "{deployed:?}");
+            assert!(matches!(deployed, Err(NotDone::Unavailable(_))), "{deployed:?}");
         } else {
             assert!(deployed.is_ok(), "{deployed:?}");
         }

@@ -16,15 +16,14 @@ use halfmoon_registry::Owner;
 use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
 
-use crate::SetFailed;
 use crate::base::secrets::Change;
 use crate::base::stores::contract::{
     Action, Answer, Answering, Rank, Request, Row, Store, StoreError,
 };
 use crate::base::stores::memory::Memory;
 use crate::base::stores::{External, StoreParts, conformance};
-use crate::command::{Command, DeployFailed, Deployed, Invoke, Invoked, Resumed, RootStatus, Wait};
-use crate::tables::data::{DataCommand, DataFailed, Moment, Reply, Scan};
+use crate::command::{Command, Deployed, Invoke, Invoked, NotDone, Resumed, RootStatus, Wait};
+use crate::tables::data::{DataCommand, Moment, Reply, Scan};
 use crate::tables::scans;
 use crate::testing::{Scripted, TestEngine, deployment};
 
@@ -152,11 +151,11 @@ impl Cluster {
         self.engine.ask(|reply| Command::Deploy(deployment(manifest, manifest), reply))
     }
 
-    fn adopt(&mut self, table: &str) -> Result<u32, SetFailed> {
+    fn adopt(&mut self, table: &str) -> Result<u32, NotDone> {
         self.engine.ask(|reply| Command::Adopt(table.to_owned(), AdoptQuery::default(), reply))
     }
 
-    fn accept_loss(&mut self, table: &str) -> Result<u32, SetFailed> {
+    fn accept_loss(&mut self, table: &str) -> Result<u32, NotDone> {
         let query = AdoptQuery { accept_loss: true };
         self.engine.ask(|reply| Command::Adopt(table.to_owned(), query, reply))
     }
@@ -182,16 +181,11 @@ impl Cluster {
         engine.world.start_sequencer();
     }
 
-    fn data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Result<T, DataFailed> {
+    fn data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Result<T, NotDone> {
         self.engine.ask(|reply| Command::Data(Box::new(command(reply))))
     }
 
-    fn try_put(
-        &mut self,
-        table: &str,
-        key: &str,
-        value: Option<&[u8]>,
-    ) -> Result<SeqNum, DataFailed> {
+    fn try_put(&mut self, table: &str, key: &str, value: Option<&[u8]>) -> Result<SeqNum, NotDone> {
         let object = Object { key: key.into(), value: value.map(Vec::from) };
         self.data(|reply| DataCommand::Write(table.to_owned(), vec![object], reply))
     }
@@ -272,7 +266,7 @@ pub(super) fn objects_move_to_the_store_and_deletions_follow() {
     }
 
     let refused = cluster.try_put(LOG, "a", Some(DELETION));
-    assert!(matches!(refused, Err(DataFailed::Refused(_))), "{refused:?}");
+    assert!(matches!(refused, Err(NotDone::Refused(_))), "{refused:?}");
 }
 
 #[test]
@@ -465,7 +459,7 @@ pub(super) fn a_store_that_has_gone_back_is_refused() {
         let read = async move { External::of(&engine.base, table).unwrap().get_cell(b"a").await };
         let error = cluster.engine.world.run(read).err().expect("an old value is read");
         assert!(error.to_string().contains("gone back"), "{error}");
-        assert!(matches!(cluster.try_put(table, "a", Some(b"3")), Err(DataFailed::Refused(_))));
+        assert!(matches!(cluster.try_put(table, "a", Some(b"3")), Err(NotDone::Refused(_))));
     }
     let problems = cluster.engine.ask(Command::Describe).problems;
     assert!(
@@ -499,7 +493,7 @@ fn an_operator_can_accept_that_a_store_has_gone_back() {
 
         for (table, b) in [(LOG, Some("b=kept")), (CELLS, None)] {
             cluster.until_problem(table, true);
-            assert!(matches!(cluster.adopt(table), Err(SetFailed::Refused(_))));
+            assert!(matches!(cluster.adopt(table), Err(NotDone::Refused(_))));
             assert_eq!(
                 [cluster.accept_loss(table), cluster.accept_loss(table)],
                 [Ok(era), Ok(era)]
@@ -531,7 +525,7 @@ pub(super) fn a_restored_cluster_adopts_the_newest_value_of_each_object() {
         cluster.as_first(table, Action::Prune { floor, below: Rank::at(1, floor) });
 
         let refused = cluster.try_put(table, "a", Some(b"1"));
-        assert!(matches!(refused, Err(DataFailed::Refused(_))), "{refused:?}");
+        assert!(matches!(refused, Err(NotDone::Refused(_))), "{refused:?}");
         assert_eq!([cluster.adopt(table), cluster.adopt(table)], [Ok(2), Ok(2)]);
     }
 
@@ -579,9 +573,12 @@ pub(super) fn a_store_that_lacks_evicted_objects_is_not_adopted() {
     cluster.tend(LOG);
 
     let mut cluster = Cluster { database: Rc::new(earlier), ..cluster }.restored();
-    assert!(matches!(cluster.adopt(LOG), Err(SetFailed::Refused(why)) if why.contains("older")));
-    assert!(matches!(cluster.adopt("default/own"), Err(SetFailed::Refused(_))));
-    assert_eq!(cluster.adopt("default/none"), Err(SetFailed::Unknown));
+    assert!(matches!(cluster.adopt(LOG), Err(NotDone::Refused(why)) if why.contains("older")));
+    assert!(matches!(cluster.adopt("default/own"), Err(NotDone::Refused(_))));
+    assert_eq!(
+        cluster.adopt("default/none"),
+        Err(NotDone::UnknownTable("default/none".to_owned()))
+    );
 }
 
 #[test]
@@ -624,14 +621,14 @@ fn a_second_cluster_is_refused_until_it_adopts_and_then_the_first_one_is() {
     let mut second = Cluster::undeployed(2, Rc::clone(&first.database));
     for table in [LOG, CELLS] {
         let refused = second.deploy(MANIFEST).err();
-        assert!(matches!(refused, Some(DeployFailed::Refused(why)) if why.contains(table)));
+        assert!(matches!(refused, Some(NotDone::Refused(why)) if why.contains(table)));
         assert_eq!(second.adopt(table), Ok(2));
     }
     second.deploy(MANIFEST).unwrap();
     assert_eq!(second.objects(CELLS), ["a=1"]);
 
     first.until_problem(LOG, true);
-    assert!(matches!(first.try_put(LOG, "a", None), Err(DataFailed::Refused(_))));
+    assert!(matches!(first.try_put(LOG, "a", None), Err(NotDone::Refused(_))));
 }
 
 #[test]
@@ -646,14 +643,14 @@ fn a_table_keeps_its_store() {
         let manifest = format!(r#"{{"functions":[{{"name":"f"}}],"tables":[{table}]}}"#);
         let refused = cluster.deploy(manifest.as_bytes()).err();
         assert!(
-            matches!(&refused, Some(DeployFailed::Refused(why)) if why.contains(words)),
+            matches!(&refused, Some(NotDone::Refused(why)) if why.contains(words)),
             "{refused:?}"
         );
     }
 
     let policy = halfmoon_wire::transition::LoggingPolicy::Write;
     let set = cluster.engine.ask(|reply| Command::SetTable(LOG.to_owned(), policy, reply));
-    assert!(matches!(set, Err(SetFailed::Refused(_))), "{set:?}");
+    assert!(matches!(set, Err(NotDone::Refused(_))), "{set:?}");
 }
 
 #[test]
@@ -670,7 +667,7 @@ fn a_dropped_table_is_renewed_and_earlier_calls_do_not_use_it() {
         cluster.put(LOG, "old", "1");
         let wanted = manifest(&format!(r#",{{"name":"log",{more}}}"#));
         let refused = cluster.deploy(&wanted);
-        assert!(matches!(&refused, Err(DeployFailed::Refused(why)) if why.contains("table drop")));
+        assert!(matches!(&refused, Err(NotDone::Refused(why)) if why.contains("table drop")));
 
         // This call does not get beyond its first write for now.
         cluster.database.is_full.set(true);

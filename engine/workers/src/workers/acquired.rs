@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Data, Invoke, Outcome, RunsAs, SendError, Slot};
 use halfmoon_host::operation::{Message, Operation};
-use halfmoon_host::sync::{self, Notify};
+use halfmoon_host::sync::Notify;
 use halfmoon_host::value::Value;
 use halfmoon_host::{
     AcquireError, Acquiring, Arena, Host, Invocation, ROOM_WITHIN_NS, ValueAnswer, Worker,
@@ -19,6 +19,7 @@ use halfmoon_host::{
 };
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, memory};
+use tokio::sync::oneshot;
 
 use super::arena::WorkerArena;
 use super::buffers::WorkerBuffers;
@@ -86,7 +87,7 @@ impl Workers {
 
         let ticket = Ticket(self.next_ticket.get());
         self.next_ticket.set(ticket.0 + 1);
-        let (answer, answered) = sync::slot();
+        let (answer, answered) = oneshot::channel();
         let pending = PendingRequest { version, is_root, answer };
         self.requests.borrow_mut().insert(ticket, pending);
 

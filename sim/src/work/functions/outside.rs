@@ -3,8 +3,8 @@
 
 use halfmoon_api::objects::Object;
 use halfmoon_roots::carry_out;
-use halfmoon_roots::command::Command;
-use halfmoon_roots::data::{DataCommand, DataFailed, Moment, Page, Reply, Scan, Snapshot};
+use halfmoon_roots::command::{Command, NotDone};
+use halfmoon_roots::data::{DataCommand, Moment, Page, Reply, Scan, Snapshot};
 use halfmoon_wire::InstanceId;
 use tokio::sync::oneshot;
 
@@ -180,7 +180,7 @@ impl Client {
             let command = DataCommand::Scan(SHARED.to_owned(), scan.clone(), reply);
             carry_out(&self.engine, Command::Data(Box::new(command)), |_| {});
             match answer.await.ok()? {
-                Err(DataFailed::Busy(_) | DataFailed::Unavailable(_)) => self.pause().await,
+                Err(NotDone::Busy(_) | NotDone::Unavailable(_)) => self.pause().await,
                 page => return page.ok(),
             }
         }
@@ -195,7 +195,7 @@ impl Client {
     }
 
     async fn ask_data<T>(&mut self, command: impl FnOnce(Reply<T>) -> DataCommand) -> Option<T> {
-        let answer: Result<T, DataFailed> =
+        let answer: Result<T, NotDone> =
             self.ask(|reply| Command::Data(Box::new(command(reply)))).await?;
         answer.ok()
     }

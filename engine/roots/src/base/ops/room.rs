@@ -30,7 +30,7 @@ impl EngineOps {
                 let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
                 self.tree.batch_room.set(Some(left));
             }
-            return Ok(Room::Own(self.base.scratch.borrow(&self.base.executor, len).await));
+            return Ok(Room::Own(self.base.scratch.borrow(len).await));
         };
 
         let until_ns = self.base.now_ns() + ROOM_WITHIN_NS;

@@ -10,7 +10,7 @@ use halfmoon_wire::{SeqNum, broken};
 
 use super::External;
 use super::contract::Action;
-use crate::base::is_log_crowded;
+use crate::base::Fullness;
 use crate::base::ops::{Halt, batch_ops};
 
 /// What an engine knows of how far the stores have come. The number of external tables bounds it.
@@ -58,7 +58,7 @@ impl External<'_> {
     /// Brings the log up to a store that has counted this many exports. Puts of cells are not counted,
     /// because they would all wait for one row. An export without rows stands for them.
     pub(crate) async fn note_progress(&self, mut exports: u64) -> Result<(), Halt> {
-        if is_log_crowded(self.base) {
+        if self.base.fullness() >= Fullness::Crowded {
             return Ok(());
         }
 

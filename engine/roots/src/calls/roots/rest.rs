@@ -227,7 +227,7 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
     }
     // Deployments that went through another engine a moment ago count, too.
     if let Err(error) = tail_lease::renew(&calls.base).await {
-        return Resumed::Unavailable(error.to_string());
+        return Resumed::NotDone(error.into());
     }
 
     // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
@@ -241,7 +241,7 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
         let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
         let is_current = choice == Choice::Current;
         if let Err(stop) = root::choose_version(&ops, root.id, is_current).await {
-            return Resumed::Unavailable(stop.to_string());
+            return Resumed::NotDone(stop.into());
         }
     }
 

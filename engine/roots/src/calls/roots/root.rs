@@ -12,7 +12,7 @@ use halfmoon_protocol::payload::{Init, Seed};
 use halfmoon_protocol::root::{Request, Requested};
 use halfmoon_registry::FunctionName;
 use halfmoon_wire::{InstanceId, RunId, SeqNum, broken, tag};
-use tokio::sync::oneshot;
+use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
@@ -116,8 +116,8 @@ pub(crate) struct Root {
     pub(super) cancel: Notify,
     /// Tells the present attempt that the root holds a log which fills up.
     pub(super) pressed: Notify,
-    /// Whether the root is being suspended or resumed. The one waits for the other.
-    pub(crate) is_being_changed: Cell<bool>,
+    /// Has one permit, which whoever suspends or resumes the root holds.
+    pub(crate) change: Semaphore,
     /// Whether the root has left this engine because it was suspended.
     pub(super) has_slept: Cell<bool>,
 
@@ -196,7 +196,7 @@ impl Root {
             life: RefCell::default(),
             cancel: Notify::default(),
             pressed: Notify::default(),
-            is_being_changed: Cell::new(false),
+            change: Semaphore::new(1),
             has_slept: Cell::new(false),
 
             waiters: RefCell::default(),

@@ -21,9 +21,9 @@ use halfmoon_wire::{SeqNum, broken};
 use super::attempts::settle;
 use super::rest::{holds_for_long, is_long_rest, raise_horizon};
 use super::{Root, Whereabouts, surplus};
-use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::tree::Pressure;
+use crate::base::{Base, Fullness};
 use crate::calls::messages::{Invoked, Wait};
 use crate::calls::{Calls, sleepers};
 
@@ -40,11 +40,10 @@ pub(super) const HOLDS_LOG: &str =
 
 /// Presses the roots that hold a log which fills up. Call this a few times a second.
 pub(crate) fn relieve_log(calls: &Calls) {
-    let places = calls.base.log.places();
-    let pressure = match places.taken.saturating_mul(4).checked_div(places.max) {
-        None | Some(0..2) => Pressure::None,
-        Some(2) => Pressure::Checkpoint,
-        Some(3..) => Pressure::Leave,
+    let pressure = match calls.base.fullness() {
+        Fullness::Roomy => Pressure::None,
+        Fullness::Crowded => Pressure::Checkpoint,
+        Fullness::NearlyFull | Fullness::Full => Pressure::Leave,
     };
     calls.surplus.is_pressed.set(pressure > Pressure::None);
     if pressure == Pressure::None {
@@ -92,16 +91,14 @@ pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
     let has_callers = || root.waiters.borrow().iter().any(|(_, reply)| !reply.is_closed());
     let wants_to_leave =
         pressure() > Pressure::None || (is_long_rest(&calls.base, root) && !has_callers());
-    if !root.life.borrow().is_resting() || root.is_being_changed.replace(true) {
-        return false;
-    }
+    let turn = root.change.try_acquire().ok().filter(|_| root.life.borrow().is_resting());
+    let Some(_turn) = turn else { return false };
 
     let mut has_left = wants_to_leave && suspend(calls, root, Journals::Whole).await;
     if !has_left && (pressure() > Pressure::None || holds_for_long(&calls.base, root)) {
         raise_horizon(&calls.base, root).await;
         has_left = pressure() == Pressure::Leave && give_up(calls, root).await;
     }
-    root.is_being_changed.set(false);
     has_left
 }
 

@@ -21,7 +21,7 @@ pub(crate) async fn cancel_child(
     let look = Look::new(base);
     let is_running = detached::is_running_child(&look.ops, parent, child, look.at()).await;
     if is_running.map_err(|stop| stop.to_string())? {
-        requests::cancel(base, child, false).await?;
+        requests::cancel(base, child, false).await.map_err(|why| why.to_string())?;
     }
     Ok(())
 }

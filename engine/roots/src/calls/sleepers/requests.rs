@@ -8,7 +8,7 @@ use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
-use halfmoon_protocol::{Object, Stop, watch};
+use halfmoon_protocol::{Object, watch};
 use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
@@ -16,7 +16,7 @@ use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::Rest;
 
 use crate::base::ops::Halt;
-use crate::base::{Base, Look, tail_lease};
+use crate::base::{Base, Look, NotDone, tail_lease};
 use crate::calls::messages::{Choice, Resolve, Resolved, Resumed};
 
 /// How often a request is tried while other records get in its way.
@@ -24,13 +24,13 @@ const TRIES_MAX: u32 = 16;
 
 /// Logs a request to cancel a root, whether it is suspended or not. A function that waits is told at a wait,
 /// unless `force` is set. Returns how the root is cancelled.
-pub(crate) async fn cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Cancel, String> {
-    for _ in 0..TRIES_MAX {
-        if let Some(how) = try_cancel(base, id, force).await.map_err(|stop| stop.to_string())? {
-            return Ok(how);
-        }
-    }
-    Err("the invocation was woken or suspended at each try".to_owned())
+pub(crate) async fn cancel(
+    base: &Rc<Base>,
+    id: InstanceId,
+    force: bool,
+) -> Result<Cancel, NotDone> {
+    let how = base.append_until_first(TRIES_MAX, || try_cancel(base, id, force)).await?;
+    how.ok_or_else(|| NotDone::unavailable("the invocation was woken or suspended at each try"))
 }
 
 /// `None`: the root was woken or suspended meanwhile.
@@ -66,9 +66,9 @@ fn waits(base: &Base, init: &Init) -> bool {
 pub(crate) async fn resume(base: &Rc<Base>, id: InstanceId, choice: Option<Choice>) -> Resumed {
     // Deployments that went through another engine a moment ago count, too.
     if let Err(error) = tail_lease::renew(base).await {
-        return Resumed::Unavailable(error.to_string());
+        return Resumed::NotDone(error.into());
     }
-    try_resume(base, id, choice).await.unwrap_or_else(|stop| Resumed::Unavailable(stop.to_string()))
+    try_resume(base, id, choice).await.unwrap_or_else(|stop| Resumed::NotDone(stop.into()))
 }
 
 async fn try_resume(
@@ -94,9 +94,9 @@ async fn try_resume(
     };
     Ok(match look.wake(base, asleep, Reason::Resumed { current }).await? {
         Woke::Yes => Resumed::Yes,
-        Woke::Early | Woke::Lost => Resumed::Unavailable(
-            "the next attempt has just begun; send the request again".to_owned(),
-        ),
+        Woke::Early | Woke::Lost => Resumed::NotDone(NotDone::unavailable(
+            "the next attempt has just begun; send the request again",
+        )),
     })
 }
 
@@ -114,22 +114,27 @@ pub(crate) async fn resolve(base: &Rc<Base>, request: Resolve) -> Resolved {
     }
 
     let (promise, value) = (Object { table, key }, Value::from(value));
-    for _ in 0..TRIES_MAX {
+    let try_resolve = async || {
         let look = Look::new(base);
-        match watch::resolve(&look.ops, &promise, &value, look.at()).await {
-            Ok(watch::Resolved::At(cursor)) => return Resolved::Yes { cursor },
-            Ok(watch::Resolved::Before(first)) => {
+        Ok(match watch::resolve(&look.ops, &promise, &value, look.at()).await? {
+            watch::Resolved::At(cursor) => Some(Resolved::Yes { cursor }),
+            watch::Resolved::Before(first) => {
                 let is_same = first.value.is_some_and(|first| first.bytes() == value.bytes());
-                return if is_same {
+                Some(if is_same {
                     Resolved::Yes { cursor: first.seq }
                 } else {
                     Resolved::Otherwise
-                };
+                })
             }
-            Ok(watch::Resolved::Again) => {}
-            Err(Stop::Ops(error)) => return Resolved::Unsure(error.to_string()),
-            Err(stop) => return Resolved::Unavailable(stop.to_string()),
+            watch::Resolved::Again => None,
+        })
+    };
+    match base.append_until_first(TRIES_MAX, try_resolve).await {
+        Ok(Some(resolved)) => resolved,
+        Ok(None) => {
+            Resolved::Unavailable("other writes of the object came first each time".to_owned())
         }
+        Err(Halt::Ops(error)) => Resolved::Unsure(error.to_string()),
+        Err(stop) => Resolved::Unavailable(stop.to_string()),
     }
-    Resolved::Unavailable("other writes of the object came first each time".to_owned())
 }

@@ -8,9 +8,9 @@ use halfmoon_protocol::{Stop, TableSpec, outside};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::{SeqNum, payload, scan};
 
-use super::{Data, DataFailed, Moment, Page, Scan, Snapshot, table_at, unavailable};
-use crate::base::Base;
+use super::{Data, Moment, Page, Scan, Snapshot, table_at};
 use crate::base::ops::{EngineOps, Halt, OpsError, batch_ops};
+use crate::base::{Base, NotDone};
 use crate::tables::scans::{self, Scans};
 
 /// A page ends once its values have this many bytes.
@@ -25,10 +25,10 @@ pub(super) async fn get(
     base: &Rc<Base>,
     table: &str,
     key: Vec<u8>,
-) -> Result<Option<Vec<u8>>, DataFailed> {
+) -> Result<Option<Vec<u8>>, NotDone> {
     let held = base.hold(base.log.applied());
     let table = table_at(base, table, held.get())?;
-    read(&batch_ops(base, usize::MAX), &table, &key, held.get()).await.map_err(unavailable)
+    read(&batch_ops(base, usize::MAX), &table, &key, held.get()).await.map_err(NotDone::from)
 }
 
 pub(super) async fn scan(
@@ -36,7 +36,7 @@ pub(super) async fn scan(
     data: &Data,
     table: &str,
     scan: Scan,
-) -> Result<Page, DataFailed> {
+) -> Result<Page, NotDone> {
     let applied = base.log.applied();
     let snapshot = match scan.moment {
         Moment::Kept if is_transactional(&table_at(base, table, applied)?) => {
@@ -46,7 +46,7 @@ pub(super) async fn scan(
         // The position comes from a client, and may be of another table or cluster.
         Moment::Of(snapshot) => {
             if snapshot.at > applied || !is_transactional(&table_at(base, table, snapshot.at)?) {
-                return Err(DataFailed::SnapshotGone);
+                return Err(NotDone::SnapshotGone);
             }
             snapshot
         }
@@ -77,7 +77,7 @@ async fn page(
     name: &str,
     scan: &Scan,
     at: SeqNum,
-) -> Result<Page, DataFailed> {
+) -> Result<Page, NotDone> {
     let _held = base.hold(at);
     let table = table_at(base, name, at)?;
     let range = scan::range(&scan.prefix, scan.after.as_deref());
@@ -86,7 +86,7 @@ async fn page(
     }
 
     let found = scans::list(base, scans, &table, &range.start[..]..&range.end[..], at).await;
-    let found = found.map_err(|error| unavailable(Stop::Ops(error)))?;
+    let found = found.map_err(Stop::Ops)?;
     let next = scans::last_looked_at(&found.end, &range.end);
     let keys: Vec<Vec<u8>> = found.keys.into_keys().collect();
 
@@ -101,7 +101,7 @@ async fn page(
             if matches!(value, Err(Stop::Ops(OpsError::ArenaFull))) {
                 value = read(&batch_ops(base, usize::MAX), &table, key, at).await;
             }
-            let Some(value) = value.map_err(unavailable)? else { continue };
+            let Some(value) = value? else { continue };
             bytes += value.len();
             objects.push(Object { key: key.clone(), value: Some(value) });
 

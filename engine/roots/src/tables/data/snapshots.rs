@@ -11,10 +11,8 @@ use std::rc::Rc;
 
 use halfmoon_wire::{SeqNum, broken};
 
-use super::DataFailed;
-use crate::base::Base;
 use crate::base::horizons::Horizon;
-use crate::base::{is_log_crowded, tail_lease};
+use crate::base::{Base, Fullness, NotDone, tail_lease};
 
 /// How long a snapshot holds the log after a request for a page, in ns.
 const HELD_FOR_NS: u64 = 60_000_000_000;
@@ -36,12 +34,12 @@ pub(crate) struct Snapshots(RefCell<BTreeMap<Snapshot, (Horizon, u64)>>);
 
 impl Snapshots {
     /// Holds the log for the next page of a snapshot.
-    pub(super) fn hold(&self, base: &Base, snapshot: Snapshot) -> Result<(), DataFailed> {
+    pub(super) fn hold(&self, base: &Base, snapshot: Snapshot) -> Result<(), NotDone> {
         let mut all = self.0.borrow_mut();
         if all.len() >= SNAPSHOTS_MAX && !all.contains_key(&snapshot) {
-            return Err(DataFailed::Busy("too many exports are under way here".to_owned()));
+            return Err(NotDone::Busy("too many exports are under way here".to_owned()));
         }
-        if !is_log_crowded(base) {
+        if base.fullness() == Fullness::Roomy {
             let until_ns = base.now_ns() + HELD_FOR_NS;
             all.insert(snapshot, (base.hold(snapshot.at), until_ns));
         }
@@ -55,17 +53,17 @@ impl Snapshots {
     /// Ends the holds whose clients stay away, and all holds if the log fills up. Call this now and then.
     pub(crate) fn tidy(&self, base: &Base) {
         let now_ns = base.now_ns();
-        self.0.borrow_mut().retain(|_, (_, until_ns)| now_ns < *until_ns && !is_log_crowded(base));
+        self.0
+            .borrow_mut()
+            .retain(|_, (_, until_ns)| now_ns < *until_ns && base.fullness() == Fullness::Roomy);
     }
 }
 
 impl Snapshot {
     /// Checks that the log has had this snapshot until now (D5).
-    pub(super) async fn check(self, base: &Rc<Base>) -> Result<(), DataFailed> {
-        let renewed = tail_lease::renew(base).await;
-        renewed.map_err(|error| DataFailed::Unavailable(error.to_string()))?;
-
+    pub(super) async fn check(self, base: &Rc<Base>) -> Result<(), NotDone> {
+        tail_lease::renew(base).await?;
         let is_kept = base.log.safe_point() <= self.at || broken!(SnapshotUnchecked);
-        if is_kept { Ok(()) } else { Err(DataFailed::SnapshotGone) }
+        if is_kept { Ok(()) } else { Err(NotDone::SnapshotGone) }
     }
 }

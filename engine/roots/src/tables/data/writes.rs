@@ -10,9 +10,9 @@ use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, external, outside};
 use halfmoon_wire::version::OUTSIDE_WRITES;
 use halfmoon_wire::{SeqNum, broken, payload};
 
-use super::{DataFailed, Dropped, Left, check_owner, table_at, unavailable, wait_while};
+use super::{Dropped, Left, WAIT_MAX_NS, check_owner, table_at};
 use crate::base::ops::{Halt, batch_ops, describe};
-use crate::base::{Base, DeployFailed, is_log_crowded};
+use crate::base::{Base, Fullness, NotDone};
 use crate::tables::releasing;
 use crate::tables::scans::{self, Scans};
 
@@ -21,6 +21,8 @@ const AT_ONCE_MAX: usize = 480;
 /// No cells are deleted while the engine has this many tombstones under way. So the limit for these is not
 /// reached, and garbage collection can delete all tombstones.
 const TOMBSTONES_MAX: usize = 256;
+/// How often writes that wait for room look again, in ns.
+const LOOK_EVERY_NS: u64 = 2_000_000;
 
 type Write = (payload::Object, Option<Value>);
 
@@ -28,7 +30,7 @@ pub(super) async fn write(
     base: &Rc<Base>,
     name: &str,
     objects: Vec<Object>,
-) -> Result<SeqNum, DataFailed> {
+) -> Result<SeqNum, NotDone> {
     let declared = table_at(base, name, base.log.applied())?;
     write_all(base, &declared, objects).await?;
     Ok(base.log.applied())
@@ -40,15 +42,14 @@ pub(super) async fn drop_some(
     scans: &Scans,
     name: &str,
     after: Option<Vec<u8>>,
-) -> Result<Dropped, DataFailed> {
+) -> Result<Dropped, NotDone> {
     check_owner(base, name)?;
     // Calls that began before a table was removed may have written to it since.
     let held = base.hold(base.log.applied());
     let declared = base.registry.borrow().declared(name);
     let declared = declared.map_or_else(|| table_at(base, name, held.get()), Ok)?;
     let table = as_logged(base, &declared, held.get());
-    let page =
-        scans::page(base, scans, &table, &[], after.as_deref()).await.map_err(unavailable)?;
+    let page = scans::page(base, scans, &table, &[], after.as_deref()).await?;
     drop(held);
 
     let deleted = page.keys.len() as u64;
@@ -57,14 +58,10 @@ pub(super) async fn drop_some(
 
     let left = match page.next {
         Some(key) => Left::After(key),
-        None => match releasing::remove_table(base, name).await {
-            Ok(Some(function)) => Left::Declared(function.to_string()),
-            Ok(None) => Left::Nothing,
-            Err(
-                DeployFailed::Refused(why)
-                | DeployFailed::Unavailable(why)
-                | DeployFailed::Unsure(why),
-            ) => return Err(DataFailed::Unsure(why)),
+        // Objects may be deleted by now, whatever keeps the table from being removed.
+        None => match releasing::remove_table(base, name).await.map_err(NotDone::unsure)? {
+            Some(function) => Left::Declared(function.to_string()),
+            None => Left::Nothing,
         },
     };
     Ok(Dropped { deleted, left })
@@ -74,9 +71,9 @@ async fn write_all(
     base: &Rc<Base>,
     declared: &TableSpec,
     objects: Vec<Object>,
-) -> Result<(), DataFailed> {
+) -> Result<(), NotDone> {
     if !base.log.is_version_active(OUTSIDE_WRITES) {
-        return Err(DataFailed::Unavailable(format!(
+        return Err(NotDone::Unavailable(format!(
             "tables are written from outside only once all nodes speak lane version {OUTSIDE_WRITES}"
         )));
     }
@@ -91,12 +88,12 @@ async fn write_all(
     let ops = batch_ops(base, 0);
     for (_, value) in &writes {
         let checked = external::to_log(&ops, declared, value.clone());
-        checked.map_err(|refused| DataFailed::Refused(refused.to_string()))?;
+        checked.map_err(NotDone::refused)?;
     }
 
     for (index, some) in writes.chunks(AT_ONCE_MAX).enumerate() {
         match wait_while(base, || shortage(base, declared, some)).await {
-            Err(DataFailed::Busy(why)) if index > 0 => return Err(DataFailed::Unsure(why)),
+            Err(NotDone::Busy(why)) if index > 0 => return Err(NotDone::Unsure(why)),
             waited => waited?,
         }
 
@@ -105,7 +102,7 @@ async fn write_all(
         let parts = some.chunks(outside::writes_max(&table));
         let results = join_all(parts.map(|part| write_part(base, &table, part, held.get()))).await;
         if let Some(stop) = results.into_iter().find_map(Result::err) {
-            return Err(DataFailed::Unsure(describe(&stop)));
+            return Err(NotDone::Unsure(describe(&stop)));
         }
     }
     Ok(())
@@ -115,6 +112,21 @@ async fn write_all(
 fn as_logged(base: &Base, declared: &TableSpec, at: SeqNum) -> TableSpec {
     let table = base.registry.borrow().transitions().spec(declared.clone(), at);
     if broken!(OutsideIgnoresSwitch) { TableSpec { switching: None, ..table } } else { table }
+}
+
+/// Waits for a moment while there is a hindrance.
+async fn wait_while(
+    base: &Base,
+    hindrance: impl Fn() -> Option<&'static str>,
+) -> Result<(), NotDone> {
+    let until_ns = base.now_ns() + WAIT_MAX_NS;
+    while let Some(why) = hindrance() {
+        if base.now_ns() >= until_ns {
+            return Err(NotDone::Busy(why.to_owned()));
+        }
+        base.executor.sleep(LOOK_EVERY_NS).await;
+    }
+    Ok(())
 }
 
 /// What these writes have to wait for, if anything. One write waits for nothing, because it may be the repair
@@ -130,7 +142,7 @@ fn shortage(base: &Base, declared: &TableSpec, writes: &[Write]) -> Option<&'sta
     if deletes_cells && base.state.tombstones_under_way() >= TOMBSTONES_MAX {
         return Some("a storage node has not confirmed the last deletions");
     }
-    (table.effective() != Protocol::Unlogged && is_log_crowded(base))
+    (table.effective() != Protocol::Unlogged && base.fullness() >= Fullness::Crowded)
         .then_some("the log is half full; `halfmoon status` shows what holds it")
 }
 

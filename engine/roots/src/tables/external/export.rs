@@ -11,7 +11,7 @@ use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::{SeqNum, broken, scan};
 
-use crate::base::is_log_crowded;
+use crate::base::Fullness;
 use crate::base::ops::{EngineOps, Halt, OpsError, batch_ops};
 use crate::base::stores::External;
 use crate::base::stores::contract::{Action, Rank, Row};
@@ -77,7 +77,7 @@ impl External<'_> {
         let exports = put.map_err(Stop::Ops)?.header.exports;
 
         // What is not evicted now stays a base, so the next export finds it.
-        if !is_log_crowded(self.base) {
+        if self.base.fullness() == Fullness::Roomy {
             self.evict(&outgoing, exports, held.get(), false).await?; // E2
         }
         Ok(())

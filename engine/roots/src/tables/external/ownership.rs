@@ -13,14 +13,13 @@ use crate::base::ops::{EngineOps, Halt, describe};
 use crate::base::stores::External;
 use crate::base::stores::contract::{Action, Header, Request, StoreError};
 use crate::base::stores::link::Link;
-use crate::base::{Base, DeployFailed, tail_lease};
+use crate::base::{Base, NotDone, tail_lease};
 use crate::tables::releasing;
 use crate::tables::scans::{self, Scans};
-use crate::tables::switching::SetFailed;
 
 /// Makes the new external tables of a deployment in their stores. For a table that was declared before, the
 /// store is not asked. It would make an empty table if the secret named the wrong database.
-pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(), DeployFailed> {
+pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
     let mut foreign = Vec::new();
     for TableDecl { name, store, .. } in &deploy.manifest.tables {
         let (Some(store), table) = (store, names::table(&deploy.namespace, name)) else { continue };
@@ -33,7 +32,7 @@ pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(),
     if foreign.is_empty() {
         return Ok(());
     }
-    Err(DeployFailed::Refused(format!(
+    Err(NotDone::Refused(format!(
         "another cluster owns these tables in their store: {}. Use another database or namespace, or take \
          each over with `halfmoon table adopt`, and deploy again",
         foreign.join(", ")
@@ -41,13 +40,12 @@ pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(),
 }
 
 /// Makes a table unless its store has it, and logs who owns it. Returns whether that is this cluster.
-async fn claim(base: &Rc<Base>, table: &str, store: &str) -> Result<bool, DeployFailed> {
+async fn claim(base: &Rc<Base>, table: &str, store: &str) -> Result<bool, NotDone> {
     let owner = Owner { cluster: base.stores.parts.cluster, era: 1 };
     let own = Claim { table: table.into(), store: store.into(), owner, since: SeqNum::ZERO };
     let request = Request::new(table, owner, Action::Create);
     let answer = Link::new(own.namespace(), store).send(base, request).await;
-    let refused =
-        |error| DeployFailed::Refused(format!("table {table} in the store {store}: {error}"));
+    let refused = |error| NotDone::Refused(format!("table {table} in the store {store}: {error}"));
     let found = answer.map_err(refused)?.header.owner;
 
     // An adoption needs this record to find the store.
@@ -63,11 +61,15 @@ pub(crate) async fn adopt(
     scans: &Scans,
     table: &str,
     accepts_loss: bool,
-) -> Result<u32, SetFailed> {
-    tail_lease::renew(base).await.map_err(|error| SetFailed::Unavailable(error.to_string()))?;
+) -> Result<u32, NotDone> {
+    tail_lease::renew(base).await?;
     let Some(claim) = base.registry.borrow().claim(table) else {
-        let declared = base.registry.borrow().declared(table).ok_or(SetFailed::Unknown)?;
-        return Err(SetFailed::Refused(format!("table {} is not in a store", declared.name)));
+        let declared = base
+            .registry
+            .borrow()
+            .declared(table)
+            .ok_or_else(|| NotDone::UnknownTable(table.to_owned()))?;
+        return Err(NotDone::Refused(format!("table {} is not in a store", declared.name)));
     };
 
     let link = Link::new(claim.namespace(), &claim.store);
@@ -76,13 +78,13 @@ pub(crate) async fn adopt(
     let look = if accepts_loss { Action::Create } else { Action::Look };
     let mut header = match adoption.send(known, look).await {
         Ok(header) => header,
-        Err(StoreError::Unavailable(why)) => return Err(SetFailed::Unavailable(why)),
-        Err(error) => return Err(SetFailed::Refused(error.to_string())),
+        Err(StoreError::Unavailable(why)) => return Err(NotDone::Unavailable(why)),
+        Err(error) => return Err(NotDone::refused(error)),
     };
 
     let is_older = adoption.is_older(header).await?;
     if is_older && !accepts_loss {
-        return Err(SetFailed::Refused(
+        return Err(NotDone::Refused(
             "the database is older than the cluster, and lacks writes that the cluster no longer has. \
              Restore a later state of the database, or an earlier backup of the cluster. To go on without \
              these writes, add --accept-loss"
@@ -106,12 +108,8 @@ pub(crate) async fn adopt(
     }
 
     let claim = Claim { owner: header.owner, ..Claim::clone(&adoption.table.claim) };
-    match releasing::log_claim(base, &claim).await {
-        Ok(()) => Ok(header.owner.era),
-        Err(
-            DeployFailed::Refused(why) | DeployFailed::Unavailable(why) | DeployFailed::Unsure(why),
-        ) => Err(unsure(why)),
-    }
+    releasing::log_claim(base, &claim).await.map_err(unsure)?;
+    Ok(header.owner.era)
 }
 
 struct Adoption<'a> {
@@ -127,9 +125,8 @@ impl Adoption<'_> {
     }
 
     /// Whether the store lacks something that the cluster has seen there.
-    async fn is_older(&self, header: Header) -> Result<bool, SetFailed> {
-        let exports = self.table.noted_exports().await;
-        let exports = exports.map_err(|stop| SetFailed::Unavailable(describe(&stop)))?;
+    async fn is_older(&self, header: Header) -> Result<bool, NotDone> {
+        let exports = self.table.noted_exports().await?;
         let is_older = header.exports < exports || header.owner.era < self.table.claim.owner.era;
         Ok(is_older && !broken!(OlderStoreAdopted))
     }
@@ -182,6 +179,6 @@ impl Adoption<'_> {
     }
 }
 
-fn unsure(why: impl Display) -> SetFailed {
-    SetFailed::Unsure(format!("the adoption has broken off: {why}"))
+fn unsure(why: impl Display) -> NotDone {
+    NotDone::Unsure(format!("the adoption has broken off: {why}"))
 }

@@ -14,17 +14,14 @@ use super::batch::{Batches, OBJECTS_MAX, TRIES_MAX};
 use super::keys::{Keys, Places};
 use super::table_state::{PhaseSince, TableState, after_switch, changed_state};
 use super::{CHECK_SOON_NS, Switches, is_outage, is_own, may_begin, ops, show};
-use crate::base::Base;
 use crate::base::ops::Halt;
+use crate::base::{Base, Fullness};
 
 /// The shortest time between two records of progress, in ns.
 const RECORD_EVERY_NS: u64 = 1_000_000_000;
 /// The time between two records of progress is at least this many times as long as one of them takes. Each
 /// can make a deployment try again, and on slow links, a deployment has to get in between.
 const RECORD_SPACING: u64 = 16;
-/// A pass appends nothing while less than one in this many places of the log is free. With half as many free
-/// places, new invocations are refused.
-const LOG_RESERVE: u64 = 4;
 /// No cells are emptied while the engine has this many tombstones under way. So the limit for these is not
 /// reached, and garbage collection can delete all tombstones.
 const TOMBSTONES_MAX: usize = 4 * OBJECTS_MAX;
@@ -65,9 +62,7 @@ fn shortage(base: &Base, phase: Phase) -> Option<&'static str> {
     match phase {
         Phase::ToWrite => None,
         Phase::ToRead | Phase::Write => {
-            let places = base.log.places();
-            let is_full = places.taken >= places.max - places.max / LOG_RESERVE;
-            is_full.then_some("the log is nearly full")
+            (base.fullness() >= Fullness::NearlyFull).then_some("the log is nearly full")
         }
         Phase::Read => {
             let are_many = base.state.tombstones_under_way() >= TOMBSTONES_MAX;
@@ -171,23 +166,21 @@ async fn record(
 
 /// Records the end of a pass. That ends the switch, if the pass was a conversion.
 async fn finish(base: &Rc<Base>, table: &str, phase: PhaseSince, objects: u64) -> Result<(), Halt> {
-    for tries in 1..=TRIES_MAX {
-        let Some(state) = own_state(base, table, phase) else { break };
-        if phase.phase.is_switching() {
-            let last_phase = after_switch(phase.phase);
-            let (upto, next) = (state.upto, state.begin_phase(base, last_phase, ""));
-            if change(&ops(base), upto, &next).await? {
-                let to = show::protocol_name(last_phase);
-                tracing::info!(table, to, objects, "a table is switched");
-                break;
-            }
-        } else if record(base, table, phase, Progress { objects, reached: Reached::End }).await? {
-            tracing::info!(table, objects, "the place that a table has left is emptied");
-            break;
+    let try_finish = async || {
+        let Some(state) = own_state(base, table, phase) else { return Ok(Some(())) };
+        if !phase.phase.is_switching() {
+            let is_done =
+                record(base, table, phase, Progress { objects, reached: Reached::End }).await?;
+            let note =
+                || tracing::info!(table, objects, "the place that a table has left is emptied");
+            return Ok(is_done.then(note));
         }
 
-        // A deployment, or a change of another table, came first.
-        base.executor.sleep(base.backoff_ns(tries.min(6))).await;
-    }
-    Ok(())
+        let last_phase = after_switch(phase.phase);
+        let (upto, next) = (state.upto, state.begin_phase(base, last_phase, ""));
+        let to = show::protocol_name(last_phase);
+        let is_done = change(&ops(base), upto, &next).await?;
+        Ok(is_done.then(|| tracing::info!(table, to, objects, "a table is switched")))
+    };
+    base.append_until_first(TRIES_MAX, try_finish).await.map(drop)
 }
