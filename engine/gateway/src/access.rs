@@ -13,9 +13,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_registry::walls::Reach;
+use halfmoon_wire::FunctionName;
 use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::payload::Provenance;
 

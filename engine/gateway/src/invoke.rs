@@ -10,11 +10,10 @@ use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::header;
 use halfmoon_host::metrics::count;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::calendar::parse_time;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::access::{Caller, provenance};

@@ -9,9 +9,9 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use halfmoon_api::functions::{RollbackQuery, Undeployed};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::{Command, Rollback};
+use halfmoon_wire::FunctionName;
 
 use super::Context;
 use super::access::Caller;

@@ -18,10 +18,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use blake3::Hash;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_registry::walls::Reach;
 use halfmoon_tls::WatchedFiles;
+use halfmoon_wire::FunctionName;
 
 /// The most tokens in a file. Each request is compared with all of them.
 const TOKENS_MAX: usize = 1024;

@@ -15,14 +15,14 @@ use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
 use halfmoon_channel::webhook;
 use halfmoon_host::metrics::count;
+use halfmoon_registry::WebhookSpec;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_registry::{FunctionName, WebhookSpec};
 use halfmoon_roots::command::{
     Appends, Command, Consistency, Ended, Invoke, Invoked, RootStatus, Wait,
 };
 use halfmoon_roots::trace;
 use halfmoon_roots::webhooks::Found;
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
 use super::access::{AccessDenied, Caller, provenance};
 use super::answer::{self, Problem};

@@ -27,11 +27,10 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Buffer, Data, Outcome, Refusal, RunsAs};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, RegionId};
-use halfmoon_wire::InstanceId;
 pub use halfmoon_wire::limits::DEPTH_MAX;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::operation::Message;
 use crate::value::Value;

@@ -3,6 +3,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use halfmoon_wire::FunctionName;
+
 /// If all functions together have too much, the largest one loses this part of its items at once. So the
 /// search for it is rare.
 const DROPPED_ONE_IN: usize = 8;
@@ -10,7 +12,7 @@ const DROPPED_ONE_IN: usize = 8;
 /// The latest items of each function.
 #[derive(Debug)]
 pub struct Recent<T> {
-    by_function: BTreeMap<String, Queue<T>>,
+    by_function: BTreeMap<FunctionName, Queue<T>>,
     bytes: usize,
     function_max_bytes: usize,
     max_bytes: usize,
@@ -31,14 +33,15 @@ impl<T> Recent<T> {
     }
 
     /// Adds an item that has `heap_bytes` outside of itself. `forget` gets the items that make room for it.
-    pub fn push(&mut self, function: &str, item: T, heap_bytes: usize, mut forget: impl FnMut(T)) {
-        let queue = match self.by_function.get_mut(function) {
-            Some(queue) => queue,
-            None => self
-                .by_function
-                .entry(function.to_owned())
-                .or_insert(Queue { items: VecDeque::new(), bytes: 0 }),
-        };
+    pub fn push(
+        &mut self,
+        function: &FunctionName,
+        item: T,
+        heap_bytes: usize,
+        mut forget: impl FnMut(T),
+    ) {
+        let empty = || Queue { items: VecDeque::new(), bytes: 0 };
+        let queue = self.by_function.entry(function.clone()).or_insert_with(empty);
 
         let bytes = size_of::<(T, usize)>() + heap_bytes;
         self.bytes -= queue.cut_to(self.function_max_bytes.saturating_sub(bytes), &mut forget);
@@ -57,9 +60,11 @@ impl<T> Recent<T> {
     }
 
     /// Each function with its items, the oldest first.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, impl DoubleEndedIterator<Item = &T>)> {
+    pub fn iter(
+        &self,
+    ) -> impl Iterator<Item = (&FunctionName, impl DoubleEndedIterator<Item = &T>)> {
         let all = self.by_function.iter();
-        all.map(|(function, queue)| (&**function, queue.items.iter().map(|(item, _)| item)))
+        all.map(|(function, queue)| (function, queue.items.iter().map(|(item, _)| item)))
     }
 }
 
@@ -84,10 +89,10 @@ mod tests {
     #[test]
     fn busy_functions_keep_their_latest_items_and_do_not_push_out_a_quiet_one() {
         let (mut recent, mut forgotten) = (Recent::new(10_000, 25_000), 0);
-        recent.push("quiet", 0_u64, 84, |_| forgotten += 1);
+        recent.push(&FunctionName::recorded("quiet"), 0_u64, 84, |_| forgotten += 1);
         for number in 1..=1000 {
             for function in ["a", "b", "c", "d"].into_iter().take(1 + number as usize / 250) {
-                recent.push(function, number, 84, |_| forgotten += 1);
+                recent.push(&FunctionName::recorded(function), number, 84, |_| forgotten += 1);
             }
 
             let counts: Vec<usize> = recent.iter().map(|(_, items)| items.count()).collect();
@@ -95,7 +100,8 @@ mod tests {
             assert!(counts.iter().sum::<usize>() <= 250, "{counts:?}");
         }
 
-        let latest: Vec<_> = recent.iter().map(|(name, items)| (name, items.last())).collect();
+        let latest: Vec<_> =
+            recent.iter().map(|(name, items)| (name.name(), items.last())).collect();
         let busy = ["a", "b", "c", "d"].map(|name| (name, Some(&1000)));
         assert_eq!(latest, [&busy[..], &[("quiet", Some(&0))]].concat());
         let kept: usize = recent.iter().map(|(_, items)| items.count()).sum();

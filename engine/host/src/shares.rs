@@ -13,7 +13,7 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_registry::FunctionName;
+use halfmoon_wire::FunctionName;
 
 use crate::DEPTH_MAX;
 

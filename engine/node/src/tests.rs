@@ -50,7 +50,6 @@ use halfmoon_host::Host;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_protocol::intents::Owner;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{
@@ -62,7 +61,9 @@ use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::{Condition, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag};
+use halfmoon_wire::{
+    Condition, FunctionName, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag,
+};
 use halfmoon_workers::binaries::Binaries;
 use halfmoon_workers::pool::{PoolConfig, WorkerId};
 use halfmoon_workers::spawner::{Event, Label, Spawner};

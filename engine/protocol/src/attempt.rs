@@ -15,24 +15,23 @@ use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{SeqNum, WriteRank, tag};
+use halfmoon_wire::{FunctionName, SeqNum, WriteRank, tag};
 
 use crate::batch::{Batch, Batching};
-use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
+use crate::call::{self, BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::checkpoint::{Answers, LastCheckpoint};
-use crate::finish::Ending;
+use crate::finish::{self, Ending};
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
 use crate::payload::{Body, Launch, Lineage, Provenance, Stored};
-use crate::root::Identity;
+use crate::root::{self, Identity};
 use crate::step_log::StepLog;
-use crate::transaction::{Commit, Frame, Open, Run, Writes};
+use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
 use crate::{
-    Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, call,
-    external, fence, finish, halfmoon_read, halfmoon_write, ids, root, switching, transaction,
-    unlogged, watch,
+    Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external,
+    fence, halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
 };
 
 /// The outcome of a callee's start.
@@ -477,7 +476,7 @@ impl<O: Ops> Attempt<O> {
     /// effects, so a root then sends its Init in the background.
     pub async fn begin_call(
         &mut self,
-        function: &str,
+        function: &FunctionName,
         input: Input<O::Value>,
         read_only: bool,
     ) -> ProtocolResult<BeginCall<O::Value>, O> {

@@ -5,7 +5,7 @@
 //! at its caller's point. After the call, the caller goes on at the later of the two ([`join_points`]).
 
 pub use halfmoon_wire::payload::{Point, Status};
-use halfmoon_wire::{InstanceId, RunId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, Seed};
@@ -45,7 +45,7 @@ pub struct Envelope<V> {
     /// The caller's number for this call.
     pub call: u32,
     /// Name of the function.
-    pub function: String,
+    pub function: FunctionName,
     /// The input.
     pub input: V,
     /// How the tree is logged.
@@ -107,7 +107,7 @@ pub fn join_points(one: Point, other: Point) -> Point {
 /// Begins a call: gives it a number, and makes the callee's envelope.
 pub(crate) async fn begin<O: Ops>(
     attempt: &mut Attempt<O>,
-    function: &str,
+    function: &FunctionName,
     input: Input<O::Value>,
     read_only: bool,
 ) -> ProtocolResult<BeginCall<O::Value>, O> {
@@ -166,7 +166,7 @@ pub(crate) async fn begin<O: Ops>(
         seed: identity.seed,
         began: attempt.began,
         call,
-        function: function.to_owned(),
+        function: function.clone(),
         input: input.value,
         mode: identity.mode,
         point,

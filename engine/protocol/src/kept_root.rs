@@ -11,7 +11,7 @@
 //!   steps or in the answer. If there is a later record, the log refuses the Init: the place of the Init
 //!   is taken, or the root's horizon is too old.
 
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::call::Ended;
 use crate::payload::{End, Init, KeptRoot};
@@ -77,8 +77,8 @@ pub(crate) async fn load_end<O: Ops>(
 }
 
 /// Whether a request differs in its function or its input from the Init with the same idempotency key.
-pub(crate) fn is_other_request(init: &Init, function: &str, fingerprint: u128) -> bool {
-    init.function != function || init.fingerprint != fingerprint
+pub(crate) fn is_other_request(init: &Init, function: &FunctionName, fingerprint: u128) -> bool {
+    init.function != *function || init.fingerprint != fingerprint
 }
 
 /// Decodes the storage nodes' answer. `None`: nothing is kept of the root.

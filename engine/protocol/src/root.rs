@@ -3,22 +3,22 @@
 //! This module also has the operations on a root from outside. They look up its end or its input, cancel it,
 //! or choose the version of the function that its further attempts run.
 
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag, wait};
+use halfmoon_wire::{Condition, FunctionName, InstanceId, RunId, SeqNum, tag, wait};
 
 use crate::call::{Ended, Input, Point};
 use crate::checkpoint::LastCheckpoint;
 use crate::init::InitState;
-use crate::kept_root::KeptRootState;
+use crate::kept_root::{self, KeptRootState};
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Seed, Stored, Trace};
-use crate::step_log::{collision, parse};
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, kept_root, step_log};
+use crate::step_log::{self, collision, parse};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// A client's request to run a function.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request<V> {
     /// Name of the function.
-    pub function: String,
+    pub function: FunctionName,
     /// Version of its binary (BLAKE3).
     pub version: [u8; 32],
     /// The function's input.
@@ -43,7 +43,7 @@ pub struct Request<V> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Requested {
     /// Name of the function.
-    pub function: String,
+    pub function: FunctionName,
     /// Fingerprint of the input.
     pub fingerprint: u128,
 }
@@ -100,7 +100,7 @@ pub struct Identity {
     /// The root's initial cursor.
     pub horizon: SeqNum,
     /// Name of the function.
-    pub function: String,
+    pub function: FunctionName,
     /// Version of the root's binary. In a callee, this is zero: callees run the version that the root sees.
     pub version: [u8; 32],
     /// How the tree is logged.

@@ -14,7 +14,6 @@ pub mod variables;
 pub mod walls;
 mod webhook;
 
-pub use names::FunctionName;
 pub use record::Record;
 pub use registry::{
     CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function, Owner,

@@ -1,12 +1,12 @@
 //! The records of the registry, and their bytes in the log.
 
-use halfmoon_wire::SeqNum;
 use halfmoon_wire::registry::Deployment;
 use halfmoon_wire::transition::Transition;
+use halfmoon_wire::{FunctionName, SeqNum};
 use serde::{Deserialize, Serialize, de};
 
 use crate::manifest::{Deploy, ManifestError, Version};
-use crate::names::{DEFAULT_NAMESPACE, FunctionName};
+use crate::names::DEFAULT_NAMESPACE;
 use crate::{Claim, DeployError, Owner};
 
 /// The text of [`Record::Walls`].

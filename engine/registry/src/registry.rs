@@ -28,14 +28,14 @@ use std::rc::Rc;
 use halfmoon_protocol as protocol;
 use halfmoon_protocol::{Mode, TableSpec, Transitions};
 use halfmoon_wire::transition::Phase;
-use halfmoon_wire::{DecodeError, SeqNum, broken};
+use halfmoon_wire::{DecodeError, FunctionName, SeqNum, broken};
 
 use crate::Record;
 use crate::calendar::Calendar;
 use crate::manifest::{
     Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
 };
-use crate::names::{self, BadName, FunctionName};
+use crate::names::{self, BadName};
 use crate::walls::Reach;
 pub use claims::{Claim, Owner};
 pub use releases::{Changes, Release};

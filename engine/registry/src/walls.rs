@@ -10,9 +10,8 @@
 //! All of this is in the log. So the decision is the same in every attempt, on every engine, and after a
 //! restore.
 
+use halfmoon_wire::FunctionName;
 use serde::{Deserialize, Serialize};
-
-use crate::names::FunctionName;
 
 /// What the functions of a deployment may call and spawn, besides their own namespace. Each entry is a whole
 /// namespace (`bank`), or one function (`bank.balance`).

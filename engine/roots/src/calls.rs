@@ -23,8 +23,7 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::intents::{Owner, Unfinished};
 use halfmoon_protocol::payload::{self, Intent};
 use halfmoon_protocol::root::{self, Request};
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::{Evict, InstanceId, NodeId, RecordRef, SeqNum, tag};
+use halfmoon_wire::{Evict, FunctionName, InstanceId, NodeId, RecordRef, SeqNum, tag};
 
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
@@ -220,7 +219,7 @@ impl Calls {
             roots::note_init(&self.base, &known);
         } else if owner == self.base.me {
             let function = root::requested(root, record.payload()).map(|known| known.function);
-            self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
+            self.take_up_later(root, function.unwrap_or_else(FunctionName::unknown));
         }
     }
 
@@ -263,7 +262,7 @@ impl Calls {
 
     fn take_up_inherited(&self, root: InstanceId) {
         let function = self.base.requested(root).map(|known| known.function);
-        self.take_up_later(root, FunctionName::or_unknown(function.as_deref()));
+        self.take_up_later(root, function.unwrap_or_else(FunctionName::unknown));
     }
 
     /// Queues a root that this engine is to run. No task here runs it yet.
@@ -327,7 +326,7 @@ impl Calls {
     /// Starts a root in a namespace that logs nothing. No caller waits for it.
     pub(crate) fn start_unlogged(self: &Rc<Self>, id: InstanceId, request: Request<Value>) {
         let horizon = self.base.log.applied();
-        let function = FunctionName::or_unknown(Some(&request.function));
+        let function = request.function.clone();
         let (origin, now_ns) = (Origin::Request(Box::new(request)), self.base.executor.now_ns());
         let root = Root::new(id, origin, self.base.hold(horizon), now_ns);
         // The root is not refused, because no engine would start it later.

@@ -8,9 +8,8 @@ use halfmoon_api::functions::{Functions, Schedules, Versions};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::transition::LoggingPolicy;
+use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
 
 use crate::base::secrets;

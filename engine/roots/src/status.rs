@@ -9,9 +9,9 @@ use halfmoon_api::status::{Holder, Log, Root, Sequencer, SequencerRole, Status};
 use halfmoon_api::tables::{self, Tables};
 use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
+use halfmoon_registry::Release;
 use halfmoon_registry::manifest::{Deploy, Order, Prefer};
-use halfmoon_registry::{FunctionName, Release};
-use halfmoon_wire::SeqNum;
+use halfmoon_wire::{FunctionName, SeqNum};
 
 use crate::base::Base;
 use crate::base::tree::Awaited;
@@ -161,9 +161,9 @@ fn holder(calls: &Calls) -> Option<Holder> {
         return None;
     }
 
-    let function = roots.get(&id).and_then(|root| root.function.borrow().clone());
-    let function =
-        function.or_else(|| calls.base.requested(id).map(|requested| requested.function));
+    let function = roots.get(&id).and_then(|root| root.function_text());
+    let function = function
+        .or_else(|| calls.base.requested(id).map(|requested| requested.function.to_string()));
     Some(Holder { id: id.to_string(), function, engine: node.0 })
 }
 
@@ -215,7 +215,7 @@ pub fn describe(engine: &Engine) -> Status {
     let roots = calls.roots.borrow();
     let listed = roots.values().take(LISTED_MAX).map(|root| Root {
         id: root.id.to_string(),
-        function: root.function.borrow().clone(),
+        function: root.function_text(),
         attempts: root.attempts.get(),
         cursor: root.horizon.get().0,
         parked: root.parked(),
@@ -227,7 +227,7 @@ pub fn describe(engine: &Engine) -> Status {
         match root.long_wait(calls.base.now_ns()) {
             Some((_, Awaited::Store)) => stalled += 1,
             Some((_, Awaited::Worker { .. } | Awaited::WorkerOfCallee)) => {
-                let function = root.function.borrow().clone().unwrap_or_default();
+                let function = root.function_text().unwrap_or_default();
                 *waiting_for_workers.entry(function).or_default() += 1;
             }
             None => {}

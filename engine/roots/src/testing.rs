@@ -16,10 +16,9 @@ use halfmoon_host::{
     Acquiring, Arena, Host, Invocation, ValueAnswer, Worker, WorkerLost, WorkerRequest,
 };
 use halfmoon_protocol::intents::Owner;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::{Manifest, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_wire::{Incarnation, InstanceId, SeqNum};
+use halfmoon_wire::{FunctionName, Incarnation, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use crate::base::stores::StoreParts;

@@ -13,8 +13,7 @@ use halfmoon_api::logs::{Line, LineLevel};
 use halfmoon_host::Invocation;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::recent::Recent;
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 use serde::{Deserialize, Serialize};
 
 /// The most bytes of the lines of one function. They are enough for some thousand lines.
@@ -160,7 +159,7 @@ impl Lines {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         *last_us = (*last_us + 1).max(now.as_micros() as u64);
         let line = StoredLine { at_us: *last_us, author, level, text: text.into() };
-        lines.push(&function.to_string(), line, text.len() + MARK_BYTES, |old| {
+        lines.push(function, line, text.len() + MARK_BYTES, |old| {
             if let Some((_, mark)) = old.author {
                 marks.remove(&mark);
             }
@@ -197,7 +196,7 @@ impl Lines {
             let line = Line {
                 at_ms: at_us / 1000,
                 invocation: author.map(|(root, _)| root.to_string()),
-                function: function.to_owned(),
+                function: function.to_string(),
                 level: level.clone(),
                 text: text.to_string(),
             };

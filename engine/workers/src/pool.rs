@@ -35,8 +35,8 @@ use std::time::Duration;
 use halfmoon_channel::RunsAs;
 use halfmoon_host::shares::Shares;
 use halfmoon_host::{DEPTH_MAX, Refused, WorkerRequest};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::FunctionName;
 
 use assignments::{Assigned, Assignments, Capacity};
 use queues::{QueueKey, Queues, Waiting};

@@ -31,7 +31,6 @@ mod hub;
 mod layout;
 pub mod limits;
 pub mod message;
-pub mod names;
 mod operation;
 mod ring;
 mod sys;
@@ -46,7 +45,7 @@ pub use arena::{AllocError, Arena, BadBuffer, Buffer};
 pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
-pub use halfmoon_wire::{many, scan, wait};
+pub use halfmoon_wire::{many, names, scan, wait};
 pub use layout::{LAYOUT_VERSION, LayoutError, MANY_INVOCATIONS_VERSION};
 pub use message::{
     Data, EndReason, Finish, Invoke, Level, Refusal, Request, RunsAs, Slot, ToWorker,

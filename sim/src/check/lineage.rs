@@ -28,13 +28,13 @@ impl LineageLedger {
     pub(crate) fn judge(&mut self, entry: &Entry) -> Result<(), Finding> {
         let is_repeated = matches!(entry.body, Body::Checkpoint { .. } | Body::Finish { .. });
         if let Some(init) =
-            entry.init.as_ref().filter(|init| init.function == FOUNDER && !is_repeated)
+            entry.init.as_ref().filter(|init| *init.function == *FOUNDER && !is_repeated)
         {
             self.0.insert(init.root, ids::run_of(init));
         }
 
         let founder = entry.instance;
-        let Some(heir) = entry.body.detached().filter(|init| init.function == HEIR) else {
+        let Some(heir) = entry.body.detached().filter(|init| *init.function == *HEIR) else {
             return Ok(());
         };
         let (Some(run), Stored::Inline(input)) = (self.0.remove(&founder), &heir.input) else {

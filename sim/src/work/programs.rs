@@ -3,11 +3,10 @@
 
 use std::rc::Rc;
 
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::DeployBinary;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::caller::{Caller, Stopped};
 use super::{second_store, waits, webhook};

@@ -135,7 +135,7 @@ mod tests {
         let init = Init {
             root: ROOT,
             cursor: Some(SeqNum(cursor)),
-            function: "f".to_owned(),
+            function: halfmoon_wire::FunctionName::recorded("f"),
             version: [0; 32],
             input: Stored::Inline(Vec::new()),
             fingerprint: 0,

@@ -265,7 +265,7 @@ fn init(root: u128, input: Stored) -> Init {
     Init {
         root: InstanceId(root),
         cursor: Some(SeqNum(0)),
-        function: "f".to_owned(),
+        function: halfmoon_wire::FunctionName::recorded("f"),
         version: [0; 32],
         input,
         fingerprint: 5,

@@ -15,6 +15,7 @@ pub mod limits;
 pub mod loads;
 pub mod many;
 mod message;
+pub mod names;
 pub mod payload;
 mod record;
 mod refused;
@@ -37,6 +38,7 @@ pub use message::{
     APPEND_EPOCH_AT, AppendViews, EpochStart, Message, NodeStatus, agreement, append_views,
     encode_append,
 };
+pub use names::FunctionName;
 pub use record::{
     Evict, NewRecord, Open, RECORD_HEADER_BYTES, RecordKind, RecordRef, Records, SafePoint,
     TagPlace, encoded_len,

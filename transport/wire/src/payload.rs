@@ -4,7 +4,10 @@
 //! tag, so a reader that finds a record through a tag also compares the names.
 
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
-use crate::{DecodeError, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer, tag};
+use crate::{
+    DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
+    tag,
+};
 
 /// The name of a payload in error messages.
 const WHAT: &str = "protocol entry";
@@ -262,7 +265,7 @@ pub struct Init {
     /// The initial cursor. `None`: the root is detached, and its cursor is the position of this record.
     pub cursor: Option<SeqNum>,
     /// Name of the root's function.
-    pub function: String,
+    pub function: FunctionName,
     /// Version of the function's binary (BLAKE3).
     pub version: [u8; 32],
     /// The root's input.
@@ -507,7 +510,7 @@ impl Init {
         let mut init = Self {
             root: reader.instance()?,
             cursor: reader.option(Reader::seq)?,
-            function: reader.text(FUNCTION_NAME_MAX_BYTES)?.to_owned(),
+            function: FunctionName::recorded(reader.text(FUNCTION_NAME_MAX_BYTES)?),
             version: take_version(reader)?,
             input: Stored::decode(reader)?,
             fingerprint: reader.u128()?,

@@ -9,10 +9,10 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
 use halfmoon_api::path;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Filter, Listing, State as RootState};
 use halfmoon_roots::order;
+use halfmoon_wire::FunctionName;
 
 use super::Requester;
 use super::naming::ids_beginning_with;

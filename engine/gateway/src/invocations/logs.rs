@@ -10,9 +10,9 @@ use axum::response::Response;
 use halfmoon_api::history::SilentEngine;
 use halfmoon_api::logs::{Logs, LogsQuery};
 use halfmoon_api::path;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::Command;
+use halfmoon_wire::FunctionName;
 use halfmoon_workers::lines::Page;
 
 use super::{Requester, whole_id};

@@ -12,8 +12,8 @@ use halfmoon_api::invocations::{
     ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState,
 };
 use halfmoon_api::{ErrorAnswer, ErrorCode};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_wire::FunctionName;
 
 use super::list::{LISTED_MAX, gather};
 use super::{Requester, choice_of, is_forced, try_cancel, try_resume, try_show};

@@ -10,9 +10,8 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::invocations::{KeyQuery, ListQuery};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::list::gather;
 use super::{Requester, ShowQuery, try_show};

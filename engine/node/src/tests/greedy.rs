@@ -9,10 +9,10 @@ use std::time::Duration;
 use halfmoon::{App, Function, Protocol, Table};
 use halfmoon_channel::{Refusal, RunsAs};
 use halfmoon_host::{Host as _, WorkerRequest};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::Invoked;
+use halfmoon_wire::FunctionName;
 use halfmoon_workers::pool::PoolConfig;
 
 use super::{BINARY, Gate, Setup, TestEngine, keyed, returned, unkeyed};

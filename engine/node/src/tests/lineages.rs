@@ -7,14 +7,13 @@ use std::sync::{Arc, Mutex};
 use halfmoon::{App, Ctx, Function, Result};
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::{Entry, Lineage};
 use halfmoon_wire::version::{LINEAGES, WAITING};
-use halfmoon_wire::{InstanceId, Origin, RecordKind, RecordRef, Tag};
+use halfmoon_wire::{FunctionName, InstanceId, Origin, RecordKind, RecordRef, Tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 

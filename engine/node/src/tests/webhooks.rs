@@ -114,7 +114,7 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
     let init = Init {
         root,
         cursor: Some(SeqNum(engine.end_of_log())),
-        function: "f".to_owned(),
+        function: halfmoon_wire::FunctionName::recorded("f"),
         version: halfmoon_registry::manifest::Version::of(BINARY).0,
         fingerprint: halfmoon_host::ids::fingerprint(b"POST ?\npaid"),
         input: Stored::Inline(input),

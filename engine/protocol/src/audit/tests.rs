@@ -19,7 +19,7 @@ fn init() -> Init {
     Init {
         root: ROOT,
         cursor: Some(SeqNum(3)),
-        function: "shop.order".to_owned(),
+        function: halfmoon_wire::FunctionName::recorded("shop.order"),
         version: [1; 32],
         input: Stored::Inline(Vec::new()),
         fingerprint: 9,

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
-use halfmoon_wire::{InstanceId, RunId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
 use super::mock::Mock;
 use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBody, root_id};
@@ -18,9 +18,9 @@ use crate::batch::Batching;
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::finish::Finish;
 use crate::payload::Seed;
-use crate::root::{Reload, Request, Start, Started};
+use crate::root::{self, Reload, Request, Start, Started};
 use crate::transaction::Commit;
-use crate::{Attempt, Mode, Stop, TableSpec, root};
+use crate::{Attempt, Mode, Stop, TableSpec};
 
 type Stopped = Stop<TestValue, Never>;
 
@@ -156,7 +156,7 @@ impl RootSession<'_> {
         let spec = &self.scenario.roots[self.index];
         let asked = !matches!(spec.attempts[self.number], When::Init(_) | When::Detached);
         asked.then(|| Request {
-            function: format!("f{}", spec.function),
+            function: name_of(spec.function),
             version: [0; 32],
             input: input(self.scenario, spec, self.number),
             mode: self.scenario.mode,
@@ -439,7 +439,7 @@ impl Session<'_> {
             Op::CallFirstOf(one, other) => self.first_of(attempt, at, one, other).await,
             Op::Detach(function) => {
                 let request = Request {
-                    function: format!("f{function}"),
+                    function: name_of(function),
                     version: [0; 32],
                     input: Input {
                         value: TestValue::small(&self.seen.to_le_bytes()),
@@ -584,7 +584,7 @@ impl Session<'_> {
         let slot = CalleeSlot::default();
         let value = TestValue::small(&self.seen.to_le_bytes());
         let input = Input { value, fingerprint: u128::from(self.seen) };
-        match attempt.begin_call(&format!("f{function}"), input, read_only).await? {
+        match attempt.begin_call(&name_of(function), input, read_only).await? {
             BeginCall::Recorded(outcome) => {
                 slot.replace(Some(CalleeEnd::Outcome(outcome, None)));
             }
@@ -766,4 +766,9 @@ impl Session<'_> {
 
         self.write(attempt, at, object, Some(value)).await
     }
+}
+
+/// The name of the function with this number.
+fn name_of(function: u8) -> FunctionName {
+    FunctionName::recorded(&format!("f{function}"))
 }

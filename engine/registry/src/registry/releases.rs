@@ -5,12 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use halfmoon_wire::SeqNum;
 use halfmoon_wire::registry::UNUSED_MAX;
+use halfmoon_wire::{FunctionName, SeqNum};
 
 use super::{Function, Registry};
 use crate::manifest::{Deploy, Version};
-use crate::names::FunctionName;
 
 /// The latest deployment of a binary into a namespace.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -11,8 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam_queue::ArrayQueue;
 use halfmoon_protocol::payload::Status;
 pub use halfmoon_protocol::payload::Trace;
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::base::Base;
 
@@ -177,7 +176,7 @@ impl Open {
         function: &FunctionName,
     ) -> Option<Self> {
         let above = base.spans.as_ref()?.place(caller, root)?;
-        let subject = Subject { function: &function.to_string(), instance: root, attempt: 0 };
+        let subject = Subject { function, instance: root, attempt: 0 };
         Some(Self::begin(base, above, Kind::Request, &subject))
     }
 

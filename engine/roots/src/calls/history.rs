@@ -9,7 +9,6 @@ use halfmoon_api::invocations::Output;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::recent::Recent;
 use halfmoon_protocol::{Stop, root};
-use halfmoon_registry::FunctionName;
 use halfmoon_wire::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -79,7 +78,7 @@ impl Trails {
     pub(crate) fn succeeded(&self, filter: &Filter, engine: u32, now_ns: u64) -> Vec<ListedRoot> {
         let mut listed = Vec::new();
         for (function, roots) in self.0.iter() {
-            if !filter.includes(&FunctionName::or_unknown(Some(function))) {
+            if !filter.includes(function) {
                 continue;
             }
 
@@ -90,7 +89,7 @@ impl Trails {
             listed.extend(roots.take(filter.limit + 1).map(|root| ListedRoot {
                 id: root.id.to_string(),
                 state: State::Succeeded,
-                function: Some(function.to_owned()),
+                function: Some(function.to_string()),
                 age_ms: now_ns.saturating_sub(root.began_ns) / 1_000_000,
                 attempts: root.attempts,
                 engine,

@@ -4,9 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use halfmoon_registry::FunctionName;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::base::Base;
 use crate::calls::messages::{Filter, ListedRoot, Listing, State};
@@ -76,9 +74,7 @@ pub(crate) fn passes(filter: &Filter, root: &ListedRoot) -> bool {
         return false;
     }
 
-    let name = root.function.as_ref();
-    let function = name.and_then(|name| FunctionName::parse(name, DEFAULT_NAMESPACE).ok());
-    match function {
+    match root.function.as_deref().map(FunctionName::recorded) {
         Some(function) => filter.includes(&function),
         None => filter.function.is_none() && filter.namespaces.is_none(),
     }
@@ -98,7 +94,7 @@ fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
     ListedRoot {
         id: root.id.to_string(),
         state,
-        function: root.function.borrow().clone(),
+        function: root.function_text(),
         age_ms: age_in_log_ms(base, root.id).map_or(age_here_ms, |ms| ms.max(age_here_ms)),
         attempts: root.attempts.get(),
         error: parked
@@ -115,7 +111,7 @@ fn describe_queued(calls: &Calls, id: InstanceId) -> ListedRoot {
     ListedRoot {
         id: id.to_string(),
         state: State::Running,
-        function: calls.base.requested(id).map(|known| known.function),
+        function: calls.base.requested(id).map(|known| known.function.to_string()),
         age_ms: age_in_log_ms(&calls.base, id).unwrap_or(0),
         attempts: 0,
         error: Some(match calls.is_paused() {

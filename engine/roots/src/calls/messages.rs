@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
-use halfmoon_registry::{FunctionName, WebhookSpec};
+use halfmoon_registry::WebhookSpec;
 use halfmoon_wire::payload::Provenance;
-use halfmoon_wire::{InstanceId, NodeId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, NodeId, SeqNum};
 use tokio::sync::oneshot;
 
 use crate::base::trace::Caller;

@@ -86,27 +86,27 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
 
 /// The name of a root's function. If this engine does not know it, the log is asked.
 pub(crate) async fn function_of(calls: &Rc<Calls>, id: InstanceId) -> Option<String> {
-    let running = calls.roots.borrow().get(&id).and_then(|root| root.function.borrow().clone());
-    let remembered = || calls.ended_roots.borrow().find(id)?.function.clone();
+    let running = calls.roots.borrow().get(&id).and_then(|root| root.function_text());
+    let remembered = || calls.ended_roots.borrow().find(id)?.function.as_deref().map(str::to_owned);
     if let Some(function) = running.or_else(remembered) {
         return Some(function);
     }
 
     let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
     if let Some(beginning) = root::beginning(&ops, id).await.ok()? {
-        return Some(beginning.init.function);
+        return Some(beginning.init.function.to_string());
     }
     let image = match Look::new(&calls.base).find(id).await.ok()? {
         Some(asleep) => asleep.image,
         None => sleepers::find_failure(&calls.base, id).await.ok()??,
     };
-    Some(image.init.function)
+    Some(image.init.function.to_string())
 }
 
 /// The state of a root that is unfinished in the log, and that has no task here.
 fn unfinished_status(base: &Base, id: InstanceId) -> RootStatus {
     let owner = base.intents.borrow().find(id).map(|root| root.owner);
-    let function = base.requested(id).map(|requested| requested.function);
+    let function = base.requested(id).map(|requested| requested.function.to_string());
     match owner {
         Some(owner) if owner != base.me => RootStatus::Elsewhere { engine: owner.engine, function },
         // This engine will take up the root.
@@ -188,7 +188,7 @@ fn status_here(calls: &Calls, id: InstanceId) -> Option<RootStatus> {
         return remembered(calls, id, false);
     };
 
-    let function = root.function.borrow().clone();
+    let function = root.function_text();
     let attempts = root.attempts.get();
     if let Some(error) = root.parked() {
         let function = function.unwrap_or_default();

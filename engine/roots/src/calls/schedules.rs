@@ -14,9 +14,9 @@ use halfmoon_host::ids::fingerprint;
 use halfmoon_protocol::ids;
 use halfmoon_protocol::payload::{Init, Launch, Lineage, Mode, Provenance, Stored};
 use halfmoon_protocol::schedule::{self, Run};
+use halfmoon_registry::Function;
 use halfmoon_registry::calendar::Time;
-use halfmoon_registry::{Function, FunctionName};
-use halfmoon_wire::{InstanceId, SeqNum, broken};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
@@ -117,7 +117,7 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
     };
 
     let plan = plan.as_ref().map(Plan::encode);
-    let is_written = schedule::write(&look.ops, &name.to_string(), plan, run, look.at()).await?;
+    let is_written = schedule::write(&look.ops, name, plan, run, look.at()).await?;
     if let Some(planned) = skipped_after.filter(|_| is_written).map(Time::text) {
         tracing::warn!(function = %name, planned, "a run is late, and stands for the times since");
     }
@@ -127,7 +127,7 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
 /// Reads the plan of a function, with the position of its record. One that does not parse counts as missing,
 /// and so is replaced.
 async fn read_plan(look: &Look, function: &FunctionName) -> Result<Option<(Plan, SeqNum)>, Halt> {
-    let plan = schedule::read(&look.ops, &function.to_string(), look.at()).await?;
+    let plan = schedule::read(&look.ops, function, look.at()).await?;
     Ok(plan.and_then(|(plan, written)| Some((Plan::decode(&plan).ok()?, written))))
 }
 
@@ -154,7 +154,7 @@ fn run_at(
     let init = Init {
         root,
         cursor: None,
-        function: function.name.to_string(),
+        function: function.name.clone(),
         version: function.version.0,
         fingerprint: fingerprint(&input),
         input: Stored::Inline(input),

@@ -8,7 +8,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use halfmoon_host::shares::{Place, Shares};
-use halfmoon_registry::FunctionName;
+use halfmoon_wire::FunctionName;
 
 /// All seats of an engine, or all of its beds.
 pub(crate) struct Seats(Rc<RefCell<Shares>>);

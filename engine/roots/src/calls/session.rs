@@ -27,8 +27,8 @@ use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
-use halfmoon_registry::{Function, FunctionName};
-use halfmoon_wire::{InstanceId, Tag};
+use halfmoon_registry::Function;
+use halfmoon_wire::{FunctionName, InstanceId, Tag};
 
 use crate::base::Base;
 use crate::base::journal::{Recorder, Slot};

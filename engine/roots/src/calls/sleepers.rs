@@ -21,9 +21,7 @@ use std::cell::RefCell;
 use halfmoon_host::sync::Notify;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::wait::{self, Failures};
 use halfmoon_wire::{InstanceId, RecordRef};
@@ -112,9 +110,8 @@ pub(crate) fn suspension(
     failures: Failures,
 ) -> Suspension {
     let (registry, identity) = (base.registry.borrow(), attempt.identity());
-    let name = FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).ok();
     // A detached root may run a binary that was replaced before it began.
-    let own = name.and_then(|name| registry.deployment_of(&name, Version(identity.version)));
+    let own = registry.deployment_of(&identity.function, Version(identity.version));
     let seen = attempt.deployments().filter_map(|position| registry.deployment_at(position));
     let needs = own.into_iter().chain(seen).collect();
     Suspension { engine: base.me.engine, needs, journals: Vec::new(), failures }

@@ -17,8 +17,8 @@ use std::rc::Rc;
 
 use halfmoon_channel::webhook;
 use halfmoon_host::ids;
-use halfmoon_registry::{FunctionName, WebhookSpec};
-use halfmoon_wire::SeqNum;
+use halfmoon_registry::WebhookSpec;
+use halfmoon_wire::{FunctionName, SeqNum};
 
 use crate::base::tail_lease;
 use crate::calls::Calls;

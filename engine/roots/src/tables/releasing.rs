@@ -10,9 +10,9 @@ use std::sync::Arc;
 use halfmoon_client::{AppendRequest, Appended};
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
-use halfmoon_registry::{Changes, Claim, FunctionName, Record, Registry, names, variables};
+use halfmoon_registry::{Changes, Claim, Record, Registry, names, variables};
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
-use halfmoon_wire::{Condition, SeqNum, broken, tag};
+use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 
 use super::external;
 use crate::base::{Base, NotDone, tail_lease};

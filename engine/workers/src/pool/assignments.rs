@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use halfmoon_channel::RunsAs;
 use halfmoon_channel::limits::{TASKS_MAX, THREADS_MAX};
 use halfmoon_host::shares::{Place, Shares};
-use halfmoon_registry::FunctionName;
+use halfmoon_wire::FunctionName;
 
 use super::{QueueKey, Ticket};
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use halfmoon_channel::RunsAs;
 use halfmoon_host::shares::{Place, Shares};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::FunctionName;
 
 use super::Ticket;
 

@@ -4,8 +4,8 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_host::shares::Place;
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::FunctionName;
 
 use super::assignments::{Assignments, Capacity};
 use super::queues::{Queue, QueueKey};

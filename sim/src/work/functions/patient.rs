@@ -1,10 +1,9 @@
 //! Clients of the roots that wait, or fail for long. They are clients of their own, so that the others keep
 //! their pace.
 
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Cancelled, Command, Resolve, Resolved};
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::{Client, NO_FAULT};
 use crate::check::functions::Task;

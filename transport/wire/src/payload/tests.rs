@@ -10,8 +10,8 @@ use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
 use crate::transition::{Phase, Progress, Reached, Switch, Transition};
 use crate::{
-    Epoch, Evict, Incarnation, InstanceId, NewRecord, NodeId, Open, Origin, RecordKind, RecordRef,
-    Records, RunId, SafePoint, SeqNum, Tag, TagPlace, ValueId,
+    Epoch, Evict, FunctionName, Incarnation, InstanceId, NewRecord, NodeId, Open, Origin,
+    RecordKind, RecordRef, Records, RunId, SafePoint, SeqNum, Tag, TagPlace, ValueId,
 };
 
 fn object() -> Object {
@@ -23,7 +23,7 @@ fn init(root: u128) -> Init {
     Init {
         root: InstanceId(root),
         cursor: (root == 1).then_some(SeqNum(7)),
-        function: "shop/reserve".to_owned(),
+        function: FunctionName::recorded("shop/reserve"),
         version: [3; 32],
         input: Stored::Inline(vec![1, 2, 3]),
         fingerprint: 99,

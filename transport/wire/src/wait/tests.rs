@@ -10,7 +10,7 @@ fn image_of(rest: Rest) -> Image {
     let init = Init {
         root: InstanceId(7),
         cursor: Some(SeqNum(1)),
-        function: "ns.f".to_owned(),
+        function: crate::FunctionName::recorded("ns.f"),
         version: [2; 32],
         input: Stored::Inline(vec![3]),
         fingerprint: 4,

@@ -18,9 +18,8 @@ use halfmoon_protocol::finish::{Ending, Finish};
 use halfmoon_protocol::payload::{Init, Launch, Lineage};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
 use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
+use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_registry::{Function, FunctionName};
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
@@ -94,7 +93,7 @@ pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked>
     }
 
     let request = Request {
-        function: function.name.to_string(),
+        function: function.name.clone(),
         version: function.version.0,
         input: Input { fingerprint, value: Value::from(invoke.input) },
         mode,
@@ -296,9 +295,8 @@ fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
 /// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
 /// start over long after its request came. The binary of the original version may be deleted by then.
 fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<Value> {
-    let name = FunctionName::parse(&request.function, DEFAULT_NAMESPACE).ok();
     let registry = base.registry.borrow();
-    let deployed = name.and_then(|name| registry.function(&name, cursor));
+    let deployed = registry.function(&request.function, cursor);
     match deployed.filter(|_| !broken!(OldBinaryAsked)) {
         Some(Function { version, spec, .. }) => {
             let lineage = Lineage { declared_at: None, ..request.lineage };
@@ -477,12 +475,9 @@ async fn choose_function(
     root.positions.set(attempt.positions());
 
     let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
-    let name =
-        FunctionName::parse(&identity.function, DEFAULT_NAMESPACE).map_err(|_bad_name| gone())?;
-
-    let registry = base.registry.borrow();
-    let declared = registry.function(&name, root.positions.get().declared_at);
-    let own = registry.function_in(&name, Version(identity.version));
+    let (name, registry) = (&identity.function, base.registry.borrow());
+    let declared = registry.function(name, root.positions.get().declared_at);
+    let own = registry.function_in(name, Version(identity.version));
     // A root that is resumed after its function was removed has only its own version.
     let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
     function.cloned().ok_or_else(gone)

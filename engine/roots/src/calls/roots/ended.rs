@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
 use crate::base::Ended;
 
@@ -19,7 +19,7 @@ const ENDED_MAX_BYTES: usize = 16 * 1024;
 /// A root that has ended here.
 pub(crate) struct EndedRoot {
     pub(crate) id: InstanceId,
-    pub(crate) function: Option<String>,
+    pub(crate) function: Option<FunctionName>,
     pub(crate) ended: Ended,
     /// The root's cursor at its end.
     pub(crate) cursor: SeqNum,

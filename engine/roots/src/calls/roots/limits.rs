@@ -1,7 +1,7 @@
 //! Decides when a root whose attempts fail is tried again, and when it has failed too often.
 
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::{FunctionSpec, RETRY_FOR_DEFAULT_MS};
+use halfmoon_wire::FunctionName;
 
 use crate::base::Base;
 use crate::base::backoff::pause_ns;

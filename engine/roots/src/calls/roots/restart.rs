@@ -13,8 +13,6 @@ use std::rc::Rc;
 use halfmoon_protocol::payload::Provenance;
 use halfmoon_protocol::root::{self, Beginning};
 use halfmoon_protocol::{Stop, ids};
-use halfmoon_registry::FunctionName;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::{InstanceId, SeqNum, tag};
 use tokio::sync::oneshot;
 
@@ -205,13 +203,12 @@ async fn same_request(
     id: InstanceId,
 ) -> Result<Option<Invoke>, Halt> {
     let input = root::input(&ops_of(base), &beginning.init).await?;
-    let function = FunctionName::parse(&beginning.init.function, DEFAULT_NAMESPACE).ok();
-    Ok(function.map(|function| Invoke {
+    Ok(Some(Invoke {
         webhook: None,
         id,
         keyed: true,
         known_ids: Vec::new(),
-        function,
+        function: beginning.init.function.clone(),
         input: input.bytes().to_vec(),
         consistency: Consistency::Sequential,
         cursor: SeqNum::ZERO,

@@ -10,8 +10,7 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Seed};
 use halfmoon_protocol::root::{Request, Requested};
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::{InstanceId, RunId, SeqNum, broken, tag};
+use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum, broken, tag};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
@@ -71,7 +70,7 @@ pub(crate) struct Root {
     pub(super) origin: RefCell<Origin>,
     /// The name of the root's function. Unless a client's request has begun the root, this is `None` until
     /// the first attempt starts.
-    pub(crate) function: RefCell<Option<String>>,
+    pub(crate) function: RefCell<Option<FunctionName>>,
     /// The function, and the fingerprint of the input. Unless a client's request has begun the root, this is
     /// `None` until the first attempt runs.
     pub(super) requested: RefCell<Option<Requested>>,
@@ -154,7 +153,7 @@ impl Root {
     pub(crate) fn new(id: InstanceId, origin: Origin, horizon: Horizon, now_ns: u64) -> Rc<Self> {
         let (requested, is_keyed) = match &origin {
             Origin::Client { invoke, fingerprint } => {
-                let function = invoke.function.to_string();
+                let function = invoke.function.clone();
                 (Some(Requested { function, fingerprint: *fingerprint }), invoke.keyed)
             }
             Origin::Request(request) => (None, request.keyed),
@@ -256,7 +255,12 @@ impl Root {
 
     /// The function towards whose share the root counts.
     pub(super) fn function_name(&self) -> FunctionName {
-        FunctionName::or_unknown(self.function.borrow().as_deref())
+        self.function.borrow().clone().unwrap_or_else(FunctionName::unknown)
+    }
+
+    /// The name of the root's function for people, where it is known.
+    pub(crate) fn function_text(&self) -> Option<String> {
+        self.function.borrow().as_deref().map(str::to_owned)
     }
 
     /// Adds a caller, which gets the answer that `wait` names.
@@ -359,7 +363,7 @@ impl Root {
         let RetryPlan { error, end_ns, .. } = life.retry_plan()?;
         let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
         Some(Retry {
-            function: self.function.borrow().clone(),
+            function: self.function_text(),
             attempts: self.attempts.get(),
             error: error.clone(),
             next_in_ms: life.due_ns().map(ms_until),
@@ -416,6 +420,6 @@ impl Origin {
 
 /// What a client's request asks for.
 pub(super) fn requested(invoke: &Invoke) -> Requested {
-    let function = invoke.function.to_string();
+    let function = invoke.function.clone();
     Requested { function, fingerprint: fingerprint(invoke) }
 }

@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::broken;
+use halfmoon_wire::{FunctionName, broken};
 
 /// A function is failing once so many of its attempts have failed in a row.
 pub(super) const FAILING_FROM: u32 = 1024;

@@ -8,9 +8,8 @@ use std::rc::Rc;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::Rest;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::attempts::has_effects;
 use super::{Origin, Root};

@@ -46,7 +46,7 @@ impl Unsuccessful {
         self.latest.push_back(UnsuccessfulRoot {
             id: root.id,
             state,
-            function: root.function.borrow().clone(),
+            function: root.function_text(),
             attempts: root.attempts.get(),
             error,
             began_ns: root.began_ns,

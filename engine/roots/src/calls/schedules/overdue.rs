@@ -3,8 +3,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{FunctionName, InstanceId};
 
 /// It is a problem if a schedule is this late, in seconds.
 const PROBLEM_FROM_S: u64 = 60;

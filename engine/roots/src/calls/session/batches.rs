@@ -7,7 +7,7 @@ use halfmoon_host::metrics::count;
 use halfmoon_host::operation::{Message, Operation};
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::batch::Batching;
-use halfmoon_registry::FunctionName;
+use halfmoon_wire::FunctionName;
 
 use super::{AttemptLost, Plan, Session, Unanswered};
 use crate::base::ops::Halt;
@@ -134,7 +134,7 @@ mod tests {
 
     /// How many of 10,000 attempts read ahead, if each `nth` of those is refused.
     fn reading_ahead(nth: u32) -> u32 {
-        let (wary, function) = (Wary::default(), FunctionName::or_unknown(None));
+        let (wary, function) = (Wary::default(), FunctionName::unknown());
         let mut count = 0;
         for _ in 0..10_000 {
             if wary.lets_read_ahead(&function) {

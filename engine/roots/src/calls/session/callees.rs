@@ -13,9 +13,9 @@ use halfmoon_protocol::call::{BeginCall, Ended, Envelope, Input, Outcome, Status
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Attempt, Stop};
-use halfmoon_registry::{Function, FunctionName};
+use halfmoon_registry::Function;
 use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
-use halfmoon_wire::{SeqNum, broken};
+use halfmoon_wire::{FunctionName, SeqNum, broken};
 
 use super::unjoined::Unjoined;
 use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
@@ -172,8 +172,7 @@ impl Session {
 
         count(&self.calls.base.metrics.calls_total);
         let input = Input { value: input, fingerprint: 0 };
-        let name = callee.name.to_string();
-        let begun = self.attempt.begin_call(&name, input, callee.spec.read_only).await?;
+        let begun = self.attempt.begin_call(&callee.name, input, callee.spec.read_only).await?;
         self.note_begun(slot);
         Ok(Some(Call::Live(match begun {
             BeginCall::Recorded(outcome) => {

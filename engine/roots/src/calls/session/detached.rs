@@ -8,8 +8,8 @@ use halfmoon_protocol::call::Input;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
 use halfmoon_protocol::root::Request;
-use halfmoon_registry::{Function, FunctionName};
-use halfmoon_wire::{InstanceId, SeqNum, broken};
+use halfmoon_registry::Function;
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use super::callees::cut_text;
 use super::{AttemptLost, Plan, Session, Unanswered};
@@ -90,7 +90,7 @@ impl Session {
         let function = self.plan.callers.first().unwrap_or(&self.plan.function.name);
         let caller = format!("call {} of {function}", self.attempt.identity().root);
         let request = Request {
-            function: callee.name.to_string(),
+            function: callee.name.clone(),
             version: callee.version.0,
             input: Input { fingerprint: fingerprint(&bytes), value: Value::Bytes(bytes) },
             mode,

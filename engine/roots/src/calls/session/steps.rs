@@ -7,9 +7,8 @@ use halfmoon_api::history::StepKind;
 use halfmoon_client::Executor;
 use halfmoon_host::operation::Operation;
 use halfmoon_protocol::wait::Wait;
-use halfmoon_registry::FunctionName;
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, child};
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::base::trail::{Detail, ROOT, Step};
 use crate::base::tree::Tree;

@@ -9,9 +9,7 @@ use halfmoon_protocol::payload::{Init, Launch};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Object, watch};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::Rest;
 
@@ -57,8 +55,7 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
 /// Whether the function that a root began with is declared to wait.
 fn waits(base: &Base, init: &Init) -> bool {
     let registry = base.registry.borrow();
-    let name = FunctionName::parse(&init.function, DEFAULT_NAMESPACE).ok();
-    let function = name.and_then(|name| registry.function_in(&name, Version(init.version)));
+    let function = registry.function_in(&init.function, Version(init.version));
     function.is_some_and(|function| function.spec.waits)
 }
 

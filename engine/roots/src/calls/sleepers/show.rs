@@ -7,10 +7,8 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
 use halfmoon_protocol::{Stop, failure};
-use halfmoon_registry::FunctionName;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
+use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::keys::{self, end_of};
 use crate::base::ops::Halt;
@@ -27,7 +25,7 @@ const KEY_SHOWN_MAX: usize = 64;
 
 /// The state of the root with this image.
 pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
-    let (function, failures) = (image.init.function.clone(), &image.carried.failures);
+    let (function, failures) = (image.init.function.to_string(), &image.carried.failures);
     let (attempts, error) = (failures.attempts, failures.error.clone());
     let now_ns = base.log.sequencer_time_ns().unwrap_or(image.now_ns);
     let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
@@ -54,7 +52,7 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
             RootStatus::Ended { ended: Ended::Failed(error), cursor: image.declared_at }
         }
         Rest::Retrying { at_ns } => {
-            let end_ns = limits(base, &function).end_ns(failures.first_ns);
+            let end_ns = Limits::declared(base, &image.init.function).end_ns(failures.first_ns);
             let (next_in_ms, ends_in_ms) = (Some(ms_until(*at_ns)), end_ns.map(ms_until));
             RootStatus::Retrying(Retry {
                 function: Some(function),
@@ -66,11 +64,6 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
         }
         Rest::Parked | Rest::SetAside => RootStatus::Parked { function, attempts, error },
     }
-}
-
-fn limits(base: &Base, function: &str) -> Limits {
-    let name = FunctionName::parse(function, DEFAULT_NAMESPACE);
-    name.map_or(Limits::of(None), |name| Limits::declared(base, &name))
 }
 
 fn describe_object(object: &halfmoon_protocol::Object) -> String {
@@ -176,8 +169,7 @@ async fn choose(
 ) -> Result<(), Halt> {
     let names: Vec<FunctionName> = calls.base.registry.borrow().names().cloned().collect();
     let names = names.iter().filter(|name| filter.includes(name));
-    let wanted: std::collections::BTreeSet<_> =
-        names.map(|name| Queue::of(state, &name.to_string())).collect();
+    let wanted: std::collections::BTreeSet<_> = names.map(|name| Queue::of(state, name)).collect();
 
     let mut from = vec![wait::DUE, state as u8];
     let end = end_of(&from);
@@ -213,7 +205,7 @@ fn describe(base: &Base, image: &Image) -> ListedRoot {
     let mut listed = ListedRoot {
         id: image.init.root.to_string(),
         state: listed_state(image.due().queue.state),
-        function: Some(image.init.function.clone()),
+        function: Some(image.init.function.to_string()),
         age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
         attempts: image.carried.failures.attempts,
         error: Some(image.carried.failures.error.clone()),

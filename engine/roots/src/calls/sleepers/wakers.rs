@@ -9,11 +9,9 @@ use futures_util::future::join_all;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
-use halfmoon_registry::FunctionName;
 use halfmoon_registry::manifest::Version;
-use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
-use halfmoon_wire::{SeqNum, broken};
+use halfmoon_wire::{FunctionName, SeqNum, broken};
 
 use super::keys::{can_be_listed, end_of, list, list_patiently};
 use super::pages::{Page, Topic};
@@ -140,9 +138,9 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
 fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
     let function = names.entry(hash).or_insert_with(|| {
         let registry = calls.base.registry.borrow();
-        let hash_of = |name: &FunctionName| Queue::of(State::Waiting, &name.to_string()).function;
+        let hash_of = |name: &FunctionName| Queue::of(State::Waiting, name).function;
         let found = registry.names().find(|name| hash_of(name) == hash);
-        found.cloned().unwrap_or_else(|| FunctionName::or_unknown(None))
+        found.cloned().unwrap_or_else(|| FunctionName::unknown())
     });
     room_for(calls, function)
 }
@@ -239,11 +237,10 @@ async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<b
         return Ok(true);
     };
 
-    let function = FunctionName::parse(&asleep.image.init.function, DEFAULT_NAMESPACE);
     let ready = Topic::Ready(asleep.image.due().queue.function);
     let has_ready =
         calls.sleepers.pages.borrow().all.get(&ready).and_then(Page::first_ns).is_some();
-    if !has_ready && !function.is_ok_and(|function| room_for(calls, &function) == 0) {
+    if !has_ready && room_for(calls, &asleep.image.init.function) > 0 {
         return look.wake(&calls.base, asleep, Reason::Changed).await.map(|_| true);
     }
 
@@ -278,8 +275,7 @@ impl Look {
 /// removed, its attempts fail.
 fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) {
     let registry = base.registry.borrow();
-    let name = FunctionName::parse(&image.init.function, DEFAULT_NAMESPACE).ok();
-    match name.and_then(|name| registry.function(&name, at)) {
+    match registry.function(&image.init.function, at) {
         Some(function) => {
             (image.init.version, image.init.read_only) =
                 (function.version.0, function.spec.read_only)

@@ -36,7 +36,7 @@ fn kept_root() -> Vec<u8> {
     let init = Init {
         root: InstanceId(1),
         cursor: Some(SeqNum(2)),
-        function: "f".to_owned(),
+        function: halfmoon_wire::FunctionName::recorded("f"),
         version: HASH,
         input: Stored::Inline(b"in".to_vec()),
         fingerprint: 3,
