@@ -16,6 +16,8 @@ use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::ANSWER_WITHIN;
 
+/// A program that reads more gets no wait, because a call with over 4 MiB of answers cannot wait.
+const READ_WITH_WAIT_MAX_BYTES: usize = 3 << 20;
 /// Pause between two programs.
 const PAUSE: Duration = Duration::from_millis(60);
 /// Pause between two requests that have to get the same answer.
@@ -70,7 +72,13 @@ impl<'a> Client<'a> {
                 let end = if self.dice.one_in(10) { End::Fail } else { End::Succeed };
                 let mut ops = self.dice.ops();
                 if self.programs.has_waits(self.account.namespace) {
-                    self.dice.add_wait(&mut ops);
+                    let mut with_wait = ops.clone();
+                    self.dice.add_wait(&mut with_wait);
+                    if lock(&self.account.ledger).bytes_read_by(&with_wait)
+                        <= READ_WITH_WAIT_MAX_BYTES
+                    {
+                        ops = with_wait;
+                    }
                 }
                 self.carry_out(ops, end)?;
             }

@@ -10,6 +10,8 @@ pub(super) struct Model {
     objects: BTreeMap<Object, Stamp>,
     /// How many transactions the client has committed.
     pub(super) transactions: u64,
+    /// The bytes of all values that the client has read.
+    read_bytes: usize,
 }
 
 impl Model {
@@ -54,8 +56,9 @@ impl Model {
         let mut values = Vec::new();
         for (object, action) in accesses.iter().copied() {
             let old = self.objects.get(&object).copied();
-            if matches!(action, Action::Read | Action::Bump) && object.0 != Table::Unlogged {
-                values.push(old);
+            if matches!(action, Action::Read | Action::Bump) {
+                self.read_bytes += old.map_or(0, |Stamp(_, len)| len);
+                values.extend((object.0 != Table::Unlogged).then_some(old));
             }
             match action {
                 Action::Read => None,
@@ -94,6 +97,14 @@ impl Ledger {
             self.states.insert(program.number, state);
         }
         values
+    }
+
+    /// How many bytes these operations would read, if they were the next program.
+    pub(super) fn bytes_read_by(&self, ops: &[Op]) -> usize {
+        let mut state = self.states.values().next_back().cloned().unwrap_or_default();
+        state.read_bytes = 0;
+        state.run(ops);
+        state.read_bytes
     }
 
     /// The state after the program with this number.
