@@ -51,6 +51,14 @@ pub(super) async fn ask<T>(
     ask_until(context, Instant::now() + ANSWER_WITHIN, command).await
 }
 
+/// Like [`ask`], for a command that changes the cluster.
+pub(super) async fn ask_to_change<T>(
+    context: &Context,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Result<T, Problem> {
+    ask(context, command).await.map_err(Unanswered::of_change)
+}
+
 /// Asks the main thread for a list of what the log has. An engine that starts would give an incomplete one.
 pub(super) async fn ask_for_list<T>(
     context: &Context,

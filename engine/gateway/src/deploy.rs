@@ -9,7 +9,7 @@ use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::functions::DeployQuery;
 use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
@@ -45,45 +45,27 @@ pub(super) async fn deploy(
     Extension(caller): Extension<Caller>,
     query: Result<Query<DeployQuery>, QueryRejection>,
     request: Request,
-) -> Response {
-    let Ok(Query(query)) = query else {
-        return Problem::bad_request("the query does not parse")
-            .hint(
-                "POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true&prune=true",
-            )
-            .into_response();
-    };
-    let namespace = query.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-    if let Err(denied) = caller.check_namespace(namespace) {
-        return Problem::from(denied).into_response();
-    }
-
-    match try_deploy(&context, &caller, query, &body_memory, request).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
-}
-
-async fn try_deploy(
-    context: &Context,
-    caller: &Caller,
-    query: DeployQuery,
-    body_memory: &BodyMemory,
-    request: Request,
 ) -> Result<Response, Problem> {
+    let Query(query) = query.map_err(|_rejected| {
+        let usage =
+            "POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true&prune=true";
+        Problem::bad_request("the query does not parse").hint(usage)
+    })?;
+    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    caller.check_namespace(&namespace)?;
+
     let deadline = Instant::now() + DEPLOY_WITHIN;
     let parameters =
         Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or_default();
     let headers = request.headers().clone();
     // The binary is read before the names in the query are checked, because many clients read no answer
     // before they have sent everything.
-    let received = tokio::time::timeout_at(deadline.into(), receive(body_memory, request)).await;
+    let received = tokio::time::timeout_at(deadline.into(), receive(&body_memory, request)).await;
     let ReceivedBody { mut bytes, reserved: _reserved } = match received {
         Ok(received) => received?,
         Err(_) => return Err(Problem::bad_request("the binary did not arrive in time")),
     };
 
-    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     names::check(&namespace).map_err(Problem::bad_request)?;
     let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
     let env = parameters.iter().filter(|(name, _)| name == "env").map(|(_, value)| value.as_str());
@@ -92,10 +74,10 @@ async fn try_deploy(
     let binary: Arc<[u8]> = bytes.into();
     let version = Version::of(&binary);
     let (printed, unpacked) = if bundles::is_bundle(&binary) {
-        let (printed, unpacked) = describe_bundle(context, Arc::clone(&binary), &headers).await?;
+        let (printed, unpacked) = describe_bundle(&context, Arc::clone(&binary), &headers).await?;
         (printed, Some(unpacked))
     } else {
-        (describe_executable(context, Arc::clone(&binary)).await?, None)
+        (describe_executable(&context, Arc::clone(&binary)).await?, None)
     };
 
     let mut manifest = parse_manifest(&printed)?;
@@ -110,7 +92,7 @@ async fn try_deploy(
     let (reach, prune) = (caller.reach(), query.prune);
     let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
-    let released = ask_until(context, deadline, command).await.map_err(Unanswered::of_change)?;
+    let released = ask_until(&context, deadline, command).await.map_err(Unanswered::of_change)?;
     let released = released.map_err(not_deployed)?;
     if let Some(unpacked) = unpacked {
         let binaries = context.binaries.clone();

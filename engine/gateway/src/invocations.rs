@@ -33,7 +33,7 @@ use tokio::time::timeout;
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::{Unanswered, ask};
+use super::ask::ask_to_change;
 use super::peers::{Peer, PeerError, Reply};
 use super::routes::InPath;
 pub(super) use history::history;
@@ -75,9 +75,12 @@ async fn post_to(
     requester: &Requester,
     id: InstanceId,
     path: &str,
-) -> Result<Response, PeerError> {
-    let reply = context.peers.ask(peer, Method::POST, path, &requester.headers).await?;
-    Ok(relay(id, reply))
+) -> Result<Response, Problem> {
+    match context.peers.ask(peer, Method::POST, path, &requester.headers).await {
+        Ok(reply) => Ok(relay(id, reply)),
+        Err(why @ PeerError::NotRunning) => Err(Problem::unavailable(no_answer(peer.engine, &why))),
+        Err(why) => Err(Problem::unsure_of_change(no_answer(peer.engine, &why))),
+    }
 }
 
 /// Passes on the answer of another engine.
@@ -137,12 +140,9 @@ pub(super) async fn resume(
     InPath(id): InPath,
     query: Result<Query<ResumeQuery>, QueryRejection>,
     requester: Requester,
-) -> Response {
+) -> Result<Response, Problem> {
     let version = query.ok().and_then(|Query(query)| query.version);
-    match try_resume(&context, &id, version, &requester).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
+    try_resume(&context, &id, version, &requester).await
 }
 
 async fn try_resume(
@@ -159,21 +159,14 @@ async fn try_resume(
         Location::OtherEngine(peer) => {
             let mut path = path_of(path::RESUME, id);
             path.extend(version.map(|version| format!("?version={version}")));
-            let response = post_to(peer, context, requester, id, &path).await;
-            return response.map_err(|why| match why {
-                PeerError::NotRunning => Problem::unavailable(no_answer(peer.engine, &why)),
-                PeerError::NoAnswer(_) => Problem::unsure_of_change(no_answer(peer.engine, &why)),
-            });
+            return post_to(peer, context, requester, id, &path).await;
         }
         Location::Unreachable { engine, why, .. } => {
             return Err(Problem::unavailable(no_answer(engine, &why)));
         }
     };
 
-    match ask(context, |reply| Command::Resume(id, choice, reply))
-        .await
-        .map_err(Unanswered::of_change)?
-    {
+    match ask_to_change(context, |reply| Command::Resume(id, choice, reply)).await? {
         Resumed::Yes => Ok(answer::invocation(id, Invoked::Running)),
         Resumed::NotDone(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
         Resumed::Runs => Err(not_parked(format!("{id} runs, and none of its attempts has failed"))),
@@ -246,7 +239,7 @@ async fn try_cancel(
 
     // Cancelling works even if the invocation's engine does not answer. This engine appends the request to
     // the log. The invocation's engine finds it there, or else its heir does.
-    let end = match ask(context, |reply| command(id, reply)).await.map_err(Unanswered::of_change)? {
+    let end = match ask_to_change(context, |reply| command(id, reply)).await? {
         Cancelled::Ended(status) => {
             return Ok(answer_status(context, id, status, ShowQuery::default()));
         }
@@ -265,31 +258,19 @@ async fn try_cancel(
     Ok(response)
 }
 
+/// Starts an invocation once more. Any engine can do this, because the log has the function and its input.
 pub(super) async fn retry(
     State(context): State<Arc<Context>>,
     InPath(id): InPath,
     requester: Requester,
-) -> Response {
-    match try_retry(&context, &id, &requester).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
-}
-
-/// Starts an invocation once more. Any engine can do this, because the log has the function and its input.
-async fn try_retry(
-    context: &Context,
-    id: &str,
-    requester: &Requester,
 ) -> Result<Response, Problem> {
-    let id = whole_id(context, requester, id).await?;
+    let id = whole_id(&context, &requester, &id).await?;
     // If the invocation has not ended, the engine that has it answers.
-    if let Location::OtherEngine(peer) = find(context, requester, id).await? {
-        let response = post_to(peer, context, requester, id, &path_of(path::RETRY, id)).await;
-        return response.map_err(Problem::unavailable);
+    if let Location::OtherEngine(peer) = find(&context, &requester, id).await? {
+        return post_to(peer, &context, &requester, id, &path_of(path::RETRY, id)).await;
     }
 
-    match ask(context, |reply| Command::Restart(id, reply)).await.map_err(Unanswered::of_change)? {
+    match ask_to_change(&context, |reply| Command::Restart(id, reply)).await? {
         Restarted::Started(outcome) => Ok(answer::invocation(id, outcome)),
         Restarted::NotFailed(status) => Err(not_failed(id, status)),
         Restarted::Gone => {

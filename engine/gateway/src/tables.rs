@@ -7,7 +7,7 @@ use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, Request, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use halfmoon_api::tables::{AdoptQuery, ResolveQuery, SetTableQuery, TableSet};
 use halfmoon_api::{ErrorCode, tables as api};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
@@ -17,7 +17,7 @@ use halfmoon_wire::transition::LoggingPolicy;
 
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::{Unanswered, ask};
+use super::ask::{Unanswered, ask, ask_to_change};
 use super::bodies::{BodyMemory, ReceivedBody};
 use super::routes::InPath;
 use super::{Context, input};
@@ -27,20 +27,8 @@ pub(super) async fn set(
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
     query: Result<Query<SetTableQuery>, QueryRejection>,
-) -> Response {
-    match try_set(&context, &caller, &table, query).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
-}
-
-async fn try_set(
-    context: &Context,
-    caller: &Caller,
-    table: &str,
-    query: Result<Query<SetTableQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let name = full_name(caller, table)?;
+    let name = full_name(&caller, &table)?;
 
     let query = query.map(|Query(query)| query).unwrap_or_default();
     let protocol = query.protocol.as_str().to_ascii_lowercase();
@@ -48,8 +36,7 @@ async fn try_set(
     let policy = parse_policy(&protocol, &prefer)?;
 
     let command = |reply| Command::SetTable(name.clone(), policy, reply);
-    let set = ask(context, command).await.map_err(Unanswered::of_change)?;
-    set.map_err(not_done)?;
+    ask_to_change(&context, command).await?.map_err(not_done)?;
     let set = TableSet { name, protocol: protocol.as_str().into() };
     Ok(answer::document(StatusCode::ACCEPTED, &set))
 }
@@ -65,8 +52,8 @@ pub(super) async fn adopt(
     let Query(query) = query.map_err(|error| {
         Problem::bad_request(error.body_text()).hint("POST /v1/tables/NAME/adopt?accept_loss=true")
     })?;
-    let adopted = ask(&context, |reply| Command::Adopt(name.clone(), query, reply)).await;
-    let era = adopted.map_err(Unanswered::of_change)?.map_err(not_done)?;
+    let command = |reply| Command::Adopt(name.clone(), query, reply);
+    let era = ask_to_change(&context, command).await?.map_err(not_done)?;
     Ok(answer::document(StatusCode::OK, &api::Adopted { name, era }))
 }
 

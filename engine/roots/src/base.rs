@@ -42,6 +42,7 @@ use horizons::{Horizon, Horizons};
 pub(crate) use look::Look;
 use meter::Meter;
 pub use not_done::NotDone;
+use ops::EngineOps;
 use scratch::Scratch;
 use secrets::{Keyring, SecretsKey};
 use stores::{StoreParts, Stores};
@@ -265,6 +266,11 @@ impl Base {
             }
         }
         Ok(None)
+    }
+
+    /// The log and the state store, for work that belongs to no root.
+    pub(crate) fn ops(self: &Rc<Self>) -> EngineOps {
+        EngineOps::new(Rc::clone(self), Rc::default())
     }
 
     /// How full the log is.

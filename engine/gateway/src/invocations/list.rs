@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
 use halfmoon_api::path;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
@@ -41,23 +41,12 @@ pub(crate) async fn list(
     State(context): State<Arc<Context>>,
     query: Result<Query<ListQuery>, QueryRejection>,
     requester: Requester,
-) -> Response {
-    match try_list(&context, query, &requester).await {
-        Ok(response) => response,
-        Err(problem) => problem.into_response(),
-    }
-}
-
-async fn try_list(
-    context: &Context,
-    query: Result<Query<ListQuery>, QueryRejection>,
-    requester: &Requester,
 ) -> Result<Response, Problem> {
     let Query(query) = query.map_err(|error| {
         Problem::bad_request(error.body_text())
             .hint("GET /v1/invocations?state=parked,retrying&function=NAME&limit=100")
     })?;
-    Ok(answer::document(StatusCode::OK, &gather(context, &query, requester).await?))
+    Ok(answer::document(StatusCode::OK, &gather(&context, &query, &requester).await?))
 }
 
 /// Lists the invocations of all engines that a caller may see. Another engine gets only those of this one.

@@ -15,7 +15,7 @@ use halfmoon_registry::Record;
 use halfmoon_wire::{RecordRef, SeqNum, registry};
 
 use crate::base::Base;
-use crate::base::ops::{EngineOps, OpsError};
+use crate::base::ops::OpsError;
 
 /// What an engine knows of deployments, besides the registry.
 pub(crate) struct Deployments {
@@ -120,7 +120,7 @@ impl Base {
         let part = registry::Part::new(number);
         let (table, key) = (part.object().table.to_owned(), part.object().key.to_vec());
         let object = Object { table, key };
-        let ops = EngineOps::new(Rc::clone(self), Rc::default());
+        let ops = self.ops();
         let mut tries = 0;
         loop {
             let why = match ops.base(&object, SeqNum::MAX).await {

@@ -17,7 +17,7 @@ pub(crate) struct Look {
 
 impl Look {
     pub(crate) fn new(base: &Rc<Base>) -> Self {
-        let ops = EngineOps::new(Rc::clone(base), Rc::default());
+        let ops = base.ops();
         Self { ops, held: base.hold(base.log.applied()) }
     }
 

@@ -9,8 +9,6 @@ use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
 
-use crate::base::ops::EngineOps;
-use crate::base::tree::Tree;
 use crate::base::{Base, Look, NotDone, client_end};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
@@ -65,7 +63,7 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
         }
     }
 
-    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+    let ops = calls.base.ops();
     let end = root::find_end(&ops, id).await;
     let is_logged = calls.base.log.tag_len(tag::step(id)) > 0;
     match end {
@@ -92,7 +90,7 @@ pub(crate) async fn function_of(calls: &Rc<Calls>, id: InstanceId) -> Option<Str
         return Some(function);
     }
 
-    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+    let ops = calls.base.ops();
     if let Some(beginning) = root::beginning(&ops, id).await.ok()? {
         return Some(beginning.init.function.to_string());
     }

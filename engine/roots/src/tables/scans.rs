@@ -22,7 +22,7 @@ use halfmoon_wire::{RecordRef, SeqNum, broken};
 
 use crate::base::Base;
 use crate::base::horizons::Horizon;
-use crate::base::ops::{EngineOps, Halt, OpsError};
+use crate::base::ops::{Halt, OpsError};
 use crate::base::stores::External;
 use crate::tables::table_keys::{LIST_WITHIN_NS, TableKeys};
 
@@ -142,8 +142,7 @@ pub(crate) async fn page(
     let found = found.map_err(Stop::Ops)?;
 
     let mut next = last_looked_at(&found.end, &range.end);
-    let (ops, mut keys, mut reads) =
-        (EngineOps::new(Rc::clone(base), Rc::default()), Vec::new(), 0);
+    let (ops, mut keys, mut reads) = (base.ops(), Vec::new(), 0);
     for (key, is_sure) in found.keys {
         if is_sure || halfmoon_protocol::scan::exists(&ops, table, &key, at).await? {
             keys.push(key.clone());

@@ -29,8 +29,7 @@ use halfmoon_wire::transition::{LoggingPolicy, PHASES_MAX, Phase, Transition};
 use halfmoon_wire::version::SWITCHING;
 use halfmoon_wire::{Evict, Incarnation, NodeId, SeqNum};
 
-use crate::base::ops::{EngineOps, Halt, OpsError};
-use crate::base::tree::Tree;
+use crate::base::ops::{Halt, OpsError};
 use crate::base::{Base, NotDone, tail_lease};
 use auto::{Choices, ChosenSwitch};
 pub(crate) use show::describe;
@@ -208,11 +207,6 @@ fn is_abandoned(base: &Base, switches: &Switches, change: &Transition, since_ns:
     is_evicted || was_this_engine || has_no_progress
 }
 
-/// Access to the log and the state store for work that belongs to no root.
-fn ops(base: &Rc<Base>) -> EngineOps {
-    EngineOps::new(Rc::clone(base), Rc::new(Tree::default()))
-}
-
 /// Takes the next step towards the protocol that a table is to have, or empties the place that it has left.
 async fn advance(base: &Rc<Base>, switches: &Switches, table: &str) -> Result<(), Halt> {
     let Some(state) = changed_state(base, table) else { return Ok(()) };
@@ -223,13 +217,13 @@ async fn advance(base: &Rc<Base>, switches: &Switches, table: &str) -> Result<()
     if !is_own(base, &state.change) {
         let mut next = state.change_by(base);
         next.takeovers += 1;
-        return change(&ops(base), upto, &next).await.map(drop);
+        return change(&base.ops(), upto, &next).await.map(drop);
     }
 
     if may_begin(base, &state) {
         let phase = choose::towards_other(state.phase);
         let next = state.begin_phase(base, phase, "an operator has set the protocol");
-        return change(&ops(base), upto, &next).await.map(drop);
+        return change(&base.ops(), upto, &next).await.map(drop);
     }
     if pass::is_due(base, &state) {
         return pass::run(base, switches, state).await;
@@ -249,7 +243,7 @@ async fn advance(base: &Rc<Base>, switches: &Switches, table: &str) -> Result<()
     // The switch is not wanted any more, or has waited too long. So the table goes back to its old protocol.
     let phase_before = before_switch(state.phase);
     let next = state.begin_phase(base, phase_before, "");
-    change(&ops(base), upto, &next).await.map(drop)
+    change(&base.ops(), upto, &next).await.map(drop)
 }
 
 /// Whether the table has to get another protocol, and its switch can begin now.
@@ -317,7 +311,7 @@ async fn try_set(
 
     let upto = state.upto;
     let next = Transition { policy, takeovers: 0, ..state.change_by(base) };
-    Ok(change(&ops(base), upto, &next).await.map_err(NotDone::unsure)?.then_some(()))
+    Ok(change(&base.ops(), upto, &next).await.map_err(NotDone::unsure)?.then_some(()))
 }
 
 /// Makes sure that transactions can use a table, which needs `halfmoon-read` for that. If the system has

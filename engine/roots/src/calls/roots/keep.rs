@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::attempts::{has_init, is_in_cluster, next_start};
 use super::{Acceptance, Origin, Root};
 use crate::base::Base;
-use crate::base::ops::{EngineOps, Halt};
+use crate::base::ops::Halt;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoked, Wait};
 
@@ -61,7 +61,7 @@ async fn try_keep(calls: &Rc<Calls>, id: InstanceId) -> Option<Invoked> {
 /// Appends the Init by an attempt of its own. The root's attempt may wait for a worker, or there may be none.
 /// The two belong to the same run, like rivals. Returns whether the log has the Init.
 async fn append_init(base: &Rc<Base>, root: &Root) -> Result<bool, Halt> {
-    let ops = EngineOps::new(Rc::clone(base), Rc::default());
+    let ops = base.ops();
     let Started::Run(mut attempt) = root::start(ops, next_start(base, root)).await? else {
         return Ok(false);
     };

@@ -20,7 +20,7 @@ use super::life::Event;
 use super::root::Whereabouts;
 use super::{Origin, Root};
 use crate::base::ops::EngineOps;
-use crate::base::tree::{Pressure, Tree};
+use crate::base::tree::Pressure;
 use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
 use crate::calls::messages::{Choice, Invoked, Resumed, Wait};
@@ -238,7 +238,7 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
     };
     if changes_version {
         // The choice goes into the log, so that an engine that takes the root over runs the same version.
-        let ops = EngineOps::new(Rc::clone(&calls.base), Rc::new(Tree::default()));
+        let ops = calls.base.ops();
         let is_current = choice == Choice::Current;
         if let Err(stop) = root::choose_version(&ops, root.id, is_current).await {
             return Resumed::NotDone(stop.into());

@@ -17,7 +17,7 @@ use halfmoon_wire::{InstanceId, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::Root;
-use crate::base::ops::{EngineOps, Halt};
+use crate::base::ops::Halt;
 use crate::base::tree::Appends;
 use crate::base::{Base, Ended};
 use crate::calls::messages::{Consistency, Invoke, Invoked, Restarted, RootStatus, Wait};
@@ -33,11 +33,6 @@ pub(crate) struct Newest {
     pub(crate) status: RootStatus,
     /// How often the invocation was started again.
     restarts: usize,
-}
-
-/// The log and the state store, for questions that belong to no root.
-fn ops_of(base: &Rc<Base>) -> EngineOps {
-    EngineOps::new(Rc::clone(base), Rc::default())
 }
 
 /// Finds the root that stands for the invocation `id`. This is `id` itself, if it was never started again.
@@ -68,7 +63,7 @@ pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest
 
 /// How a root began, if the log or the state store still says so, or if the root is listed as failed.
 async fn beginning(base: &Rc<Base>, id: InstanceId) -> Result<Option<Beginning>, Halt> {
-    if let Some(beginning) = root::beginning(&ops_of(base), id).await? {
+    if let Some(beginning) = root::beginning(&base.ops(), id).await? {
         return Ok(Some(beginning));
     }
     let failure = sleepers::find_failure(base, id).await?;
@@ -93,7 +88,7 @@ pub(super) async fn started_after(
     let is_logged = |id| calls.base.log.tag_len(tag::step(id)) > 0;
     let of_next = match is_logged(id) && !is_logged(next) {
         true => None,
-        false => root::beginning(&ops_of(&calls.base), next).await?,
+        false => root::beginning(&calls.base.ops(), next).await?,
     };
 
     let is_started = match of_next {
@@ -189,7 +184,7 @@ async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
 async fn request_for_restart(base: &Rc<Base>, id: InstanceId) -> Result<Option<Invoke>, Halt> {
     let Some(beginning) = beginning(base, id).await? else { return Ok(None) };
     let next = ids::restart(id, beginning.init.seed);
-    let of_next = root::beginning(&ops_of(base), next).await?;
+    let of_next = root::beginning(&base.ops(), next).await?;
     if of_next.is_some_and(|of_next| is_of_earlier_call(&of_next, &beginning)) {
         return Ok(None);
     }
@@ -202,7 +197,7 @@ async fn same_request(
     beginning: &Beginning,
     id: InstanceId,
 ) -> Result<Option<Invoke>, Halt> {
-    let input = root::input(&ops_of(base), &beginning.init).await?;
+    let input = root::input(&base.ops(), &beginning.init).await?;
     Ok(Some(Invoke {
         webhook: None,
         id,

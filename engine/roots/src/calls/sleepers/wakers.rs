@@ -140,7 +140,7 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
         let registry = calls.base.registry.borrow();
         let hash_of = |name: &FunctionName| Queue::of(State::Waiting, name).function;
         let found = registry.names().find(|name| hash_of(name) == hash);
-        found.cloned().unwrap_or_else(|| FunctionName::unknown())
+        found.cloned().unwrap_or_else(FunctionName::unknown)
     });
     room_for(calls, function)
 }

@@ -17,7 +17,7 @@ use halfmoon_wire::{InstanceId, NodeId, SeqNum, WriteRank, loads, tag};
 use super::choose::{ComparedCosts, MissedSavings, towards_other};
 use super::keys::{Keys, Places};
 use super::table_state::{PhaseSince, TableState, table_state};
-use super::{AT_ONCE_MAX, Switches, hindrance, ops, show};
+use super::{AT_ONCE_MAX, Switches, hindrance, show};
 use crate::base::Base;
 use crate::base::ops::{Halt, OpsError};
 
@@ -71,7 +71,7 @@ pub(super) fn report_loads(base: &Rc<Base>, switches: &Switches) {
     }
 
     choices.next_report_ns.set(now_ns + REPORT_EVERY_NS);
-    let ops = ops(base);
+    let ops = base.ops();
     let probe = needs_probe.then(|| choices.probe(me, base.log.applied()));
     let task = async move {
         if !loads.is_empty() {
@@ -159,7 +159,7 @@ pub(super) async fn begin(
     });
     let Some(state) = state else { return Ok(()) };
     let (upto, next) = (state.upto, state.begin_phase(base, towards_other(from.phase), &why));
-    change(&ops(base), upto, &next).await.map(drop)
+    change(&base.ops(), upto, &next).await.map(drop)
 }
 
 /// Counts the objects of a table that is in this phase. Stops once they are more than `enough`.

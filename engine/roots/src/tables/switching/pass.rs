@@ -13,7 +13,7 @@ use halfmoon_wire::version::SWITCH_PROGRESS;
 use super::batch::{Batches, OBJECTS_MAX, TRIES_MAX};
 use super::keys::{Keys, Places};
 use super::table_state::{PhaseSince, TableState, after_switch, changed_state};
-use super::{CHECK_SOON_NS, Switches, is_outage, is_own, may_begin, ops, show};
+use super::{CHECK_SOON_NS, Switches, is_outage, is_own, may_begin, show};
 use crate::base::ops::Halt;
 use crate::base::{Base, Fullness};
 
@@ -161,7 +161,7 @@ async fn record(
     if base.log.is_version_active(SWITCH_PROGRESS) {
         next.progress = progress;
     }
-    change(&ops(base), upto, &next).await
+    change(&base.ops(), upto, &next).await
 }
 
 /// Records the end of a pass. That ends the switch, if the pass was a conversion.
@@ -179,7 +179,7 @@ async fn finish(base: &Rc<Base>, table: &str, phase: PhaseSince, objects: u64) -
         let last_phase = after_switch(phase.phase);
         let (upto, next) = (state.upto, state.begin_phase(base, last_phase, ""));
         let to = show::protocol_name(last_phase);
-        let is_done = change(&ops(base), upto, &next).await?;
+        let is_done = change(&base.ops(), upto, &next).await?;
         Ok(is_done.then(|| tracing::info!(table, to, objects, "a table is switched")))
     };
     base.append_until_first(TRIES_MAX, try_finish).await.map(drop)
