@@ -17,6 +17,8 @@ use crate::{ErrorCode, header, path};
 const OF_0_2: u16 = 6;
 /// The lane version of 0.3.0. That release does not say its version.
 pub(super) const OF_0_3: u16 = 7;
+/// The lane version of 0.4.0.
+pub(super) const OF_0_4: u16 = 8;
 
 impl http::Client {
     /// Checks that the engine knows a lane version. An engine that has once passed is not asked again.

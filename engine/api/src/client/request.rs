@@ -8,7 +8,7 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::release::OF_0_3;
+use super::release::{OF_0_3, OF_0_4};
 use super::{Error, NotSent};
 use crate::functions::{
     DeployQuery, Deployment, Functions, RollbackQuery, Runtimes, Schedules, Undeployed, Versions,
@@ -388,6 +388,7 @@ impl Request<Adopted> {
     /// Adopts the table even if its database has gone back. The writes that the database lacks are lost.
     pub fn accept_loss(self) -> Self {
         Self { path: with_query(&self.path, &AdoptQuery { accept_loss: true }), ..self }
+            .needs_lane_version(OF_0_4)
     }
 }
 
