@@ -63,12 +63,12 @@ pub(crate) struct Calls {
     /// The beds of the roots that have given up their seats.
     pub(crate) beds: Seats,
     /// The roots that are between attempts.
-    pub(crate) rest_table: RestTable,
+    rest_table: RestTable,
     /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
     /// or started by a step of this engine, or their rest is over.
     to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
     /// How the queued roots are suspended if they are too many.
-    pub(crate) surplus: Surplus,
+    surplus: Surplus,
     /// Set while the cluster is paused: the inherited roots, which are left alone until then.
     paused: RefCell<Option<Vec<InstanceId>>>,
     /// The suspended roots of the cluster.
@@ -76,17 +76,17 @@ pub(crate) struct Calls {
     /// The schedules whose planned time has passed without a run.
     pub(crate) overdue: Overdue,
     /// The latest roots that have ended, with their results.
-    pub(crate) ended_roots: RefCell<EndedRoots>,
+    ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
-    pub(crate) unsuccessful: RefCell<Unsuccessful>,
+    unsuccessful: RefCell<Unsuccessful>,
     /// The functions whose attempts fail here.
     pub(crate) streaks: RefCell<Streaks>,
     /// How many requests public webhooks have had here.
-    pub(crate) webhook_rates: Rates,
+    webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
-    pub(crate) wary: Wary,
+    wary: Wary,
     /// What the latest roots have done here.
-    pub(crate) trails: RefCell<Trails>,
+    trails: RefCell<Trails>,
 
     // The end of this engine, and of others.
     /// An engine that goes on with roots of this one, once this engine is evicted.
@@ -193,7 +193,7 @@ impl Calls {
             Ok(end @ (Intent::Finish(root) | Intent::Suspend(root))) => {
                 self.sleepers.note_end_of_run(root, matches!(end, Intent::Finish(_)));
                 self.base.intents.borrow_mut().note_finish(root);
-                let took_ns = self.takeovers.borrow_mut().ends(root, self.base.executor.now_ns());
+                let took_ns = self.takeovers.borrow_mut().ends(root, self.base.now_ns());
                 self.update_takeover_metrics(took_ns);
                 if let Some(root) = self.roots.borrow().get(&root) {
                     root.note_finish(self);
@@ -241,7 +241,7 @@ impl Calls {
             moved.retain(|root| self.base.own_horizon(*root).is_some());
             let inherited = moved.len() as u64;
             self.base.metrics.roots_taken_over_total.fetch_add(inherited, Ordering::Relaxed);
-            let now_ns = self.base.executor.now_ns();
+            let now_ns = self.base.now_ns();
             let took_ns = self.takeovers.borrow_mut().begins(evict, seq, &moved, now_ns);
             self.update_takeover_metrics(took_ns);
             match &mut *self.paused.borrow_mut() {
@@ -318,7 +318,7 @@ impl Calls {
 
         // Without a horizon, the root has ended meanwhile, or belongs to another engine.
         let Some(horizon) = self.base.own_horizon(id) else { return true };
-        let root = Root::new(id, Origin::Log, self.base.hold(horizon), self.base.executor.now_ns());
+        let root = Root::new(id, Origin::Log, self.base.hold(horizon), self.base.now_ns());
         root.seat.replace(Some(seat));
         roots::begin(self, &root)
     }
@@ -327,7 +327,7 @@ impl Calls {
     pub(crate) fn start_unlogged(self: &Rc<Self>, id: InstanceId, request: Request<Value>) {
         let horizon = self.base.log.applied();
         let function = request.function.clone();
-        let (origin, now_ns) = (Origin::Request(Box::new(request)), self.base.executor.now_ns());
+        let (origin, now_ns) = (Origin::Request(Box::new(request)), self.base.now_ns());
         let root = Root::new(id, origin, self.base.hold(horizon), now_ns);
         // The root is not refused, because no engine would start it later.
         root.seat.replace(Some(self.seats.take(&function)));

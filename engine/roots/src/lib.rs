@@ -8,8 +8,8 @@
 //! ([`halfmoon_registry`]) and the unfinished roots.
 //!
 //! [`Engine`] is one incarnation of an engine, and [`carry_out`] carries out what its clients ask for. The
-//! [host](halfmoon_host) runs functions. In `halfmoon-engine`, it runs them in worker processes. In the simulator, it runs
-//! them in the engine's own thread.
+//! [host](halfmoon_host) runs functions. In `halfmoon-engine`, it runs them in worker processes. In the
+//! simulator, it runs them in the engine's own thread.
 //!
 //! # Floors
 //! The code has three floors. Each may use only those below it, and only this top level names [`Engine`].

@@ -9,7 +9,8 @@ use super::Base;
 use super::horizons::Horizon;
 use super::ops::{EngineOps, Halt};
 
-/// A look at the tables of the system, as they are at the end of the applied log. It holds the log from there on.
+/// A look at the tables of the system, as they are at the end of the applied log. It holds the log from there
+/// on.
 pub(crate) struct Look {
     pub(crate) ops: EngineOps,
     held: Horizon,

@@ -1,6 +1,6 @@
 //! The seats of an engine. A seat is the right to run a root, so the number of seats limits the roots that
-//! are under way. Functions share the seats by the rules of [`shares`](halfmoon_host::shares), so that no function
-//! takes them all.
+//! are under way. Functions share the seats by the rules of [`shares`](halfmoon_host::shares), so that no
+//! function takes them all.
 //!
 //! A root that rests for long gives up its seat, and takes a *bed*. Beds are shared in the same way.
 

@@ -76,7 +76,8 @@ pub(crate) enum AttemptLost {
     SharedWorker { why: String, invocations: usize },
     /// The function wants another attempt, after at least `after_ns` if that is set.
     Retry { error: String, after_ns: Option<u64> },
-    /// A [webhook](crate::calls::webhooks) has declined its request. The root ends like this, and leaves no trace.
+    /// A [webhook](crate::calls::webhooks) has declined its request. The root ends like this, and leaves no
+    /// trace.
     Declined(crate::base::Ended),
 }
 

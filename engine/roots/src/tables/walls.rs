@@ -9,7 +9,8 @@ use halfmoon_wire::{SeqNum, broken};
 use super::releasing;
 use crate::base::{AGREE_WITHIN_NS, Base, NotDone, TRY_EVERY_NS};
 
-/// The pause between two tries to raise the walls in the background, in ns. Each one may ask the metadata store.
+/// The pause between two tries to raise the walls in the background, in ns. Each one may ask the metadata
+/// store.
 const CHECK_EVERY_NS: u64 = 5_000_000_000;
 
 /// Raises the walls for a deployment that has a reach. If nodes of an older release keep them down, the

@@ -1,5 +1,5 @@
-//! The answers of a session to its function. Each goes into the [journal](crate::base::journal). After a root was
-//! woken, they come from there first.
+//! The answers of a session to its function. Each goes into the [journal](crate::base::journal). After a root
+//! was woken, they come from there first.
 
 use std::cell::RefCell;
 use std::ops::Deref;
