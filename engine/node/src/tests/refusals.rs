@@ -7,19 +7,18 @@ use std::time::Duration;
 use halfmoon::testing::{self, FakeEngine, FakeError};
 use halfmoon::{App, Ctx, Error, Function, Refusal, Result, Table};
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
-use halfmoon_roots::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::Refused;
 use halfmoon_wire::limits::{DEPTH_MAX, JOURNALS_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
 use halfmoon_wire::payload::DELETION;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::wait::child;
+use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
 use super::{BINARY, TestEngine, keyed};
-use crate::pool::PoolConfig;
-
 use Coverage::{Case, Exception, InOtherWords};
 
 /// How the list covers a refusal.
