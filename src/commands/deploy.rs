@@ -6,6 +6,7 @@ use anyhow::Context;
 use halfmoon_api::functions::{DeployQuery, Deployment, KeptVersion, RollbackQuery, Versions};
 use halfmoon_api::{Error, NotSent, Request};
 use halfmoon_workers::bundles::Runtimes;
+use halfmoon_workers::manifest_reader;
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
 use crate::client::{print_answer, send, wait_for_start};
@@ -63,7 +64,9 @@ fn is_too_old(error: &anyhow::Error) -> bool {
 fn lane_version_for(program: &[u8], options: &Deploy) -> anyhow::Result<u16> {
     let runtimes = Runtimes(python::runtime_of(options.python.as_deref()).into_iter().collect());
     let scratch = tempfile::tempdir().context("cannot make a temporary directory")?;
-    halfmoon_workers::manifest_reader::lane_version_for(program, &options.env, &runtimes, scratch.path()).map_err(|why| {
+    let version =
+        manifest_reader::lane_version_for(program, &options.env, &runtimes, scratch.path());
+    version.map_err(|why| {
         anyhow::anyhow!(
             "{} is not deployed: the engines are of an earlier release, and would skip what they do not \
              know. This machine cannot tell what the program declares: {why}. Finish the upgrade, or deploy \
