@@ -63,13 +63,7 @@ const PACKAGES: &[Package] = &[
     package(
         "halfmoon-tcp",
         Impure,
-        &[
-            "halfmoon-wire",
-            "halfmoon-transport",
-            "halfmoon-reactor",
-            "halfmoon-meta",
-            "halfmoon-tls",
-        ],
+        &["halfmoon-wire", "halfmoon-transport", "halfmoon-reactor", "halfmoon-tls"],
     ),
     package(
         "halfmoon-rdma",
