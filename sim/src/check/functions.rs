@@ -250,7 +250,7 @@ impl Ledger {
         if is_intent && !matches!(entry.body, Body::Checkpoint { .. } | Body::Finish { .. }) {
             for init in entry.inits() {
                 self.begin_run(init.root, record.seq(), before_ns);
-                self.unfinished.insert(init.root, init.function.clone());
+                self.unfinished.insert(init.root, init.function.to_string());
             }
         }
 

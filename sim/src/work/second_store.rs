@@ -5,7 +5,8 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use halfmoon_protocol::external::EXPORTS;
-use halfmoon_roots::stores::contract::{Action, Answer, Header, Owner, Request, StoreError};
+use halfmoon_registry::Owner;
+use halfmoon_roots::stores::contract::{Action, Answer, Header, Request, StoreError};
 use halfmoon_roots::stores::memory::Memory;
 use halfmoon_wire::payload::{Body, Entry, Stored};
 use halfmoon_wire::{InstanceId, NodeId, RecordKind, RecordRef};
