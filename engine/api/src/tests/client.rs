@@ -244,7 +244,7 @@ async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
         (pruning.answer_as(), of_0_2, of_0_4),
         (with_variable.answer_as(), of_0_2, ("403 Forbidden", "a proxy hides the path")),
         (newest.answer_as(), of_0_3, of_0_4),
-        (Request::adopt_table("t").accept_loss().answer_as(), of_0_3, of_0_4),
+        (Request::adopt("t").accept_loss().answer_as(), of_0_3, of_0_4),
     ] {
         let client = Client::from(first);
         let (refused, _) = tokio::join!(client.send(&request), answer(&old, too_old.0, too_old.1));

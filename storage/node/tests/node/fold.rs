@@ -456,7 +456,7 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
     let init = Init {
         root: instance,
         cursor: Some(SeqNum(0)),
-        function: halfmoon_wire::FunctionName::recorded("f"),
+        function: FunctionName::recorded("f"),
         version: [0; 32],
         input: Stored::Inline(vec![1]),
         fingerprint: 5,
