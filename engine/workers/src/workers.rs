@@ -4,15 +4,13 @@
 //! starts the processes on another thread. The engine talks to each process through a channel in shared
 //! memory.
 //!
-//! A root's *session* answers what a function asks for. It holds a worker as an [`AcquiredWorker`]. The
+//! A root's *session* answers what a function asks for. It holds a worker as an `AcquiredWorker`. The
 //! session may end before its function does. Then the invocation is *abandoned*: nothing that the function
 //! still does has an effect.
 //!
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
 //! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
 //! other.
-//!
-//! [`AcquiredWorker`]: acquired::AcquiredWorker
 
 mod acquired;
 mod arena;

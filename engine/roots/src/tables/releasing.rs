@@ -70,8 +70,8 @@ pub struct Released {
     pub changes: Changes,
 }
 
-/// The answer to [`Command::Undeploy`]: a position at which the function is removed. `None` if there has
-/// never been such a function.
+/// The answer to [`Command::Undeploy`](crate::command::Command::Undeploy): a position at which the
+/// function is removed. `None` if there has never been such a function.
 pub type Undeployed = Result<Option<SeqNum>, NotDone>;
 
 /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
