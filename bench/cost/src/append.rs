@@ -137,8 +137,10 @@ impl Log {
         let last = self.view.applied();
         for number in 0..times {
             let latest = self.view.tags().read_prev(Tag(number % TAGS), last)?;
-            let latest = latest.context("a tag has no record")?;
-            let record = self.view.record(latest).context("a record is not in memory")?;
+            // `context` is inlined in some builds and not in others, which would change the count by 6 %.
+            let Some(record) = latest.and_then(|latest| self.view.record(latest)) else {
+                anyhow::bail!("a tag has no record in memory")
+            };
             ensure!(record.payload().len() == PAYLOAD_BYTES, "a record has the wrong length");
         }
         Ok(())
