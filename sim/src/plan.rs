@@ -148,6 +148,8 @@ pub struct Plan {
     pub think_ns: u64,
     /// The chance, in millionths, that a client asks once more for a root that has ended.
     pub asked_later_chance: u64,
+    /// Whether each engine has a client that deletes cells, and lists them.
+    pub lists_cells: bool,
     /// The features that clients use. A cluster with any of them begins with the newest lane version.
     pub features: Vec<Feature>,
     /// How long nothing fails at first, in ns. A cluster takes a while to come up.
@@ -243,9 +245,14 @@ impl Plan {
         };
         let is_chain = Random::new(seed, Concern::Plan, scenario as u64 + 700).chance(400_000);
         let fan_out = if is_chain { NonZeroUsize::MIN } else { FAN_OUT };
-        let plan = Self { members, fan_out, ..plan };
+        let lists_cells = Random::new(seed, Concern::Plan, 900).chance(100_000);
+        let plan = Self { members, fan_out, lists_cells, ..plan };
         if matches!(scenario, Scenario::Bulk | Scenario::Contention) {
             return plan;
+        }
+
+        if scenario == Scenario::Functions && Random::new(seed, Concern::Plan, 901).chance(30_000) {
+            return plan.with_slow_evictions();
         }
 
         let reuses_keys = random.chance(250_000) && scenario == Scenario::Functions;
@@ -310,6 +317,22 @@ impl Plan {
             faults_ns: 500 * MILLI,
             every_ns: self.every_ns.max(100 * MILLI),
             asked_later_chance: 500_000,
+            ..self
+        }
+    }
+
+    /// Changes the plan, so that only engines fail, and a commit takes longer than the time between two
+    /// reports. So an heir reports while its Evict record is under way.
+    fn with_slow_evictions(self) -> Self {
+        Self {
+            lease_ms: 60,
+            suspect_ms: 300,
+            settle_ns: 600 * MILLI,
+            faults_ns: SECOND,
+            every_ns: 120 * MILLI,
+            faults: vec![(Fault::KillEngine, 1)],
+            collect: Collect { safe_point_ns: 2 * MILLI, ..self.collect },
+            disk: DiskProfile { usual_ns: 10 * MILLI..=30 * MILLI, ..self.disk },
             ..self
         }
     }
@@ -468,6 +491,7 @@ impl Plan {
             sequencers: 2,
             has_one_cut: false,
             asked_later_chance: 100_000,
+            lists_cells: false,
             features: Vec::new(),
             jumps_ns: 20 * SECOND,
             replacements: 0,

@@ -198,7 +198,7 @@ impl Order {
     /// Whether an incarnation of an engine was evicted. If so, it can append nothing and owns no roots.
     #[must_use]
     pub fn is_evicted(&self, engine: NodeId, incarnation: Incarnation) -> bool {
-        self.engines.get(&engine).is_some_and(|known| incarnation <= known.evicted)
+        self.engines.get(&engine).is_some_and(|known| known.is_evicted(incarnation))
     }
 
     /// Lists the engine incarnations that occur in the log, as appender or as heir, and are not evicted, in
@@ -224,7 +224,7 @@ impl Order {
             return true;
         }
 
-        let is_evicted = known.is_some_and(|known| incarnation <= known.evicted);
+        let is_evicted = known.is_some_and(|known| known.is_evicted(incarnation));
         if is_evicted || !self.has_seen_evictions(applied) {
             return false;
         }
@@ -260,8 +260,7 @@ impl Order {
         }
 
         let known = self.engines.get(&engine);
-        let is_evicted = known.is_some_and(|known| incarnation <= known.evicted);
-        if is_evicted && !broken!(EvictedAppends) {
+        if known.is_some_and(|known| known.is_evicted(incarnation)) {
             return Verdict::Refused(Refusal::Evicted);
         }
 
@@ -606,6 +605,10 @@ fn stamp(last_ns: u64, now_ns: u64) -> u64 {
 }
 
 impl Engine {
+    fn is_evicted(&self, incarnation: Incarnation) -> bool {
+        incarnation <= self.evicted && !broken!(EvictedAppends)
+    }
+
     fn logged(&self, incarnation: Incarnation) -> Option<&LoggedIds> {
         let found = self.incarnations.iter().find(|live| live.number == incarnation);
         found.map(|live| &live.logged)

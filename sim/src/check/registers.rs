@@ -1,11 +1,13 @@
 //! Checks the state store.
 //!
 //! - A cell is a register: a read returns the last write, or a later one that is under way.
+//! - A list is not sure of a cell that was deleted before it began.
 //! - A stored value reads as it was put. In these runs, no record of the log refers to a stored value. So the
 //!   value may be deleted once the safe point has passed the position at which it was put.
 
 use std::rc::Rc;
 
+use halfmoon_client::CellsPage;
 use halfmoon_wire::{SeqNum, ValueId, WriteRank};
 use rustc_hash::FxHashMap;
 
@@ -14,6 +16,7 @@ use crate::shared::Shared;
 
 const CELL: &str =
     "a read of a cell returns nothing older than what was written to it or read from it before";
+const LIST: &str = "a list is not sure of a cell that was deleted before it began";
 const STORED_VALUE: &str = "a stored value reads as it was put, until the safe point has passed it";
 
 /// What is known of cells and stored values.
@@ -22,6 +25,8 @@ pub struct Registers {
     judge: Judge,
     cells: FxHashMap<Vec<u8>, Register>,
     values: FxHashMap<ValueId, StoredValue>,
+    /// The cells that are deleted for good, each with the number of operations before its deletion ended.
+    deleted: FxHashMap<Vec<u8>, u64>,
     operations: u64,
 }
 
@@ -47,8 +52,8 @@ impl Registers {
     /// A state store without any writes.
     #[must_use]
     pub fn new(shared: Rc<Shared>, judge: Judge) -> Self {
-        let (cells, values) = (FxHashMap::default(), FxHashMap::default());
-        Self { shared, judge, cells, values, operations: 0 }
+        let (cells, values, deleted) = Default::default();
+        Self { shared, judge, cells, values, deleted, operations: 0 }
     }
 
     /// The number of operations so far.
@@ -96,6 +101,26 @@ impl Registers {
         }
 
         cell.least = cell.least.max(rank);
+    }
+
+    /// Notes that the deletion of a cell has ended. The cell is not written again.
+    pub fn deletion_ends(&mut self, key: &[u8]) {
+        self.deleted.insert(key.to_vec(), self.operations);
+    }
+
+    /// Notes that a list of cells begins. Returns its number among the operations.
+    pub fn list_begins(&mut self) -> u64 {
+        self.operations += 1;
+        self.operations
+    }
+
+    /// Judges a list of cells. `began` is what [`Self::list_begins`] has returned.
+    pub fn list_ends(&self, began: u64, page: &CellsPage) {
+        for (key, is_sure) in &page.keys {
+            if *is_sure && self.deleted.get(key).is_some_and(|deleted| *deleted < began) {
+                self.judge.report(self.shared.now(), LIST, format!("{key:?} is listed"));
+            }
+        }
     }
 
     /// Notes a value that an engine is about to put. The engine has applied the log up to `applied`.

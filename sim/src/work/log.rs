@@ -2,7 +2,7 @@
 //! answer.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use halfmoon_roots::{Engine, Scratch};
@@ -68,6 +68,8 @@ enum ClientKind {
     AppendsNothing,
     /// Reads the log.
     ReadsLog,
+    /// Writes cells, deletes them, and lists those of all engines.
+    ListsCells,
 }
 
 impl LogWork {
@@ -103,10 +105,11 @@ impl LogWork {
             think_ns = 4 * think_ns + MILLI;
         }
 
+        let mut written = VecDeque::new();
         while !self.is_stopped.get() {
             process.executor.sleep(random.skewed(0..=think_ns)).await;
             let reads_log = match kind {
-                ClientKind::Appends => false,
+                ClientKind::Appends | ClientKind::ListsCells => false,
                 ClientKind::AppendsNothing => random.chance(500_000),
                 ClientKind::ReadsLog => true,
             };
@@ -115,6 +118,8 @@ impl LogWork {
                 self.read_log(process, &mut random).await
             } else if kind == ClientKind::Appends {
                 self.operate(process, horizons, &mut random).await
+            } else if kind == ClientKind::ListsCells {
+                self.delete_or_list(process, horizons, &mut written, &mut random).await
             } else {
                 self.use_state_store(process, horizons, &mut random).await
             };
@@ -140,6 +145,7 @@ impl Work for LogWork {
         // wait. The last one only reads the log, so it does not wait for the state store either.
         let mut kinds = vec![ClientKind::Appends; self.plan.clients];
         kinds.extend([ClientKind::AppendsNothing, ClientKind::ReadsLog]);
+        kinds.extend(self.plan.lists_cells.then_some(ClientKind::ListsCells));
 
         let horizons = Horizons::default();
         for (client, kind) in kinds.into_iter().enumerate() {

@@ -1,6 +1,7 @@
 //! The operations of clients that use the log and the state store without functions. A checker judges each
 //! answer.
 
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use halfmoon_client::{AppendRequest, LogError, NewValue, StateError, Value};
@@ -27,6 +28,13 @@ const FINAL_READS: usize = 4;
 
 /// The table of all cells and stored values.
 const TABLE: &str = "simulated";
+
+/// The table of the cells that are deleted and listed.
+const LISTED: &str = "listed";
+
+/// How many such cells a client has before it deletes one. So a node that fails has some, and misses their
+/// end.
+const WRITTEN_MAX: usize = 4;
 
 /// How long an operation of the state store, or the read of a record, may take. No fault lasts as long.
 const WITHIN_NS: u64 = 20 * SECOND;
@@ -270,6 +278,42 @@ impl LogWork {
         }
 
         true
+    }
+
+    /// Writes a new cell, deletes an older one, or lists all such cells. `written` has the cells that this
+    /// client has not deleted yet. Returns `false` if the engine has ended.
+    pub(super) async fn delete_or_list(
+        &self,
+        process: &EngineProcess,
+        horizons: &Horizons,
+        written: &mut VecDeque<u128>,
+        random: &mut Random,
+    ) -> bool {
+        if !horizons.catch_up_once(process).await {
+            return false;
+        }
+
+        let (held, deadline_ns) = (horizons.hold(process), process.executor.now_ns() + WITHIN_NS);
+        let put = async |number: u128, counter, value| {
+            let rank = WriteRank { cursor: held.seq(), counter, instance: InstanceId(number) };
+            process.state.put_cell(LISTED, &number.to_be_bytes(), rank, value, deadline_ns).await
+        };
+
+        let result = if random.chance(600_000) {
+            let began = self.registers.borrow_mut().list_begins();
+            let page = process.state.cells_in(LISTED, &[][..]..&[0xff], deadline_ns).await;
+            page.map(|page| self.registers.borrow().list_ends(began, &page))
+        } else if written.len() >= WRITTEN_MAX
+            && let Some(oldest) = written.pop_front()
+        {
+            let deleted = put(oldest, 1, None).await;
+            deleted.map(|()| self.registers.borrow_mut().deletion_ends(&oldest.to_be_bytes()))
+        } else {
+            let NewWrite { number, value } = self.draw_write(random);
+            written.push_back(number);
+            put(number, 0, Some(NewValue::Bytes(Rc::from(value)))).await
+        };
+        self.judge_result(process, deadline_ns, result)
     }
 
     /// Writes a cell. The number of the write is used as the id of the instance that makes it.
