@@ -120,6 +120,9 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RestoredBaseExported,
     Rule::OlderStoreAdopted,
     Rule::CallOutlivesAdoption,
+    // `engine/roots/src/tests/stores.rs`, which tries each order of two exports and a failover.
+    Rule::OvertakenExportNoted,
+    Rule::ExportsCounted,
     // `engine/roots/src/base/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,

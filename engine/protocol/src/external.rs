@@ -17,7 +17,7 @@ use crate::{Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, TableSpec, cha
 /// The most objects that [`evict`] takes at once.
 pub const EVICTIONS_MAX: usize = TXN_WRITES_MAX - 1;
 
-/// The table that has the number of exports of each external table, as the cluster has last seen it (E12).
+/// The table that has the numbers of the last exports of each external table (E12).
 pub const EXPORTS: &str = "halfmoon.exports";
 
 /// Whether a value of an external table stands for a deletion.
@@ -44,23 +44,17 @@ pub(crate) fn from_log<V: Value>(table: &TableSpec, value: Option<V>) -> Option<
     value.filter(|value| !(table.is_exported() && is_deletion(value)))
 }
 
-/// Evicts objects of one table, unless one of them was written after the position `at` (E7). The record also
-/// notes that the store has counted this many `exports`. Returns whether it is in the log. The caller holds
-/// the log from `at` on.
+/// Evicts objects of one table, unless one of them was written after the position `at` (E7). Returns whether
+/// the record is in the log. The caller holds the log from `at` on.
 ///
 /// While a table is adopted, the registry must not have changed either: another adoption may be complete.
 pub async fn evict<O: Ops>(
     ops: &O,
     objects: &[&Object],
-    exports: u64,
     at: SeqNum,
     is_adopting: bool,
 ) -> ProtocolResult<bool, O> {
-    let Some(first) = objects.first() else { return Ok(true) };
-    let mut writes: change::Writes =
-        objects.iter().map(|object| (Object::clone(object), None)).collect();
-    writes.push(count(&first.table, exports));
-
+    let writes = objects.iter().map(|object| (Object::clone(object), None)).collect();
     let mut conditions: Vec<_> =
         objects.iter().map(|object| change::unchanged(object, at)).collect();
     conditions
@@ -73,30 +67,68 @@ pub async fn is_evicted<O: Ops>(ops: &O, object: &Object, at: SeqNum) -> Protoco
     Ok(matches!(last_record(ops, object, at).await?, Some((_, None))))
 }
 
-/// Notes that a table's store has counted this many `exports`. The caller holds the log from `at` on.
-pub async fn note_exports<O: Ops>(
+/// Takes the number for a table's next export, which is higher than all earlier ones, and than `seen`.
+/// Returns `None` if another export has taken one after `at`. The caller holds the log from `at` on.
+pub async fn begin_export<O: Ops>(
     ops: &O,
     table: &str,
-    exports: u64,
+    seen: u64,
     at: SeqNum,
-) -> ProtocolResult<(), O> {
-    let writes = vec![count(table, exports)];
-    change::append(ops, Body::Change { writes }, Vec::new(), at).await.map(drop)
+) -> ProtocolResult<Option<u64>, O> {
+    let begun = last_begun(table);
+    let highest = number_in(ops, &begun, at).await?.max(exports(ops, table, at).await?);
+    let number = highest.max(seen).saturating_add(1);
+
+    let conditions = vec![change::unchanged(&begun, at)];
+    Ok(write_number(ops, begun, number, conditions, at).await?.then_some(number))
 }
 
-/// The number of exports that was last noted for a table, up to `at`. A store with a lower number lacks
+/// Notes that a table's store has the export with this number, unless a later export has begun. That one
+/// might go to a standby that lacks this one. Returns whether the number is noted. The caller holds the log
+/// from `at` on.
+pub async fn note_export<O: Ops>(
+    ops: &O,
+    table: &str,
+    number: u64,
+    at: SeqNum,
+) -> ProtocolResult<bool, O> {
+    let begun = last_begun(table);
+    let is_overtaken = number_in(ops, &begun, at).await? != number;
+    if is_overtaken && !halfmoon_wire::broken!(OvertakenExportNoted) {
+        return Ok(false);
+    }
+    write_number(ops, last_noted(table), number, vec![change::unchanged(&begun, at)], at).await
+}
+
+/// The number of the export that was last noted for a table, up to `at`. A store with a lower number lacks
 /// writes.
 pub async fn exports<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult<u64, O> {
-    let value = in_cluster(ops, &counter(table), at).await?.and_then(|written| written.value);
+    number_in(ops, &last_noted(table), at).await
+}
+
+/// The object that has the number of a table's last noted export.
+#[must_use]
+pub fn last_noted(table: &str) -> Object {
+    Object { table: EXPORTS.to_owned(), key: table.into() }
+}
+
+/// The object that has the number of the last export of a table that has begun.
+fn last_begun(table: &str) -> Object {
+    Object { table: EXPORTS.to_owned(), key: format!("{table} begun").into() }
+}
+
+async fn number_in<O: Ops>(ops: &O, object: &Object, at: SeqNum) -> ProtocolResult<u64, O> {
+    let value = in_cluster(ops, object, at).await?.and_then(|written| written.value);
     Ok(value.and_then(|value| value.to_vec().try_into().ok()).map_or(0, u64::from_le_bytes))
 }
 
-fn count(table: &str, exports: u64) -> (Object, Option<Stored>) {
-    (counter(table), Some(Stored::Inline(exports.to_le_bytes().to_vec())))
-}
-
-/// The object that has a table's number of exports.
-#[must_use]
-pub fn counter(table: &str) -> Object {
-    Object { table: EXPORTS.to_owned(), key: table.into() }
+async fn write_number<O: Ops>(
+    ops: &O,
+    object: Object,
+    number: u64,
+    conditions: Vec<Condition>,
+    at: SeqNum,
+) -> ProtocolResult<bool, O> {
+    let writes = vec![(object, Some(Stored::Inline(number.to_le_bytes().to_vec())))];
+    Ok(change::append(ops, Body::Change { writes }, conditions, at).await?.is_some())
 }

@@ -191,6 +191,8 @@ fn each_planted_bug_of_external_tables_is_found() {
         (Broken::CallOutlivesAdoption, stores::a_call_from_before_an_adoption_is_parked),
         (Broken::GoneBackUnnoticed, stores::a_store_that_has_gone_back_is_refused),
         (Broken::CellsUncounted, stores::a_store_that_has_gone_back_is_refused),
+        (Broken::OvertakenExportNoted, stores::no_failover_between_exports_hides_a_loss),
+        (Broken::ExportsCounted, stores::no_failover_between_exports_hides_a_loss),
         (Broken::UnsentIsUnknown, stores::a_call_whose_write_was_not_sent_is_not_set_aside),
         (Broken::UnsentPutKept, stores::a_write_that_was_not_sent_is_not_made_later),
         (Broken::SentIsWithdrawn, stores::a_call_whose_write_is_unknown_leaves_a_log_that_fills_up),

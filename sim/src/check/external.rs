@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_protocol::external::EXPORTS;
 use halfmoon_roots::stores::contract::{Rank, Row};
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::{RecordKind, RecordRef, SeqNum};
@@ -43,11 +42,10 @@ impl ExternalLedger {
         let Some(entry) = entry.filter(|_| record.kind() == RecordKind::Data) else {
             return Ok(());
         };
-        let is_eviction = entry.writes().any(|(object, _)| object.table == EXPORTS);
 
-        for (object, _) in entry.writes() {
+        for (object, value) in entry.writes() {
             let Some(objects) = self.unexported.get_mut(&object.table) else { continue };
-            if !is_eviction {
+            if value.is_some() {
                 objects.entry(object.key.clone()).or_default().push(record.seq());
                 continue;
             }

@@ -30,7 +30,7 @@ pub(super) struct SecondStore {
     primary: Memory,
     /// `None`: the client is between two rounds, or has ended with its engine.
     trouble: RefCell<Option<Trouble>>,
-    /// The number of exports that the log has noted, by the full names of tables.
+    /// The number of the export that the log has noted, by the full names of tables.
     noted: RefCell<BTreeMap<Vec<u8>, u64>>,
 }
 

@@ -336,10 +336,14 @@ rules! {
     OlderStoreAdopted,
     /// A call from before an adoption goes on using the table.
     CallOutlivesAdoption,
-    /// A store is used although it has fewer exports than the log has noted.
+    /// A store is used although it lacks the export that the log has noted.
     GoneBackUnnoticed,
     /// The puts of cells are followed by no export, so the log notes nothing of them.
     CellsUncounted,
+    /// An export is noted although a later one has begun, which may go to a standby.
+    OvertakenExportNoted,
+    /// A store counts its exports, so two copies of it can have the same number with different rows.
+    ExportsCounted,
     /// A put that was never sent to its store keeps its root from being suspended.
     UnsentIsUnknown,
     /// A put that may have reached its store counts as not made.

@@ -24,7 +24,7 @@ const BEGIN: &str = "begin isolation level read committed; set local statement_t
 
 type Argument<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// The result of a function. `None`: it was not called, because the table has too few exports.
+/// The result of a function. `None`: it was not called, because the table lacks an export.
 type Found = Option<tokio_postgres::Row>;
 
 /// The calls of functions for one request.
@@ -35,14 +35,17 @@ struct Calls<'a> {
     cluster: Option<String>,
     era: i64,
     exports_min: i64,
+    /// The number of the export, if the request is one.
+    export: Option<i64>,
 }
 
 /// After [`StoreError::Unavailable`], the connection may be in a transaction.
 pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answer, StoreError> {
     let Request { table, owner, action, exports_min, .. } = request;
     let cluster = (*action != Action::Look).then(|| hex(owner.cluster));
-    let exports_min = i64::try_from(*exports_min).unwrap_or(i64::MAX);
-    let calls = Calls { client, table, cluster, era: owner.era.into(), exports_min };
+    let export = if let Action::Put { export, .. } = action { export.map(bigint) } else { None };
+    let (era, exports_min) = (owner.era.into(), bigint(*exports_min));
+    let calls = Calls { client, table, cluster, era, exports_min, export };
 
     let mut found = calls.of_action(action).await;
     if *action == Action::Create && found.as_ref().is_err_and(lacks_schema) {
@@ -77,7 +80,7 @@ impl Calls<'_> {
                     [(from, Type::BYTEA), (end, Type::BYTEA), (&max, Type::INT8)];
                 self.call("list_keys", &arguments).await
             }
-            Action::Put { rows, as_of, is_export } => {
+            Action::Put { rows, as_of, .. } => {
                 let keys: Vec<&[u8]> = rows.iter().map(|row| &row.key[..]).collect();
                 let ranks: Vec<Vec<u8>> = rows.iter().map(|row| row.rank.to_bytes()).collect();
                 let values: Vec<Option<&[u8]>> =
@@ -86,13 +89,13 @@ impl Calls<'_> {
                     (&keys, Type::BYTEA_ARRAY),
                     (&ranks, Type::BYTEA_ARRAY),
                     (&values, Type::BYTEA_ARRAY),
-                    (&bigint(*as_of), Type::INT8),
-                    (is_export, Type::BOOL),
+                    (&bigint(as_of.0), Type::INT8),
+                    (&false, Type::BOOL),
                 ];
                 self.commit("put_rows", &arguments).await
             }
             Action::Prune { floor, below } => {
-                let (floor, below) = (bigint(*floor), below.to_bytes());
+                let (floor, below) = (bigint(floor.0), below.to_bytes());
                 self.commit("prune_rows", &[(&floor, Type::INT8), (&below, Type::BYTEA)]).await
             }
         }
@@ -119,10 +122,19 @@ impl Calls<'_> {
         let mut statement = format!("select * from halfmoon.{function}({})", places.join(", "));
 
         // The condition uses no column, so the server checks it once, before it calls the function (E12).
-        // It is no part of the functions, because the schemas of earlier releases stay as they are.
+        // Neither it nor the update is part of the functions, so the schemas of earlier releases stay as they
+        // are.
         if self.exports_min > 0 {
             all.push((&self.exports_min, Type::INT8));
             statement += &format!(" where (halfmoon.header($1, $2, $3)).exports >= ${}", all.len());
+        }
+        if let Some(export) = &self.export {
+            all.push((export, Type::INT8));
+            statement = format!(
+                "with put as ({statement}) update halfmoon.tables t set exports = greatest(t.exports, ${}) \
+                 from put where t.id = put.id returning t.*",
+                all.len()
+            );
         }
         Ok(self.client.query_typed(&statement, &all).await?.pop())
     }
@@ -177,6 +189,6 @@ fn hex(cluster: u128) -> String {
     format!("{cluster:032x}")
 }
 
-fn bigint(position: SeqNum) -> i64 {
-    i64::try_from(position.0).unwrap_or(i64::MAX)
+fn bigint(number: u64) -> i64 {
+    i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -38,7 +38,7 @@ fn ask(address: &str, action: Action) -> Result<Answer, StoreError> {
 fn put(key: &[u8], cursor: u64, value: Option<&'static [u8]>) -> Action {
     let (as_of, value) = (SeqNum(cursor), value.map(Into::into));
     let rows = vec![Row { key: key.to_vec(), rank: Rank::at(1, as_of), value }];
-    Action::Put { rows, as_of, is_export: false }
+    Action::Put { rows, as_of, export: None }
 }
 
 /// Runs statements in a transaction, and `meanwhile` before its commit.

@@ -20,9 +20,10 @@
 //! - E11. An adoption first shuts the earlier owner out. Then it exports and evicts all that the cluster has,
 //!   with the old ranks, except what is below the floor. Only then does the era rise. What was evicted
 //!   is not exported in the new era. Calls from before the adoption are parked when they use the table.
-//! - E12. The log notes how many exports a store has counted, and the store checks that number in every
-//!   request. So a store that has gone back is refused. Puts of cells are followed by an export without rows.
-//!   Only an adoption that accepts the loss lowers the number.
+//! - E12. An export takes a number from the log, and the store keeps the highest number. The log then notes
+//!   that number, unless a later export has begun. Only a noted export evicts. The store checks the noted
+//!   number in every request, so a store that has gone back is refused. Puts of cells are followed by an
+//!   export without rows.
 //! - E13. A put that no try has sent is not made, and never will be. So its root can be suspended.
 
 #[cfg(any(test, feature = "testing"))]
@@ -43,7 +44,7 @@ use halfmoon_registry::{Claim, Owner};
 use halfmoon_wire::{SeqNum, broken};
 
 use crate::base::Base;
-use crate::base::ops::{OpsError, describe};
+use crate::base::ops::OpsError;
 use contract::{Action, Answer, Request, Store, StoreError, Ticket};
 use link::Link;
 use progress::Progress;
@@ -150,7 +151,7 @@ impl<'a> External<'a> {
     }
 
     /// Sends a request, unless the table or its store is known to be out of use.
-    async fn ask(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
+    pub(crate) async fn ask(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
         if let Some(refusal) = self.base.stores.refusal(&self.claim) {
             return Err(refusal);
         }
@@ -161,10 +162,7 @@ impl<'a> External<'a> {
     /// Sends a request in any case, and notes what its answer says about the table.
     pub(crate) async fn probe(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
         let (Claim { table, owner, .. }, stores) = (&*self.claim, &self.base.stores);
-        let noted = self.noted_exports().await;
-        let noted = noted.map_err(|stop| StoreError::Unavailable(describe(&stop)))?;
-        let exports_min = if broken!(GoneBackUnnoticed) { 0 } else { noted }; // E12
-        let request = Request { table: table.clone(), owner: *owner, action, exports_min, ticket };
+        let request = Request { ticket, ..self.checked_request(*owner, action).await? };
         let answer = match stores.link(&self.claim).send(self.base, request).await {
             Ok(answer) if answer.header.owner != *owner => Err(StoreError::Foreign),
             answer => answer,

@@ -15,6 +15,7 @@ use halfmoon_protocol::ops::Base;
 use halfmoon_registry::Owner;
 use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES};
 use halfmoon_wire::{Incarnation, InstanceId, SeqNum, many};
+use tokio::sync::Semaphore;
 
 use crate::base::secrets::Change;
 use crate::base::stores::contract::{
@@ -231,6 +232,31 @@ impl Cluster {
         self.database.carry_out(request).unwrap().row
     }
 
+    /// Starts the export of one row, which takes a permit before each of its steps. Its result says whether
+    /// it is noted.
+    fn export_in_steps(&mut self, key: Vec<u8>) -> (Rc<Semaphore>, Rc<RefCell<Option<bool>>>) {
+        let (engine, database) = (Rc::clone(&self.engine.inner), Rc::clone(&self.database));
+        let steps = Rc::new(Semaphore::new(0));
+        let permits = Rc::clone(&steps);
+        let export = async move {
+            let step = async || permits.acquire().await.unwrap().forget();
+            let table = External::of(&engine.base, LOG).unwrap();
+            let send = async |put| {
+                let request = table.checked_request(FIRST, put).await?;
+                step().await;
+                let answer = database.carry_out(request);
+                step().await;
+                answer
+            };
+
+            step().await;
+            let seen = database.carry_out(Request::new(LOG, FIRST, Action::Look)).unwrap().header;
+            let row = Row { key, rank: Rank::at(1, SeqNum(1)), value: Some("v".into()) };
+            table.export_rows(vec![row], SeqNum::MAX, seen, send).await.is_ok()
+        };
+        (steps, self.engine.world.start(export))
+    }
+
     fn until_problem(&mut self, table: &str, is_there: bool) {
         let claim = self.engine.inner.base.registry.borrow().external(table).unwrap();
         self.engine
@@ -360,7 +386,7 @@ pub(super) fn the_floor_lets_running_calls_write() {
     let start = cluster.engine.trim_all();
     cluster.tend(CELLS);
     let rows = vec![Row { key: b"a".into(), rank: Rank::at(1, start.next()), value: None }];
-    cluster.as_first(CELLS, Action::Put { rows, as_of: start.next(), is_export: false });
+    cluster.as_first(CELLS, Action::Put { rows, as_of: start.next(), export: None });
 }
 
 #[test]
@@ -473,6 +499,47 @@ pub(super) fn a_store_that_has_gone_back_is_refused() {
     }
 }
 
+/// Two exports have three steps each: they begin, the store takes the put, and the answer arrives. A standby
+/// that has neither takes over at some time. This tries all orders of these seven events.
+#[test]
+pub(super) fn no_failover_between_exports_hides_a_loss() {
+    let events = |order: usize| (0..7).map(move |place| order / 3_usize.pow(place) % 3);
+    let is_whole =
+        |order: &usize| (0..2).all(|it| events(*order).filter(|e| *e == it).count() == 3);
+
+    let (mut cluster, mut refusals) = (Cluster::new(), 0);
+    for order in (0..3_usize.pow(7)).filter(is_whole) {
+        let (standby, mut primary) = (cluster.database.memory.borrow().clone(), None);
+        let keys = [0, 1].map(|export| format!("{order}-{export}").into_bytes());
+        let exports = keys.clone().map(|key| cluster.export_in_steps(key));
+        for event in events(order) {
+            match exports.get(event) {
+                Some((steps, _)) => steps.add_permits(1),
+                None => primary = Some(cluster.database.memory.replace(standby.clone())),
+            }
+            cluster.engine.world.rounds(10);
+        }
+
+        let is_noted = exports.map(|(_, result)| result.take().expect("the export has ended"));
+        let engine = Rc::clone(&cluster.engine.inner);
+        let noted = async move { External::of(&engine.base, LOG).unwrap().noted_exports().await };
+        let exports_min = cluster.engine.world.run(noted).ok().unwrap();
+        for (key, _) in keys.into_iter().zip(is_noted).filter(|(_, is_noted)| *is_noted) {
+            let get = Request { exports_min, ..Request::new(LOG, FIRST, Action::Get(key)) };
+            match cluster.database.carry_out(get) {
+                Ok(answer) => assert!(answer.row.is_some(), "{:?}", Vec::from_iter(events(order))),
+                Err(error) => {
+                    assert_eq!(error, StoreError::GoneBack);
+                    refusals += 1;
+                    cluster.database.memory.replace(primary.take().unwrap());
+                    cluster.until_problem(LOG, false);
+                }
+            }
+        }
+    }
+    assert!(refusals > 0);
+}
+
 #[test]
 fn an_operator_can_accept_that_a_store_has_gone_back() {
     let mut cluster = Cluster::new();
@@ -521,7 +588,7 @@ pub(super) fn a_restored_cluster_adopts_the_newest_value_of_each_object() {
     };
     for table in [LOG, CELLS] {
         let rows = vec![late("newer"), late("only-stored")];
-        cluster.as_first(table, Action::Put { rows, as_of: floor, is_export: true });
+        cluster.as_first(table, Action::Put { rows, as_of: floor, export: None });
         cluster.as_first(table, Action::Prune { floor, below: Rank::at(1, floor) });
 
         let refused = cluster.try_put(table, "a", Some(b"1"));
@@ -549,7 +616,7 @@ pub(super) fn a_restored_base_does_not_overwrite_a_newer_row() {
 
     let (rank, value) = (Rank::at(1, SeqNum(900)), Some("late".into()));
     let rows = keys.map(|key| Row { key: key.into(), rank, value: value.clone() }).into();
-    cluster.as_first(LOG, Action::Put { rows, as_of: start, is_export: true });
+    cluster.as_first(LOG, Action::Put { rows, as_of: start, export: None });
     assert_eq!(cluster.adopt(LOG), Ok(2));
 
     // The evictions are not folded, so the next export finds both bases.

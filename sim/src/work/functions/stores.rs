@@ -1,4 +1,5 @@
-//! The client of the [second store](crate::work::second_store). `engine/roots/src/stores.rs` has the rules.
+//! The client of the [second store](crate::work::second_store). `engine/roots/src/base/stores.rs` has the
+//! rules.
 
 use std::rc::Rc;
 

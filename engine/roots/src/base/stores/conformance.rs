@@ -46,20 +46,23 @@ async fn a_table_with_too_few_exports_is_left_alone(table: Table<'_>) {
         let request = Request { exports_min, ..Request::new(table.name, table.owner, action) };
         table.store.send(table.address, request).await.map(|answer| answer.header)
     };
-    let export = |rows| Action::Put { rows, as_of: SeqNum::MAX, is_export: true };
-    let header = table.done(export(Vec::new())).await.header;
+    let export = |rows, number| Action::Put { rows, as_of: SeqNum::MAX, export: Some(number) };
+    let header = table.done(export(Vec::new(), 1)).await.header;
 
     for action in [
         Action::Look,
         Action::Get(b"k".to_vec()),
         Action::Keys(scan::range(&[], None)),
-        export(vec![row(b"k", 1, Some(b"v"))]),
+        export(vec![row(b"k", 1, Some(b"v"))], 3),
         Action::Prune { floor: SeqNum(9), below: Rank::at(1, SeqNum(9)) },
     ] {
         assert_eq!(send(action, 2).await, Err(StoreError::GoneBack));
     }
     assert_eq!((send(Action::Look, 1).await, table.get(b"k").await), (Ok(header), None));
-    assert_eq!(send(export(Vec::new()), 1).await.map(|header| header.exports), Ok(2));
+    for (number, highest) in [(7, 7), (7, 7), (4, 7), (8, 8)] {
+        let header = send(export(Vec::new(), number), 1).await;
+        assert_eq!(header.map(|header| header.exports), Ok(highest));
+    }
 }
 
 async fn a_request_is_either_sent_or_withdrawn(table: Table<'_>) {
@@ -90,7 +93,7 @@ async fn a_row_keeps_the_write_with_the_highest_rank(table: Table<'_>) {
         }
     }
 
-    let export = Action::Put { rows: Vec::new(), as_of: SeqNum(5), is_export: true };
+    let export = Action::Put { rows: Vec::new(), as_of: SeqNum(5), export: Some(1) };
     assert_eq!(table.done(export).await.header.exports, 1);
 }
 
@@ -183,5 +186,5 @@ fn row(key: &[u8], cursor: u64, value: Option<&[u8]>) -> Row {
 }
 
 const fn put(rows: Vec<Row>, as_of: u64) -> Action {
-    Action::Put { rows, as_of: SeqNum(as_of), is_export: false }
+    Action::Put { rows, as_of: SeqNum(as_of), export: None }
 }

@@ -8,7 +8,7 @@
 //! - A put that is dated below the floor changes nothing, even if a prune runs at the same time (E3, E8).
 //! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
 //!   takes effect (E9).
-//! - A request that expects more exports than the table has counted changes nothing (E12).
+//! - A request that expects a later export than the table has changes nothing (E12).
 //! - After [`StoreError::Unavailable`], or without an answer, a request may take effect at any later time.
 //!   But it is sent to the database only after its [`Ticket`] is punched (E13).
 
@@ -42,7 +42,7 @@ pub struct Request {
     pub owner: Owner,
     /// What the store has to do.
     pub action: Action,
-    /// With fewer exports, the table has gone back.
+    /// If [`Header::exports`] is lower, the table has gone back.
     pub exports_min: u64,
     /// Says whether the request was sent. All its tries have the same ticket.
     pub ticket: Ticket,
@@ -78,8 +78,8 @@ pub enum Action {
         rows: Vec<Row>,
         /// The position that must not be below the floor.
         as_of: SeqNum,
-        /// Whether the put counts in [`Header::exports`].
-        is_export: bool,
+        /// The number of the export, if the put is one.
+        export: Option<u64>,
     },
     /// Raise the floor, and delete tombstones. The store may leave some for the next prune.
     Prune {
@@ -97,7 +97,7 @@ pub struct Header {
     pub owner: Owner,
     /// The *floor*: tombstones from before this position may be deleted.
     pub floor: SeqNum,
-    /// The number of puts that were exports, in all eras.
+    /// The highest number of an export, in all eras.
     pub exports: u64,
 }
 
@@ -141,7 +141,7 @@ pub enum StoreError {
     /// The table has another owner. Nothing was changed.
     #[error("another cluster owns the table; `halfmoon table adopt` takes it over")]
     Foreign,
-    /// The table has fewer exports than the request expects. Nothing was changed.
+    /// The table lacks the export that the request expects. Nothing was changed.
     #[error(
         "the database has gone back, and lacks writes; has a standby taken over, or was it restored? \
          Bring back its later state, or go on with `halfmoon table adopt --accept-loss`"

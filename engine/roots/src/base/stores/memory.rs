@@ -62,8 +62,11 @@ impl Table {
             Action::Put { as_of, .. } if as_of < header.floor && !broken!(RowBelowFloor) => {
                 return Err(StoreError::Late);
             }
-            Action::Put { rows: new, is_export, .. } => {
-                header.exports += u64::from(is_export);
+            Action::Put { rows: new, export, .. } => {
+                header.exports = match export {
+                    Some(_) if broken!(ExportsCounted) => header.exports + 1,
+                    number => header.exports.max(number.unwrap_or(0)),
+                };
                 for new in new {
                     let is_higher = rows.get(&new.key).is_none_or(|old| old.rank < new.rank);
                     if is_higher || broken!(RowRankIgnored) {

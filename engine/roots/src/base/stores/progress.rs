@@ -1,34 +1,35 @@
-//! How the cluster knows that a store has not gone back (E12). The store counts the exports of each table,
-//! and the log notes that number. A database keeps its commits in order, so a copy that has a number has all
+//! How the cluster knows that a store has not gone back (E12). Each export has a number, which the store
+//! keeps, and the log notes. A database keeps its commits in order, so a copy that has an export has all
 //! earlier writes, too.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_protocol::{Stop, external};
+use halfmoon_registry::Owner;
 use halfmoon_wire::{SeqNum, broken};
 
 use super::External;
-use super::contract::Action;
+use super::contract::{Action, Header, Request, Row, StoreError, Ticket};
 use crate::base::Fullness;
-use crate::base::ops::{Halt, batch_ops};
+use crate::base::ops::{Halt, batch_ops, describe};
 
 /// What an engine knows of how far the stores have come. The number of external tables bounds it.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// For each table, a position of the log, and the number of exports that is noted there.
+    /// For each table, a position of the log, and the number of the export that is noted there.
     noted: RefCell<BTreeMap<String, (SeqNum, u64)>>,
-    /// The tables whose cells this engine has written since it has last counted an export.
+    /// The tables whose cells this engine has written since its last noted export.
     uncounted: RefCell<BTreeSet<String>>,
 }
 
 impl External<'_> {
-    /// The number of exports that the log has noted. Unless that has changed, only the index is asked.
+    /// The number of the export that the log has noted. Unless that has changed, only the index is asked.
     pub(crate) async fn noted_exports(&self) -> Result<u64, Halt> {
         let (base, table) = (self.base, &self.claim.table);
         let (log, noted) = (&base.log, &base.stores.progress.noted);
         let held = base.hold(log.applied());
-        let last = log.read_prev(external::counter(table).tag(), held.get()).await;
+        let last = log.read_prev(external::last_noted(table).tag(), held.get()).await;
         let last = last.map_err(|error| Stop::Ops(error.into()))?;
 
         let start = log.start().max(log.index_start());
@@ -41,10 +42,41 @@ impl External<'_> {
         Ok(exports)
     }
 
-    /// Notes in the log that the store has counted this many exports.
-    pub(crate) async fn note_exports(&self, exports: u64) -> Result<(), Halt> {
-        let (held, ops) = (self.base.hold(self.base.log.applied()), batch_ops(self.base, 0));
-        external::note_exports(&ops, &self.claim.table, exports, held.get()).await
+    /// A request that the store refuses if it lacks the noted export.
+    pub(crate) async fn checked_request(
+        &self,
+        owner: Owner,
+        action: Action,
+    ) -> Result<Request, StoreError> {
+        let noted = self.noted_exports().await;
+        let noted = noted.map_err(|stop| StoreError::Unavailable(describe(&stop)))?;
+        let exports_min = if broken!(GoneBackUnnoticed) { 0 } else { noted };
+        Ok(Request { exports_min, ..Request::new(&self.claim.table, owner, action) })
+    }
+
+    /// Makes an export, and notes it. From then on, a store that lacks these rows is refused. `seen` is a
+    /// header that the store has told, and `send` carries out the put.
+    pub(crate) async fn export_rows<T>(
+        &self,
+        rows: Vec<Row>,
+        as_of: SeqNum,
+        seen: Header,
+        send: impl AsyncFnOnce(Action) -> Result<T, StoreError>,
+    ) -> Result<(), Halt> {
+        let (base, table, ops) = (self.base, &self.claim.table, batch_ops(self.base, 0));
+        let failed = |error: StoreError| Stop::Ops(self.error(&error));
+        let overtaken = || failed(StoreError::Unavailable("another export has begun".to_owned()));
+
+        let held = base.hold(base.log.applied());
+        let number = external::begin_export(&ops, table, seen.exports, held.get()).await?;
+        let number = number.ok_or_else(overtaken)?;
+        drop(held);
+
+        send(Action::Put { rows, as_of, export: Some(number) }).await.map_err(failed)?;
+
+        let held = base.hold(base.log.applied());
+        let is_noted = external::note_export(&ops, table, number, held.get()).await?;
+        is_noted.then_some(()).ok_or_else(overtaken)
     }
 
     /// Notes that the store has taken the put of a cell.
@@ -55,21 +87,16 @@ impl External<'_> {
         }
     }
 
-    /// Brings the log up to a store that has counted this many exports. Puts of cells are not counted,
-    /// because they would all wait for one row. An export without rows stands for them.
-    pub(crate) async fn note_progress(&self, mut exports: u64) -> Result<(), Halt> {
-        if self.base.fullness() >= Fullness::Crowded {
+    /// Makes an export without rows, if this engine has put cells since its last one. Those puts have no
+    /// numbers, because they would all wait for one row.
+    pub(crate) async fn note_cells(&self, seen: Header) -> Result<(), Halt> {
+        let uncounted = &self.base.stores.progress.uncounted;
+        let has_room = self.base.fullness() < Fullness::Crowded;
+        if !has_room || !uncounted.borrow_mut().remove(&self.claim.table) {
             return Ok(());
         }
 
-        if self.base.stores.progress.uncounted.borrow_mut().remove(&self.claim.table) {
-            let export = Action::Put { rows: Vec::new(), as_of: SeqNum::MAX, is_export: true };
-            let answer = self.request(export).await.inspect_err(|_| self.note_put());
-            exports = answer.map_err(Stop::Ops)?.header.exports;
-        }
-        if exports > self.noted_exports().await? {
-            self.note_exports(exports).await?;
-        }
-        Ok(())
+        let send = async |put| self.ask(put, Ticket::default()).await;
+        self.export_rows(Vec::new(), SeqNum::MAX, seen, send).await.inspect_err(|_| self.note_put())
     }
 }

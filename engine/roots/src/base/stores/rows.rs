@@ -29,7 +29,7 @@ impl External<'_> {
         let rank = Rank { era: self.claim.owner.era, write };
         let rows = vec![Row { key: key.to_vec(), rank, value: value.map(Value::bytes) }];
         // An unlogged write has the time in place of a cursor. The floor of its table stays at 0.
-        self.ask(Action::Put { rows, as_of: write.cursor, is_export: false }, ticket).await?; // E8
+        self.ask(Action::Put { rows, as_of: write.cursor, export: None }, ticket).await?; // E8
         self.note_put();
         Ok(())
     }

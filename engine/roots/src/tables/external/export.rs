@@ -14,7 +14,7 @@ use halfmoon_wire::{SeqNum, broken, scan};
 use crate::base::Fullness;
 use crate::base::ops::{EngineOps, Halt, OpsError, batch_ops};
 use crate::base::stores::External;
-use crate::base::stores::contract::{Action, Rank, Row};
+use crate::base::stores::contract::{Header, Rank, Row, StoreError, Ticket};
 use crate::tables::table_keys::LIST_WITHIN_NS;
 
 /// The most objects of one put. A storage node sends values of up to 512 KiB without asking for room, so this
@@ -41,7 +41,7 @@ pub(super) struct Outgoing {
 impl External<'_> {
     /// Exports all bases, and evicts those that are the last writes of their objects. Afterwards, the store
     /// has every write up to `upto`, or a later one. `upto` is not after the start of the log.
-    pub(super) async fn export(&self, upto: SeqNum) -> Result<(), Halt> {
+    pub(super) async fn export(&self, upto: SeqNum, seen: Header) -> Result<(), Halt> {
         let (base, table) = (self.base, &self.claim.table);
         let min_folded = if broken!(ExportFromLaggingNode) { SeqNum::ZERO } else { upto }; // E1
         let mut range = scan::range(&[], None);
@@ -53,7 +53,7 @@ impl External<'_> {
 
             let mut keys = Unread::new(page.keys);
             while !keys.is_empty() {
-                self.export_some(&mut keys, upto).await?;
+                self.export_some(&mut keys, upto, seen).await?;
             }
             range.start = page.end;
         }
@@ -61,7 +61,13 @@ impl External<'_> {
     }
 
     /// Exports the bases of the first keys, and takes these keys away.
-    async fn export_some(&self, keys: &mut Unread, upto: SeqNum) -> Result<(), Halt> {
+    async fn export_some(&self, keys: &mut Unread, upto: SeqNum, seen: Header) -> Result<(), Halt> {
+        // What is not exported now stays a base, so the next export finds it.
+        if self.base.fullness() != Fullness::Roomy {
+            let why = StoreError::Unavailable("the log has no room for an export".to_owned());
+            return Err(Stop::Ops(self.error(&why)));
+        }
+
         let held = self.base.hold(self.base.log.applied());
         let read = async |ops: &EngineOps, object| self.read_base(ops, object, held.get()).await;
         let outgoing = self.read_some(keys, read).await?;
@@ -70,17 +76,12 @@ impl External<'_> {
         }
 
         if broken!(EvictedBeforePut) {
-            self.evict(&outgoing, 0, held.get(), false).await?;
+            self.evict(&outgoing, held.get(), false).await?;
         }
         let rows = outgoing.iter().map(|outgoing| outgoing.row(self.claim.owner.era)).collect();
-        let put = self.request(Action::Put { rows, as_of: upto, is_export: true }).await; // E3
-        let exports = put.map_err(Stop::Ops)?.header.exports;
-
-        // What is not evicted now stays a base, so the next export finds it.
-        if self.base.fullness() == Fullness::Roomy {
-            self.evict(&outgoing, exports, held.get(), false).await?; // E2
-        }
-        Ok(())
+        let send = async |put| self.ask(put, Ticket::default()).await;
+        self.export_rows(rows, upto, seen, send).await?; // E3
+        self.evict(&outgoing, held.get(), false).await.map(drop) // E2
     }
 
     /// Reads the base of an object, if the store may lack it. The caller holds the log from `at` on.
@@ -151,7 +152,6 @@ impl External<'_> {
     pub(super) async fn evict(
         &self,
         outgoing: &[Outgoing],
-        exports: u64,
         at: SeqNum,
         is_adopting: bool,
     ) -> Result<bool, Halt> {
@@ -166,7 +166,7 @@ impl External<'_> {
         }
 
         let ops = batch_ops(self.base, 0);
-        let evict = |objects| external::evict(&ops, objects, exports, at, is_adopting);
+        let evict = |objects| external::evict(&ops, objects, at, is_adopting);
         let results = join_all(objects.chunks(EVICTIONS_MAX).map(evict)).await;
         results.into_iter().try_fold(true, |all, is_done| Ok(all & is_done?))
     }

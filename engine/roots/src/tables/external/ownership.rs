@@ -98,13 +98,16 @@ pub(crate) async fn adopt(
         let heir = Owner { cluster: !cluster, era: header.owner.era };
         header = adoption.send(header.owner, Action::Transfer(heir)).await.map_err(unsure)?;
         let broken_off = |stop| unsure(describe(&stop));
-        adoption.drain(scans, header).await.map_err(broken_off)?;
         if is_older {
-            adoption.table.note_exports(header.exports).await.map_err(broken_off)?;
+            // The store gets a higher number than the noted one, so it is no longer refused.
+            let send = async |put| adoption.send(heir, put).await;
+            let export = adoption.table.export_rows(Vec::new(), SeqNum::MAX, header, send);
+            export.await.map_err(broken_off)?;
         }
+        adoption.drain(scans, header).await.map_err(broken_off)?;
 
         let owner = Owner { cluster, era: heir.era.max(known.era).saturating_add(1) };
-        header = adoption.send(heir, Action::Transfer(owner)).await.map_err(unsure)?;
+        header = adoption.send_checked(heir, Action::Transfer(owner)).await.map_err(unsure)?;
     }
 
     let claim = Claim { owner: header.owner, ..Claim::clone(&adoption.table.claim) };
@@ -121,6 +124,12 @@ struct Adoption<'a> {
 impl Adoption<'_> {
     async fn send(&self, owner: Owner, action: Action) -> Result<Header, StoreError> {
         let request = Request::new(&self.table.claim.table, owner, action);
+        Ok(self.link.send(self.table.base, request).await?.header)
+    }
+
+    /// Like [`Self::send`], but a store that has gone back meanwhile refuses (E12).
+    async fn send_checked(&self, owner: Owner, action: Action) -> Result<Header, StoreError> {
+        let request = self.table.checked_request(owner, action).await?;
         Ok(self.link.send(self.table.base, request).await?.header)
     }
 
@@ -171,10 +180,10 @@ impl Adoption<'_> {
             (era, outgoing.written.seq) >= (header.owner.era, floor) || broken!(DrainedBelowFloor)
         };
         let rows = outgoing.iter().filter(may_lack).map(|outgoing| outgoing.row(era)).collect();
-        let put = Action::Put { rows, as_of: floor, is_export: true };
-        let exports = self.send(header.owner, put).await.map_err(failed)?.exports;
+        let send = async |put| self.send_checked(header.owner, put).await;
+        self.table.export_rows(rows, floor, header, send).await?;
 
-        let is_done = self.table.evict(&outgoing, exports, held.get(), true).await?;
+        let is_done = self.table.evict(&outgoing, held.get(), true).await?;
         if is_done { Ok(()) } else { Err(overtaken()) }
     }
 }

@@ -22,7 +22,7 @@ const UNLOGGED_TOMBSTONE_NS: u64 = 3_600_000_000_000;
 struct Tended {
     /// The start of the log at the last complete turn.
     start: SeqNum,
-    /// The number of exports that the store has last told.
+    /// The number of the last export, as the store has last told it.
     exports: u64,
 }
 
@@ -85,7 +85,7 @@ impl External<'_> {
             None => Action::Look,
         };
         let header = self.probe(action, Ticket::default()).await.map_err(failed)?.header;
-        self.note_progress(header.exports).await?; // E12
+        self.note_cells(header).await?; // E12
 
         let is_others = std::mem::replace(&mut tended.exports, header.exports) != header.exports;
         let start = self.base.log.start();
@@ -99,7 +99,7 @@ impl External<'_> {
             // If another engine exports, this one leaves the work to it.
             Some(Protocol::Auto | Protocol::HalfmoonRead) if is_others => return Ok(()),
             Some(Protocol::Auto | Protocol::HalfmoonRead) => {
-                self.export(start).await?;
+                self.export(start, header).await?;
                 (start, start) // E3
             }
             Some(Protocol::HalfmoonWrite | Protocol::Boki) if broken!(FloorBeyondSafePoint) => {
