@@ -220,7 +220,9 @@ impl Workers {
         // after the loop.
         let (mut greeted, mut silent, mut broken) = (Vec::new(), Vec::new(), Vec::new());
         for (id, process) in self.processes.borrow_mut().iter_mut() {
-            if process.is_killed {
+            // A hello may come before the spawner's report. But until then, nobody can read the worker's
+            // pipes, so it would be unknown when a line was printed.
+            if process.is_killed || process.pid.is_none() {
                 continue;
             }
 
