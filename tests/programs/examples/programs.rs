@@ -20,6 +20,9 @@ const WRONG_RUNS: &str = "wrong runs";
 const PROMISES: &str = "promises";
 /// The pause of [`Op::RetryLater`]. No caller waits for that long.
 const LONG_PAUSE: Duration = Duration::from_millis(5500);
+/// Later attempts do not fail on purpose. With several operations that may fail, a call could need dozens of
+/// attempts, and the pauses between those grow to half a minute.
+const UNLUCKY_ATTEMPTS_MAX: u32 = 12;
 
 /// Runs a program, unless its turn has been taken.
 fn run(ctx: &mut Ctx, program: Program) -> Result<Report> {
@@ -161,6 +164,11 @@ fn chance() -> u64 {
     RandomState::new().hash_one(0)
 }
 
+/// Whether this attempt fails at an operation that may fail.
+fn is_unlucky(ctx: &Ctx) -> bool {
+    ctx.attempt() <= UNLUCKY_ATTEMPTS_MAX && chance().is_multiple_of(2)
+}
+
 /// The operations of one function, while they are carried out.
 struct Run {
     client: u32,
@@ -206,9 +214,9 @@ impl Run {
             Op::NamedEffect => self.draw(ctx, |ctx| {
                 ctx.name_next_effect("chance").try_side_effect_json(|| Ok(chance().to_string()))
             })?,
-            Op::Retry if chance().is_multiple_of(2) => return Err(Error::retry("as planned")),
-            Op::Crash if chance().is_multiple_of(2) => std::process::exit(1),
-            Op::RetryLater if chance().is_multiple_of(2) => {
+            Op::Retry if is_unlucky(ctx) => return Err(Error::retry("as planned")),
+            Op::Crash if is_unlucky(ctx) => std::process::exit(1),
+            Op::RetryLater if is_unlucky(ctx) => {
                 return Err(Error::retry_after(LONG_PAUSE, "as planned"));
             }
             Op::Retry | Op::RetryLater | Op::Crash => {}
