@@ -22,6 +22,9 @@ pub struct Load {
     /// log-free, it waits for the root's Init. Before version
     /// [`SWITCH_PROGRESS`](crate::version::SWITCH_PROGRESS), engines report 0.
     pub first_writes: u32,
+    /// How many of the writes follow another one in a batch. Under `halfmoon-read`, such a write waits for no
+    /// append. Before version [`LINEAGES`](crate::version::LINEAGES), engines report 0.
+    pub batched_writes: u32,
     /// Bytes of a value, on average.
     pub value_bytes: u32,
 }
@@ -43,6 +46,7 @@ impl Load {
             writes: self.writes.saturating_add(other.writes),
             after_others: self.after_others.saturating_add(other.after_others),
             first_writes: self.first_writes.saturating_add(other.first_writes),
+            batched_writes: self.batched_writes.saturating_add(other.batched_writes),
             value_bytes: u32::try_from(bytes / (own + others).max(1)).unwrap_or(u32::MAX),
         }
     }
@@ -60,10 +64,14 @@ pub fn encode(loads: &[(String, Load)]) -> Vec<u8> {
     }
 
     // Earlier releases refuse a payload with these numbers.
-    if loads.iter().any(|(_, load)| load.first_writes > 0) {
+    let has_batches = loads.iter().any(|(_, load)| load.batched_writes > 0);
+    if has_batches || loads.iter().any(|(_, load)| load.first_writes > 0) {
         for (_, load) in loads {
             out.u32(load.first_writes);
         }
+    }
+    for (_, load) in loads.iter().filter(|_| has_batches) {
+        out.u32(load.batched_writes);
     }
     payload
 }
@@ -79,12 +87,17 @@ pub fn parse(payload: &[u8]) -> Result<Vec<(String, Load)>, DecodeError> {
         let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
         let (reads, writes) = (reader.u32()?, reader.u32()?);
         let (after_others, value_bytes) = (reader.u32()?, reader.u32()?);
-        loads.push((table, Load { reads, writes, after_others, first_writes: 0, value_bytes }));
+        loads.push((table, Load { reads, writes, after_others, value_bytes, ..Load::default() }));
     }
 
     if !reader.rest().is_empty() {
         for (_, load) in &mut loads {
             load.first_writes = reader.u32()?;
+        }
+    }
+    if !reader.rest().is_empty() {
+        for (_, load) in &mut loads {
+            load.batched_writes = reader.u32()?;
         }
     }
     reader.finish()?;
@@ -98,7 +111,7 @@ mod tests {
     #[test]
     fn loads_are_parsed_as_they_were_encoded_and_truncated_ones_are_refused() {
         let load =
-            |reads| Load { reads, writes: 2, after_others: 1, first_writes: 0, value_bytes: 300 };
+            |reads| Load { reads, writes: 2, after_others: 1, value_bytes: 300, ..Load::default() };
         let mut loads =
             vec![("shop/hotels".to_owned(), load(7)), ("shop/rooms".to_owned(), load(9))];
         let payload = encode(&loads);
@@ -109,18 +122,32 @@ mod tests {
         assert!(encode(&loads).starts_with(&payload));
         assert_eq!(parse(&encode(&loads)), Ok(loads.clone()));
 
+        (loads[0].1.batched_writes, loads[1].1.first_writes) = (1, 0);
+        assert_eq!(parse(&encode(&loads)), Ok(loads.clone()));
+
         loads.resize(LOADS_MAX + 1, ("shop/more".to_owned(), load(1)));
         assert_eq!(parse(&encode(&loads)).map(|loads| loads.len()), Ok(LOADS_MAX));
     }
 
     #[test]
     fn loads_of_two_engines_add_up() {
-        let one =
-            Load { reads: 10, writes: 20, after_others: 5, first_writes: 3, value_bytes: 100 };
-        let other =
-            Load { reads: 60, writes: 0, after_others: 0, first_writes: 0, value_bytes: 400 };
-        let both =
-            Load { reads: 70, writes: 20, after_others: 5, first_writes: 3, value_bytes: 300 };
+        let one = Load {
+            reads: 10,
+            writes: 20,
+            after_others: 5,
+            first_writes: 3,
+            batched_writes: 4,
+            value_bytes: 100,
+        };
+        let other = Load { reads: 60, value_bytes: 400, ..Load::default() };
+        let both = Load {
+            reads: 70,
+            writes: 20,
+            after_others: 5,
+            first_writes: 3,
+            batched_writes: 4,
+            value_bytes: 300,
+        };
         assert_eq!(one.merge(other), both);
         assert_eq!(Load::default().merge(one), one);
     }

@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use halfmoon_wire::loads::{self, Load};
+use halfmoon_wire::version::{LINEAGES, SWITCH_PROGRESS};
 use halfmoon_wire::{NodeId, RecordRef};
 
 /// The time over which the rates of operations are averaged, in ns.
@@ -111,6 +112,8 @@ struct OwnLoad {
     after_others: Rate,
     /// Writes that would wait for the Init under `halfmoon-write`.
     first_writes: Rate,
+    /// Writes that would wait for no append under `halfmoon-read`.
+    batched_writes: Rate,
     /// The bytes of all values that were read or written.
     value_bytes: Rate,
 }
@@ -166,6 +169,11 @@ impl Meter {
         });
     }
 
+    /// Notes that a write which was counted follows another one in a batch, or would under `halfmoon-read`.
+    pub(crate) fn batched_write(&self, table: &str) {
+        self.with_load(table, |own| own.batched_writes.count += 1);
+    }
+
     fn with_load(&self, table: &str, count: impl FnOnce(&mut OwnLoad)) {
         let mut tables = self.tables.borrow_mut();
         if let Some(own) = tables.get_mut(table) {
@@ -201,8 +209,16 @@ impl Meter {
 
         let mut tables = self.tables.borrow_mut();
         for own in tables.values_mut() {
-            let OwnLoad { reads, writes, after_others, first_writes, value_bytes, .. } = own;
-            for rate in [reads, writes, after_others, first_writes, value_bytes] {
+            let OwnLoad {
+                reads,
+                writes,
+                after_others,
+                first_writes,
+                batched_writes,
+                value_bytes,
+                ..
+            } = own;
+            for rate in [reads, writes, after_others, first_writes, batched_writes, value_bytes] {
                 rate.average(weight(passed_ns, RATES_OVER_NS), passed_ns);
             }
         }
@@ -245,12 +261,12 @@ impl Meter {
     }
 
     /// The loads that this engine should report now. Only tables for which `is_wanted` is true are
-    /// considered. Without `has_first_writes`, the loads have none.
+    /// considered. The loads have only what the active lane version can say.
     pub(crate) fn loads_to_report(
         &self,
         engine: NodeId,
         now_ns: u64,
-        has_first_writes: impl Fn() -> bool,
+        is_active: impl Fn(u16) -> bool,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Vec<(String, Load)> {
         let (tables, reported) = (self.tables.borrow(), self.reported.borrow());
@@ -271,8 +287,11 @@ impl Meter {
 
         let mut loads = Vec::new();
         for (table, mut load) in used.chain(unused) {
-            if load.first_writes > 0 && !has_first_writes() {
+            if load.first_writes > 0 && !is_active(SWITCH_PROGRESS) {
                 load.first_writes = 0;
+            }
+            if load.batched_writes > 0 && !is_active(LINEAGES) {
+                load.batched_writes = 0;
             }
             if needs_report(table, &load) && is_wanted(table) {
                 loads.push((table.clone(), load));
@@ -342,6 +361,7 @@ impl OwnLoad {
             writes: self.writes.per_second.round() as u32,
             after_others: self.after_others.per_second.round() as u32,
             first_writes: self.first_writes.per_second.round() as u32,
+            batched_writes: self.batched_writes.per_second.round() as u32,
             value_bytes: value_bytes.round() as u32,
         }
     }
@@ -383,7 +403,7 @@ fn weight(passed_ns: f64, over_ns: f64) -> f64 {
 /// operation has to change by `points` percentage points.
 fn differs(reported: &Load, now: &Load, points: u32) -> bool {
     let percents = |load: &Load| {
-        let counts = [load.reads, load.after_others, load.first_writes];
+        let counts = [load.reads, load.after_others, load.first_writes, load.batched_writes];
         counts.map(|count| u64::from(count) * 100 / u64::from(load.operations().max(1)))
     };
     let is_far = |one: u32, other: u32| {
@@ -423,7 +443,7 @@ mod tests {
         let (meter, engine) = (Meter::default(), NodeId(7));
         let report = |second: u64| {
             let loads =
-                meter.loads_to_report(engine, second * SECOND_NS, || true, |table| table == "t");
+                meter.loads_to_report(engine, second * SECOND_NS, |_| true, |table| table == "t");
             meter.note_loads(engine, loads.clone(), second * SECOND_NS);
             loads
         };
@@ -431,7 +451,7 @@ mod tests {
         meter.average(0);
         use_table(&meter, 1..=20, Use { reads: 80, writes: 20 });
         let load =
-            Load { reads: 80, writes: 20, after_others: 10, first_writes: 0, value_bytes: 100 };
+            Load { reads: 80, writes: 20, after_others: 10, value_bytes: 100, ..Load::default() };
         assert_eq!(report(20), [("t".to_owned(), load)], "the load is new");
 
         use_table(&meter, 21..=25, Use { reads: 81, writes: 20 });
@@ -452,10 +472,10 @@ mod tests {
         let (meter, engine) = (Meter::default(), NodeId(7));
         use_table(&meter, 1..=20, Use { reads: 30, writes: 70 });
         let early =
-            Load { reads: 26, writes: 74, after_others: 37, first_writes: 0, value_bytes: 100 };
+            Load { reads: 26, writes: 74, after_others: 37, value_bytes: 100, ..Load::default() };
         meter.note_loads(engine, vec![("t".to_owned(), early)], 20 * SECOND_NS);
 
-        let report = |second| meter.loads_to_report(engine, second * SECOND_NS, || true, |_| true);
+        let report = |second| meter.loads_to_report(engine, second * SECOND_NS, |_| true, |_| true);
         assert_eq!(report(21), []);
         assert_eq!(report(22)[0].1.reads, 30);
     }
@@ -474,7 +494,7 @@ mod tests {
         }
 
         let report =
-            |has_them| meter.loads_to_report(NodeId(7), 0, || has_them, |name| name == "t");
+            |has_them| meter.loads_to_report(NodeId(7), 0, |_| has_them, |name| name == "t");
         assert_eq!((report(true)[0].1.writes, report(true)[0].1.first_writes), (70, 20));
         assert_eq!(report(false)[0].1.first_writes, 0, "earlier releases would skip the report");
     }

@@ -135,6 +135,8 @@ struct Session {
     begun_effect: Option<BegunEffect>,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
+    /// Whether a batch would be open if all tables were under `halfmoon-read`.
+    would_batch: bool,
     /// The tables that the function has read.
     tables_read: crate::base::meter::TableSet,
     /// When a checkpoint was last asked for, in ns; 0 if there was no need yet.
@@ -248,6 +250,7 @@ async fn run_on_worker(
         input_bytes: 0,
         begun_effect: None,
         last_written: None,
+        would_batch: false,
         tables_read: crate::base::meter::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
         has_operated: false,
@@ -421,7 +424,9 @@ impl Session {
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<(), Unanswered> {
         // The journal has the start of a call, too, but does not answer it.
         let is_in_journal = self.has_entries_ahead();
-        let mut sent = if batches::may_join(&operation) { Ok(()) } else { self.send_batch().await };
+        let may_join = batches::may_join(&operation);
+        self.would_batch &= may_join;
+        let mut sent = if may_join { Ok(()) } else { self.send_batch().await };
         if sent.is_ok() && !is_in_journal && self.has_guarded_tables() {
             sent = Box::pin(self.admit(&operation)).await;
         }

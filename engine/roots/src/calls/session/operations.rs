@@ -220,7 +220,12 @@ impl Session {
 
         let object = tag::object(&spec.name, key);
         let written_before = self.last_written.replace(object);
+        let fits_batch = self.plan.function.spec.batched && len_bytes <= INLINE_MAX_BYTES;
+        let joins_batch = std::mem::replace(&mut self.would_batch, fits_batch) && fits_batch;
         if !spec.transactional && !spec.is_external {
+            if joins_batch {
+                self.calls.base.meter.batched_write(&spec.name);
+            }
             let follows_other = written_before.is_some_and(|before| before != object);
             let only_after = is_first.then_some(self.tables_read);
             self.calls.base.meter.write(&spec.name, len_bytes, follows_other, only_after);

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | a read | looks the value up | reads the cell, and appends the value |
 //! | a write | appends the value | writes the cell |
+//! | a write that follows another one in a batch | waits for nothing | writes the cell |
 //! | a write with which a root begins | | appends the Init first |
 //! | a write that follows one of another object, unless the table is relaxed | | appends a fence, too |
 //!
@@ -105,7 +106,8 @@ fn estimate_halfmoon_read(load: &Load, costs: &Costs) -> Estimate {
     let Costs { append, get, put, log_read, .. } = *costs;
     let (reads, writes) = (share_of(load, load.reads), share_of(load, load.writes));
     let (read_ns, write_ns) = if is_long(load) { (get, put + append) } else { (log_read, append) };
-    Estimate { ns: reads * read_ns + writes * write_ns, bytes: writes * value_record_bytes(load) }
+    let waiting = (writes - share_of(load, load.batched_writes)).max(0.0);
+    Estimate { ns: reads * read_ns + waiting * write_ns, bytes: writes * value_record_bytes(load) }
 }
 
 /// What an operation costs on average if the table is logged by `halfmoon-write`.
@@ -198,7 +200,13 @@ mod tests {
 
     /// A load of 100 operations, of which `reads` are reads. Each write follows one of another object.
     fn load(reads: u32, value_bytes: u32) -> Load {
-        Load { reads, writes: 100 - reads, after_others: 100 - reads, first_writes: 0, value_bytes }
+        Load {
+            reads,
+            writes: 100 - reads,
+            after_others: 100 - reads,
+            value_bytes,
+            ..Load::default()
+        }
     }
 
     /// What `halfmoon-write` saves, compared with `halfmoon-read`.
@@ -254,6 +262,13 @@ mod tests {
                 "noise must not switch the table"
             );
         }
+    }
+
+    #[test]
+    fn batched_writes_are_faster_with_halfmoon_read() {
+        let load = Load { writes: 100, value_bytes: 100, ..Load::default() };
+        assert!(halfmoon_write_saves(&load, Order::Relaxed).time);
+        assert!(!halfmoon_write_saves(&Load { batched_writes: 90, ..load }, Order::Relaxed).time);
     }
 
     #[test]
