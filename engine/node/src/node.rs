@@ -20,6 +20,7 @@ use halfmoon_rdma::Wire;
 use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
 use halfmoon_roots::{Engine, carry_out};
+use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
 use halfmoon_workers::workers::{Expose, Workers};
 
@@ -225,6 +226,7 @@ impl Node {
 
         let is_busy = pace.busy || command_count > 0 || self.engine.executor().has_ready();
         let sleep = if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room) };
+        note_turn(began.elapsed());
         self.reactor.borrow_mut().wait(sleep)?;
         self.workers.awake();
         self.bell.reset(&self.reactor);

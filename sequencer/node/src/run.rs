@@ -9,6 +9,7 @@ use halfmoon_meta::{ClusterError, MetaStore, NodeEntry, cluster, nodes};
 use halfmoon_order::leases::SAFE_POINT_PERIOD_NS;
 use halfmoon_rdma::{Choice, Wire, wire};
 use halfmoon_reactor::{Reactor, ReactorError};
+use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{ListenError, TrafficGauge};
 use halfmoon_wire::{NodeId, Role as WireRole, Versions};
 
@@ -181,6 +182,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
             config.members.note(role.members());
         }
 
+        note_turn(at.elapsed());
         reactor.borrow_mut().wait(sleep_after(turn, now))?;
     }
 

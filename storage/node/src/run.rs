@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use halfmoon_meta::{NodeEntry, cluster, disks, nodes, versions};
 use halfmoon_rdma::{Wire, wire};
 use halfmoon_reactor::{Backend, Options, Reactor, SharedReactor};
+use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{Endpoint, EndpointOptions, TrafficGauge};
 use halfmoon_wire::{Hello, Role as RoleKind};
 
@@ -226,6 +227,7 @@ fn turn(
     let more = role.turn(now)?;
     traffic.update_if_due(now, || role.traffic(), role.lanes());
     let sleep = if more { Duration::ZERO } else { SLEEP_MAX };
+    note_turn(now.elapsed());
     reactor.borrow_mut().wait(sleep)?;
     Ok(())
 }

@@ -1,6 +1,27 @@
 //! Metrics in the text format of Prometheus.
 
 use std::fmt::{Display, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// A turn that takes longer than this shows in the tail of latencies.
+const LONG_TURN: Duration = Duration::from_millis(10);
+
+/// The long turns of this process. Usually it is one node, with one main thread.
+static LONG_TURNS: AtomicU64 = AtomicU64::new(0);
+
+/// Notes how long the main thread of a node has taken for a turn.
+pub fn note_turn(took: Duration) {
+    if took > LONG_TURN {
+        LONG_TURNS.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+/// Adds the metric of long turns.
+pub fn print_long_turns(text: &mut String) {
+    let help = format!("Turns of the main thread that took more than {LONG_TURN:?}.");
+    print(text, "halfmoon_long_turns_total", "counter", &help, LONG_TURNS.load(Ordering::Relaxed));
+}
 
 /// Adds the lines that describe a metric. Its values follow them. `kind` is `counter`, `gauge`, `histogram`
 /// or `summary`.

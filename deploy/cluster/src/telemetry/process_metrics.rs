@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Instant, UNIX_EPOCH};
 
 use halfmoon_tls::Certificates;
-use halfmoon_transport::metrics::{describe, print};
+use halfmoon_transport::metrics::{describe, print, print_long_turns};
 use halfmoon_wire::{NodeId, Role};
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
@@ -59,6 +59,7 @@ impl ProcessMetrics {
         }
 
         self.print_disk(&mut text);
+        print_long_turns(&mut text);
         print_process(&mut text);
         text
     }
