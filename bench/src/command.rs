@@ -44,8 +44,8 @@ pub enum Bench {
     ///
     /// Plain TCP sockets are measured in the same run, and perftest if it is installed.
     Transport(transport::Arguments),
-    /// Calls per second and their latency over HTTP, for functions that do nothing, read and write, or record
-    /// ten steps.
+    /// Calls per second and their latency over HTTP, for functions that do nothing, read, write, or record
+    /// ten steps; and the tail of latencies under a light load.
     Functions(FunctionBenchmark<functions::Options>),
     /// How long each operation of a function takes under each protocol, and how many records it appends.
     Ops(FunctionBenchmark<ops::Options>),

@@ -64,7 +64,7 @@ impl Schedule {
         Self { rate_per_s, count: (duration.as_secs_f64() * rate_per_s).ceil() as u64 }
     }
 
-    fn start_of(&self, index: u64) -> Duration {
+    pub(crate) fn start_of(&self, index: u64) -> Duration {
         #[expect(clippy::cast_precision_loss, reason = "the number of a call, far below 2^53")]
         Duration::from_secs_f64(index as f64 / self.rate_per_s)
     }
@@ -161,6 +161,26 @@ where
 pub(crate) async fn open_loop_with<F, R>(
     schedule: Schedule,
     call: F,
+    note: impl FnMut(EndedCall),
+) -> Duration
+where
+    F: Fn(u64) -> R,
+    R: Future<Output = anyhow::Result<()>> + Send + 'static,
+{
+    open_loop_by(tokio::time::sleep_until, schedule, call, note).await
+}
+
+/// Sleeps in a thread of its own. Tokio's timer wakes up to a millisecond late.
+pub(crate) async fn sleep_exactly_until(due: Instant) {
+    let sleep = move || std::thread::sleep(due.saturating_duration_since(Instant::now()));
+    tokio::task::spawn_blocking(sleep).await.ok();
+}
+
+/// Like [`open_loop_with`], and `sleep_until` waits for the start of each call.
+pub(crate) async fn open_loop_by<F, R, S: Future<Output = ()>>(
+    sleep_until: fn(Instant) -> S,
+    schedule: Schedule,
+    call: F,
     mut note: impl FnMut(EndedCall),
 ) -> Duration
 where
@@ -182,7 +202,7 @@ where
 
     for index in 0..schedule.count {
         let due = begin + schedule.start_of(index);
-        tokio::time::sleep_until(due).await;
+        sleep_until(due).await;
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { break };
         let work = call(index);
         running.spawn(async move {

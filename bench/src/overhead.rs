@@ -19,7 +19,7 @@ use crate::demo::Protocol;
 use crate::load::{Calls, Schedule, open_loop};
 use crate::report::page::Table;
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, first_failure};
+use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, remarks};
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -286,7 +286,7 @@ impl Figures for Measured {
                 self.stores().into_iter().flat_map(|store_us| self.summary_of(store_us)).collect()
             }
         };
-        lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
         lines
     }
 

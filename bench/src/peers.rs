@@ -24,13 +24,13 @@ use crate::benchmark::{Figures, Name};
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
 use crate::floors::floors;
-use crate::functions::{self, Keys, Work};
+use crate::functions::{Caller, Keys, Work};
 use crate::load::{Calls, closed_loop};
 use crate::log_client::LogClient;
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars};
-use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, first_failure};
+use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, remarks};
 pub use command::Arguments;
 pub(crate) use command::{results, run};
 use connection::Connection;
@@ -47,14 +47,14 @@ const SMALL_RECORDS: Kind =
 /// The kinds of calls. Each call has an idempotency key, so both systems keep its result durably.
 const WORK: [Work; 5] = [
     Work { appends: 1, ..Work::NOTHING },
-    Work { name: "1 update", function: "update", appends: 1, input: |seed| json!(seed) },
+    Work { name: "1 update", function: "update", appends: 1, input: |seed, _| json!(seed) },
     Work::STEPS,
-    Work { name: "10 writes", function: "ten_writes", appends: 1, input: |seed| json!(seed) },
+    Work { name: "10 writes", function: "ten_writes", appends: 1, input: |seed, _| json!(seed) },
     Work {
         name: "10 reads, 10 writes",
         function: "ten_reads_and_writes",
         appends: 1,
-        input: |seed| json!(seed),
+        input: |seed, _| json!(seed),
     },
 ];
 
@@ -281,8 +281,11 @@ pub fn calls(
         let Request::Call(work) = load.work else {
             anyhow::bail!("the benchmark of calls cannot append records")
         };
-        let calls =
-            functions::load(&deployed, work, Keys::With, load.clients, round.lasting, round.number);
+        let calls = Caller::new(&deployed, work, Keys::With, 0).load(
+            load.clients,
+            round.lasting,
+            round.number,
+        );
         Ok(runtime.block_on(calls))
     })?;
 
@@ -548,7 +551,7 @@ impl Figures for Measured {
             )
         }));
         lines.extend(self.missing.iter().cloned());
-        lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
         lines
     }
 

@@ -13,7 +13,7 @@ use crate::load::Calls;
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{self, COLUMNS, Interval, Rounds, first_failure};
+use crate::rounds::{self, COLUMNS, Interval, Rounds, remarks};
 
 /// Options of the benchmark.
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -184,7 +184,7 @@ impl Figures for Measured {
             "A crash after the last operation costs {}. Without a log, all operations are done again.",
             costs.join(", ")
         )];
-        lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
         lines
     }
 

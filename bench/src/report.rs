@@ -50,6 +50,7 @@ pub(crate) const fn exit_code(has_passed: bool) -> ExitCode {
 pub(crate) fn local_provenance(load: String) -> Provenance {
     Provenance {
         version: format!("halfmoon {}", env!("CARGO_PKG_VERSION")),
+        profile: env!("BUILD_PROFILE"),
         date: DateTime::<Utc>::from(SystemTime::now()).format("%Y-%m-%d %H:%M UTC").to_string(),
         host: format!("{}, all roles on it", machine::describe()),
         transport: "of this machine".to_owned(),
@@ -103,9 +104,11 @@ pub(crate) fn publish(
             print(results.table.text().trim_end());
             results.summary.iter().for_each(|line| print(line));
         }
-        let Provenance { durability, host, transport, cluster, .. } = provenance;
+        let Provenance { durability, host, transport, cluster, profile, .. } = provenance;
         cluster.iter().for_each(|table| print(&format!("\n{}", table.text().trim_end())));
-        print(&format!("durability: {durability}; {host}; transport {transport}"));
+        print(&format!(
+            "durability: {durability}; {host}; transport {transport}; profile {profile}"
+        ));
         if let Some(output) = &report.output {
             print(&format!("report: {}", output.join("report.html").display()));
         }
@@ -155,7 +158,15 @@ mod tests {
     #[test]
     fn options_are_described_without_the_names_of_types() {
         let repeats = Repeats { rounds: 5, seconds: 2 };
-        let options = functions::Options { clients: vec![1, 64], repeats };
-        assert_eq!(options_text(&options), "clients: [1, 64], rounds: 5, seconds: 2");
+        let options = functions::Options {
+            clients: vec![1, 64],
+            objects: 9,
+            tail_seconds: 0,
+            tail_rate: 1,
+            repeats,
+        };
+        let text =
+            "clients: [1, 64], objects: 9, tail_seconds: 0, tail_rate: 1, rounds: 5, seconds: 2";
+        assert_eq!(options_text(&options), text);
     }
 }

@@ -16,6 +16,9 @@ use crate::load::{Calls, quantile_ms};
 use crate::report::page::digits;
 use crate::report::plot::{Point, is_carried};
 
+/// If the rounds of a load differ by more than this factor, their median says little.
+const ROUNDS_FACTOR_MAX: f64 = 3.0;
+
 /// How often and for how long loads are measured.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct Repeats {
@@ -210,10 +213,21 @@ pub(crate) fn range(values: impl Iterator<Item = f64> + Clone) -> [f64; 2] {
     [values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max)]
 }
 
-/// The error of the first failed call, for a summary.
-pub(crate) fn first_failure<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Option<String> {
-    let failure = all.into_iter().find_map(|medians| medians.failure.as_ref())?;
-    Some(format!("the first failure: {failure}"))
+/// What a summary has to say about these loads: whether their rounds agree, and the first failure.
+pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Vec<String> {
+    let all = Vec::from_iter(all);
+    let differs = |[low, high]: [f64; 2]| high > low * ROUNDS_FACTOR_MAX;
+    let uneven = all.iter().filter(|it| differs(it.rate_range_per_s) || differs(it.p50_range_ms));
+    let warning = Some(uneven.count()).filter(|count| *count > 0).map(|count| {
+        format!(
+            "warning: in {count} of {} loads, the rounds differ by more than a factor of \
+             {ROUNDS_FACTOR_MAX}; was the machine busy with other work?",
+            all.len()
+        )
+    });
+
+    let failure = all.iter().find_map(|medians| medians.failure.as_ref());
+    warning.into_iter().chain(failure.map(|it| format!("the first failure: {it}"))).collect()
 }
 
 /// Merges the latencies of all rounds of each load. The key is the name of the load.
@@ -278,6 +292,11 @@ mod tests {
         assert!((medians.p50_ms - 2.0).abs() < 0.1, "{medians:?}");
         assert!((medians.p50_range_ms[1] - 9.0).abs() < 0.1, "{medians:?}");
         assert_eq!((medians.failed, medians.failure.as_deref()), (1, Some("refused")));
+
+        let said = remarks([&medians]);
+        assert!(said[0].starts_with("warning: in 1 of 1 loads") && said[1].ends_with("refused"));
+        rounds.calls.drain(..1);
+        assert_eq!(remarks([&rounds.medians()]), said[1..]);
     }
 
     #[test]

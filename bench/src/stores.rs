@@ -29,8 +29,8 @@ use crate::peers::connection::{Address, Socket};
 use crate::peers::server::{Server, find_program};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars};
-use crate::report::publish;
-use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, first_failure};
+use crate::report::{publish, say};
+use crate::rounds::{self, COLUMNS, Interval, Load, Repeats, Rounds, remarks};
 
 const NAMESPACE: &str = "bench-stores";
 const BUILD_COMMAND: &str = "cargo build --release -p halfmoon-postgres --example accounts";
@@ -122,10 +122,15 @@ pub(crate) fn run(
     find_program("initdb").with_context(|| format!("PostgreSQL is not installed: {install}"))?;
 
     let options = &benchmark.options;
-    let [has_steps, has_tables] =
+    let [mut has_steps, has_tables] =
         [Part::Steps, Part::Tables].map(|part| options.only.is_none_or(|only| only == part));
-    if has_steps {
-        options.program()?;
+    if has_steps && let Err(missing) = options.program() {
+        // An installed command has no such program. Its user still gets the other part.
+        if !has_tables || options.program.is_some() || benchmark.running.cluster.is_some() {
+            return Err(missing);
+        }
+        say(format!("SQL steps are left out: {missing}"));
+        has_steps = false;
     }
     anyhow::ensure!(
         !has_tables || benchmark.running.cluster.is_none(),
@@ -364,8 +369,8 @@ impl Figures for Measured {
                 digits(step.medians.p50_ms / least_ms)
             )
         };
-        let failure = first_failure(self.loads.iter().map(|load| &load.medians));
-        self.by_clients().iter().map(compare).chain(failure).collect()
+        let remarks = remarks(self.loads.iter().map(|load| &load.medians));
+        self.by_clients().iter().map(compare).chain(remarks).collect()
     }
 
     fn latencies(&self) -> &[Interval] {

@@ -12,7 +12,7 @@ use crate::demo::{Protocol, deploy, fresh_seed, populate, send_mix_request};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{self, COLUMNS, Interval, Medians, Repeats, Rounds, first_failure, median};
+use crate::rounds::{self, COLUMNS, Interval, Medians, Repeats, Rounds, median, remarks};
 
 /// The number of clients with which the highest rate is measured.
 const CLIENTS: u32 = 64;
@@ -192,8 +192,8 @@ impl Figures for Measured {
             let name = protocol.name();
             Some(format!("{name}: at most {} requests a second. {steady}", digits(highest_per_s)))
         };
-        let failure = first_failure(self.loads.iter().map(|load| &load.medians));
-        Protocol::FIXED.into_iter().filter_map(about).chain(failure).collect()
+        let remarks = remarks(self.loads.iter().map(|load| &load.medians));
+        Protocol::FIXED.into_iter().filter_map(about).chain(remarks).collect()
     }
 
     fn latencies(&self) -> &[Interval] {

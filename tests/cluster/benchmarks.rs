@@ -22,9 +22,11 @@ fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
 #[test]
 fn a_benchmark_leaves_a_report_that_can_be_compared() {
     let scratch = Scratch::new();
-    let options = ["--clients", "1", "--rounds", "1", "--seconds", "1"];
+    let options = ["--clients", "1", "--rounds", "1", "--seconds", "1", "--tail-seconds", "2"];
     let output = bench(&scratch, &[&["functions", "--output", "report"][..], &options].concat());
-    assert!(output.contains("10 recorded steps"), "{output}");
+    for part in ["10 recorded steps", "10 reads", "updates a second, for 2 s", "A bare flush"] {
+        assert!(output.contains(part), "{output}");
+    }
 
     let read = |name: &str| std::fs::read_to_string(scratch.path("report").join(name)).unwrap();
     assert!(read("report.html").contains("<polyline"));

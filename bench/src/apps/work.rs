@@ -1,5 +1,6 @@
 //! Functions that do a given amount of work for benchmarks, and [`Deployed`], which deploys and calls them.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,12 +23,18 @@ const VALUES: &str = "bench_values";
 pub(crate) const RELAXED: &str = "bench_relaxed";
 /// The table of values that transactions change.
 const UPDATED: &str = "bench_updated";
-/// The number of values in a table.
-const VALUE_COUNT: u64 = 2000;
+/// The table whose size is an option.
+const OBJECTS: &str = "bench_objects";
+/// The size of a value in that table.
+const OBJECT_BYTES: usize = 512;
+/// The number of values in each other table.
+pub(crate) const VALUE_COUNT: u64 = 2000;
 /// The usual size of a value.
 pub(crate) const VALUE_BYTES: usize = 256;
 /// The number of values that one call of `fill` writes.
 const VALUES_PER_FILL: u64 = 200;
+/// The most calls of `fill` at once.
+const FILLS_MAX: usize = 10;
 /// How long one call of `fill` may take.
 const FILL_WITHIN: Duration = Duration::from_secs(120);
 /// How long a call may take before it counts as failed.
@@ -160,6 +167,7 @@ pub(crate) fn add_to(app: App) -> App {
     app.table(Table::new(VALUES))
         .table(declare(RELAXED).order(Order::Relaxed))
         .table(Table::new(UPDATED).transactional())
+        .table(Table::new(OBJECTS).transactional())
         .async_function("nothing", async |_: &mut AsyncCtx, _: &[u8]| Ok(Vec::new()))
         .async_function("read_and_write", json_async(read_and_write))
         .async_function("steps", json_async(steps))
@@ -168,6 +176,9 @@ pub(crate) fn add_to(app: App) -> App {
         .function_with(
             Function::new_async("ten_reads_and_writes", json_async(ten_reads_and_writes)).batched(),
         )
+        .function_with(Function::new_async("read_objects", json_async(read_objects)).read_only())
+        .async_function("update_object", json_async(update_object))
+        .function_with(Function::new_async("fill_objects", json_async(fill_objects)).batched())
         .function("mix", handler(mix))
         .function("external", handler(external))
         .function("timed", handler(timed))
@@ -241,6 +252,40 @@ fn external(ctx: &mut Ctx, External { work, protocol }: External) -> Result<Exte
 /// Changes a value in one transaction.
 async fn update(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
     ctx.update(UPDATED, key(random_from(seed)), |_| vec![7; VALUE_BYTES]).await.map(drop)
+}
+
+/// The key of the object with this number. Neighbours are far apart, as keys of users are.
+fn object_key(number: u64) -> String {
+    format!("{:016x}", random_from(number))
+}
+
+/// A value that cannot be compressed.
+fn object_value(seed: u64) -> Vec<u8> {
+    let words = std::iter::successors(Some(seed), |word| Some(random_from(*word)));
+    words.flat_map(u64::to_le_bytes).take(OBJECT_BYTES).collect()
+}
+
+/// Reads ten of the first `objects` objects, one after the other.
+async fn read_objects(ctx: &mut AsyncCtx, (seed, objects): (u64, u64)) -> Result<()> {
+    for number in 0..10 {
+        let found = ctx.read(OBJECTS, object_key(random_from(seed ^ number) % objects)).await?;
+        assert!(found.is_some(), "all objects were written");
+    }
+    Ok(())
+}
+
+/// Changes one of the first `objects` objects, in a transaction.
+async fn update_object(ctx: &mut AsyncCtx, (seed, objects): (u64, u64)) -> Result<()> {
+    let key = object_key(random_from(seed) % objects);
+    ctx.update(OBJECTS, key, |_| object_value(seed)).await.map(drop)
+}
+
+/// Writes [`VALUES_PER_FILL`] objects, beginning with number `first`.
+async fn fill_objects(ctx: &mut AsyncCtx, first: u64) -> Result<()> {
+    for number in first..first + VALUES_PER_FILL {
+        ctx.write(OBJECTS, object_key(number), object_value(number)).await?;
+    }
+    Ok(())
 }
 
 /// The keys of ten values that belong together, like the state of a virtual object in Restate. The seed
@@ -363,6 +408,17 @@ impl Deployed {
         Ok(Arc::new(Self { gateways, seed: fresh_seed() }))
     }
 
+    /// Writes this many objects into the table whose size is an option.
+    pub(crate) async fn fill_objects(&self, objects: u64) -> anyhow::Result<()> {
+        let call = |first| Protocol::HalfmoonRead.call("fill_objects", &json!(first));
+        fill_by(&self.gateways, objects, call).await
+    }
+
+    /// The directory of the cluster, if it is on this machine.
+    pub(crate) fn directory(&self) -> Option<&Path> {
+        self.gateways.cluster().directory()
+    }
+
     /// Reads and writes values in one call. The seed has to differ between the calls of a run.
     pub(crate) fn read_and_write(
         self: &Arc<Self>,
@@ -397,10 +453,22 @@ async fn fill_all(
     protocol: Protocol,
     values: Values,
 ) -> anyhow::Result<()> {
+    let call = |first| protocol.call("fill", &json!(Fill { first, values }));
+    fill_by(gateways, VALUE_COUNT, call).await
+}
+
+/// Writes `count` values. `call` gets the number of the first value of each call.
+async fn fill_by(
+    gateways: &Arc<Gateways>,
+    count: u64,
+    call: impl Fn(u64) -> Request<Outcome>,
+) -> anyhow::Result<()> {
     let mut running = JoinSet::new();
-    for call in 0..VALUE_COUNT / VALUES_PER_FILL {
-        let input = json!(Fill { first: call * VALUES_PER_FILL, values });
-        let (gateways, call) = (Arc::clone(gateways), protocol.call("fill", &input));
+    for number in 0..count.div_ceil(VALUES_PER_FILL) {
+        if running.len() >= FILLS_MAX {
+            running.join_next().await.transpose()?.transpose()?;
+        }
+        let (gateways, call) = (Arc::clone(gateways), call(number * VALUES_PER_FILL));
         running.spawn(async move { gateways.invoke(&call, FILL_WITHIN).await.map(drop) });
     }
     while let Some(ended) = running.join_next().await {

@@ -12,7 +12,7 @@ use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::report::page::Table;
 use crate::report::plot::{Line, Width};
-use crate::rounds::{COLUMNS, Interval, first_failure};
+use crate::rounds::{COLUMNS, Interval, remarks};
 use crate::stores::Database;
 
 /// The loads of `overhead`, on an external table.
@@ -89,7 +89,7 @@ impl Figures for Swept {
             format!("{comparison} Published: {} % less.", published::BELOW_BOKI),
             format!("{} Published: from {} % on.", self.describe_crossing(), published::CROSSING),
         ];
-        lines.extend(first_failure(self.measured.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.measured.loads.iter().map(|load| &load.medians)));
         lines
     }
 

@@ -33,6 +33,8 @@ pub struct Table {
 pub struct Provenance {
     /// The version of the program.
     pub version: String,
+    /// The profile with which this program was built, such as `release`.
+    pub profile: &'static str,
     /// When the figures were measured, in UTC.
     pub date: String,
     /// The kernel and the processors.
@@ -162,13 +164,15 @@ pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> Str
 impl Provenance {
     /// The end of a page.
     pub(crate) fn html(&self) -> String {
-        let Self { version, date, host, transport, carried, cluster, durability, load } = self;
+        let Self { version, profile, date, host, transport, carried, cluster, durability, load } =
+            self;
         // The traffic only says something if it shows how much of it used RDMA.
         let carried = carried.filter(|carried| carried.rdma_bytes > 0);
         let carried =
             carried.map_or_else(String::new, |carried| format!(" · {}", carried.described()));
         let text = format!(
-            "{version} · {date} · {host} · transport {transport}{carried} · durability {durability} · {load}"
+            "{version}, profile {profile} · {date} · {host} · transport {transport}{carried} · \
+             durability {durability} · {load}"
         );
 
         let heading = if cluster.is_empty() { "" } else { "<h2 id='cluster'>The cluster</h2>" };

@@ -9,7 +9,7 @@ use super::{Load, Options, PROTOCOLS, Prefer, admin};
 use crate::demo::Protocol;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{COLUMNS, Interval, Medians, Rounds, first_failure, median, range};
+use crate::rounds::{COLUMNS, Interval, Medians, Rounds, median, range, remarks};
 
 /// The pause after a load, before the size of the log is read. Some records of a call are appended only after
 /// its answer.
@@ -200,7 +200,7 @@ impl Choice {
                 "The system left its table with {protocol} at each of these shares."
             ));
         }
-        lines.extend(first_failure(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
         lines
     }
 

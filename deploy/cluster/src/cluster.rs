@@ -1,13 +1,13 @@
 //! A running cluster, as benchmarks and audits use it: they call its engines, and kill, cut off and replace
 //! its nodes.
 
+use std::path::Path;
 use std::time::Duration;
 
+use halfmoon_api::functions::Deployment;
 use halfmoon_meta::ClusterInfo;
 use halfmoon_wire::NodeId;
 use serde::Serialize;
-
-use halfmoon_api::functions::Deployment;
 
 use crate::http::Server;
 use crate::local::partition::CutDirection;
@@ -96,6 +96,11 @@ pub trait Cluster: Send + Sync {
     /// The address at which an engine takes deployments now. `None`: the engine is down.
     fn admin(&self, engine: usize) -> Option<Server> {
         self.gateway(engine)
+    }
+
+    /// The directory with the data of all nodes, if they have one on this machine.
+    fn directory(&self) -> Option<&Path> {
+        None
     }
 
     /// Tells the cluster of a deployment that [`Gateways`](crate::Gateways) has made in it.

@@ -11,11 +11,10 @@ use halfmoon_wire::{NodeId, Role};
 use rustix::process::{Pid, Signal};
 
 use super::{Kind, Node, Shared};
-use crate::engine_server;
 use crate::http::Server;
 use crate::local::layout;
 use crate::local::partition::{Cut, CutDirection};
-use crate::{Cluster, Joining, LaneTraffic, Part};
+use crate::{Cluster, Joining, LaneTraffic, Part, engine_server};
 
 impl Shared {
     /// Calls `act` with the node of a part.
@@ -53,6 +52,10 @@ impl Cluster for Shared {
         let id = layout::engine(u32::try_from(engine).ok()?);
         let entry = nodes::find(&*self.opened.meta, Role::Engine, id).ok()??;
         engine_server(&Credentials::own(), &entry, entry.gateway?).ok()
+    }
+
+    fn directory(&self) -> Option<&Path> {
+        Some(self.layout.root())
     }
 
     fn kill_for(&self, part: Part, down: Duration) -> anyhow::Result<()> {
