@@ -123,6 +123,10 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/roots/src/tests/stores.rs`, which tries each order of two exports and a failover.
     Rule::OvertakenExportNoted,
     Rule::ExportsCounted,
+    // `engine/roots/src/tests/cache.rs`
+    Rule::WrittenBaseCached,
+    Rule::OvertakenBaseCached,
+    Rule::CacheIgnoresCursor,
     // `engine/roots/src/base/journal/tests.rs`
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,

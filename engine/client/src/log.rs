@@ -435,6 +435,13 @@ impl Log {
         self.0.view.borrow().tags().at(tag, place)
     }
 
+    /// Whether [`Self::read_prev`] finds a record of the tag in the applied log.
+    #[must_use]
+    pub fn has_record(&self, tag: Tag) -> bool {
+        let view = self.0.view.borrow();
+        matches!(view.tags().read_prev(tag, view.applied()), Ok(Some(_)))
+    }
+
     /// All applied records of the tag that are known, in ascending order. Some or all of them may be trimmed.
     /// A tag begins anew if it gets a record after all earlier ones were trimmed. The earlier ones are then
     /// left out.

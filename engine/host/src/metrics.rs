@@ -42,6 +42,9 @@ halfmoon_transport::define_metrics! {
     turns_claimed_total: counter "Reservations that the other engines were asked to keep.";
     reads_total: counter "Reads of objects by functions.";
     writes_total: counter "Writes of objects by functions.";
+    cache_hits_total: counter "Reads that found their value among those that the engine has fetched before.";
+    cache_misses_total: counter "Reads that fetched a value which the engine could have kept.";
+    cache_bytes: gauge "Memory of the fetched values that the engine keeps.";
     values_landed_total: counter "Large values that storage wrote straight into a worker's memory.";
     value_bytes_copied_total: counter "Bytes of large values that the engine copied on their way in.";
     value_bytes_copied_out_total: counter "Bytes of large values that the engine copied on their way out.";

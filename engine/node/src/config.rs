@@ -50,6 +50,8 @@ pub struct Config {
     pub pool: PoolConfig,
     /// Memory that one worker may take, in MiB; 0 means no limit.
     pub worker_memory_mib: u32,
+    /// The memory for values that were fetched from storage nodes, in bytes.
+    pub cache_bytes: usize,
     /// What functions may reach.
     pub sandbox: halfmoon_sandbox::Options,
     /// The interpreters that run bundles.
@@ -100,6 +102,7 @@ impl Config {
             forward: None,
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
+            cache_bytes: 32 << 20,
             sandbox: halfmoon_sandbox::Options::default(),
             runtimes: Runtimes::default(),
             drain: DRAIN_DEFAULT,

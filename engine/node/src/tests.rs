@@ -305,6 +305,7 @@ impl TestEngine {
             state: world.driver.state(),
             host: Rc::clone(&workers) as Rc<dyn Host>,
             scratch: Scratch::new(memory, region),
+            cache_bytes: 1 << 20,
             metrics,
             random: Arc::new(RandomSource::seeded([7; 32])),
             // The clock orders the writes of unlogged tables.

@@ -2,6 +2,7 @@
 //! and the operations that the protocols ask for.
 
 pub(crate) mod backoff;
+mod cache;
 mod deployments;
 mod ended;
 mod fullness;
@@ -34,6 +35,7 @@ use halfmoon_registry::Registry;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
+use cache::Cache;
 use deployments::Deployments;
 pub use ended::Ended;
 pub(crate) use ended::client_end;
@@ -91,6 +93,8 @@ pub(crate) struct Base {
     pub(crate) stopping: Cell<bool>,
 
     // What operations need besides.
+    /// The values that were fetched from storage nodes.
+    pub(crate) cache: Cache,
     pub(crate) secrets: Keyring,
     /// The stores of external tables.
     pub(crate) stores: Stores,
@@ -112,6 +116,8 @@ pub struct Parts {
     pub host: Rc<dyn Host>,
     /// Memory for large values that are read before there is a worker.
     pub scratch: Scratch,
+    /// The memory for values that were fetched from storage nodes, in bytes.
+    pub cache_bytes: usize,
     /// Counters of the engine.
     pub metrics: Arc<Metrics>,
     /// Random numbers.
@@ -153,6 +159,7 @@ impl Base {
             lease: TailLease::default(),
             horizons: Rc::default(),
             stopping: Cell::new(false),
+            cache: Cache::new(parts.cache_bytes),
             secrets: Keyring::new(parts.secrets_key),
             stores: Stores::new(parts.stores),
             meter: Meter::default(),

@@ -211,6 +211,7 @@ impl Engine {
         match record.kind() {
             RecordKind::Evict => self.apply_evict(record),
             RecordKind::Data => {
+                self.base.cache.apply(record);
                 self.base.apply_to_reservations(record);
                 self.scans.apply(record);
                 let (registry, intent, loads) = (tag::registry(), tag::intent(), tag::loads());

@@ -66,6 +66,7 @@ impl TestEngine {
             state: world.driver.state(),
             host,
             scratch: Scratch::new(memory, region),
+            cache_bytes: 1 << 20,
             metrics: Arc::default(),
             random: Arc::new(RandomSource::seeded([7; 32])),
             clock_ns: Box::new(|| 0),

@@ -2,6 +2,7 @@
 //! worker processes are in `halfmoon-engine`.
 
 mod adoptions;
+mod cache;
 mod deployments;
 mod long;
 mod resting;
@@ -158,6 +159,17 @@ fn each_planted_bug_is_found() {
         (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
         (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),
         (Broken::CancelEndsPause, every_event_in_every_stage_keeps_the_rules),
+    ]);
+}
+
+#[test]
+fn each_planted_bug_of_the_cache_is_found() {
+    let model = cache::each_read_gets_the_value_at_its_cursor;
+    assert_found(&[
+        (Broken::CacheMissesWrite, model),
+        (Broken::WrittenBaseCached, model),
+        (Broken::OvertakenBaseCached, model),
+        (Broken::CacheIgnoresCursor, model),
     ]);
 }
 

@@ -620,6 +620,8 @@ impl Work for FunctionWork {
         seed[..8].copy_from_slice(&random.draw().to_le_bytes());
         let has_backlog = self.plan.features.contains(&Feature::Backlog);
         let awake_max = if random.chance(CROWDED_CHANCE) || has_backlog { 1 } else { AWAKE_MAX };
+        // The small cache has room for a few values only.
+        let cache_bytes = [8 << 10, 1 << 20, 1 << 20][usize::from(seed[0]) % 3];
         let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
         let workers = Workers::new(process.clone(), self.judge.clone(), most_tries, gate, random);
 
@@ -631,6 +633,7 @@ impl Work for FunctionWork {
             state: process.state.clone(),
             host: workers,
             scratch,
+            cache_bytes,
             metrics: Arc::default(),
             random: Arc::new(RandomSource::seeded(seed)),
             clock_ns: Box::new(move || shared.now()),

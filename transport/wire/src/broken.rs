@@ -344,6 +344,14 @@ rules! {
     OvertakenExportNoted,
     /// A store counts its exports, so two copies of it can have the same number with different rows.
     ExportsCounted,
+    /// An engine keeps a cached base although a record writes its object.
+    CacheMissesWrite,
+    /// An engine caches a base although its index has a later write.
+    WrittenBaseCached,
+    /// An engine caches a base although its object was written while the base was fetched.
+    OvertakenBaseCached,
+    /// A reader gets a cached base that is newer than its cursor.
+    CacheIgnoresCursor,
     /// A put that was never sent to its store keeps its root from being suspended.
     UnsentIsUnknown,
     /// A put that may have reached its store counts as not made.

@@ -77,8 +77,8 @@ pub struct NodeSettings {
         value_parser = clap::value_parser!(u32).range(SEGMENT_MIBS))]
     pub segment_mib: u32,
 
-    /// Memory in MiB in which each storage node caches its state store [usually a thirty-second of the
-    /// machine's memory].
+    /// Memory in MiB in which each storage node caches its state store. Each engine takes half as much for
+    /// the values that it has read [usually a thirty-second of the machine's memory].
     #[arg(long, default_value_t = default_state_cache_mib(), env = "HALFMOON_STATE_CACHE_MIB",
         value_parser = clap::value_parser!(u32).range(STATE_CACHE_MIBS))]
     pub state_cache_mib: u32,
@@ -318,6 +318,8 @@ impl NodeSettings {
         config.drain = self.drain();
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
+        // A large host has many engines, and one storage node.
+        config.cache_bytes = ((self.state_cache_mib as usize) << 20) / 2;
     }
 
     /// What functions of the engine in `data_dir` may reach.

@@ -69,7 +69,6 @@ impl Node {
 
         let mut driver = make_lanes(&config, &reactor, cluster.id(), incarnation)?;
         let memory = Scratch::memory();
-        let scratch = Scratch::new(memory.clone(), driver.expose(memory)?);
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
         let workers = Workers::new(
@@ -85,7 +84,8 @@ impl Node {
             log: driver.log(),
             state: driver.state(),
             host: Rc::clone(&workers) as Rc<dyn Host>,
-            scratch,
+            scratch: Scratch::new(memory.clone(), driver.expose(memory)?),
+            cache_bytes: config.cache_bytes,
             metrics: Arc::clone(&metrics),
             random: Arc::clone(&random),
             clock_ns: Box::new(unix_time_ns),

@@ -1,6 +1,7 @@
 //! Carries out what the protocols ask for, on the log and the state store. A protocol knows its surroundings
 //! only as the trait [`Ops`], which [`EngineOps`] implements.
 
+mod cached;
 mod error;
 mod external;
 mod kept;
@@ -26,7 +27,9 @@ use halfmoon_protocol::ops::{
 };
 use halfmoon_protocol::payload::{self, Kind};
 use halfmoon_protocol::reservations::FairReservation;
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag};
+use halfmoon_wire::{
+    Condition, InstanceId, RecordRef, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag,
+};
 
 use crate::base::Base;
 use crate::base::meter::WaitKind;
@@ -182,19 +185,26 @@ impl EngineOps {
 
     /// Reads a record, from memory or from a storage node. `tag` is the tag by which the record was found.
     async fn load(&self, seq: SeqNum, tag: Tag) -> Result<StreamRecord, OpsError> {
-        let copy = |record: halfmoon_wire::RecordRef<'_>| {
-            // A record without this tag says nothing about what was looked for. So its payload is left out.
-            let place = record.tags().find(|at| at.tag() == tag).map(|at| at.place());
-            let payload = if place.is_some() { record.payload() } else { &[] };
-            StreamRecord { seq, place: place.unwrap_or(0), payload: Arc::from(payload) }
-        };
-
-        if let Some(found) = self.base.log.with_cached(seq, copy) {
+        if let Some(found) = self.load_from_memory(seq, tag) {
             return Ok(found);
         }
         let _under_way = self.begin_operation();
         let record = self.base.log.record(seq, self.deadline_ns()).await?;
-        Ok(copy(record.view()))
+        Ok(stream_record(record.view(), tag))
+    }
+
+    fn load_from_memory(&self, seq: SeqNum, tag: Tag) -> Option<StreamRecord> {
+        self.base.log.with_cached(seq, |record| stream_record(record, tag))
+    }
+
+    /// Reads a stored value from a storage node.
+    async fn fetch_value(&self, object: &Object, id: ValueId) -> Result<Option<Value>, OpsError> {
+        let _under_way = self.begin_operation();
+        let Object { table, key } = object;
+        let deadline_ns = self.deadline_ns();
+        let read = |lent| self.base.state.get_value(table, key, id, lent, deadline_ns);
+        let (value, room) = self.read_with_room(read).await?;
+        Ok(value.map(|value| received(&self.base.metrics, value, room)))
     }
 
     /// Translates the answer to an append for the protocols. After a conflict, this also loads the record
@@ -287,6 +297,14 @@ pub(crate) fn batch_ops(base: &Rc<Base>, room_bytes: usize) -> EngineOps {
     EngineOps::new(Rc::clone(base), tree)
 }
 
+/// Copies a record that was found by this tag.
+fn stream_record(record: RecordRef<'_>, tag: Tag) -> StreamRecord {
+    // A record without this tag says nothing about what was looked for. So its payload is left out.
+    let place = record.tags().find(|at| at.tag() == tag).map(|at| at.place());
+    let payload = if place.is_some() { record.payload() } else { &[] };
+    StreamRecord { seq: record.seq(), place: place.unwrap_or(0), payload: Arc::from(payload) }
+}
+
 /// Handles the result of a put. A worker must not change a value that it has handed over. If it did, it is
 /// killed.
 fn after_put(result: Result<(), StateError>, value: Option<&Value>) -> Result<(), OpsError> {
@@ -347,7 +365,7 @@ impl Ops for EngineOps {
                 self.base.log.read_prev(tag, max).await?
             };
             let Some(seq) = last else { return Ok(None) };
-            match self.load(seq, tag).await {
+            match self.cached_record(seq, tag).await {
                 Ok(found) => return Ok(Some(found)),
                 // The record was trimmed a moment ago, and the index does not show it any more. So the loop
                 // looks the tag up again.
@@ -416,12 +434,7 @@ impl Ops for EngineOps {
     }
 
     async fn get_value(&self, object: &Object, id: ValueId) -> Result<Option<Value>, OpsError> {
-        let _under_way = self.begin_operation();
-        let Object { table, key } = object;
-        let deadline_ns = self.deadline_ns();
-        let read = |lent| self.base.state.get_value(table, key, id, lent, deadline_ns);
-        let (value, room) = self.read_with_room(read).await?;
-        Ok(value.map(|value| received(&self.base.metrics, value, room)))
+        self.cached_value(object, id).await
     }
 
     async fn put_value(&self, object: &Object, id: ValueId, value: &Value) -> Result<(), OpsError> {
@@ -441,7 +454,7 @@ impl Ops for EngineOps {
         if min_folded == SeqNum::ZERO {
             return Ok(ProtocolBase::Value(None));
         }
-        self.base_from(object, min_folded, cursor).await
+        self.cached_base(object, min_folded, cursor).await
     }
 
     async fn exported(

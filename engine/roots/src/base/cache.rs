@@ -1,0 +1,239 @@
+//! What an engine keeps of the values that it has fetched, so that a log-free read needs no network.
+//!
+//! Records and stored values never change. The base of an object does, when a write is folded. But the engine
+//! applies each write before its index forgets it.
+//!
+//! - C1. A cached base is the last write of its object in the applied log. So a record with the object's tag
+//!   removes it.
+//! - C2. A base is not cached if the index has a record with its tag. That record is a later write.
+//! - C3. A base is not cached if such a record was applied while the base was fetched.
+//! - C4. A reader whose cursor is before a cached base does not get it.
+//! - C5. No value is cached from memory to which a worker can write.
+
+use std::cell::RefCell;
+
+use bytes::Bytes;
+use halfmoon_protocol::ops::{Object, StreamRecord, Written};
+use halfmoon_wire::{RecordRef, SeqNum, Tag, ValueId, broken};
+use quick_cache::Weighter;
+use quick_cache::unsync::{self, DefaultLifecycle};
+use rustc_hash::FxBuildHasher;
+
+/// The cache has this many parts. When a hash table grows, the engine stands still, so each part is small.
+const PARTS: usize = 8;
+/// The memory that an entry takes besides its key and its value, in bytes.
+const OVERHEAD_BYTES: usize = 320;
+/// The size of an entry on average, in bytes. It says how many evicted keys a part remembers.
+const USUAL_BYTES: usize = 2048;
+
+/// The values that were read most, up to a number of bytes.
+pub(crate) struct Cache {
+    parts: [RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>>; PARTS],
+    /// The longest value that is kept, in bytes.
+    value_bytes_max: usize,
+}
+
+/// What is read. The tag is that of the object.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub(crate) enum Key {
+    Base(Tag),
+    Value(Tag, ValueId),
+    Record(Tag, SeqNum),
+}
+
+/// Where a value should land if it is long.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Landing {
+    /// In the memory of the worker, without a copy. The value is not kept.
+    Worker,
+    /// In the engine's own memory, because the value is read for the second time.
+    Engine,
+}
+
+enum Entry {
+    /// The value was asked for. No record with its tag is after the position `since`.
+    Wanted {
+        since: SeqNum,
+        landing: Landing,
+    },
+    /// An object, and its write. `None`: it has none. Objects may share a tag.
+    Found(Box<(Object, Option<Written<Bytes>>)>),
+    Record(StreamRecord),
+}
+
+#[derive(Clone)]
+struct Weigher;
+
+impl Cache {
+    pub(crate) fn new(bytes: usize) -> Self {
+        let part_bytes = bytes / PARTS;
+        let part = |_| {
+            let (items, lifecycle) = (part_bytes / USUAL_BYTES, DefaultLifecycle::default());
+            unsync::Cache::with(items, part_bytes as u64, Weigher, FxBuildHasher, lifecycle).into()
+        };
+        Self { parts: std::array::from_fn(part), value_bytes_max: part_bytes / 2 }
+    }
+
+    /// Removes the bases of the objects that an applied record may write (C1).
+    pub(crate) fn apply(&self, record: RecordRef<'_>) {
+        for key in record.tags().map(|place| Key::Base(place.tag())) {
+            let mut part = self.part(key).borrow_mut();
+            if !part.is_empty() && !broken!(CacheMissesWrite) {
+                part.remove(&key);
+            }
+        }
+    }
+
+    /// Calls `read` with the write that is cached for an object.
+    pub(crate) fn with_write<R>(
+        &self,
+        key: Key,
+        object: &Object,
+        read: impl FnOnce(Option<&Written<Bytes>>) -> R,
+    ) -> Option<R> {
+        match self.part(key).borrow().get(&key)? {
+            Entry::Found(found) if found.0 == *object => Some(read(found.1.as_ref())),
+            Entry::Found(_) | Entry::Wanted { .. } | Entry::Record(_) => None,
+        }
+    }
+
+    /// Notes that a fetch begins while the log is applied up to `applied`.
+    pub(crate) fn want(&self, key: Key, applied: SeqNum) -> Landing {
+        let mut part = self.part(key).borrow_mut();
+        if let Some(Entry::Wanted { landing, .. }) = part.peek(&key) {
+            return *landing;
+        }
+        part.insert(key, Entry::Wanted { since: applied, landing: Landing::Worker });
+        Landing::Worker
+    }
+
+    /// Keeps what a fetch has found. It began at the position `began`.
+    pub(crate) fn fill(
+        &self,
+        key: Key,
+        began: SeqNum,
+        object: &Object,
+        written: Option<Written<Bytes>>,
+    ) {
+        let mut part = self.part(key).borrow_mut();
+        let is_wanted =
+            matches!(part.peek(&key), Some(Entry::Wanted { since, .. }) if *since <= began);
+        let fits = len_bytes(written.as_ref()) <= self.value_bytes_max;
+        let found = || Entry::Found(Box::new((object.clone(), written)));
+        if broken!(OvertakenBaseCached) {
+            part.insert(key, found());
+        } else if is_wanted && fits {
+            // An insertion would count as a second read.
+            let is_soft = true;
+            part.replace(key, found(), is_soft).ok(); // C3
+        }
+    }
+
+    /// Notes that a value of `len` bytes has landed in the memory of a worker. If it is read again, it is
+    /// kept.
+    pub(crate) fn note_landed(&self, key: Key, len: usize) {
+        let mut part = self.part(key).borrow_mut();
+        if let Some(&Entry::Wanted { since, .. }) = part.peek(&key)
+            && len <= self.value_bytes_max
+        {
+            part.insert(key, Entry::Wanted { since, landing: Landing::Engine });
+        }
+    }
+
+    /// A record that was found by this tag.
+    pub(crate) fn record(&self, tag: Tag, seq: SeqNum) -> Option<StreamRecord> {
+        let key = Key::Record(tag, seq);
+        let part = self.part(key).borrow();
+        if let Entry::Record(record) = part.get(&key)? { Some(record.clone()) } else { None }
+    }
+
+    pub(crate) fn keep_record(&self, tag: Tag, record: StreamRecord) {
+        let key = Key::Record(tag, record.seq);
+        self.part(key).borrow_mut().insert(key, Entry::Record(record));
+    }
+
+    /// The memory that all entries take, in bytes.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.borrow().weight()).sum()
+    }
+
+    fn part(&self, key: Key) -> &RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>> {
+        let (Key::Base(tag) | Key::Value(tag, _) | Key::Record(tag, _)) = key;
+        &self.parts[usize::from(tag.0.to_le_bytes()[0]) % PARTS]
+    }
+}
+
+impl Weighter<Key, Entry> for Weigher {
+    fn weight(&self, _key: &Key, entry: &Entry) -> u64 {
+        let bytes = match entry {
+            Entry::Wanted { .. } => 0,
+            Entry::Found(found) => {
+                let (Object { table, key }, written) = &**found;
+                table.len() + key.len() + len_bytes(written.as_ref())
+            }
+            Entry::Record(record) => record.payload.len(),
+        };
+        (OVERHEAD_BYTES + bytes) as u64
+    }
+}
+
+fn len_bytes(written: Option<&Written<Bytes>>) -> usize {
+    written.and_then(|written| written.value.as_ref()).map_or(0, Bytes::len)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn object(number: u64) -> (Key, Object) {
+        let object = Object { table: "t".to_owned(), key: number.to_le_bytes().to_vec() };
+        (Key::Base(object.tag()), object)
+    }
+
+    /// Reads an object whose value has `len` bytes. Returns whether the cache had it.
+    fn read(cache: &Cache, number: u64, len: usize) -> bool {
+        let (key, object) = object(number);
+        let is_hit = cache.with_write(key, &object, |_| ()).is_some();
+        if !is_hit {
+            cache.want(key, SeqNum(1));
+            let written = Written { seq: SeqNum(1), value: Some(vec![0; len].into()) };
+            cache.fill(key, SeqNum(1), &object, Some(written));
+        }
+        is_hit
+    }
+
+    #[test]
+    fn values_that_are_read_often_outlast_many_that_are_read_once() {
+        let cache = Cache::new(1 << 20);
+        for round in 1..40 {
+            let hits = (0..100).filter(|number| read(&cache, *number, 500)).count();
+            assert!(hits == 100 || round == 1, "{hits} hits in round {round}");
+            assert!((0..100).all(|number| read(&cache, number, 500)));
+
+            (0..2000).for_each(|number| assert!(!read(&cache, round * 2000 + number, 500)));
+            assert!(cache.bytes() <= 1 << 20);
+        }
+    }
+
+    #[test]
+    fn a_long_value_is_kept_from_its_second_read_on_unless_it_is_too_long() {
+        let cache = Cache::new(1 << 20);
+        for (number, len, second) in
+            [(0, 64 << 10, Landing::Engine), (1, 65 << 10, Landing::Worker)]
+        {
+            let (key, _) = object(number);
+            assert_eq!(cache.want(key, SeqNum(1)), Landing::Worker);
+            cache.note_landed(key, len);
+            assert_eq!(cache.want(key, SeqNum(1)), second);
+            read(&cache, number, len);
+            assert_eq!(read(&cache, number, len), second == Landing::Engine);
+        }
+    }
+
+    #[test]
+    fn an_object_does_not_get_the_value_of_another_one_with_its_tag() {
+        let cache = Cache::new(1 << 20);
+        read(&cache, 0, 1);
+        assert_eq!(cache.with_write(object(0).0, &object(1).1, |_| ()), None);
+    }
+}
