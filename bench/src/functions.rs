@@ -85,7 +85,8 @@ pub struct Options {
     pub clients: Vec<u32>,
 
     /// Number of objects in the table of the ten reads and of the update.
-    #[arg(long, default_value_t = VALUE_COUNT, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
+    #[arg(long, default_value_t = VALUE_COUNT,
+        value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub objects: u64,
 
     /// For how many seconds updates start on a schedule, before all other loads; 0 leaves that out.
