@@ -31,7 +31,7 @@ pub fn fingerprint(bytes: &[u8]) -> u128 {
 }
 
 fn first_128_bits(hash: &blake3::Hash) -> u128 {
-    hash.as_bytes().iter().take(16).fold(0, |bits, byte| bits << 8 | u128::from(*byte))
+    u128::from_be_bytes(*hash.as_bytes().first_chunk().expect("32 bytes have 16"))
 }
 
 #[cfg(test)]

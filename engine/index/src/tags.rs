@@ -50,6 +50,8 @@ pub struct TagIndex {
     tags: FxHashMap<Tag, TagRecords>,
     /// All entries of the index, in the order of the log. A record has one *entry* for each of its tags.
     entries: VecDeque<(SeqNum, Tag)>,
+    /// How many of them are of trimmed records.
+    trimmed_entries: usize,
     /// The last applied position.
     applied: SeqNum,
     /// The log is trimmed up to here, according to the records that this engine has applied.
@@ -159,6 +161,7 @@ impl TagIndex {
     /// Notes that the log is trimmed up to `start`. Tags without a later record begin anew.
     pub(crate) fn trim(&mut self, start: SeqNum) {
         self.log_start = self.log_start.max(start);
+        self.trimmed_entries = self.entries.partition_point(|(seq, _)| *seq <= self.log_start);
     }
 
     /// Marks the trimmed records up to `seq` as droppable. If more than `kept_max` entries of trimmed records
@@ -170,7 +173,7 @@ impl TagIndex {
         self.droppable = self.droppable.max(seq.min(self.log_start));
 
         // Of the trimmed entries, the last `kept_max` may stay. This is the index of the one before them.
-        let newest_excess = self.trimmed_entries().checked_sub(kept_max + 1);
+        let newest_excess = self.trimmed_entries.checked_sub(kept_max + 1);
         if let Some((seq, _)) = newest_excess.and_then(|index| self.entries.get(index)) {
             self.droppable = self.droppable.max(*seq);
         }
@@ -244,12 +247,7 @@ impl TagIndex {
     /// How many places are taken in all tags together. Trimmed records do not count.
     #[must_use]
     pub fn place_count(&self) -> u64 {
-        (self.entries.len() - self.trimmed_entries()) as u64
-    }
-
-    /// How many entries of the index are of trimmed records.
-    fn trimmed_entries(&self) -> usize {
-        self.entries.partition_point(|(seq, _)| *seq <= self.log_start)
+        (self.entries.len() - self.trimmed_entries) as u64
     }
 
     /// Checks that the log is applied up to `bound`.
@@ -279,6 +277,7 @@ impl TagIndex {
         }
 
         self.entries.push_back((seq, tag));
+        self.trimmed_entries += usize::from(seq <= self.log_start);
         self.forget(FORGOTTEN_PER_ENTRY);
         Ok(())
     }
@@ -301,6 +300,7 @@ impl TagIndex {
                 return;
             }
             self.entries.pop_front();
+            self.trimmed_entries -= usize::from(seq <= self.log_start);
             self.index_start = self.index_start.max(seq);
             if self.tags.get_mut(&tag).is_some_and(|records| records.seqs.remove_first()) {
                 self.tags.remove(&tag);

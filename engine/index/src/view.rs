@@ -298,8 +298,14 @@ impl View {
     pub fn stats(&self) -> LogStats {
         let records = self.applied().0.saturating_sub(self.tags.log_start().0);
         let safe_point_age_ns = self.marks.age_ns(self.safe_point);
-        let (bytes, applied_bytes) = (self.marks.bytes(), self.marks.all_bytes());
+        let (bytes, applied_bytes) = (self.marks.bytes(), self.applied_bytes());
         LogStats { records, bytes, applied_bytes, safe_point_age_ns }
+    }
+
+    /// The bytes of all records that were applied.
+    #[must_use]
+    pub fn applied_bytes(&self) -> u64 {
+        self.marks.all_bytes()
     }
 
     /// Makes readers find no record up to `seq`, because no storage node has the log up to there any more.

@@ -558,14 +558,11 @@ impl<O: Ops> Attempt<O> {
             return Ok(result);
         }
 
-        let (run, instance) = (self.identity.run, self.identity.instance);
-        let object = Object::of_instance(instance);
         let own = &result;
         // A seed shows that all nodes can read a record with a name.
         let logged_name = name.filter(|_| self.identity.seed.is_some());
-        let step = self.step(async |attempt, place| {
-            let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-            let result = attempt.store_value(&object, id, own).await?;
+        let step = self.step(async |attempt, _| {
+            let result = attempt.store_result(own).await?;
             Ok(Body::SideEffect { name: logged_name.map(<[u8]>::to_vec), result })
         });
 
@@ -575,7 +572,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(result);
         }
 
-        self.load(&object, recorded).await
+        self.load(&Object::of_instance(self.identity.instance), recorded).await
     }
 
     /// The result in `step`, which has to be the step of the side effect with this name. A step without a

@@ -234,12 +234,10 @@ async fn log_done<O: Ops>(
     call: u32,
     ended: Ended<O::Value>,
 ) -> ProtocolResult<Ended<O::Value>, O> {
-    let (run, instance) = (attempt.identity.run, attempt.identity.instance);
-    let (object, point) = (Object::of_instance(instance), attempt.point);
+    let (object, point) = (Object::of_instance(attempt.identity.instance), attempt.point);
     let Ended { status, result: own_result, .. } = &ended;
-    let step = attempt.step(async |attempt, place| {
-        let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-        let result = attempt.store_value(&object, id, own_result).await?;
+    let step = attempt.step(async |attempt, _| {
+        let result = attempt.store_result(own_result).await?;
         Ok(Body::CallDone { call, status: *status, result, point: join_points(point, ended.point) })
     });
 

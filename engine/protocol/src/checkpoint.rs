@@ -31,12 +31,11 @@ use crate::init::InitState;
 use crate::marker::LastMarker;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Init, Lineage, Stored, Woken};
-use crate::step_log::{StepLog, parse};
+use crate::step_log::{StepLog, parse, store};
 use crate::{
     Attempt, Fault, HISTORY_MAX_BYTES, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult,
     REMEMBERED_MAX, Stop, halfmoon_read, ids, lineage, root,
 };
-
 use history::History;
 pub(crate) use history::NextOperation;
 
@@ -433,7 +432,7 @@ impl<O: Ops> Attempt<O> {
         history.carried = Carried::default();
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let object = Object::of_instance(root);
-        let kept = self.store_value_with_limit(INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
+        let kept = store(&self.ops, INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
 
         let woken = self.first_began.map(|declared_at| Woken { declared_at, writes: Vec::new() });
         let body = Body::Checkpoint { began: self.began, resume_seq, history: kept, woken };

@@ -109,6 +109,7 @@ impl<O: Ops> Attempt<O> {
 
 /// The step that starts a detached root (H1).
 fn start_of(init: Init) -> Body {
+    let init = Box::new(init);
     let Launch::ChildOf(parent) = init.launch else { return Body::Detached(init) };
     let running = Some(Stored::Inline(child::RUNNING.to_vec()));
     Body::Start { writes: vec![(object_of(parent, init.root), running)], init }

@@ -21,7 +21,7 @@ use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome};
 use crate::payload::{Body, Launch};
 use crate::step_log::tags_of;
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Refused, Stop, ids};
+use crate::{Attempt, Fault, Mode, Ops, ProtocolResult, Refused, Stop};
 
 /// An instance that has ended. The driver replies with the outcome, and then appends the Finish in the
 /// background.
@@ -211,18 +211,15 @@ impl<O: Ops> Attempt<O> {
         assert_rule!(decides || !repeats_init, "F4, F5: a repeated Init decides on the result");
 
         let identity = &self.identity;
-        let object = Object::of_instance(identity.instance);
-        let nonce = self.ops.nonce();
-        let id = ids::unique_value_id(identity.run, identity.instance, self.log.next, nonce);
-        let result = self.store_value(&object, id, &ended.result).await?;
+        let result = self.store_result(&ended.result).await?;
         let mut point = ended.point;
         if broken!(FinishWithoutCounter) {
             point.counter = 0;
         }
 
-        let mut tags = vec![tag::step(identity.instance)];
-        if self.is_root() {
-            tags.push(tag::intent());
+        let mut tags = vec![tag::step(identity.instance), tag::intent()];
+        if !self.is_root() {
+            tags.pop();
         }
 
         let mut conditions = vec![

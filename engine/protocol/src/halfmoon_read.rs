@@ -66,13 +66,19 @@ pub async fn in_cluster<O: Ops>(
     let Some((seq, stored)) = last_record(ops, object, cursor).await? else {
         return base(ops, object, cursor).await;
     };
-    let Some(stored) = stored else { return Ok(Some(Written { seq, value: None })) };
+    let stored = match stored {
+        None => return Ok(Some(Written { seq, value: None })),
+        Some(Stored::Inline(bytes)) => {
+            return Ok(Some(Written { seq, value: Some(ops.value(bytes)) }));
+        }
+        Some(large @ Stored::Large(_)) => large,
+    };
 
-    match load(ops, object, &stored).await {
+    match Box::pin(load(ops, object, &stored)).await {
         // The stored value may have been deleted because the object has a newer base by now. So the base is
         // read instead.
         Err(Stop::SnapshotTooOld) => {
-            let base = base(ops, object, cursor).await?;
+            let base = Box::pin(base(ops, object, cursor)).await?;
             base.filter(|base| base.value.is_some()).map(Some).ok_or(Stop::SnapshotTooOld)
         }
         loaded => loaded.map(|value| Some(Written { seq, value: Some(value) })),
@@ -108,7 +114,7 @@ pub(crate) async fn record<O: Ops>(
         .step(async |attempt, place| {
             let stored = match value {
                 Some(value) => {
-                    let id = ids::value_id(run, instance, place);
+                    let id = || ids::value_id(run, instance, place);
                     Some(attempt.store_value(object, id, value).await?) // R2
                 }
                 None => None,
@@ -154,9 +160,8 @@ pub(crate) async fn last_record<O: Ops>(
 ) -> ProtocolResult<Option<(SeqNum, Option<Stored>)>, O> {
     let stream = tag::object(&object.table, &object.key);
     while let Some(record) = ops.last(stream, max).await.map_err(Stop::Ops)? {
-        let entry = parse(&record)?;
-        if let Some(written) = entry.written_value(object) {
-            return Ok(Some((record.seq, written.cloned())));
+        if let Some(written) = parse(&record)?.into_written_value(object) {
+            return Ok(Some((record.seq, written)));
         }
         // The record is of another object that has the same tag.
         max = record.seq.prev();

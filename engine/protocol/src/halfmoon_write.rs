@@ -48,7 +48,7 @@ where
             };
 
             let (pinned, fingerprint) = attempt.ops.pin(&value);
-            let id = ids::cell_value_id(rank, fingerprint);
+            let id = || ids::cell_value_id(rank, fingerprint);
             let stored = attempt.store_value(object, id, &pinned).await?;
             looked_up.replace(Some(value));
             Ok(Body::Read { object: object.clone(), value: Some(stored) })

@@ -9,20 +9,24 @@ use crate::Object;
 use crate::payload::{Body, Entry, Init, Seed};
 
 /// Hashes the parts of an id. Ids for different purposes differ, even if they have the same parts.
-struct Hasher(blake3::Hasher);
+struct Hasher {
+    purpose: &'static str,
+    /// The parts so far. It is faster to hash them all at once.
+    parts: Vec<u8>,
+}
 
 impl Hasher {
-    fn new(purpose: &str) -> Self {
-        Self(blake3::Hasher::new_derive_key(purpose))
+    fn new(purpose: &'static str) -> Self {
+        Self { purpose, parts: Vec::with_capacity(192) }
     }
 
     fn u64(&mut self, part: u64) -> &mut Self {
-        self.0.update(&part.to_le_bytes());
+        self.parts.extend_from_slice(&part.to_le_bytes());
         self
     }
 
     fn u128(&mut self, part: u128) -> &mut Self {
-        self.0.update(&part.to_le_bytes());
+        self.parts.extend_from_slice(&part.to_le_bytes());
         self
     }
 
@@ -33,13 +37,16 @@ impl Hasher {
     }
 
     fn bytes(&mut self, part: &[u8]) -> &mut Self {
-        self.0.update(&(part.len() as u64).to_le_bytes()).update(part);
+        self.u64(part.len() as u64).parts.extend_from_slice(part);
         self
     }
 
+    fn hash(&self) -> [u8; 32] {
+        blake3::derive_key(self.purpose, &self.parts)
+    }
+
     fn id(&self) -> u128 {
-        let hash = self.0.finalize();
-        hash.as_bytes().iter().take(16).rev().fold(0, |id, byte| id << 8 | u128::from(*byte))
+        u128::from_le_bytes(*self.hash().first_chunk().expect("32 bytes have 16"))
     }
 }
 
@@ -201,5 +208,5 @@ pub(crate) fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8;
     if let Some(seed) = seed {
         hasher.u128(seed.secret);
     }
-    *hasher.0.finalize().as_bytes()
+    hasher.hash()
 }

@@ -18,7 +18,7 @@ use crate::call::Input;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome};
 use crate::payload::{Body, Init, Stored};
-use crate::step_log::{collision, parse};
+use crate::step_log::{collision, inline, parse, store};
 use crate::{Attempt, Fault, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// What an attempt knows of the Init of its run. `S` is the future of an append that was sent.
@@ -196,8 +196,11 @@ impl<O: Ops> Attempt<O> {
         run: RunId,
         input: &Input<O::Value>,
     ) -> ProtocolResult<Stored, O> {
+        if let Some(inline) = inline(&input.value, INPUT_INLINE_MAX_BYTES) {
+            return Ok(inline);
+        }
         let (object, id) = (Object::of_instance(root), ids::input_value_id(run));
-        self.store_value_with_limit(INPUT_INLINE_MAX_BYTES, &object, id, &input.value).await
+        Box::pin(store(&self.ops, INPUT_INLINE_MAX_BYTES, &object, id, &input.value)).await
     }
 
     /// Waits until the index of this callee's engine shows an Init of the root. If the Init belongs to

@@ -259,6 +259,11 @@ pub trait Ops {
     /// Makes a value from bytes that were inside a record.
     fn inline(&self, bytes: &[u8]) -> Self::Value;
 
+    /// Like [`Self::inline`], for bytes that were copied out of the record already.
+    fn value(&self, bytes: Vec<u8>) -> Self::Value {
+        self.inline(&bytes)
+    }
+
     /// Copies a value to where the function cannot change it any more. Returns the copy, and its 128-bit
     /// hash.
     fn pin(&self, value: &Self::Value) -> (Self::Value, u128);

@@ -8,8 +8,7 @@ use halfmoon_wire::{SeqNum, Writer, scan};
 
 use crate::payload::Body;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Switching, TableSpec, fence, ids, outside,
-    switching,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Switching, TableSpec, fence, outside, switching,
 };
 
 impl<O: Ops> Attempt<O> {
@@ -46,12 +45,9 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<O::Value, O> {
         self.before_step().await?;
 
-        let (run, instance) = (self.identity.run, self.identity.instance);
-        let own = Object::of_instance(instance);
-        let step = self.step(async |attempt, place| {
+        let step = self.step(async |attempt, _| {
             let page = look(&attempt.ops).await?;
-            let id = ids::unique_value_id(run, instance, place, attempt.ops.nonce());
-            Ok(Body::Page { asked, page: attempt.store_value(&own, id, &page).await? })
+            Ok(Body::Page { asked, page: attempt.store_result(&page).await? })
         });
 
         let body = step.await?.body;
@@ -61,7 +57,7 @@ impl<O: Ops> Attempt<O> {
         if *recorded != asked {
             return self.nondeterministic(&body, "a scan or a read of other keys");
         }
-        self.load(&own, page).await
+        self.load(&Object::of_instance(self.identity.instance), page).await
     }
 }
 

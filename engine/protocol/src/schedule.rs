@@ -52,7 +52,7 @@ pub async fn write<O: Ops>(
             if !broken!(ScheduleByEngineClock) {
                 conditions.push(Condition::NotBefore { time_ns: at_ns });
             }
-            Body::Start { init, writes }
+            Body::Start { init: Box::new(init), writes }
         }
         None => Body::Change { writes },
     };

@@ -18,6 +18,7 @@ use crate::call::{Ended, Point};
 use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
+use crate::root::Identity;
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// The steps that an attempt knows of its instance.
@@ -41,7 +42,6 @@ pub(crate) struct Step {
 }
 
 /// The result of trying to log a step.
-#[expect(clippy::large_enum_variant, reason = "the large variant is the usual one")]
 pub(crate) enum Logged {
     /// The step is in the log.
     Step(Step),
@@ -187,7 +187,8 @@ impl<O: Ops> Attempt<O> {
         let place_is_free =
             Condition::Length { tag: tag::step(identity.instance), length: self.log.next };
         let not_cancelled = Condition::Length { tag: tag::cancel(identity.root), length: 0 };
-        let mut conditions = vec![place_is_free];
+        let mut conditions = Vec::with_capacity(3 + own.len());
+        conditions.push(place_is_free);
         if !self.is_root() && !broken!(ConditionNamesRoot) && !broken!(NoInitCondition) {
             // A callee's step needs the Init of this run in the log. The Init of another run does not count.
             conditions.push(Condition::Length { tag: tag::init(identity.run), length: 1 });
@@ -198,38 +199,42 @@ impl<O: Ops> Attempt<O> {
             conditions.reverse();
         }
 
+        let index_of = |wanted| conditions.iter().position(|condition| *condition == wanted);
+        let (of_place, of_cancel) = (index_of(place_is_free), index_of(not_cancelled));
+        let first_own = conditions.len();
         conditions.extend_from_slice(own);
         assert_rule!(conditions[0] == place_is_free, "S2: the place of a step is judged first");
 
-        let mut tags = vec![tag::step(identity.instance)];
-        let mut entry = self.entry(body.clone());
+        let mut tags = Vec::with_capacity(4 + body.listed_writes().len());
+        tags.push(tag::step(identity.instance));
+        let mut entry = self.entry(body);
         if self.is_root() && matches!(self.init, InitState::Unknown) {
             entry.init = Some(self.first_init().await?);
             tags.extend([tag::init(self.identity.run), tag::intent()]);
         }
-        add_tags_of(&body, &mut tags);
+        add_tags_of(&entry.body, &mut tags);
 
         let horizon = self.identity.horizon;
         let append = Append { tags, conditions, horizon, payload: entry.encode() };
-        let judged = append.conditions.clone();
+        let (has_init, body) = (entry.init.is_some(), entry.body);
 
         match self.ops.append(append).await.map_err(Stop::Ops)? {
             AppendOutcome::Appended(seq) => {
-                if entry.init.is_some() {
+                if has_init {
                     self.init = InitState::Known(seq);
                 }
                 self.advance_past(seq);
                 Ok(Logged::Step(Step { seq, body, by_other_attempt: false }))
             }
-            AppendOutcome::Conflict { condition, winner } => match judged.get(condition) {
-                Some(failed) if *failed == place_is_free => self.adopt(winner, body),
-                Some(failed) if *failed == not_cancelled => Err(Stop::Cancelled),
-                Some(failed) if own.contains(failed) => {
+            AppendOutcome::Conflict { condition, winner } => match Some(condition) {
+                failed if failed == of_place => self.adopt(winner, body),
+                failed if failed == of_cancel => Err(Stop::Cancelled),
+                _ if condition >= first_own => {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
                     Ok(Logged::ConditionFailed(winner))
                 }
                 // The Init was there when this step was prepared, and has been trimmed since.
-                Some(_) | None => Err(Stop::RootGone),
+                _ => Err(Stop::RootGone),
             },
             // Condition 0 is `place_is_free`.
             AppendOutcome::Gap { condition: 0 } => Err(Fault::Gap { place: self.log.next }.into()),
@@ -276,26 +281,29 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Prepares a value for a record. A small value goes into the record itself. A large one goes into the
-    /// state store, and is durable when this function returns (rule R2 in `halfmoon_read.rs`).
+    /// state store under the id from `id`, and is durable when this function returns (rule R2 in
+    /// `halfmoon_read.rs`).
     pub(crate) async fn store_value(
         &self,
         object: &Object,
-        id: ValueId,
+        id: impl FnOnce() -> ValueId,
         value: &O::Value,
     ) -> ProtocolResult<Stored, O> {
-        self.store_value_with_limit(INLINE_MAX_BYTES, object, id, value).await
+        match inline(value, INLINE_MAX_BYTES) {
+            Some(inline) => Ok(inline),
+            None => Box::pin(store(&self.ops, INLINE_MAX_BYTES, object, id(), value)).await,
+        }
     }
 
-    /// Prepares a value as [`Attempt::store_value`] does. Values of up to `inline_max` bytes go into the
-    /// record.
-    pub(crate) async fn store_value_with_limit(
-        &self,
-        inline_max: usize,
-        object: &Object,
-        id: ValueId,
-        value: &O::Value,
-    ) -> ProtocolResult<Stored, O> {
-        store(&self.ops, inline_max, object, id, value).await
+    /// Prepares the result in the next step, which may differ between attempts.
+    pub(crate) async fn store_result(&self, result: &O::Value) -> ProtocolResult<Stored, O> {
+        if let Some(inline) = inline(result, INLINE_MAX_BYTES) {
+            return Ok(inline);
+        }
+        let Identity { run, instance, .. } = self.identity;
+        let id = ids::unique_value_id(run, instance, self.log.next, self.ops.nonce());
+        Box::pin(store(&self.ops, INLINE_MAX_BYTES, &Object::of_instance(instance), id, result))
+            .await
     }
 
     /// The value that a record names.
@@ -319,6 +327,11 @@ impl<O: Ops> Attempt<O> {
     }
 }
 
+/// A value as a part of its record, unless it has more than `inline_max` bytes.
+pub(crate) fn inline(value: &impl Value, inline_max: usize) -> Option<Stored> {
+    (value.len_bytes() <= inline_max).then(|| Stored::Inline(value.to_vec()))
+}
+
 /// Prepares a value for a record. If it has more than `inline_max` bytes, it goes into the state store, and
 /// is durable when this function returns.
 pub(crate) async fn store<O: Ops>(
@@ -328,10 +341,8 @@ pub(crate) async fn store<O: Ops>(
     id: ValueId,
     value: &O::Value,
 ) -> ProtocolResult<Stored, O> {
-    if value.len_bytes() <= inline_max {
-        let mut bytes = Vec::with_capacity(value.len_bytes());
-        value.copy_to(&mut bytes);
-        return Ok(Stored::Inline(bytes));
+    if let Some(inline) = inline(value, inline_max) {
+        return Ok(inline);
     }
 
     if !broken!(CommitBeforePut) {
@@ -408,12 +419,12 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
     }
 
     // If the first step of a root is a detached call, the tag *intent* was added twice.
-    let mut seen = Vec::with_capacity(tags.len());
-    tags.retain(|tag| {
-        let is_new = !seen.contains(tag);
-        if is_new {
-            seen.push(*tag);
+    let mut kept = 0;
+    for index in 0..tags.len() {
+        if !tags[..kept].contains(&tags[index]) {
+            tags.swap(kept, index);
+            kept += 1;
         }
-        is_new
-    });
+    }
+    tags.truncate(kept);
 }

@@ -424,7 +424,8 @@ async fn append_commit<O: Ops>(
         let stored = match value {
             Some(Buffered::Stored(id)) => Some(Stored::Large(*id)),
             Some(Buffered::Held(value)) => {
-                let id = ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
+                let id =
+                    || ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
                 Some(attempt.store_value(object, id, value).await?)
             }
             None => None,

@@ -56,7 +56,7 @@ pub(crate) async fn write<O: Ops>(
     let _reservation = halfmoon_read::reserve_to_write(attempt, &object).await?;
     let (run, instance) = (attempt.identity.run, attempt.identity.instance);
     let step = attempt.step(async |attempt, place| {
-        let id = ids::value_id(run, instance, place);
+        let id = || ids::value_id(run, instance, place);
         let stored = match &value {
             Some(value) => Some(attempt.store_value(&object, id, value).await?),
             None => None,

@@ -8,7 +8,7 @@ pub const SUGGESTIONS_MAX: usize = 3;
 /// The full name of a table, as it appears in tags, records and the state store.
 #[must_use]
 pub fn table(namespace: &str, table: &str) -> String {
-    format!("{namespace}/{table}")
+    [namespace, "/", table].concat()
 }
 
 /// The known names that are similar to `wanted`, the most similar first. A name is similar if at most a third

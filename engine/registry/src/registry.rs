@@ -24,6 +24,7 @@ mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use halfmoon_protocol as protocol;
 use halfmoon_protocol::{Mode, TableSpec, Transitions};
@@ -55,7 +56,7 @@ pub struct Function {
     /// The length of the binary in bytes.
     pub bytes: u64,
     /// The declaration in the binary.
-    pub spec: FunctionSpec,
+    pub spec: Arc<FunctionSpec>,
 }
 
 /// All deployments so far.
@@ -267,7 +268,8 @@ impl Registry {
         for spec in &deploy.manifest.functions {
             let name = FunctionName::new(&deploy.namespace, &spec.name)?;
             let (version, bytes) = (deploy.version, deploy.bytes);
-            let function = Function { name: name.clone(), version, bytes, spec: spec.clone() };
+            let function =
+                Function { name: name.clone(), version, bytes, spec: Arc::new(spec.clone()) };
             self.functions.entry(name).or_default().push((seq, function));
         }
 

@@ -177,7 +177,7 @@ impl Calls {
         let owner = Owner { engine: origin.engine, incarnation: origin.incarnation };
         match payload::intent(record.payload()) {
             Ok(Intent::Inits(roots)) => {
-                for root in roots {
+                for root in roots.into_iter().flatten() {
                     let mut intents = self.base.intents.borrow_mut();
                     intents.note_init(root, owner, record.horizon(), record.seq());
                     drop(intents);

@@ -72,7 +72,7 @@ impl Counter {
         };
         if has_tag(tag::intent()) {
             match payload::intent(record.payload()) {
-                Ok(Intent::Inits(roots)) => self.running.extend(roots),
+                Ok(Intent::Inits(roots)) => self.running.extend(roots.into_iter().flatten()),
                 Ok(Intent::Checkpoint { root, .. }) => self.running.extend([root]),
                 Ok(Intent::Finish(root) | Intent::Suspend(root)) => {
                     self.running.remove(&root);

@@ -748,14 +748,14 @@ fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() 
     };
     let start_root = |version: u8| {
         let init = Init { version: [version; 32], ..init(2, Stored::Inline(vec![])) };
-        entry(8, 1, None, Body::Detached(init))
+        entry(8, 1, None, Body::Detached(init.into()))
     };
 
     let inherit = |declared_at: u64, spawns_at: u64| {
         let [declared_at, spawns_at] = [declared_at, spawns_at].map(|at| Some(SeqNum(at)));
         let lineage = Lineage { declared_at, spawns_at, ..Lineage::default() };
         let init = Init { version: [9; 32], lineage, ..init(2, Stored::Inline(vec![])) };
-        entry(8, 1, None, Body::Detached(init))
+        entry(8, 1, None, Body::Detached(init.into()))
     };
 
     // Binary 1 was deployed at 3, and binary 9 took its place at 6. Each case has what the root needs, its

@@ -342,7 +342,7 @@ impl RingReader {
     pub fn next(&mut self, words: &[AtomicU64]) -> ReadResult<'_> {
         // This loops twice at most: after a pad comes the start of a lap, where no pad may be.
         for _ in 0..2 {
-            if self.expected() >= self.extent {
+            if self.position >= self.extent || self.expected() >= self.extent {
                 return ReadResult::Nothing;
             }
             match self.read_entry(words) {

@@ -159,6 +159,12 @@ impl Connection {
         }
     }
 
+    /// Whether a flush is sure to do nothing here.
+    pub(crate) fn is_flushed(&self) -> bool {
+        let has_nothing = self.out.segments.is_empty() && self.closing.is_none();
+        self.tls.is_none() && self.owed_acks == 0 && (self.out.sending || has_nothing)
+    }
+
     /// Received bytes that were not handled yet.
     pub(crate) fn unhandled(&self) -> &[u8] {
         &self.inbox[self.taken..self.filled]

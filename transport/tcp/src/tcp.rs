@@ -614,7 +614,9 @@ impl Transport for Tcp {
         // Other lanes may owe acks, or wait to be closed. This loop visits the lanes of `posted` again, and
         // does nothing there, because their sends are under way.
         for slot in 0..self.lanes.slots() {
-            if let Some(lane) = self.lanes.lane_at(slot) {
+            if let Some(lane) = self.lanes.lane_at(slot)
+                && self.lanes.get(lane).is_some_and(|connection| !connection.is_flushed())
+            {
                 self.flush_lane(lane);
             }
         }

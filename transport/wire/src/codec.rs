@@ -79,6 +79,8 @@ pub struct Reader<'a> {
     rest: &'a [u8],
     /// The name of the structure, for errors.
     what: &'static str,
+    /// Whether [`Self::copied`] and its like only pass over their bytes.
+    is_skimming: bool,
 }
 
 /// Makes a method of [`Writer`] and one of [`Reader`] for each integer type.
@@ -87,6 +89,7 @@ macro_rules! integers {
         impl Writer<'_> {
             $(
                 /// Appends the value, little-endian.
+                #[inline]
                 pub fn $name(&mut self, value: $type) -> &mut Self {
                     self.0.extend_from_slice(&value.to_le_bytes());
                     self
@@ -96,6 +99,7 @@ macro_rules! integers {
         impl<'a> Reader<'a> {
             $(
                 /// Takes a little-endian value.
+                #[inline]
                 pub fn $name(&mut self) -> Result<$type, DecodeError> {
                     Ok(<$type>::from_le_bytes(self.array()?))
                 }
@@ -177,7 +181,33 @@ impl<'a> Reader<'a> {
     /// Begins to read `bytes`. `what` is the name of the structure, for errors.
     #[must_use]
     pub const fn new(bytes: &'a [u8], what: &'static str) -> Self {
-        Self { rest: bytes, what }
+        Self { rest: bytes, what, is_skimming: false }
+    }
+
+    /// Like [`Self::new`], for a caller that only needs the ids and numbers in `bytes`. Nothing is copied:
+    /// each name and value comes out empty.
+    #[must_use]
+    pub(crate) const fn skimming(bytes: &'a [u8], what: &'static str) -> Self {
+        Self { rest: bytes, what, is_skimming: true }
+    }
+
+    /// Takes what [`Self::bytes`] takes, and copies it.
+    pub(crate) fn copied(&mut self, limit: usize) -> Result<Vec<u8>, DecodeError> {
+        let bytes = self.bytes(limit)?;
+        Ok(if self.is_skimming { Vec::new() } else { bytes.to_vec() })
+    }
+
+    /// Takes what [`Self::text`] takes, and copies it with `copy`.
+    pub(crate) fn copied_text<T: Default>(
+        &mut self,
+        limit: usize,
+        copy: impl FnOnce(&str) -> T,
+    ) -> Result<T, DecodeError> {
+        if self.is_skimming {
+            self.bytes(limit).map(|_| T::default())
+        } else {
+            self.text(limit).map(copy)
+        }
     }
 
     /// The bytes that are left.

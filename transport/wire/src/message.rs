@@ -587,7 +587,8 @@ impl<'a> Message<'a> {
     /// The message's bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        // Most messages are no longer than this.
+        let mut bytes = Vec::with_capacity(64);
         self.encode(&mut bytes);
         bytes
     }

@@ -21,7 +21,7 @@ pub struct BadName {
 
 /// The full name of a function: its namespace, and its name there. As a `str`, it is the name that clients
 /// and records use, which leaves out the default namespace. A clone shares the text.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct FunctionName {
     text: Arc<str>,
     /// Where the name begins in the text, behind the namespace and its dot.
@@ -48,13 +48,16 @@ impl FunctionName {
     /// The name that an engine has written as this text. If the text breaks the rule, no function has it.
     #[must_use]
     pub fn recorded(text: &str) -> Self {
-        Self { text: text.into(), name_at: text.find('.').map_or(0, |dot| dot + 1) }
+        Self {
+            text: text.into(),
+            name_at: text.bytes().position(|byte| byte == b'.').map_or(0, |dot| dot + 1),
+        }
     }
 
     /// A placeholder for names that are not known. Under it, such functions can share seats.
     #[must_use]
     pub fn unknown() -> Self {
-        Self::recorded("")
+        Self::default()
     }
 
     /// The namespace.

@@ -15,6 +15,12 @@ const WHAT: &str = "protocol entry";
 /// The table that holds the large values of instances: inputs, results of calls and results of side effects.
 const INSTANCE_TABLE: &str = "halfmoon.instance";
 
+/// The bytes that an Init seldom exceeds, apart from its input.
+const INIT_LIKELY_BYTES: usize = 256;
+
+/// The same for a write, apart from its value, and for the rest of a payload.
+const PART_LIKELY_BYTES: usize = 96;
+
 /// The longest name of a function, in bytes.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
 
@@ -27,7 +33,7 @@ pub const DELETION: &[u8; 32] =
 pub enum Intent {
     /// The record has the Inits of these roots. There can be two: the first step of a root has its Init, and
     /// may also start a detached root.
-    Inits(Vec<InstanceId>),
+    Inits([Option<InstanceId>; 2]),
     /// The record is a checkpoint. It may wake the root.
     Checkpoint {
         /// The root that goes on from here.
@@ -44,18 +50,26 @@ pub enum Intent {
 /// Parses a record with the tag *intent*. From these records, engines find the roots that have an Init and no
 /// Finish.
 pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
-    let entry = Entry::decode(payload)?;
-    if let Body::Finish { .. } = entry.body {
-        return Ok(Intent::Finish(entry.instance));
+    let (instance, own, body) = skim(payload)?;
+    if let Body::Finish { .. } = body {
+        return Ok(Intent::Finish(instance));
     }
-    if let Body::Suspend { .. } = entry.body {
-        return Ok(Intent::Suspend(entry.instance));
+    if let Body::Suspend { .. } = body {
+        return Ok(Intent::Suspend(instance));
     }
-    if let Body::Checkpoint { began, .. } = entry.body {
-        return Ok(Intent::Checkpoint { root: entry.instance, began });
+    if let Body::Checkpoint { began, .. } = body {
+        return Ok(Intent::Checkpoint { root: instance, began });
     }
-    let inits = entry.init.iter().chain(entry.body.detached());
-    Ok(Intent::Inits(inits.map(|init| init.root).collect()))
+    Ok(Intent::Inits([own, body.detached().map(|init| init.root)]))
+}
+
+/// The instance of a record, the root of its Init, and its body without names and values.
+fn skim(payload: &[u8]) -> Result<(InstanceId, Option<InstanceId>, Body), DecodeError> {
+    let mut reader = Reader::skimming(payload, WHAT);
+    let (instance, _run) = (reader.instance()?, reader.run()?);
+    let root = reader.option(|reader| Init::decode(reader).map(|init| init.root))?;
+    let body = Body::decode(&mut reader)?;
+    reader.finish().map(|()| (instance, root, body))
 }
 
 /// A flag of an Init: the function is declared `read_only`.
@@ -98,7 +112,8 @@ pub enum Kind {
 /// The kind of the record with this payload. `None`: the payload does not parse.
 #[must_use]
 pub fn kind(payload: &[u8]) -> Option<Kind> {
-    Some(match Entry::decode(payload).ok()?.body {
+    let (.., body) = skim(payload).ok()?;
+    Some(match body {
         Body::Init | Body::Checkpoint { .. } => Kind::Init,
         Body::Fence | Body::Marker { .. } => Kind::Fence,
         Body::Finish { .. } => Kind::Finish,
@@ -360,7 +375,7 @@ pub enum Body {
     /// The function has waited for the first of several calls to end, and `call` has ended first.
     Select { call: u32 },
     /// The Init of a detached root: one that a function has started, and does not wait for.
-    Detached(Init),
+    Detached(Box<Init>),
     /// Under [`Mode::Boki`], the start of a call.
     CallIntent { call: u32 },
     /// Under [`Mode::Boki`], the end of a call.
@@ -397,7 +412,7 @@ pub enum Body {
     Page { asked: u64, page: Stored },
     /// The Init of a detached root, with writes to the [wait table](crate::wait). The root is a child, or the
     /// run of a schedule. In that case, the record belongs to no instance.
-    Start { init: Init, writes: Vec<(Object, Option<Stored>)> },
+    Start { init: Box<Init>, writes: Vec<(Object, Option<Stored>)> },
     /// The end of a run, at the place of the root's next step. The record writes the root's objects in the
     /// [wait table](crate::wait).
     Suspend { writes: Vec<(Object, Option<Stored>)> },
@@ -510,7 +525,7 @@ impl Init {
         let mut init = Self {
             root: reader.instance()?,
             cursor: reader.option(Reader::seq)?,
-            function: FunctionName::recorded(reader.text(FUNCTION_NAME_MAX_BYTES)?),
+            function: reader.copied_text(FUNCTION_NAME_MAX_BYTES, FunctionName::recorded)?,
             version: take_version(reader)?,
             input: Stored::decode(reader)?,
             fingerprint: reader.u128()?,
@@ -546,12 +561,13 @@ impl Init {
             _ => return Err(reader.invalid_value(u64::from(flags))),
         };
         if flags & PROVENANCE != 0 {
-            let key = reader.bytes(KEY_MAX_BYTES)?.to_vec();
-            let caller = reader.text(KEY_MAX_BYTES)?.to_owned();
-            init.provenance = Provenance { key, caller, at_ns: reader.u64()? };
-            if init.provenance == Provenance::default() {
+            // An empty provenance has no encoding.
+            if reader.rest().starts_with(&[0; 16]) {
                 return Err(reader.invalid_value(u64::from(flags)));
             }
+            let key = reader.copied(KEY_MAX_BYTES)?;
+            let caller = reader.copied_text(KEY_MAX_BYTES, str::to_owned)?;
+            init.provenance = Provenance { key, caller, at_ns: reader.u64()? };
         }
         if flags & LINEAGE != 0 {
             init.lineage = Lineage::decode(reader)?;
@@ -637,7 +653,7 @@ impl Stored {
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         match reader.u8()? {
-            0 => Ok(Self::Inline(reader.bytes(VALUE_MAX_BYTES)?.to_vec())),
+            0 => Ok(Self::Inline(reader.copied(VALUE_MAX_BYTES)?)),
             1 => Ok(Self::Large(reader.value_id()?)),
             other => Err(reader.invalid_value(u64::from(other))),
         }
@@ -647,12 +663,23 @@ impl Stored {
 impl Entry {
     /// The record's payload.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.likely_bytes());
         let mut out = Writer(&mut bytes);
         out.u128(self.instance.0).u128(self.run.0);
         out.option(self.init.as_ref(), |out, init| init.encode(out));
         self.body.encode(&mut out);
         bytes
+    }
+
+    /// Enough room for the payload of most records, so that it is allocated once.
+    fn likely_bytes(&self) -> usize {
+        let inline = |value: &Stored| match value {
+            Stored::Inline(bytes) => bytes.len(),
+            Stored::Large(_) => 0,
+        };
+        let inits = self.inits().map(|init| INIT_LIKELY_BYTES + inline(&init.input));
+        let writes = self.writes().map(|(_, value)| PART_LIKELY_BYTES + value.map_or(0, inline));
+        PART_LIKELY_BYTES + inits.chain(writes).sum::<usize>()
     }
 
     /// Parses a payload.
@@ -721,6 +748,15 @@ impl Entry {
         }
     }
 
+    /// Like [`Self::written_value`], and without a copy of the value.
+    #[must_use]
+    pub fn into_written_value(self, object: &Object) -> Option<Option<Stored>> {
+        if let Body::Write { object: written, value } = self.body {
+            return (written == *object).then_some(value);
+        }
+        self.written_value(object).map(Option::<&Stored>::cloned)
+    }
+
     /// What this record writes to `object`. The outer `None`: it does not write to this object. The inner
     /// `None`: it deletes the object.
     pub fn written_value(&self, object: &Object) -> Option<Option<&Stored>> {
@@ -751,7 +787,7 @@ impl Body {
     }
 
     /// The Init of the detached root that this record starts, if it starts one.
-    pub const fn detached(&self) -> Option<&Init> {
+    pub fn detached(&self) -> Option<&Init> {
         if let Self::Detached(init) | Self::Start { init, .. } = self { Some(init) } else { None }
     }
 
@@ -859,7 +895,7 @@ impl Body {
             7 => Self::SideEffect { name: None, result: Stored::decode(reader)? },
             8 => Self::Fence,
             9 => Self::Select { call: reader.u32()? },
-            10 => Self::Detached(Init::decode(reader)?),
+            10 => Self::Detached(Init::decode(reader)?.into()),
             11 => Self::CallIntent { call: reader.u32()? },
             12 => {
                 let call = reader.u32()?;
@@ -891,7 +927,7 @@ impl Body {
                 Self::Import { object: take_object(reader)?, value: reader.option(Stored::decode)? }
             }
             20 => Self::SideEffect {
-                name: Some(reader.bytes(KEY_MAX_BYTES)?.to_vec()),
+                name: Some(reader.copied(KEY_MAX_BYTES)?),
                 result: Stored::decode(reader)?,
             },
             21 => Self::Waited(Waited::decode(reader)?),
@@ -901,7 +937,7 @@ impl Body {
             26 => Self::Rival,
             30 => Self::Batch { writes: take_writes(reader)? },
             27 => Self::Page { asked: reader.u64()?, page: Stored::decode(reader)? },
-            28 => Self::Start { init: Init::decode(reader)?, writes: take_writes(reader)? },
+            28 => Self::Start { init: Init::decode(reader)?.into(), writes: take_writes(reader)? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
@@ -955,8 +991,8 @@ fn put_end(out: &mut Writer<'_>, status: Status, result: &Stored, point: Point) 
 }
 
 pub(crate) fn take_object(reader: &mut Reader<'_>) -> Result<Object, DecodeError> {
-    let table = reader.text(TABLE_NAME_MAX_BYTES)?.to_owned();
-    Ok(Object { table, key: reader.bytes(KEY_MAX_BYTES)?.to_vec() })
+    let table = reader.copied_text(TABLE_NAME_MAX_BYTES, str::to_owned)?;
+    Ok(Object { table, key: reader.copied(KEY_MAX_BYTES)? })
 }
 
 fn take_end(reader: &mut Reader<'_>) -> Result<(Status, Stored, Point), DecodeError> {

@@ -188,6 +188,7 @@ impl NewRecord<'_> {
             pad: 0,
         };
 
+        out.reserve(len);
         out.extend_from_slice(bytemuck::bytes_of(&header));
         out.extend_from_slice(bytemuck::cast_slice(self.tags));
         out.extend_from_slice(self.payload);

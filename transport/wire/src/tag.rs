@@ -3,6 +3,9 @@
 
 use crate::{InstanceId, RunId, Tag};
 
+/// The name of an object is put together on the stack if it has at most this many bytes.
+const SHORT_NAME_MAX_BYTES: usize = 128;
+
 /// What a tag names. The kind is part of the hash, so the same name has a different tag for each kind.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -42,11 +45,17 @@ pub fn init(run: RunId) -> Tag {
 /// The tag of the records that write an object.
 #[must_use]
 pub fn object(table: &str, key: &[u8]) -> Tag {
-    let mut hasher = xxhash_rust::xxh3::Xxh3::with_seed(Kind::Object as u64);
-    hasher.update(&(table.len() as u64).to_le_bytes());
-    hasher.update(table.as_bytes());
-    hasher.update(key);
-    Tag(hasher.digest())
+    let parts = [&(table.len() as u64).to_le_bytes(), table.as_bytes(), key];
+    let mut short = [0; SHORT_NAME_MAX_BYTES];
+    let Some(name) = short.get_mut(..8 + table.len() + key.len()) else {
+        return hash(Kind::Object, &parts.concat());
+    };
+
+    let (front, back) = name.split_at_mut(8 + table.len());
+    front[..8].copy_from_slice(parts[0]);
+    front[8..].copy_from_slice(parts[1]);
+    back.copy_from_slice(parts[2]);
+    hash(Kind::Object, name)
 }
 
 /// The tag of the Inits, the checkpoints and the Finishes of all roots. From these records, engines know
@@ -109,4 +118,18 @@ pub fn loads() -> Tag {
 #[must_use]
 pub fn claims() -> Tag {
     hash(Kind::Claims, b"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_tag_of_an_object_is_the_one_in_logs_of_earlier_releases() {
+        for key in (0..600).map(|len| vec![7; len]) {
+            let mut hasher = xxhash_rust::xxh3::Xxh3::with_seed(3);
+            [&3_u64.to_le_bytes()[..], b"a/t", &key].iter().for_each(|part| hasher.update(part));
+            assert_eq!(object("a/t", &key), Tag(hasher.digest()), "{} bytes", key.len());
+        }
+    }
 }

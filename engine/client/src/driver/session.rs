@@ -329,7 +329,7 @@ impl<D: Directory> Session<D> {
     fn report(&mut self) {
         let now_ns = self.core.executor.now_ns();
         let Some(times) = self.report_times.as_mut() else { return };
-        let applied_bytes = self.core.view.borrow().stats().applied_bytes;
+        let applied_bytes = self.core.view.borrow().applied_bytes();
         let is_due = now_ns >= times.next_ns || applied_bytes >= times.next_bytes;
         if !is_due || self.role != Role::Engine {
             return;

@@ -49,7 +49,7 @@ impl Garbage {
         }
         match intent(&append.payload) {
             Ok(Intent::Inits(roots)) => {
-                for root in roots {
+                for root in roots.into_iter().flatten() {
                     self.intents.note_init(root, ENGINE, append.horizon, seq);
                 }
             }

@@ -10,6 +10,7 @@ mod reservation;
 mod room;
 
 use std::cell::RefCell;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -38,7 +39,7 @@ use crate::base::tree::{Pressure, Put, Tree, UnderWay};
 pub(crate) use error::{Halt, OpsError, describe};
 use kept::KeptResult;
 pub(crate) use posted::Pending;
-use posted::Posted;
+use posted::Sent;
 use reservation::EngineReservationIo;
 use room::received;
 
@@ -55,12 +56,12 @@ pub(crate) struct EngineOps {
     base: Rc<Base>,
     tree: Rc<Tree>,
     /// The memory in which large values land, once the attempt has a worker.
-    arena: Rc<RefCell<Option<Rc<dyn Arena>>>>,
+    arena: RefCell<Option<Rc<dyn Arena>>>,
 }
 
 impl EngineOps {
     pub(crate) fn new(base: Rc<Base>, tree: Rc<Tree>) -> Self {
-        Self { base, tree, arena: Rc::default() }
+        Self { base, tree, arena: RefCell::default() }
     }
 
     /// Makes storage nodes write large values directly into this arena from now on.
@@ -189,7 +190,7 @@ impl EngineOps {
             return Ok(found);
         }
         let _under_way = self.begin_operation();
-        let record = self.base.log.record(seq, self.deadline_ns()).await?;
+        let record = Box::pin(self.base.log.record(seq, self.deadline_ns())).await?;
         Ok(stream_record(record.view(), tag))
     }
 
@@ -225,11 +226,13 @@ impl EngineOps {
                 let condition = usize::from(condition);
                 let tag = conditions.get(condition).and_then(Condition::tag);
                 let winner = match tag {
-                    Some(tag) if winner != SeqNum::ZERO => match self.load(winner, tag).await {
-                        Ok(winner) => Some(winner),
-                        Err(error) if error.is_trimmed() => return Ok(AppendOutcome::RootGone),
-                        Err(error) => return Err(error),
-                    },
+                    Some(tag) if winner != SeqNum::ZERO => {
+                        match Box::pin(self.load(winner, tag)).await {
+                            Ok(winner) => Some(winner),
+                            Err(error) if error.is_trimmed() => return Ok(AppendOutcome::RootGone),
+                            Err(error) => return Err(error),
+                        }
+                    }
                     Some(_) | None => None,
                 };
                 Ok(AppendOutcome::Conflict { condition, winner })
@@ -271,9 +274,9 @@ impl EngineOps {
     /// returned future is never polled.
     fn submit(
         &self,
-        append: &Append,
-        send: impl FnOnce(&Log, &AppendRequest<'_>) -> PendingAppend,
-    ) -> Posted {
+        append: Append,
+        send: fn(&Log, &AppendRequest<'_>) -> PendingAppend,
+    ) -> impl Future<Output = Result<AppendOutcome, OpsError>> + use<> {
         let request = AppendRequest {
             horizon: append.horizon,
             conditions: &append.conditions,
@@ -282,11 +285,11 @@ impl EngineOps {
         };
 
         let kind = payload::kind(&append.payload);
-        let (ops, conditions) = (self.clone(), append.conditions.clone());
-        let translate = async move |appended| ops.append_outcome(appended, &conditions, kind).await;
         let pending =
             Pending { append: send(&self.base.log, &request), _under_way: self.begin_operation() };
-        Posted::new(Rc::clone(&self.tree), pending, translate)
+        let sent = Sent::new(Rc::clone(&self.tree), pending);
+        let (ops, conditions) = (self.clone(), append.conditions);
+        async move { ops.append_outcome(sent.await, &conditions, kind).await }
     }
 }
 
@@ -317,23 +320,23 @@ fn after_put(result: Result<(), StateError>, value: Option<&Value>) -> Result<()
 impl Ops for EngineOps {
     type Value = Value;
     type Error = OpsError;
-    type Posted = Posted;
+    type Posted = Pin<Box<dyn Future<Output = Result<AppendOutcome, OpsError>>>>;
     type KeptRoot = KeptResult;
     type Reservation = FairReservation<EngineReservationIo>;
 
     async fn append(&self, append: Append) -> Result<AppendOutcome, OpsError> {
         let began_ns = self.base.now_ns();
-        let outcome = self.post(append).await;
+        let outcome = self.submit(append, Log::append).await;
         self.measure(WaitKind::Append, began_ns);
         outcome
     }
 
     async fn append_later(&self, append: Append) -> Result<AppendOutcome, OpsError> {
-        self.submit(&append, Log::append_later).await
+        self.submit(append, Log::append_later).await
     }
 
-    fn post(&self, append: Append) -> Posted {
-        self.submit(&append, Log::append)
+    fn post(&self, append: Append) -> Self::Posted {
+        Box::pin(self.submit(append, Log::append))
     }
 
     async fn stream(&self, tag: Tag) -> Result<Vec<StreamRecord>, OpsError> {
@@ -501,6 +504,10 @@ impl Ops for EngineOps {
 
     fn inline(&self, bytes: &[u8]) -> Value {
         bytes.to_vec().into()
+    }
+
+    fn value(&self, bytes: Vec<u8>) -> Value {
+        bytes.into()
     }
 
     fn pin(&self, value: &Value) -> (Value, u128) {

@@ -2,7 +2,7 @@
 //! this engine: what the tree waits for, and which of its effects may still be under way.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -108,9 +108,9 @@ pub(crate) struct Put {
 /// The operations that the log or the state store has not answered.
 #[derive(Default)]
 struct Waits {
-    /// When each operation began, in ns, and what it waits for. The key is the operation's serial number, so
-    /// the oldest one comes first.
-    since_ns: RefCell<BTreeMap<u64, (u64, Awaited)>>,
+    /// The serial number of each operation, when it began, in ns, and what it waits for. The oldest one comes
+    /// first.
+    since_ns: RefCell<VecDeque<(u64, (u64, Awaited))>>,
     next_number: Cell<u64>,
 }
 
@@ -133,7 +133,12 @@ pub(crate) struct UnderWay {
 
 impl Drop for UnderWay {
     fn drop(&mut self) {
-        self.waits.since_ns.borrow_mut().remove(&self.number);
+        let mut all = self.waits.since_ns.borrow_mut();
+        if all.back().is_some_and(|(last, _)| *last == self.number) {
+            all.pop_back();
+        } else if let Ok(index) = all.binary_search_by_key(&self.number, |(number, _)| *number) {
+            all.remove(index);
+        }
     }
 }
 
@@ -197,21 +202,22 @@ impl Tree {
         let waits = Rc::clone(&self.waits);
         let number = waits.next_number.get();
         waits.next_number.set(number + 1);
-        waits.since_ns.borrow_mut().insert(number, (now_ns, awaited));
+        waits.since_ns.borrow_mut().push_back((number, (now_ns, awaited)));
         UnderWay { waits, number }
     }
 
     /// How long the oldest operation has had no answer, in ns.
     pub(crate) fn longest_wait_ns(&self, now_ns: u64) -> u64 {
         let since_ns = self.waits.since_ns.borrow();
-        since_ns.first_key_value().map_or(0, |(_, (since, _))| now_ns.saturating_sub(*since))
+        since_ns.front().map_or(0, |(_, (since, _))| now_ns.saturating_sub(*since))
     }
 
     /// What the tree has waited for since `before_ns` or longer, and since when. The log and the state store
     /// come first, because workers may be taken by functions that wait for them.
     pub(crate) fn awaited_since(&self, before_ns: u64) -> Option<(u64, Awaited)> {
         let all = self.waits.since_ns.borrow();
-        let mut long = all.values().take_while(|(since_ns, _)| *since_ns <= before_ns);
+        let mut long =
+            all.iter().map(|(_, wait)| wait).take_while(|(since_ns, _)| *since_ns <= before_ns);
         long.clone()
             .find(|(_, awaited)| *awaited == Awaited::Store)
             .or_else(|| long.next())

@@ -258,7 +258,7 @@ async fn run_on_worker(
         is_replaying: false,
     };
 
-    let mut driven = Box::pin(session.drive(limit_ms));
+    let mut driven = std::pin::pin!(session.drive(limit_ms));
     if let Some(result) = wait_until_deadline(&calls.base, tree, deadline_ns, driven.as_mut()).await
     {
         return result;

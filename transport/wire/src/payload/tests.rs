@@ -69,7 +69,7 @@ fn bodies() -> Vec<Body> {
         Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },
         Body::Fence,
         Body::Select { call: 1 },
-        Body::Detached(init(2)),
+        Body::Detached(init(2).into()),
         Body::CallIntent { call: 1 },
         Body::CallDone { call: 1, status: Status::Failed, result: small(), point },
         Body::Begin,
@@ -99,9 +99,9 @@ fn bodies() -> Vec<Body> {
         Body::Change { writes: writes.clone() },
         Body::Rival,
         Body::Page { asked: 6, page: large() },
-        Body::Detached(Init { launch: Launch::Delayed(7), ..init(2) }),
+        Body::Detached(Init { launch: Launch::Delayed(7), ..init(2) }.into()),
         Body::Start {
-            init: Init { launch: Launch::ChildOf(InstanceId(1)), ..init(2) },
+            init: Box::new(Init { launch: Launch::ChildOf(InstanceId(1)), ..init(2) }),
             writes: writes.clone(),
         },
         Body::Finish { status: Status::Failed, result: small(), point, writes },
@@ -173,11 +173,14 @@ fn a_flipped_byte_is_an_error_or_another_record_but_never_a_panic() {
 #[test]
 fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
     let entry = |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, body };
-    let inits = |roots: &[u128]| Intent::Inits(roots.iter().copied().map(InstanceId).collect());
+    let inits = |roots: [Option<u128>; 2]| Intent::Inits(roots.map(|root| root.map(InstanceId)));
     let read = |entry: Entry| intent(&entry.encode()).unwrap();
-    assert_eq!(read(entry(Some(init(1)), Body::Init)), inits(&[1]));
-    assert_eq!(read(entry(None, Body::Detached(init(2)))), inits(&[2]));
-    assert_eq!(read(entry(Some(init(1)), Body::Detached(init(2)))), inits(&[1, 2]));
+    assert_eq!(read(entry(Some(init(1)), Body::Init)), inits([Some(1), None]));
+    assert_eq!(read(entry(None, Body::Detached(init(2).into()))), inits([None, Some(2)]));
+    assert_eq!(
+        read(entry(Some(init(1)), Body::Detached(init(2).into()))),
+        inits([Some(1), Some(2)])
+    );
 
     let point = Point::default();
     let result = Stored::Inline(vec![]);

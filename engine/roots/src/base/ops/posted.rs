@@ -1,15 +1,12 @@
-//! Posted appends: those that an attempt has sent, and whose answers it awaits later, or never.
+//! Appends that an attempt has sent, and whose answers it awaits at once, later, or never.
 
-use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use halfmoon_client::{Appended, LogError, PendingAppend};
-use halfmoon_protocol::ops::AppendOutcome;
 
-use super::OpsError;
 use crate::base::tree::{Tree, UnderWay};
 
 /// An append that has no answer yet.
@@ -19,60 +16,37 @@ pub(crate) struct Pending {
     pub(crate) _under_way: UnderWay,
 }
 
-/// A future of the answer to a posted append. If the future is dropped early, the append may still get into
-/// the log. So the root's [`Tree`] then keeps the append.
-pub(crate) struct Posted {
-    answer: Pin<Box<dyn Future<Output = Result<AppendOutcome, OpsError>>>>,
+/// A future of the answer to an append. If the future is dropped early, the append may still get into the
+/// log. So the root's [`Tree`] then keeps the append.
+pub(super) struct Sent {
     /// `None` once the append is answered.
-    pending: Rc<RefCell<Option<Pending>>>,
+    pending: Option<Pending>,
     tree: Rc<Tree>,
 }
 
-impl Posted {
-    /// Waits for an append that was sent. `translate` converts the log's answer for the protocols.
-    pub(super) fn new<F>(
-        tree: Rc<Tree>,
-        pending: Pending,
-        translate: impl FnOnce(Result<Appended, LogError>) -> F + 'static,
-    ) -> Self
-    where
-        F: Future<Output = Result<AppendOutcome, OpsError>>,
-    {
-        let pending = Rc::new(RefCell::new(Some(pending)));
-        let awaited = Rc::clone(&pending);
-        let answer = async move { translate(answer_to(&awaited).await).await };
-        Self { answer: Box::pin(answer), pending, tree }
+impl Sent {
+    pub(super) const fn new(tree: Rc<Tree>, pending: Pending) -> Self {
+        Self { pending: Some(pending), tree }
     }
 }
 
-impl Future for Posted {
-    type Output = Result<AppendOutcome, OpsError>;
+impl Future for Sent {
+    type Output = Result<Appended, LogError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        self.answer.as_mut().poll(context)
+        let Some(Pending { append, .. }) = &mut self.pending else {
+            return Poll::Ready(Err(LogError::Unknown));
+        };
+        let answer = ready!(Pin::new(append).poll(context));
+        self.pending = None;
+        Poll::Ready(answer)
     }
 }
 
-impl Drop for Posted {
+impl Drop for Sent {
     fn drop(&mut self) {
-        if let Some(pending) = self.pending.borrow_mut().take() {
+        if let Some(pending) = self.pending.take() {
             self.tree.keep_append(pending);
         }
     }
-}
-
-/// Waits for the answer, and takes the append out of `pending`.
-async fn answer_to(pending: &RefCell<Option<Pending>>) -> Result<Appended, LogError> {
-    std::future::poll_fn(|context| {
-        let mut pending = pending.borrow_mut();
-        let Some(Pending { append, .. }) = pending.as_mut() else {
-            return Poll::Ready(Err(LogError::Unknown));
-        };
-        let answer = Pin::new(append).poll(context);
-        if answer.is_ready() {
-            pending.take();
-        }
-        answer
-    })
-    .await
 }

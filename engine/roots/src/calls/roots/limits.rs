@@ -70,7 +70,7 @@ impl Limits {
     /// The limits that a function declares now.
     pub(crate) fn declared(base: &Base, function: &FunctionName) -> Self {
         let registry = base.registry.borrow();
-        Self::of(registry.last_version(function).map(|function| &function.spec))
+        Self::of(registry.last_version(function).map(|function| &*function.spec))
     }
 
     /// When the time limit is reached if the first failure was at `first_ns`; `None` if there is no such
