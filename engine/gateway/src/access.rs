@@ -20,9 +20,9 @@ use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::payload::Provenance;
 
 use super::answer::Problem;
-use super::headers;
 use super::sites::{AllowedHosts, OtherSite};
 use super::tokens::{Grant, Right, Tokens};
+use super::{Context, headers};
 
 /// The most bytes of a request's path in the audit log.
 const LOGGED_PATH_MAX_BYTES: usize = 200;
@@ -234,17 +234,29 @@ pub(super) struct Origin(pub(super) SocketAddr);
 /// What the middleware [`guard`] needs to check the requests to one route.
 #[derive(Clone)]
 pub(super) struct Guard {
-    pub(super) tokens: Option<Arc<Tokens>>,
-    pub(super) allowed_hosts: Arc<AllowedHosts>,
+    tokens: Option<Arc<Tokens>>,
+    allowed_hosts: Arc<AllowedHosts>,
     /// The address on which the gateway listens.
-    pub(super) address: IpAddr,
-    pub(super) required_right: RequiredRight,
+    address: IpAddr,
+    required_right: RequiredRight,
     /// Whether requests to this route are written to the audit log, with their callers and results.
-    pub(super) is_audited: bool,
+    is_audited: bool,
 }
 
 impl Guard {
-    fn admit(&self, headers: &HeaderMap) -> Result<Caller, AccessDenied> {
+    pub(super) fn new(
+        context: &Context,
+        address: IpAddr,
+        required_right: RequiredRight,
+        is_audited: bool,
+    ) -> Self {
+        let (tokens, allowed_hosts) =
+            (context.tokens.clone(), context.allowed_hosts.clone().into());
+        Self { tokens, allowed_hosts, address, required_right, is_audited }
+    }
+
+    /// Finds out who has sent a request with these headers, unless it is refused.
+    pub(super) fn admit(&self, headers: &HeaderMap) -> Result<Caller, AccessDenied> {
         let authenticate = || {
             if self.tokens.is_none() {
                 self.allowed_hosts.check(headers, self.address)?;

@@ -20,6 +20,8 @@ const APPENDS_BY_KIND: HeaderName = HeaderName::from_static(header::APPENDS_BY_K
 /// A result of up to this many bytes gets the content type JSON if it parses as JSON. Checking a longer one
 /// would take too long.
 const JSON_CHECK_MAX_BYTES: usize = 64 * 1024;
+/// The number of headers that the answer with a result has.
+const HEADERS_OF_RESULT: usize = 5;
 /// How long a client should wait before it repeats a request that had no effect, in seconds.
 const RETRY_AFTER_S: &str = "1";
 
@@ -191,7 +193,10 @@ fn returned(result: Bytes) -> Response {
         && serde_json::from_slice::<IgnoredAny>(&result).is_ok();
     let content_type = if is_json { "application/json" } else { "application/octet-stream" };
     let content_type = HeaderValue::from_static(content_type);
-    ([(CONTENT_TYPE, content_type)], Body::from(result)).into_response()
+    let mut response = Response::new(Body::from(result));
+    *response.headers_mut() = HeaderMap::with_capacity(HEADERS_OF_RESULT);
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
+    response
 }
 
 /// Answers that an invocation goes on, and where its client can ask for the result.

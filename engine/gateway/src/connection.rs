@@ -28,16 +28,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::Router;
 use axum::body::Body;
 use axum::http::header::CONNECTION;
 use axum::http::{HeaderValue, Request, Response};
 use halfmoon_tls::Certificates;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
-use hyper::service::{Service as _, service_fn};
+use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use hyper_util::service::TowerToHyperService;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::net::{Shutdown, sockopt};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -50,8 +48,8 @@ use tokio_rustls::server::TlsStream;
 use super::accept::{connections_max, until_last_request, until_stopped};
 use super::access::Origin;
 use super::bodies::BODIES_MAX_BYTES;
-use super::{answer, routes, secure};
-
+use super::handler::Handler;
+use super::secure;
 pub(super) use activity::Activity;
 use activity::Phase;
 use socket::{RequestBody, Socket};
@@ -126,7 +124,7 @@ impl Default for Limits {
 /// What a connection needs to serve requests.
 #[derive(Clone)]
 pub(super) struct Service {
-    pub(super) router: Router,
+    pub(super) handler: Handler,
     /// The certificates for TLS. `None` means that the connection is not encrypted.
     pub(super) certificates: Option<Certificates>,
 }
@@ -151,12 +149,12 @@ pub(super) async fn serve(
         () = activity.close.notified() => None,
         () = until_last_request(&mut stopped) => None,
     };
-    let Some((client, router)) = begun else { return };
+    let Some((client, handler)) = begun else { return };
 
     activity.begin(Phase::Idle);
     let is_secure = matches!(client, Client::Secure(_));
     let connection =
-        HttpConnection { stream: &stream, router, limits, activity: &activity, is_secure };
+        HttpConnection { stream: &stream, handler, limits, activity: &activity, is_secure };
     let end = match client {
         Client::Secure(socket) => connection.serve_requests(*socket, &mut stopped).await,
         Client::Plain(socket) => connection.serve_requests(socket, &mut stopped).await,
@@ -199,21 +197,21 @@ enum Client {
     Plain(Socket),
 }
 
-/// Begins TLS if the service has it. Returns the client, and the router for its requests. If the service
-/// requires TLS and the client does not use it, that router answers every request with an error. Returns
+/// Begins TLS if the service has it. Returns the client, and the handler of its requests. If the service
+/// requires TLS and the client does not use it, that handler answers every request with an error. Returns
 /// `None` if the client has not begun TLS in time, or not correctly.
-async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<(Client, Router)> {
+async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<(Client, Handler)> {
     let Some(certificates) = service.certificates else {
-        return Some((Client::Plain(socket), service.router));
+        return Some((Client::Plain(socket), service.handler));
     };
 
     let begun = async {
         if !secure::is_tls(&socket.stream).await? {
-            return Ok((Client::Plain(socket), secure::refuse_all()));
+            return Ok((Client::Plain(socket), service.handler.needing_tls()));
         }
         let acceptor = TlsAcceptor::from(certificates.current().https_server());
         let socket = acceptor.accept(socket).await?;
-        Ok((Client::Secure(Box::new(socket)), service.router))
+        Ok((Client::Secure(Box::new(socket)), service.handler))
     };
 
     match timeout(limits.head, begun).await {
@@ -230,7 +228,7 @@ async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<
 /// A connection with a client that sends HTTP, with or without TLS.
 struct HttpConnection<'a> {
     stream: &'a TcpStream,
-    router: Router,
+    handler: Handler,
     limits: Limits,
     activity: &'a Arc<Activity>,
     is_secure: bool,
@@ -252,19 +250,14 @@ impl HttpConnection<'_> {
         socket: impl AsyncRead + AsyncWrite + Unpin,
         stopped: &mut watch::Receiver<bool>,
     ) -> End {
-        let Self { stream, router, limits, activity, is_secure } = self;
+        let Self { stream, handler, limits, activity, is_secure } = self;
         let origin = stream.peer_addr().ok().map(Origin);
-        let handler = service_fn(|mut request| {
-            if let Some(origin) = origin {
-                request.extensions_mut().insert(origin);
-            }
-            answer_request(&router, activity, request)
-        });
+        let service = service_fn(|request| answer_request(&handler, activity, request, origin));
         let requests = http1::Builder::new()
             .header_read_timeout(None)
             .half_close(true)
             .max_buf_size(HEAD_MAX_BYTES)
-            .serve_connection(TokioIo::new(socket), handler);
+            .serve_connection(TokioIo::new(socket), service);
         let mut requests = pin!(requests);
         let mut timer = pin!(tokio::time::sleep_until(activity.next_check(&limits)));
         let mut is_stopping = false;
@@ -312,19 +305,16 @@ impl HttpConnection<'_> {
 }
 
 async fn answer_request(
-    router: &Router,
+    handler: &Handler,
     activity: &Arc<Activity>,
-    mut request: Request<Incoming>,
+    request: Request<Incoming>,
+    origin: Option<Origin>,
 ) -> Result<Response<Body>, Infallible> {
     activity.begin(Phase::Waiting);
     activity.state().has_unread_body = !request.body().is_end_stream();
-    routes::remove_surplus_slashes(request.uri_mut());
-
-    let method = request.method().clone();
     let request =
         request.map(|body| Body::new(RequestBody { body, activity: Arc::clone(activity) }));
-    let response = TowerToHyperService::new(router.clone()).call(request).await?;
-    let mut response = answer::explain_wrong_method(&method, response);
+    let mut response = handler.answer(request, origin).await;
 
     let mut state = activity.state();
     if state.has_unread_body {

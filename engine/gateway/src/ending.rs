@@ -1,10 +1,7 @@
 //! The end of the gateway. Every request that has arrived is answered before its connection closes.
 
-use axum::Router;
-use axum::extract::{Request, State};
 use axum::http::HeaderValue;
 use axum::http::header::CONNECTION;
-use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use tokio::sync::watch;
 
@@ -21,20 +18,15 @@ pub(super) enum EngineState {
     Stopped,
 }
 
-/// Makes sure that every request is answered, even if its body is still arriving when the engine ends.
-pub(super) fn answer_all(router: Router, engine_state: watch::Receiver<EngineState>) -> Router {
-    router.layer(middleware::from_fn_with_state(engine_state, answer))
-}
-
-async fn answer(
-    State(mut engine_state): State<watch::Receiver<EngineState>>,
-    request: Request,
-    next: Next,
+/// Makes sure that a request is answered, even if its body is still arriving when the engine ends.
+pub(super) async fn answer(
+    mut engine_state: watch::Receiver<EngineState>,
+    response: impl Future<Output = Response>,
 ) -> Response {
     let mut response = tokio::select! {
         // If the answer is ready when the engine stops, it is sent.
         biased;
-        response = next.run(request) => response,
+        response = response => response,
         _ = engine_state.wait_for(|state| *state == EngineState::Stopped) => {
             Problem::unavailable("the engine has stopped, and has not begun this request")
                 .into_response()

@@ -42,7 +42,7 @@ pub(super) async fn invoke(
     name: Result<Path<String>, PathRejection>,
     request: Request,
 ) -> Response {
-    let call = CallRequest { name, request, caller: &caller, wait: Wait::Result };
+    let call = CallRequest { function: named(name), request, caller: &caller, wait: Wait::Result };
     run(&context, &body_memory, call).await
 }
 
@@ -54,17 +54,18 @@ pub(super) async fn start(
     name: Result<Path<String>, PathRejection>,
     request: Request,
 ) -> Response {
-    let call = CallRequest { name, request, caller: &caller, wait: Wait::Accepted };
+    let call =
+        CallRequest { function: named(name), request, caller: &caller, wait: Wait::Accepted };
     run(&context, &body_memory, call).await
 }
 
 /// A request to run a function.
-struct CallRequest<'a> {
-    /// The name of the function, as the path has it.
-    name: Result<Path<String>, PathRejection>,
-    request: Request,
-    caller: &'a Caller,
-    wait: Wait,
+pub(super) struct CallRequest<'a> {
+    /// The function that the path names.
+    pub(super) function: Result<FunctionName, Problem>,
+    pub(super) request: Request,
+    pub(super) caller: &'a Caller,
+    pub(super) wait: Wait,
 }
 
 /// A request that was parsed.
@@ -76,7 +77,12 @@ struct ParsedCall {
     _reserved: OwnedSemaphorePermit,
 }
 
-async fn run(context: &Context, body_memory: &BodyMemory, call: CallRequest<'_>) -> Response {
+/// Runs a function, and answers as the request says.
+pub(super) async fn run(
+    context: &Context,
+    body_memory: &BodyMemory,
+    call: CallRequest<'_>,
+) -> Response {
     let began = Instant::now();
     count(&context.metrics.requests_total);
     let (caller, wait) = (call.caller, call.wait);
@@ -97,9 +103,13 @@ async fn run(context: &Context, body_memory: &BodyMemory, call: CallRequest<'_>)
     };
 
     let answer = match answer {
-        Err(Unanswered::Late) if wait == Wait::Result => keep(context, id, Invoked::Running).await,
-        Ok(goes_on @ Invoked::Running) if wait == Wait::Result => keep(context, id, goes_on).await,
-        Ok(goes_on @ Invoked::Retrying(_)) => keep(context, id, goes_on).await,
+        Err(Unanswered::Late) if wait == Wait::Result => {
+            Box::pin(keep(context, id, Invoked::Running)).await
+        }
+        Ok(goes_on @ Invoked::Running) if wait == Wait::Result => {
+            Box::pin(keep(context, id, goes_on)).await
+        }
+        Ok(goes_on @ Invoked::Retrying(_)) => Box::pin(keep(context, id, goes_on)).await,
         answer => answer,
     };
 
@@ -141,14 +151,10 @@ async fn keep(context: &Context, id: InstanceId, goes_on: Invoked) -> Result<Inv
 async fn parse(
     context: &Context,
     body_memory: &BodyMemory,
-    CallRequest { name, request, caller, wait }: CallRequest<'_>,
+    CallRequest { function, request, caller, wait }: CallRequest<'_>,
     began: Instant,
 ) -> Result<ParsedCall, Problem> {
-    let Path(name) = name.map_err(|error| Problem::bad_request(error.body_text()))?;
-    let function = FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(|error| {
-        Problem::bad_request(format!("there is no such function: {error}"))
-            .hint("functions are called NAME or NAMESPACE.NAME")
-    })?;
+    let function = function?;
     caller.check_namespace(function.namespace())?;
 
     let headers = request.headers();
@@ -170,10 +176,8 @@ async fn parse(
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
     let key = Key::of(headers)?;
-    let full_name = format!("{}.{}", function.namespace(), function.name());
-    let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
     let (id, known_ids) = match &key {
-        Some(key) => (id_of(&key.text), key.forms().iter().map(|form| id_of(form)).collect()),
+        Some(key) => ids_of(&function, key),
         None => (InstanceId(context.random.draw()), Vec::new()),
     };
 
@@ -193,6 +197,23 @@ async fn parse(
         provenance: provenance(key.map(|key| key.text), Some(caller)),
     };
     Ok(ParsedCall { invoke, deadline: began + time_limit, _reserved: reserved })
+}
+
+/// The function with the name in a path.
+fn named(name: Result<Path<String>, PathRejection>) -> Result<FunctionName, Problem> {
+    let Path(name) = name.map_err(|error| Problem::bad_request(error.body_text()))?;
+    FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(|error| {
+        Problem::bad_request(format!("there is no such function: {error}"))
+            .hint("functions are called NAME or NAMESPACE.NAME")
+    })
+}
+
+/// The id of the call with this key, and all ids under which the log may have it.
+fn ids_of(function: &FunctionName, key: &Key) -> (InstanceId, Vec<InstanceId>) {
+    let full_name = [function.namespace(), ".", function.name()].concat();
+    let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
+    let id = id_of(&key.text);
+    (id, key.forms().iter().map(|form| if *form == key.text { id } else { id_of(form) }).collect())
 }
 
 fn parse_consistency(word: &str) -> Result<Consistency, Problem> {

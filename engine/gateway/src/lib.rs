@@ -17,6 +17,7 @@ mod bodies;
 mod connection;
 mod deploy;
 mod ending;
+mod handler;
 mod headers;
 mod health;
 mod input;
@@ -55,6 +56,7 @@ use tokio::sync::watch;
 use self::bodies::BodyMemory;
 use self::connection::{Limits, Service};
 use self::ending::EngineState;
+use self::handler::Handler;
 use self::routes::RouteSet;
 use self::tokens::Tokens;
 pub use access::{AccessDenied, Caller};
@@ -158,10 +160,9 @@ impl Gateway {
         let body_memory = BodyMemory::new(limits.body_bytes);
         let serve = |address: SocketAddr, route_set: RouteSet, limits: Limits| {
             let (listener, address) = listen(&runtime, address)?;
-            let router =
-                routes::router(context.clone(), body_memory.clone(), route_set, address.ip());
-            let router = ending::answer_all(router, state_receiver.clone());
-            let service = Service { router, certificates: context.certificates.clone() };
+            let routes = (route_set, address.ip());
+            let handler = Handler::new(&context, &body_memory, routes, state_receiver.clone());
+            let service = Service { handler, certificates: context.certificates.clone() };
             let stopped = stopped.clone();
             runtime.spawn(accept::accept_connections(listener, service, limits, stopped));
             Ok::<_, GatewayError>(address)

@@ -54,10 +54,13 @@ const fn route(
 const GET: Method = Method::GET;
 const POST: Method = Method::POST;
 
+/// The right that a call needs.
+pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
+
 /// All requests that the gateway answers, and the right that each needs.
 pub(super) const ROUTES: [Route; 39] = [
-    route(POST, path::INVOKE, InNamespace(Right::Invoke), || post(invoke::invoke)),
-    route(POST, path::START, InNamespace(Right::Invoke), || post(invoke::start)),
+    route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
+    route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
     route(GET, path::WEBHOOK, UnlessPublic, || get(webhooks::run)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),
@@ -112,7 +115,6 @@ pub(super) fn router(
     route_set: RouteSet,
     address: IpAddr,
 ) -> Router {
-    let allowed_hosts = Arc::new(context.allowed_hosts.clone());
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, handler } in ROUTES {
         if route_set == RouteSet::Calls && !is_call {
@@ -121,8 +123,7 @@ pub(super) fn router(
         }
 
         let is_audited = method == POST && !is_call;
-        let (tokens, allowed_hosts) = (context.tokens.clone(), Arc::clone(&allowed_hosts));
-        let guard = Guard { tokens, allowed_hosts, address, required_right, is_audited };
+        let guard = Guard::new(&context, address, required_right, is_audited);
         let guard = middleware::from_fn_with_state(guard, access::guard);
         router = router.route(path, handler().route_layer(guard));
     }

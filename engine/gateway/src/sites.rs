@@ -10,8 +10,12 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use axum::http::HeaderMap;
+use axum::http::header::{ACCEPT_ENCODING, ACCEPT_LANGUAGE, HOST, ORIGIN, USER_AGENT};
 use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderName};
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 
 /// The host names under which browsers may use a node without tokens, besides those that no other site can
 /// have: addresses, `localhost`, and names without a dot.
@@ -37,14 +41,18 @@ pub enum OtherSite {
 impl AllowedHosts {
     /// Checks a request to a node that listens on `address`.
     pub fn check(&self, headers: &HeaderMap, address: IpAddr) -> Result<(), OtherSite> {
-        let authority = text(headers, "host").unwrap_or_default();
+        if !may_be_of_browser(headers, address) {
+            return Ok(());
+        }
+
+        let authority = text(headers, HOST).unwrap_or_default();
         let host = host_of(authority).unwrap_or_else(|| authority.to_owned());
-        if !is_local(&host) && !self.0.contains(&host) && may_be_of_browser(headers, address) {
+        if !is_local(&host) && !self.0.contains(&host) {
             return Err(OtherSite::Name(host));
         }
 
-        let origin = text(headers, "origin");
-        let is_own_page = match (text(headers, "sec-fetch-site"), origin) {
+        let origin = text(headers, ORIGIN);
+        let is_own_page = match (text(headers, SEC_FETCH_SITE), origin) {
             // `none` means that the user has typed the address.
             (Some(site), _) => matches!(site, "same-origin" | "none"),
             // Browsers send that header only over HTTPS, and to their own machine.
@@ -62,14 +70,14 @@ impl AllowedHosts {
 /// But it has `Accept-Language` and `Accept-Encoding`, which a page cannot remove.
 fn may_be_of_browser(headers: &HeaderMap, address: IpAddr) -> bool {
     let has = |name| headers.contains_key(name);
-    let is_named_like_one = match text(headers, "user-agent") {
+    let is_named_like_one = match text(headers, USER_AGENT) {
         Some(agent) => agent.starts_with("Mozilla/") && !agent.contains("PowerShell"),
         // A foreign name seldom leads to a loopback address, so there a doubt is enough.
-        None => address.is_loopback() && has("accept-encoding"),
+        None => address.is_loopback() && has(ACCEPT_ENCODING),
     };
     // Node.js sends a language, too, and `Sec-Fetch-Mode` alone, which no page can do.
-    let has_language = has("accept-language") && !has("sec-fetch-mode");
-    has("origin") || has("sec-fetch-site") || has_language || is_named_like_one
+    let has_language = has(ACCEPT_LANGUAGE) && !has(SEC_FETCH_MODE);
+    has(ORIGIN) || has(SEC_FETCH_SITE) || has_language || is_named_like_one
 }
 
 /// Whether no other site can have this host.
@@ -80,7 +88,7 @@ fn is_local(host: &str) -> bool {
 }
 
 /// The value of a header. One that is not ASCII equals no name, and is not local.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).map(|value| value.to_str().unwrap_or("…."))
 }
 

@@ -8,7 +8,7 @@ use std::task::{Context, Poll, ready};
 use axum::body::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use rustix::net::Shutdown;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ impl AsyncRead for Socket {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(self.stream.poll_read_ready(cx))?;
-            match self.stream.try_read_buf(buffer) {
+            match read_and_note_if_drained(&self.stream, buffer) {
                 Ok(read) => {
                     let mut state = self.activity.state();
                     if read > 0 && state.phase == Phase::Idle {
@@ -42,6 +42,19 @@ impl AsyncRead for Socket {
             }
         }
     }
+}
+
+/// Reads what has arrived. If that does not fill the buffer, the socket is empty, and Tokio is told so. It
+/// would otherwise take a second system call to learn that.
+fn read_and_note_if_drained(stream: &TcpStream, buffer: &mut ReadBuf<'_>) -> io::Result<usize> {
+    let mut outcome = Err(io::ErrorKind::WouldBlock.into());
+    let read = || {
+        outcome = stream.try_read_buf(buffer);
+        let is_drained = matches!(outcome, Ok(1..)) && buffer.remaining() > 0;
+        if is_drained { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+    };
+    stream.try_io(Interest::READABLE, read).ok();
+    outcome
 }
 
 impl AsyncWrite for Socket {

@@ -1,0 +1,110 @@
+//! Finds out who answers a request. Calls go straight to their handler, and all else through the router.
+//!
+//! A router clones and boxes its service once for each of its layers. That would take as long as all the rest
+//! of a call in the gateway.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::Request;
+use axum::http::Method;
+use axum::response::{IntoResponse as _, Response};
+use halfmoon_api::path;
+use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_roots::command::Wait;
+use halfmoon_wire::FunctionName;
+use hyper::service::Service as _;
+use hyper_util::service::TowerToHyperService;
+use tokio::sync::watch;
+
+use super::access::{Guard, Origin};
+use super::answer::Problem;
+use super::bodies::BodyMemory;
+use super::ending::{self, EngineState};
+use super::invoke::{self, CallRequest};
+use super::routes::{self, RouteSet};
+use super::{Context, answer, secure};
+
+/// Answers the requests to one address.
+#[derive(Clone)]
+pub(super) struct Handler {
+    router: Router,
+    /// `None` if calls are refused.
+    calls: Option<Arc<Calls>>,
+    engine_state: watch::Receiver<EngineState>,
+}
+
+/// What the router would give to the handler of a call.
+struct Calls {
+    context: Context,
+    body_memory: BodyMemory,
+    guard: Guard,
+}
+
+impl Handler {
+    pub(super) fn new(
+        context: &Context,
+        body_memory: &BodyMemory,
+        (route_set, address): (RouteSet, IpAddr),
+        engine_state: watch::Receiver<EngineState>,
+    ) -> Self {
+        let router = routes::router(context.clone(), body_memory.clone(), route_set, address);
+        let guard = Guard::new(context, address, routes::RIGHT_TO_CALL, false);
+        let calls = Calls { context: context.clone(), body_memory: body_memory.clone(), guard };
+        Self { router, calls: Some(Arc::new(calls)), engine_state }
+    }
+
+    /// A handler that answers every request with an error: the client has to use TLS.
+    pub(super) fn needing_tls(self) -> Self {
+        Self { router: secure::refuse_all(), calls: None, ..self }
+    }
+
+    /// Answers a request that comes from `origin`.
+    pub(super) async fn answer(&self, mut request: Request, origin: Option<Origin>) -> Response {
+        routes::remove_surplus_slashes(request.uri_mut());
+        let response = async {
+            match self.calls.as_ref().zip(plain_call(&request)) {
+                Some((calls, (function, wait))) => calls.answer(request, function, wait).await,
+                None => Box::pin(self.route(request, origin)).await,
+            }
+        };
+        ending::answer(self.engine_state.clone(), response).await
+    }
+
+    async fn route(&self, mut request: Request, origin: Option<Origin>) -> Response {
+        if let Some(origin) = origin {
+            request.extensions_mut().insert(origin);
+        }
+        let method = request.method().clone();
+        let Ok(response) = TowerToHyperService::new(self.router.clone()).call(request).await;
+        answer::explain_wrong_method(&method, response)
+    }
+}
+
+impl Calls {
+    async fn answer(&self, request: Request, function: FunctionName, wait: Wait) -> Response {
+        match self.guard.admit(request.headers()) {
+            Ok(caller) => {
+                let call = CallRequest { function: Ok(function), request, caller: &caller, wait };
+                invoke::run(&self.context, &self.body_memory, call).await
+            }
+            Err(denied) => Problem::from(denied).into_response(),
+        }
+    }
+}
+
+/// What a request calls, and what it waits for. `None` if it is no call, or if the name in its path is wrong
+/// or has escapes.
+fn plain_call(request: &Request) -> Option<(FunctionName, Wait)> {
+    let name_in = |pattern: &str| {
+        let (before, rest) = pattern.split_once('{')?;
+        let (_, after) = rest.split_once('}')?;
+        let name = request.uri().path().strip_prefix(before)?.strip_suffix(after)?;
+        FunctionName::parse(name, DEFAULT_NAMESPACE).ok()
+    };
+
+    let mut paths = [(path::INVOKE, Wait::Result), (path::START, Wait::Accepted)].into_iter();
+    let is_post = request.method() == Method::POST;
+    is_post.then(|| paths.find_map(|(pattern, wait)| Some((name_in(pattern)?, wait))))?
+}
