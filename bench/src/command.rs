@@ -73,7 +73,7 @@ pub enum Bench {
     /// The command starts PostgreSQL on this machine, or says how to install it. So the engines of --cluster
     /// have to be on this machine, too.
     Stores(FunctionBenchmark<stores::Options>),
-    /// How many appends clusters of other sizes could make, and what limits them first.
+    /// How many appends and updates clusters of other sizes could make, and what limits them first.
     ///
     /// The command measures what one append costs each node, and simulates the rest.
     Scale(scale::Arguments),

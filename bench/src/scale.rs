@@ -1,9 +1,12 @@
-//! The benchmark `scale`: how many appends clusters of other sizes could make, and what limits them first. It
-//! measures what one append costs on this machine. The rest is a simulation.
+//! The benchmark `scale`: how many appends and keyed updates clusters of other sizes could make, and what
+//! limits them first. It measures what one of each costs on this machine. The rest is a simulation.
 
 mod command;
 mod costs;
+mod hosts;
 mod model;
+mod times;
+mod updates;
 
 use serde::Serialize;
 
@@ -14,8 +17,10 @@ pub use command::Arguments;
 pub(crate) use command::{results, run};
 use costs::CHECKED_ENGINES;
 pub use costs::{Cluster, Costs, measure};
+pub use hosts::{Hosts, Part};
 use model::LimitInWords;
 pub use model::{Capacity, Limit, Size, capacity};
+pub use updates::UpdateCosts;
 
 /// The names of the benchmark.
 pub const NAME: Name = Name { command: "scale", title: "Clusters of other sizes, simulated" };
@@ -38,7 +43,7 @@ pub struct Options {
         value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub network: u32,
 
-    /// Seconds for which the costs of an append are measured.
+    /// Seconds for which the costs of an append are measured. Those of an update take three times as long.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 
@@ -54,11 +59,13 @@ pub struct Simulated {
     pub costs: Costs,
     /// The capacity of a cluster of each size.
     pub clusters: Vec<(Size, Capacity)>,
+    /// The keyed updates that three large hosts would carry.
+    pub hosts: Hosts,
 }
 
 /// Simulates clusters of all sizes.
 #[must_use]
-pub fn simulate(options: &Options, costs: Costs) -> Simulated {
+pub fn simulate(options: &Options, costs: Costs, of_update: UpdateCosts) -> Simulated {
     let gbit_per_s = f64::from(options.network);
     let mut clusters = Vec::new();
     for logs in options.logs.iter().copied() {
@@ -67,10 +74,39 @@ pub fn simulate(options: &Options, costs: Costs) -> Simulated {
             clusters.push((size, capacity(&costs, size, gbit_per_s, options.seed)));
         }
     }
-    Simulated { costs, clusters }
+    Simulated { costs, clusters, hosts: Hosts::new(of_update, &costs) }
 }
 
 impl Simulated {
+    fn summary_of_hosts(&self) -> [String; 2] {
+        let Hosts { costs, limits } = &self.hosts;
+        let us = |ns: f64| digits(ns / 1e3);
+        let costs = format!(
+            "Processor time of one keyed update: {} µs in its engine's main thread, {} µs in the gateway, \
+             {} µs in a worker, {} µs in each other engine, and {} µs in the sequencer. In each storage \
+             node: {} µs in the main thread, {} µs to write to the state store, and {} µs in other threads.",
+            us(costs.engine_ns),
+            us(costs.gateway_ns),
+            us(costs.worker_ns),
+            us(costs.applying_ns),
+            us(costs.sequencer_ns),
+            us(costs.storage_ns),
+            us(costs.store_writer_ns),
+            us(costs.store_others_ns)
+        );
+
+        let (first, next) = (limits[0], limits[1]);
+        let rate = format!(
+            "{} would carry {} keyed updates a second. The first limit is {}. The next one is {}, at {}.",
+            Hosts::description(),
+            digits(first.updates_per_s),
+            first.name,
+            next.name,
+            digits(next.updates_per_s)
+        );
+        [costs, rate]
+    }
+
     /// Groups the clusters by their number of logs.
     fn by_logs(&self) -> impl Iterator<Item = &[(Size, Capacity)]> {
         self.clusters.chunk_by(|(one, _), (next, _)| one.logs == next.logs)
@@ -148,6 +184,7 @@ impl Figures for Simulated {
                 digits(capacity.highest_per_s)
             ));
         }
+        lines.extend(self.summary_of_hosts());
         lines
     }
 

@@ -1,4 +1,4 @@
-//! `halfmoon bench scale`: measures what an append costs each node, and simulates larger clusters.
+//! `halfmoon bench scale`: measures what an append and an update cost each node, and simulates larger clusters.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,9 +6,9 @@ use std::time::Duration;
 use halfmoon_cluster::options::Common;
 use halfmoon_cluster::settings::{NodeSettings, PollingName};
 
-use super::{Cluster, NAME, Options, measure, simulate};
+use super::{Cluster, NAME, Options, measure, simulate, updates};
 use crate::benchmark::Results;
-use crate::cluster::{Local, OwnCluster, Shape, with_directory};
+use crate::cluster::{Local, OwnCluster, Shape, run_until_interrupted, with_directory};
 use crate::report::{Report, local_provenance, options_text, publish};
 
 /// The options of the command.
@@ -26,7 +26,7 @@ pub struct Arguments {
 
 pub(crate) fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let results = results(arguments, common)?;
-    let provenance = local_provenance("costs of an append measured under load".to_owned());
+    let provenance = local_provenance("costs measured under load".to_owned());
     publish(NAME.title, &[results], &provenance, &arguments.report)
 }
 
@@ -34,16 +34,26 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
     let Arguments { options, local, .. } = arguments;
     // The nodes sleep instead of polling. Otherwise the time of polling would count as the cost of appends.
     let settings = &NodeSettings { polling: PollingName::Sleeping, ..local.settings.clone() };
+    let lasting = Duration::from_secs(options.seconds);
 
-    let costs = with_directory(local.data_dir.as_ref(), |directory| {
-        OwnCluster::start(&directory.join("state"), Shape::new(0, 0), settings, common)?.run(
-            |own| {
-                let (usage, layout) = (own.supervisor.usage(), &own.layout);
-                let cluster =
-                    Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory };
-                measure(&cluster, Duration::from_secs(options.seconds))
-            },
-        )
+    let (costs, of_update) = with_directory(local.data_dir.as_ref(), |directory| {
+        let log = OwnCluster::start(&directory.join("state"), Shape::new(0, 0), settings, common)?;
+        let costs = log.run(|own| {
+            let (usage, layout) = (own.supervisor.usage(), &own.layout);
+            measure(
+                &Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory },
+                lasting,
+            )
+        })?;
+
+        let settings = NodeSettings { keep_results_s: updates::KEEP_RESULTS_S, ..settings.clone() };
+        let shape = Shape::new(updates::ENGINES, 0);
+        let calls = OwnCluster::start(&directory.join("calls"), shape, &settings, common)?;
+        let of_update = calls.run(|own| {
+            let usage = own.supervisor.usage();
+            run_until_interrupted(updates::measure(own.gateways(), &*usage, 3 * lasting))
+        })?;
+        Ok((costs, of_update))
     })?;
-    Ok(Results::new(NAME, options_text(options), &simulate(options, costs)))
+    Ok(Results::new(NAME, options_text(options), &simulate(options, costs, of_update)))
 }

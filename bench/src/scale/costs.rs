@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_meta::MetaStore;
@@ -17,6 +16,7 @@ use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, Role, encoded_len};
 use serde::Serialize;
 
+use super::times::processor_ns;
 use crate::floors::floors;
 use crate::log_client::LogClient;
 
@@ -37,8 +37,6 @@ const FIRST_FOLLOWER: u32 = 80;
 const UP_WITHIN: Duration = Duration::from_secs(30);
 /// How often clients that only follow the log check whether they have to go on, in ns.
 const POLL_EVERY_NS: u64 = 50_000_000;
-/// The unit of processor times in `/proc`, in ns. It is the same on all Linux machines.
-const TICK_NS: f64 = 1e7;
 
 /// The costs of one append. The fields in ns are processor time.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -221,33 +219,4 @@ fn processor_times(cluster: &Cluster<'_>) -> anyhow::Result<ProcessorTimes> {
         }
     }
     Ok(times)
-}
-
-/// The processor time that a process has used, in ns. `thread-self` is the current thread.
-fn processor_ns(process: &str) -> anyhow::Result<f64> {
-    let path = format!("/proc/{process}/stat");
-    let text = std::fs::read_to_string(&path)?;
-    let ticks = ticks(&text).with_context(|| format!("{path}: {text}"))?;
-    Ok(ticks * TICK_NS)
-}
-
-/// The sum of the fields `utime` and `stime` in `/proc/PID/stat`. The name of the process comes before them
-/// in parentheses, and may itself contain spaces and parentheses.
-fn ticks(stat: &str) -> Option<f64> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_ascii_whitespace().skip(11).map(str::parse::<f64>);
-    Some(fields.next()?.ok()? + fields.next()?.ok()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_processor_time_is_parsed_whatever_the_name_of_the_process() {
-        let stat = "12 (a) b) S 1 12 12 0 -1 4194560 300 0 0 0 250 31 0 0 20 0 4 0 100 1000 20";
-        assert_eq!(ticks(stat), Some(281.0));
-        assert_eq!(ticks("12 (a"), None);
-        assert!(processor_ns("thread-self").is_ok());
-    }
 }

@@ -113,7 +113,7 @@ impl Stage {
 }
 
 /// The number of engines that follow the sequencer, and the most that follow one forwarder.
-fn followers(engines: u32) -> (f64, f64) {
+pub(super) fn followers(engines: u32) -> (f64, f64) {
     let fan_out = u32::try_from(FAN_OUT.get()).unwrap_or(u32::MAX);
     (engines.min(fan_out).into(), engines.saturating_sub(fan_out).min(fan_out).into())
 }
@@ -242,10 +242,10 @@ fn is_overloaded(latencies: &[f64]) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    const COSTS: Costs = Costs {
+    pub(in crate::scale) const COSTS: Costs = Costs {
         order_ns: 500.0,
         copy_ns: 100.0,
         store_ns: 700.0,
