@@ -137,6 +137,16 @@ const ELSEWHERE: &[Rule] = &[
     Rule::HeirSuspends,
     Rule::RivalUnannounced,
     Rule::UnmarkBeforeWake,
+    // `engine/node/src/tests/providers.rs`, `sagas.rs` and `flights.rs`
+    Rule::RivalSendsEffect,
+    Rule::SentWithoutOwnTry,
+    Rule::TriesNotCarried,
+    Rule::CalleeLimitsIgnored,
+    Rule::CalleesNotAwaited,
+    Rule::CancelSendsAgain,
+    Rule::UndoNotShielded,
+    Rule::FlightDropped,
+    Rule::OnePinIsEnough,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

@@ -1,4 +1,5 @@
-//! `halfmoon bench scale`: measures what an append and an update cost each node, and simulates larger clusters.
+//! `halfmoon bench scale`: measures what an append and an update cost each node, and simulates larger
+//! clusters.
 
 use std::process::ExitCode;
 use std::time::Duration;

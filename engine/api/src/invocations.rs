@@ -105,7 +105,7 @@ pub enum Progress {
     Finished {
         /// The position in the log at which the invocation has ended.
         cursor: u64,
-        /// The function's result. An error has the code `function_failed` or `cancelled`.
+        /// The function's result. An error has the code `function_failed`, `in_doubt` or `cancelled`.
         end: Result<Output, Problem>,
     },
     /// A state that this release does not know.
@@ -154,6 +154,9 @@ pub struct ShowQuery {
     /// Gives a result that is JSON as `result_text`. So it keeps the order of its keys, and all digits.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub exact: bool,
+    /// Waits this long for the invocation to end or to be parked, in ms, and a minute at most.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub wait_ms: Option<u64>,
 }
 
 /// The query of a request to resume an invocation.

@@ -55,6 +55,8 @@ words! {
         UnsupportedEncoding = "unsupported_encoding",
         /// The function has returned this error. It is the answer of the call.
         FunctionFailed = "function_failed",
+        /// The same, but one of its side effects was given up, and may have happened.
+        InDoubt = "in_doubt",
         /// The idempotency key belongs to a call with another input.
         KeyReused = "key_reused",
         /// The engine or the log is full. The call has not begun.
@@ -95,7 +97,7 @@ impl ErrorCode {
             Self::InputGone | Self::SnapshotGone => 410,
             Self::TooLarge => 413,
             Self::UnsupportedEncoding => 415,
-            Self::FunctionFailed | Self::KeyReused => 422,
+            Self::FunctionFailed | Self::InDoubt | Self::KeyReused => 422,
             Self::Overloaded => 429,
             Self::Parked | Self::Other(_) => 500,
             Self::Unavailable | Self::GaveUp | Self::Unknown => 503,

@@ -174,6 +174,7 @@ fn ended_invocation(ended: Ended, cursor: SeqNum, appends: &Appends) -> Response
     let mut response = match ended {
         Ended::Returned(result) => returned(result),
         Ended::Failed(message) => failed(message).into_response(),
+        Ended::InDoubt(message) => in_doubt(message).into_response(),
         Ended::Cancelled => cancelled().into_response(),
     };
 
@@ -209,6 +210,11 @@ fn still_running(id: InstanceId, progress: Progress) -> Response {
 
 pub(super) fn failed(message: String) -> Problem {
     Problem::new(ErrorCode::FunctionFailed, message)
+}
+
+pub(super) fn in_doubt(message: String) -> Problem {
+    Problem::new(ErrorCode::InDoubt, message)
+        .hint("ask the provider what has happened, before the call is made again")
 }
 
 pub(super) fn cancelled() -> Problem {

@@ -11,7 +11,7 @@ mod many;
 mod naming;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Extension;
 use axum::extract::rejection::{ExtensionRejection, QueryRejection};
@@ -33,9 +33,10 @@ use tokio::time::timeout;
 use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::ask_to_change;
+use super::ask::{ask_to_change, ask_until};
 use super::peers::{Peer, PeerError, Reply};
 use super::routes::InPath;
+use super::tokens::Right;
 pub(super) use history::history;
 pub(super) use list::list;
 use locate::{Location, find};
@@ -46,6 +47,8 @@ use naming::whole_id;
 
 /// How long a cancel request waits for the invocation to end. If no attempt is under way, it ends at once.
 const CANCEL_WITHIN: Duration = Duration::from_secs(2);
+/// The longest time that a request for an invocation waits for its end. Proxies usually allow no more.
+const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The sender of a request, and the headers of the request.
 #[derive(Clone)]
@@ -103,7 +106,26 @@ pub(super) async fn show(
     requester: Requester,
 ) -> Result<Response, Problem> {
     let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
+    if let Some(wait_ms) = query.wait_ms {
+        let id = whole_id(&context, &requester, &id).await?;
+        wait_for_end(&context, id, Duration::from_millis(wait_ms).min(WAIT_MAX), &requester)
+            .await?;
+    }
     try_show(&context, &id, query, &requester).await
+}
+
+/// Waits until there is news of an invocation that the requester may see, or until the time is over.
+async fn wait_for_end(
+    context: &Context,
+    id: InstanceId,
+    within: Duration,
+    requester: &Requester,
+) -> Result<(), Problem> {
+    find(context, requester, id).await?;
+    let until = Instant::now() + within;
+    // Whatever the answer is, the invocation is looked up once more.
+    ask_until(context, until, |reply| Command::Await(id, reply)).await.ok();
+    Ok(())
 }
 
 async fn try_show(
@@ -212,7 +234,11 @@ pub(super) async fn cancel(
     query: Result<Query<CancelQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
-    try_cancel(&context, &id, is_forced(query)?, &requester).await
+    let force = is_forced(query)?;
+    if force {
+        requester.caller.check_right(Right::Admin)?;
+    }
+    try_cancel(&context, &id, force, &requester).await
 }
 
 fn is_forced(query: Result<Query<CancelQuery>, QueryRejection>) -> Result<bool, Problem> {
@@ -336,6 +362,7 @@ fn answer_status(
                 Ended::Returned(result) if query.exact => Ok(Output::exact(&result)),
                 Ended::Returned(result) => Ok(Output::from(&result[..])),
                 Ended::Failed(message) => Err(answer::failed(message).error),
+                Ended::InDoubt(message) => Err(answer::in_doubt(message).error),
                 Ended::Cancelled => Err(answer::cancelled().error),
             };
             Progress::Finished { cursor: cursor.0, end }

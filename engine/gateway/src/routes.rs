@@ -71,7 +71,7 @@ pub(super) const ROUTES: [Route; 39] = [
     route(GET, path::INVOCATIONS, InNamespace(Right::Admin), || get(invocations::list)),
     route(POST, path::ADOPT, InNamespace(Right::Admin), || post(tables::adopt)),
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
-    route(POST, path::CANCEL, InNamespace(Right::Admin), || post(invocations::cancel)),
+    route(POST, path::CANCEL, InNamespace(Right::Cancel), || post(invocations::cancel)),
     route(POST, path::RESUME_MANY, InNamespace(Right::Admin), || post(invocations::resume_many)),
     route(POST, path::CANCEL_MANY, InNamespace(Right::Admin), || post(invocations::cancel_many)),
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),

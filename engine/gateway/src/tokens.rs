@@ -49,6 +49,8 @@ pub enum Right {
     Invoke,
     /// Resolves promises.
     Resolve,
+    /// Cancels calls, without force.
+    Cancel,
     /// Deploys functions, and lists them.
     Deploy,
     /// Deploys public webhooks, together with [`Self::Deploy`].
@@ -61,8 +63,15 @@ pub enum Right {
 
 impl Right {
     /// All rights.
-    pub const ALL: [Self; 6] =
-        [Self::Invoke, Self::Resolve, Self::Deploy, Self::Publish, Self::Metrics, Self::Admin];
+    pub const ALL: [Self; 7] = [
+        Self::Invoke,
+        Self::Resolve,
+        Self::Cancel,
+        Self::Deploy,
+        Self::Publish,
+        Self::Metrics,
+        Self::Admin,
+    ];
 
     /// The name in files and on the command line.
     #[must_use]
@@ -70,6 +79,7 @@ impl Right {
         match self {
             Self::Invoke => "invoke",
             Self::Resolve => "resolve",
+            Self::Cancel => "cancel",
             Self::Deploy => "deploy",
             Self::Publish => "publish",
             Self::Metrics => "metrics",
@@ -611,7 +621,7 @@ mod tests {
         let hash = blake3::hash(b"x");
         for (text, why) in [
             ("ci invoke".to_owned(), "2 parts"),
-            (format!("ci invok * {hash}"), "there are invoke, resolve, deploy"),
+            (format!("ci invok * {hash}"), "there are invoke, resolve, cancel, deploy"),
             (format!("ci , * {hash}"), "no rights"),
             (format!("a/b invoke * {hash}"), "name of a token"),
             (format!("ci invoke a/b {hash}"), "namespace"),

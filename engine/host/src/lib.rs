@@ -46,7 +46,7 @@ pub trait Host {
 }
 
 /// The wait for a worker.
-pub type Acquiring = Pin<Box<dyn Future<Output = Result<Box<dyn Worker>, AcquireError>>>>;
+pub type Acquiring = Pin<Box<dyn Future<Output = Result<Rc<dyn Worker>, AcquireError>>>>;
 
 /// A request for a worker, for one invocation.
 #[derive(Clone, PartialEq, Eq, Debug)]

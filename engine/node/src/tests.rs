@@ -10,6 +10,7 @@ mod cancelled;
 mod contention;
 mod effects;
 mod failing;
+mod flights;
 mod greedy;
 mod inherited;
 mod kept;
@@ -21,7 +22,10 @@ mod many;
 mod named_effects;
 mod neighbours;
 mod outages;
+mod providers;
 mod refusals;
+mod rounds;
+mod sagas;
 mod scans;
 mod seeds;
 mod status;
@@ -316,6 +320,7 @@ impl TestEngine {
             spans: None,
             versions_kept: 0,
             awake_max: AWAKE_MAX,
+            move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             secrets_key: "07".repeat(32).parse().ok(),
             stores: StoreParts {
                 store: Rc::new(memory::Memory::default()),

@@ -25,13 +25,13 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
-use crate::payload::{Body, Launch, Lineage, Provenance, Stored};
+use crate::payload::{Body, Launch, Lineage, Provenance};
 use crate::root::{self, Identity};
 use crate::step_log::StepLog;
 use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
 use crate::{
-    Fault, Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external,
-    fence, halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
+    Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external, fence,
+    halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
 };
 
 /// The outcome of a callee's start.
@@ -40,16 +40,6 @@ pub enum Callee<O: Ops> {
     Run(Box<Attempt<O>>),
     /// The callee has ended before. The driver hands this outcome to [`Attempt::join_calls`].
     Ended(Outcome<O::Value>),
-}
-
-/// What the driver does about a side effect that has begun.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum SideEffect<V> {
-    /// An earlier attempt has recorded this result: do not run the closure.
-    Recorded(V),
-    /// Run the closure, then [`Attempt::record_side_effect`]. The closure may run more than once, until a
-    /// result is recorded.
-    Run,
 }
 
 /// How a transaction begins.
@@ -86,6 +76,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) first_began: Option<SeqNum>,
     /// What the root has carried over from its earlier runs.
     pub(crate) carried: Carried,
+    /// Whether the function makes its undo calls, so that it is not told of a cancel (Z5).
+    pub(crate) is_shielded: bool,
 
     // What the log has of the instance.
     pub(crate) log: StepLog,
@@ -93,6 +85,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) kept_root: KeptRootState<O::KeptRoot>,
     /// Whether the attempt has steps, or has written without one.
     pub(crate) has_effects: bool,
+    /// The number of steps that this attempt has appended itself.
+    pub(crate) own_steps: u32,
 
     // How far the attempt has come. All of this is the same in every attempt.
     /// The cursor, and the number of log-free writes since it has moved.
@@ -169,11 +163,13 @@ impl<O: Ops> Attempt<O> {
             init: InitState::Unknown,
             kept_root: KeptRootState::Nothing,
             has_effects: false,
+            own_steps: 0,
             cursor_moves: 0,
             began,
             chosen_version: None,
             first_began: None,
             carried: Carried::default(),
+            is_shielded: false,
             batching: Batching::Off,
             batch: Batch::None,
             after_batch: None,
@@ -278,6 +274,12 @@ impl<O: Ops> Attempt<O> {
     #[must_use]
     pub const fn point(&self) -> Point {
         self.point
+    }
+
+    /// The number of steps that this attempt has appended itself. No earlier attempt has made them.
+    #[must_use]
+    pub const fn own_steps(&self) -> u32 {
+        self.own_steps
     }
 
     /// How far the attempt has come.
@@ -518,86 +520,6 @@ impl<O: Ops> Attempt<O> {
         Ok(call)
     }
 
-    /// Begins a side effect: an action outside the tables, whose result is recorded. If the result is
-    /// recorded already, this returns it. Otherwise, the Init is durable when this returns. `name`
-    /// is the name that the function gives to the effect.
-    pub async fn begin_side_effect(
-        &mut self,
-        name: Option<&[u8]>,
-    ) -> ProtocolResult<SideEffect<O::Value>, O> {
-        self.check_may_log()?;
-        self.check_may_have_effects()?;
-        if self.identity.mode == Mode::Unlogged {
-            return Ok(SideEffect::Run);
-        }
-
-        self.end_batch().await?;
-        self.before_step().await?;
-        if self.peek()?.is_none() && !broken!(SideEffectBeforeInit) {
-            self.ensure_init().await?;
-        }
-
-        let Some(step) = self.replay().await? else {
-            assert_rule!(self.known_init().is_some(), "I2: a side effect follows the Init");
-            return Ok(SideEffect::Run);
-        };
-        let result = self.result_of_side_effect(&step.body, name)?;
-        let object = Object::of_instance(self.identity.instance);
-        self.load(&object, result).await.map(SideEffect::Recorded)
-    }
-
-    /// Records the result of a side effect. Returns the result that counts: if a rival attempt has recorded
-    /// one first, it is the rival's.
-    pub async fn record_side_effect(
-        &mut self,
-        name: Option<&[u8]>,
-        result: O::Value,
-    ) -> ProtocolResult<O::Value, O> {
-        self.check_may_log()?;
-        if self.identity.mode == Mode::Unlogged {
-            return Ok(result);
-        }
-
-        let own = &result;
-        // A seed shows that all nodes can read a record with a name.
-        let logged_name = name.filter(|_| self.identity.seed.is_some());
-        let step = self.step(async |attempt, _| {
-            let result = attempt.store_result(own).await?;
-            Ok(Body::SideEffect { name: logged_name.map(<[u8]>::to_vec), result })
-        });
-
-        let step = step.await?;
-        let recorded = self.result_of_side_effect(&step.body, name)?;
-        if !step.by_other_attempt || broken!(SideEffectNotAdopted) {
-            return Ok(result);
-        }
-
-        self.load(&Object::of_instance(self.identity.instance), recorded).await
-    }
-
-    /// The result in `step`, which has to be the step of the side effect with this name. A step without a
-    /// name fits any side effect: an earlier release, or an earlier version of the function, may have made
-    /// it.
-    fn result_of_side_effect<'a>(
-        &self,
-        step: &'a Body,
-        name: Option<&[u8]>,
-    ) -> ProtocolResult<&'a Stored, O> {
-        let Body::SideEffect { name: recorded, result } = step else {
-            return self.nondeterministic(step, "a side effect");
-        };
-        if recorded.is_none() || recorded.as_deref() == name {
-            return Ok(result);
-        }
-
-        let describe = |name: Option<&[u8]>| match name.map(String::from_utf8_lossy) {
-            Some(name) => format!("the side effect {name:?}").into(),
-            None => "a side effect without a name".into(),
-        };
-        let (recorded, now) = (describe(recorded.as_deref()), describe(name));
-        Err(Fault::OtherSideEffect { place: self.log.next.saturating_sub(1), recorded, now }.into())
-    }
-
     /// Makes an empty step. Other instances see the writes before the fence no later than those after it.
     pub async fn fence(&mut self) -> ProtocolResult<(), O> {
         self.check_may_log()?;
@@ -627,11 +549,11 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// 32 random bytes. Every attempt gets the same ones, because they are a hash of the root's seed, the
-    /// instance, and the number of this draw.
+    /// instance, its round, and the number of this draw.
     pub fn random(&mut self) -> [u8; 32] {
         let index = self.draws;
         self.draws += 1;
-        ids::draw(self.identity.seed, self.identity.known_as, index)
+        ids::draw(self.identity.seed, self.identity.name_in_round(), index)
     }
 
     /// Asks storage nodes to keep the result of this root, even if the root has no idempotency key. This has

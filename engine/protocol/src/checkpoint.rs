@@ -360,6 +360,19 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
+    /// Makes a checkpoint while a side effect of the root runs, or renews the one that was made at this place
+    /// (A4). Returns whether there is a new checkpoint.
+    pub async fn checkpoint_in_side_effect(&mut self) -> ProtocolResult<bool, O> {
+        let is_here = |last: &&LastCheckpoint| {
+            last.next_place() == self.log.next && last.history.next == NextOperation::Step
+        };
+        match self.last_checkpoint.as_ref().filter(is_here) {
+            _ if self.log.has_next() || !self.outstanding.is_empty() => Ok(false),
+            Some(last) => self.append_checkpoint(last.history.clone()).await,
+            None => self.make_checkpoint(NextOperation::Step).await,
+        }
+    }
+
     /// Replaces the last checkpoint by one at the end of the log, unless a step follows it (C5). Returns
     /// whether there is a new checkpoint.
     pub(crate) async fn renew_checkpoint(mut self) -> ProtocolResult<bool, O> {
@@ -551,6 +564,8 @@ impl<O: Ops> Attempt<O> {
             | Body::Marker { .. }
             | Body::Import { .. }
             | Body::Waited(_)
+            | Body::Try { .. }
+            | Body::GivenUp(_)
             | Body::Suspend { .. }
             | Body::Ask
             | Body::Change { .. }

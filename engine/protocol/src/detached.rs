@@ -9,7 +9,7 @@
 
 use halfmoon_wire::limits::TXN_WRITES_MAX;
 use halfmoon_wire::wait::{self, child};
-use halfmoon_wire::{InstanceId, SeqNum, ValueId};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId};
 
 use crate::call::Ended;
 use crate::change::{self, Writes};
@@ -131,15 +131,17 @@ pub async fn is_running_child<O: Ops>(
 }
 
 /// Deletes the objects of children, by their keys in the wait table (H3). `horizon` is that of the parent, so
-/// the log refuses this once a later call can have the parent's id.
+/// the log refuses this once a later call can have the parent's id. Nothing is deleted unless `condition`
+/// holds.
 pub async fn forget_children<O: Ops>(
     ops: &O,
     keys: &[Vec<u8>],
     horizon: SeqNum,
+    condition: Option<Condition>,
 ) -> ProtocolResult<(), O> {
     for keys in keys.chunks(TXN_WRITES_MAX) {
         let writes = keys.iter().map(|key| (wait::object(key.clone()), None)).collect();
-        change::append(ops, Body::Change { writes }, Vec::new(), horizon).await?;
+        change::append(ops, Body::Change { writes }, Vec::from_iter(condition), horizon).await?;
     }
     Ok(())
 }

@@ -116,14 +116,15 @@ impl<O: Ops> Finish<O> {
     }
 
     /// Has this root listed as failed, because no client has got its error. Returns false if somebody knows
-    /// of it anyway: a parent, or the person who has cancelled it.
+    /// of it anyway: a parent, or the person who has cancelled it. That person does not know of a side effect
+    /// that is in doubt.
     ///
     /// `is_readable` says whether the engine knows that all nodes can read a Finish with writes. A seed shows
     /// that, too. But a root has none if the root that has started it began before an upgrade.
     pub fn list_as(&mut self, failure: Failure, is_readable: bool) -> bool {
         let Attempt { identity, carried, .. } = &*self.attempt;
         let is_known = matches!(identity.launch, Launch::ChildOf(_))
-            || carried.cancellation == Cancellation::Told;
+            || carried.cancellation == Cancellation::Told && !failure.is_in_doubt;
         let is_readable = is_readable || identity.seed.is_some();
         self.failure = (!is_known && is_readable).then(|| Box::new(failure));
         !is_known

@@ -109,6 +109,17 @@ pub fn run_after(before: RunId, horizon: SeqNum) -> RunId {
     RunId(Hasher::new("halfmoon checkpoint").u128(before.0).u64(horizon.0).id())
 }
 
+/// The run from which the names in the next round follow, if those of this round follow from `before`.
+pub(crate) fn next_round(before: RunId) -> RunId {
+    RunId(Hasher::new("halfmoon round").u128(before.0).id())
+}
+
+/// The id under which a failed undo call is listed. `next_call` is the name of its caller's next call.
+pub(crate) fn not_undone(next_call: InstanceId, function: &str, fingerprint: u128) -> InstanceId {
+    let mut hasher = Hasher::new("halfmoon not undone");
+    InstanceId(hasher.u128(next_call.0).bytes(function.as_bytes()).u128(fingerprint).id())
+}
+
 /// The run of a detached root. There is only one, because the root starts at the record with its Init.
 #[must_use]
 pub fn detached_run(root: InstanceId) -> RunId {

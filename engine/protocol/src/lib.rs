@@ -31,6 +31,7 @@
 //! | Z | [`wait`] | V | [`watch`]: tables on which functions wait |
 //! | D | [`outside`]: reads and writes without a function | Q | [`batch`]: writes that share a record |
 //! | N | `scan` | G | `many`: reads of many objects at once |
+//! | A | [`side_effect`] | K | `rounds`: loops under one id |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -89,8 +90,10 @@ pub mod ops;
 pub mod outside;
 pub mod reservations;
 pub mod root;
+mod rounds;
 pub mod scan;
 pub mod schedule;
+pub mod side_effect;
 mod step_log;
 pub mod suspend;
 pub mod switching;

@@ -66,7 +66,8 @@ impl Positions {
             Launch::Plain => (Some(self.spawns_at), None),
             Launch::Delayed(_) => (None, None),
         };
-        Lineage { first_run: None, declared_at, spawns_at, caused_at: Some(self.caused_at) }
+        let caused_at = Some(self.caused_at);
+        Lineage { first_run: None, declared_at, spawns_at, caused_at, round: 0 }
     }
 }
 

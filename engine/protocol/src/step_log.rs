@@ -224,6 +224,7 @@ impl<O: Ops> Attempt<O> {
                     self.init = InitState::Known(seq);
                 }
                 self.advance_past(seq);
+                self.own_steps += 1;
                 Ok(Logged::Step(Step { seq, body, by_other_attempt: false }))
             }
             AppendOutcome::Conflict { condition, winner } => match Some(condition) {
@@ -401,6 +402,8 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::WriteDone { .. }
         | Body::TooManyConflicts { .. }
         | Body::SideEffect { .. }
+        | Body::Try { .. }
+        | Body::GivenUp(_)
         | Body::Fence
         | Body::Select { .. }
         | Body::CallIntent { .. }

@@ -8,8 +8,9 @@
 //! - Y1. A Suspend takes the place of the root's next step. It is refused if a request to cancel the root, or
 //!   a choice of its version, has come since the attempt looked.
 //! - Y2. The journals have all that any attempt has done. That holds by itself where every attempt has to
-//!   make a step next, as at a wait. Anywhere else, it holds only if one engine has seen all attempts of the
-//!   run. So an engine that attempts another one's run says so first, and the Suspend is then refused.
+//!   make a step next, as at a wait or in a pinned tree (A3). Anywhere else, it holds only if one engine has
+//!   seen all attempts of the run. So an engine that attempts another one's run says so first, and the
+//!   Suspend is then refused.
 //! - Y3. Any engine may wake a root, on the condition that the image was not written since the engine read
 //!   it. The Wake is a checkpoint whose horizon is the position of that read. It decides nothing, so a
 //!   needless one is harmless.
@@ -27,7 +28,7 @@ use halfmoon_wire::{Condition, InstanceId, NodeId, RunId, SeqNum, tag};
 use crate::batch::Batch;
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
-use crate::payload::{Body, Entry, Init, Launch, Stored, Woken};
+use crate::payload::{Body, Entry, Init, Launch, Stored, Waited, Woken};
 use crate::step_log::{Logged, store, tags_of};
 use crate::{
     Attempt, Fault, INPUT_INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Stop, halfmoon_read, ids,
@@ -142,7 +143,11 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<(), O> {
         assert_rule!(reached.is_some() || rest == Rest::SetAside, "Y2: the journals are whole");
         self.go_on_after_checkpoint();
-        while self.replay().await?.is_some() {}
+        while let Some(step) = self.replay().await? {
+            if step.body == Body::Waited(Waited::Cancelled) {
+                self.note_told();
+            }
+        }
 
         let here = (self.identity.run, self.log.next);
         let is_behind = reached.is_some_and(|reached| (reached.run, reached.place) != here);
@@ -211,7 +216,10 @@ impl<O: Ops> Attempt<O> {
         let mut init = self.init_with(horizon, Stored::Inline(self.input.value.to_vec()));
         // A delayed start runs what is deployed when it is woken.
         if let Rest::Delayed { .. } = rest {
-            (init.launch, needs) = (Launch::Plain, Vec::new());
+            needs.clear();
+        }
+        if let (Rest::Delayed { .. }, Launch::Delayed(_)) = (&rest, init.launch) {
+            init.launch = Launch::Plain;
         }
 
         Ok(Image {

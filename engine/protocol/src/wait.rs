@@ -8,7 +8,9 @@
 //!   payment was acknowledged.
 //! - Z3. Without an outcome, the root is suspended at the place of that step, on the same condition for the
 //!   objects. After a conflict, the attempt looks again.
-//! - Z4. A function is told once that it is cancelled. Its later waits are ordinary ones.
+//! - Z4. A function is told once that it is cancelled: by a wait, a side effect or a callee. Its later waits
+//!   are ordinary ones.
+//! - Z5. A function that makes its undo calls is not told. It would leave them half done.
 
 use halfmoon_wire::wait::{Cancellation, Rest, digest};
 use halfmoon_wire::{Condition, SeqNum, tag};
@@ -98,10 +100,27 @@ impl<O: Ops> Attempt<O> {
         let Body::Waited(outcome) = step.body else {
             return self.nondeterministic(&step.body, "a wait");
         };
-        if outcome == Waited::Cancelled && !broken!(CancelToldTwice) {
-            self.carried.cancellation = Cancellation::Told;
+        if outcome == Waited::Cancelled {
+            self.note_told();
         }
         Ok(outcome)
+    }
+
+    /// Notes that the function has learned of the request to cancel its root (Z4).
+    pub fn note_told(&mut self) {
+        if !broken!(CancelToldTwice) {
+            self.carried.cancellation = Cancellation::Told;
+        }
+    }
+
+    /// Notes that the function begins its undo calls (Z5).
+    pub const fn shield(&mut self) {
+        self.is_shielded = true;
+    }
+
+    /// How far a request to cancel the root has come, as far as this instance knows.
+    pub async fn cancellation(&mut self) -> ProtocolResult<Cancellation, O> {
+        self.read_inbox().await.map(|()| self.carried.cancellation)
     }
 
     /// The outcome of a wait at the position `at`, with the conditions of its step (Z1, Z2).
@@ -112,7 +131,7 @@ impl<O: Ops> Attempt<O> {
         now_ns: u64,
     ) -> ProtocolResult<Option<(Waited, Vec<Condition>)>, O> {
         self.read_inbox().await?;
-        if self.carried.cancellation == Cancellation::Asked {
+        if self.carried.cancellation == Cancellation::Asked && !self.is_shielded {
             return Ok(Some((Waited::Cancelled, Vec::new())));
         }
 

@@ -2,12 +2,15 @@
 //! and the operations that the protocols ask for.
 
 pub(crate) mod backoff;
+pub(crate) mod blame;
 mod cache;
 mod deployments;
 mod ended;
+pub(crate) mod flights;
 mod fullness;
 pub(crate) mod horizons;
 pub(crate) mod journal;
+pub(crate) mod limits;
 mod look;
 pub(crate) mod meter;
 mod not_done;
@@ -71,6 +74,8 @@ pub(crate) struct Base {
     pub(crate) host: Rc<dyn Host>,
     scratch: Scratch,
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
+    /// See [`Parts::move_after_ns`].
+    pub(crate) move_after_ns: u64,
     spans: Option<Arc<Spans>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
@@ -131,6 +136,9 @@ pub struct Parts {
     /// No root of a function is woken while this many of its roots have seats, or wait for one. Usually
     /// [`AWAKE_MAX`](crate::AWAKE_MAX).
     pub awake_max: usize,
+    /// A root whose side effects have held the log for this long, in ns, moves to its end even if the log has
+    /// room. Usually [`MOVE_AFTER_NS`](crate::MOVE_AFTER_NS).
+    pub move_after_ns: u64,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
     /// What external tables need.
@@ -147,6 +155,7 @@ impl Base {
             host: parts.host,
             scratch: parts.scratch,
             clock_ns: parts.clock_ns,
+            move_after_ns: parts.move_after_ns,
             spans: parts.spans,
             metrics: parts.metrics,
             random: parts.random,

@@ -46,6 +46,9 @@ const BEDS: usize = 384 * 1024;
 pub(crate) const OWN_BEDS: usize = 256;
 /// The usual value of [`Parts::awake_max`](crate::Parts::awake_max). It is enough to keep all workers busy.
 pub const AWAKE_MAX: usize = 1024;
+/// The usual value of [`Parts::move_after_ns`](crate::Parts::move_after_ns). Each move costs a replay, so it
+/// is as rare as that of a resting root.
+pub const MOVE_AFTER_NS: u64 = 600_000_000_000;
 
 /// The calls on one engine.
 pub(crate) struct Calls {

@@ -40,6 +40,8 @@ pub enum Command {
     FindWebhook(FunctionName, bool, oneshot::Sender<webhooks::Found>),
     /// Report the state of a root.
     Status(InstanceId, oneshot::Sender<RootStatus>),
+    /// Wait until a root has ended, or is parked, or its attempts fail for long.
+    Await(InstanceId, oneshot::Sender<Invoked>),
     /// Name the function of a root, if this engine or the log knows it.
     Function(InstanceId, oneshot::Sender<Option<String>>),
     /// Tell what an invocation was asked, and what it has done here. The error says why that is not possible
@@ -101,6 +103,13 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             }
             Some(_) | None => roots::invoke(&calls, *invoke, reply),
         },
+        Command::Await(id, reply) => {
+            // Without room for the task, the caller learns that from its channel.
+            base.executor
+                .spawn(async move { requests::wait_for(&calls, id, reply).await })
+                .map(drop)
+                .ok();
+        }
         Command::Keep(id, reply) => {
             answer_later(engine, reply, async move { roots::keep(&calls, id).await });
         }

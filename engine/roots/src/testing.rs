@@ -73,6 +73,7 @@ impl TestEngine {
             spans: None,
             versions_kept: 1,
             awake_max: crate::AWAKE_MAX,
+            move_after_ns: crate::MOVE_AFTER_NS,
             secrets_key: "07".repeat(32).parse().ok(),
             stores,
         });
@@ -184,7 +185,7 @@ impl Host for Scripted {
 /// A worker that runs one invocation by a script.
 pub(crate) fn scripted_worker(script: Script, watcher: Option<Rc<dyn Watcher>>) -> Acquiring {
     let worker = ScriptedWorker { script, watcher, input: RefCell::default(), sent: Cell::new(0) };
-    Box::pin(async { Ok(Box::new(worker) as Box<dyn Worker>) })
+    Box::pin(async { Ok(Rc::new(worker) as Rc<dyn Worker>) })
 }
 
 impl Worker for ScriptedWorker {

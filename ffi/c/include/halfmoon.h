@@ -52,8 +52,12 @@ extern "C" {
  * this status at once. */
 #define HM_RETRY 6
 
-/* Somebody has cancelled the call. Only a wait returns this, and only once. The function may go on. */
+/* Somebody has cancelled the call. A wait, a side effect or a call returns this, and only once. The
+ * function may go on. */
 #define HM_CANCELLED 7
+
+/* A side effect has reached the limits of hm_limit_next, and may have happened. The function may go on. */
+#define HM_IN_DOUBT 8
 
 /* The system chooses how a table is logged. */
 #define HM_PROTOCOL_AUTO 0
@@ -244,6 +248,13 @@ int32_t hm_respond_header(hm_ctx *ctx, const char *name, const char *value);
  * HM_FAILED. The error is a result: it is recorded, and the function is not attempted again. */
 int32_t hm_fail(hm_ctx *ctx, const uint8_t *data, size_t len);
 
+/* Like hm_fail, for an error that is a normal end of the function. The call is not listed as failed. */
+int32_t hm_fail_expected(hm_ctx *ctx, const uint8_t *data, size_t len);
+
+/* Ends this round of a loop. Returns HM_ENDED, and the function has to return it, too. It then begins
+ * anew with this input, under the same id. See hm_app_waits. */
+int32_t hm_next_round(hm_ctx *ctx, const uint8_t *input, size_t input_len);
+
 /* Says why the function has to be attempted again, and after how many milliseconds. Zero lets the
  * engine choose. Returns HM_RETRY. The function has to return it, too. */
 int32_t hm_retry(hm_ctx *ctx, const char *why, uint64_t after_ms);
@@ -364,6 +375,12 @@ int32_t hm_output_set(hm_output *output, const uint8_t *data, size_t len);
  * side effect with another name at that place, the call is parked. Without names, side effects
  * that come in another order get each other's results. */
 int32_t hm_name_next_effect(hm_ctx *ctx, const uint8_t *name, size_t name_len);
+
+/* Sets the limits of the next side effect: how often it is sent, for how many milliseconds after its
+ * first try, and how long one try may take. Zero is no limit. At one of the first two, the side effect
+ * returns HM_IN_DOUBT. If a call comes first, the limits are for each side effect below it that has none. */
+int32_t hm_limit_next(hm_ctx *ctx, uint32_t max_attempts, uint64_t retry_for_ms,
+    uint64_t timeout_ms);
 
 /* Runs `effect` and records its result. `out` gets the recorded result. Once the result is
  * recorded, no attempt runs `effect` again. Until then, it may run more than once. */

@@ -26,8 +26,12 @@ pub const HM_INVALID: i32 = 5;
 /// this status at once.
 pub const HM_RETRY: i32 = 6;
 
-/// Somebody has cancelled the call. Only a wait returns this, and only once. The function may go on.
+/// Somebody has cancelled the call. A wait, a side effect or a call returns this, and only once. The
+/// function may go on.
 pub const HM_CANCELLED: i32 = 7;
+
+/// A side effect has reached the limits of hm_limit_next, and may have happened. The function may go on.
+pub const HM_IN_DOUBT: i32 = 8;
 
 /// The system chooses how a table is logged.
 pub const HM_PROTOCOL_AUTO: i32 = 0;

@@ -4,10 +4,11 @@ use std::ffi::{CString, c_char, c_void};
 use std::time::{Duration, SystemTime};
 
 use halfmoon::webhook::{Request, Response};
-use halfmoon::{Ctx, Error, Level, Pending, Result, Txn, Until, Value};
+use halfmoon::{Ctx, Error, Level, Limits, Pending, Result, Txn, Until, Value};
 
 use crate::app::{
-    HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_INVALID, HM_OK, HM_REFUSED, HM_RETRY,
+    HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_IN_DOUBT, HM_INVALID, HM_OK, HM_REFUSED,
+    HM_RETRY,
 };
 use crate::pointers::{UserData, bytes, text, write_to};
 
@@ -18,8 +19,8 @@ pub struct hm_ctx<'a> {
     ctx: Option<&'a mut Ctx>,
     /// What `hm_return` has set.
     result: Vec<u8>,
-    /// What `hm_fail` has set.
-    failure: Option<Vec<u8>>,
+    /// What `hm_fail`, `hm_fail_expected` or `hm_next_round` has set.
+    failure: Option<Error>,
     /// What `hm_retry` has set.
     retry: Option<Error>,
     /// The last error of an operation.
@@ -137,7 +138,7 @@ impl<'a> hm_ctx<'a> {
         match (self.failure, self.last_error) {
             // The engine has ended the attempt, so an error of the function does not count.
             (_, Some(ended @ Error::Ended(_))) => Err(ended),
-            (Some(failure), _) => Err(Error::app_bytes(failure)),
+            (Some(failure), _) => Err(failure),
             (None, Some(error)) => Err(error),
             (None, None) => Err(Error::app(format!("the function returned {status}"))),
         }
@@ -204,7 +205,8 @@ impl hm_ctx<'_> {
 #[expect(clippy::wildcard_enum_match_arm, reason = "future errors are refusals, too")]
 fn status_of(error: &Error) -> i32 {
     match error {
-        Error::App(_) | Error::Callee { .. } => HM_FAILED,
+        Error::App(_) | Error::Expected(_) | Error::Callee { .. } => HM_FAILED,
+        Error::InDoubt(_) => HM_IN_DOUBT,
         Error::Ended(_) | Error::Channel(_) => HM_ENDED,
         Error::Retry { .. } => HM_RETRY,
         Error::Cancelled => HM_CANCELLED,
@@ -375,8 +377,31 @@ pub unsafe extern "C" fn hm_respond_header(
 /// HM_FAILED. The error is a result: it is recorded, and the function is not attempted again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_fail(ctx: *mut hm_ctx<'_>, data: *const u8, len: usize) -> i32 {
-    context!(ctx).failure = Some(parse!(bytes(data, len)).to_vec());
+    context!(ctx).failure = Some(Error::app_bytes(parse!(bytes(data, len)).to_vec()));
     HM_FAILED
+}
+
+/// Like hm_fail, for an error that is a normal end of the function. The call is not listed as failed.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_fail_expected(
+    ctx: *mut hm_ctx<'_>,
+    data: *const u8,
+    len: usize,
+) -> i32 {
+    context!(ctx).failure = Some(Error::Expected(parse!(bytes(data, len)).to_vec()));
+    HM_FAILED
+}
+
+/// Ends this round of a loop. Returns HM_ENDED, and the function has to return it, too. It then begins
+/// anew with this input, under the same id. See hm_app_waits.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_next_round(
+    ctx: *mut hm_ctx<'_>,
+    input: *const u8,
+    input_len: usize,
+) -> i32 {
+    context!(ctx).failure = Some(Error::next_round(parse!(bytes(input, input_len))));
+    HM_ENDED
 }
 
 /// Says why the function has to be attempted again, and after how many milliseconds. Zero lets the
@@ -910,6 +935,30 @@ pub unsafe extern "C" fn hm_name_next_effect(
         Ok(())
     };
     context!(ctx).run(give_name, |()| HM_OK)
+}
+
+/// Sets the limits of the next side effect: how often it is sent, for how many milliseconds after its
+/// first try, and how long one try may take. Zero is no limit. At one of the first two, the side effect
+/// returns HM_IN_DOUBT. If a call comes first, the limits are for each side effect below it that has none.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_limit_next(
+    ctx: *mut hm_ctx<'_>,
+    max_attempts: u32,
+    retry_for_ms: u64,
+    timeout_ms: u64,
+) -> i32 {
+    let mut limits = Limits::new().max_attempts(max_attempts);
+    if retry_for_ms > 0 {
+        limits = limits.retry_for(Duration::from_millis(retry_for_ms));
+    }
+    if timeout_ms > 0 {
+        limits = limits.timeout(Duration::from_millis(timeout_ms));
+    }
+    let set_limits = |ctx: &mut Ctx| {
+        ctx.limit_next(limits);
+        Ok(())
+    };
+    context!(ctx).run(set_limits, |()| HM_OK)
 }
 
 /// Runs `effect` and records its result. `out` gets the recorded result. Once the result is

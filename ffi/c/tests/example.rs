@@ -78,6 +78,9 @@ fn a_c_function_that_returns_hm_retry_is_attempted_again() {
     assert_eq!(engine.invoke("charge", b"").unwrap(), returned("paid"));
     assert_eq!(engine.attempts(), 5);
 
+    let given_up = b"a side effect is given up, and may have happened: away".to_vec();
+    assert_eq!(engine.invoke("limited", b"").unwrap(), Ended::Failed(given_up));
+
     let error = engine.invoke("renamed", b"").unwrap_err().to_string();
     assert!(
         error.contains("\"ada\" in an earlier") && error.contains("\"bob\" in this"),

@@ -52,13 +52,31 @@ static int32_t renamed(hm_ctx *ctx, const uint8_t *input, size_t input_len, void
     return attempt == 1 ? hm_retry(ctx, "once more", 5) : HM_OK;
 }
 
+/* Has one try, in which the side effect fails. In its second round, it ends with an expected error. */
+static int32_t limited(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
+    (void)user;
+    if (input_len > 0) {
+        return hm_fail_expected(ctx, input, input_len);
+    }
+    uint32_t fails = 1;
+    hm_value *receipt = NULL;
+    hm_limit_next(ctx, 1, 0, 1000);
+    int32_t status = hm_try_side_effect(ctx, pay, &fails, &receipt);
+    if (status != HM_IN_DOUBT) {
+        return status;
+    }
+    const char *why = hm_error_text(ctx);
+    return hm_next_round(ctx, (const uint8_t *)why, strlen(why));
+}
+
 int main(void) {
     hm_app *app = hm_app_new();
     if (hm_app_retry_for(app, 60000) != HM_OK ||
         hm_app_function(app, "later", later, NULL, NULL) != HM_OK ||
         hm_app_function(app, "renamed", renamed, NULL, NULL) != HM_OK ||
         hm_app_thread_safe(app, true) != HM_OK ||
-        hm_app_function(app, "charge", charge, NULL, NULL) != HM_OK) {
+        hm_app_function(app, "charge", charge, NULL, NULL) != HM_OK || hm_app_waits(app, true) != HM_OK ||
+        hm_app_function(app, "limited", limited, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;
     }
     return hm_serve(app);

@@ -38,6 +38,12 @@ impl Encoder<'_> {
         Ok(())
     }
 
+    /// Writes the number of an operation's kind.
+    pub(crate) fn kind(&mut self, kind: u8) -> &mut Self {
+        self.0.u8(kind);
+        self
+    }
+
     pub(crate) fn table(&mut self, table: &str) -> EncodeResult {
         self.bytes("the table's name", table.as_bytes(), TABLE_NAME_MAX_BYTES)
     }

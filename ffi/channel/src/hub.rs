@@ -43,6 +43,8 @@ pub(crate) struct Hub {
     pub(crate) may_skip_effect_begin: bool,
     /// Whether the engine takes names of side effects.
     pub(crate) takes_effect_names: bool,
+    /// Whether the engine knows limits of steps.
+    pub(crate) knows_step_limits: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -108,6 +110,7 @@ impl Hub {
             supports_many: Layout::supports_many_invocations(&mapping),
             may_skip_effect_begin: Layout::may_skip_effect_begin(&mapping),
             takes_effect_names: Layout::takes_effect_names(&mapping),
+            knows_step_limits: Layout::knows_step_limits(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

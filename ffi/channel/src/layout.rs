@@ -44,6 +44,10 @@ const EFFECTS_VERSION: u32 = 4;
 /// names this version in the header. The worker does not name it in its hello.
 const NAMED_EFFECTS_VERSION: u32 = 5;
 
+/// From this version of the messages on, the engine knows the operations from `LimitNext` on. It is named in
+/// the same way.
+const STEP_LIMITS_VERSION: u32 = 6;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -176,7 +180,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(NAMED_EFFECTS_VERSION),
+            u64::from(STEP_LIMITS_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -199,6 +203,11 @@ impl Layout {
     /// Whether the engine that wrote this header takes names of side effects.
     pub(crate) fn takes_effect_names(mapping: &Mapping) -> bool {
         Self::knows(mapping, NAMED_EFFECTS_VERSION)
+    }
+
+    /// Whether the engine that wrote this header knows limits of steps.
+    pub(crate) fn knows_step_limits(mapping: &Mapping) -> bool {
+        Self::knows(mapping, STEP_LIMITS_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

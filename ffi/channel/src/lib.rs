@@ -27,6 +27,7 @@ mod arena;
 mod bell;
 mod codec;
 mod engine;
+mod error_kind;
 mod hub;
 mod layout;
 pub mod limits;
@@ -36,6 +37,7 @@ mod ring;
 mod sys;
 #[cfg(feature = "testing")]
 pub mod testing;
+pub mod tries;
 mod waiting;
 pub mod webhook;
 mod worker;
@@ -45,6 +47,7 @@ pub use arena::{AllocError, Arena, BadBuffer, Buffer};
 pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
+pub use error_kind::ErrorKind;
 pub use halfmoon_wire::{many, names, scan, wait};
 pub use layout::{LAYOUT_VERSION, LayoutError, MANY_INVOCATIONS_VERSION};
 pub use message::{

@@ -12,6 +12,8 @@ pub const FUNCTIONS_MAX: usize = 256;
 pub const TABLES_MAX: usize = 256;
 /// Longest time that a function may declare for an attempt, in ms.
 pub const TIMEOUT_MAX_MS: u64 = 10 * 60 * 1000;
+/// The longest time that one try of a side effect may be given, in ms.
+pub const STEP_TIMEOUT_MAX_MS: u64 = 24 * 60 * 60 * 1000;
 /// The most bytes of a log line, an error text, or the name of an SDK.
 pub const TEXT_MAX_BYTES: usize = 1024;
 /// Values up to this many bytes are sent in the ring; longer ones in a state buffer.

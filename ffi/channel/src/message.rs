@@ -213,7 +213,7 @@ codes! {
         CalleeParked = 9,
         /// No state buffer is free for the value, because the function holds too many.
         ArenaFull = 10,
-        /// Somebody has cancelled the call. Only a wait gets this, and only once.
+        /// Somebody has cancelled the call. A wait or a side effect gets this, and only once.
         Cancelled = 11,
     }
 }

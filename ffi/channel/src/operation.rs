@@ -7,6 +7,7 @@ use halfmoon_wire::DecodeError;
 
 use crate::codec::{Decoder, EncodeResult, Encoder};
 use crate::message::{Data, EndReason, Refusal};
+use crate::tries::StepLimits;
 
 /// An operation, which borrows from a message.
 pub type Operation<'a> = OperationOf<&'a str, &'a [u8], Data<'a>>;
@@ -77,7 +78,8 @@ pub enum OperationOf<Name, Key, Value> {
         /// The function's input.
         input: Value,
     },
-    /// Begins a side effect. → `Value`, if an earlier attempt has recorded its result, or `Go`.
+    /// Begins a side effect. → `Value`, if an earlier attempt has recorded its result, or `Go`. If the side
+    /// effect is given up, it is refused, and the text has an [`ErrorKind`](crate::ErrorKind).
     SideEffectBegin,
     /// Begins a side effect, as `SideEffectBegin` does. If an earlier attempt has recorded a side effect with
     /// another name at this place, the attempt ends.
@@ -132,6 +134,26 @@ pub enum OperationOf<Name, Key, Value> {
         /// The secret's name.
         name: Name,
     },
+    /// Sets the limits of the side effect that follows. Before a call, they are for each side effect below it
+    /// that has none. This is not recorded. → `Done`.
+    LimitNext(StepLimits),
+    /// Says that undo calls follow, so that a cancel reaches neither the function nor its callees any more.
+    /// This is not recorded. → `Done`.
+    Shield,
+    /// Lists an undo call as failed, and then is a `Fence`. → `Done`.
+    NotUndone {
+        /// The function's name.
+        function: Name,
+        /// The function's input.
+        input: Value,
+        /// The beginning of its error. It has the limit of a key.
+        error: Key,
+    },
+    /// Ends this round of a root's function, which then begins anew. The attempt ends.
+    NextRound {
+        /// The input of the next round.
+        input: Value,
+    },
 }
 
 /// The outcome of an operation.
@@ -178,7 +200,9 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Call { input, .. }
             | Self::CallBegin { input, .. }
             | Self::Spawn { input, .. }
-            | Self::SpawnAt { input, .. } => Some(input),
+            | Self::SpawnAt { input, .. }
+            | Self::NotUndone { input, .. }
+            | Self::NextRound { input } => Some(input),
             Self::SideEffectDone { result } => Some(result),
             Self::Wait { request } => Some(request),
             Self::ReadMany { keys, .. } => Some(keys),
@@ -193,7 +217,9 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::Fence
             | Self::Now
             | Self::Random
-            | Self::Secret { .. } => None,
+            | Self::Secret { .. }
+            | Self::LimitNext(_)
+            | Self::Shield => None,
         }
     }
 
@@ -248,6 +274,14 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
                 prefix: to_key(prefix),
                 after: after.map(to_value),
             },
+            Self::LimitNext(limits) => OperationOf::LimitNext(limits),
+            Self::Shield => OperationOf::Shield,
+            Self::NotUndone { function, input, error } => OperationOf::NotUndone {
+                function: to_name(function),
+                input: to_value(input),
+                error: to_key(error),
+            },
+            Self::NextRound { input } => OperationOf::NextRound { input: to_value(input) },
         }
     }
 }
@@ -269,21 +303,12 @@ impl<'a> Operation<'a> {
             Self::Join { call } => to.0.u8(8).u64(call),
             Self::Spawn { function, input } => return to.call(9, function, input),
             Self::SideEffectBegin => to.0.u8(10),
-            Self::SideEffectDone { result } => {
-                to.0.u8(11);
-                return to.data(result);
-            }
+            Self::SideEffectDone { result } => return to.kind(11).data(result),
             Self::Fence => to.0.u8(12),
             Self::Now => to.0.u8(13),
             Self::Random => to.0.u8(14),
-            Self::NamedEffectBegin { name } => {
-                to.0.u8(15);
-                return to.key(name);
-            }
-            Self::Wait { request } => {
-                to.0.u8(16);
-                return to.data(request);
-            }
+            Self::NamedEffectBegin { name } => return to.kind(15).key(name),
+            Self::Wait { request } => return to.kind(16).data(request),
             Self::SpawnAt { function, input, at_ns } => {
                 to.call(17, function, input)?;
                 to.0.u64(at_ns)
@@ -292,15 +317,20 @@ impl<'a> Operation<'a> {
             Self::Scan { table, prefix, after } => {
                 return encode_object(to, 19, table, prefix, after);
             }
-            Self::Secret { name } => {
-                to.0.u8(20);
-                return to.table(name);
-            }
+            Self::Secret { name } => return to.kind(20).table(name),
             Self::ReadMany { table, keys } => {
-                to.0.u8(21);
-                to.table(table)?;
+                to.kind(21).table(table)?;
                 return to.data(keys);
             }
+            Self::LimitNext(StepLimits { max_attempts, retry_for_ms, timeout_ms }) => {
+                to.0.u8(22).u32(max_attempts).u64(retry_for_ms).u64(timeout_ms)
+            }
+            Self::Shield => to.0.u8(23),
+            Self::NotUndone { function, input, error } => {
+                to.call(24, function, input)?;
+                return to.key(error);
+            }
+            Self::NextRound { input } => return to.kind(25).data(input),
         };
         Ok(())
     }
@@ -340,6 +370,18 @@ impl<'a> Operation<'a> {
             }
             20 => Self::Secret { name: from.table()? },
             21 => Self::ReadMany { table: from.table()?, keys: from.data()? },
+            22 => Self::LimitNext(StepLimits {
+                max_attempts: from.0.u32()?,
+                retry_for_ms: from.0.u64()?,
+                timeout_ms: from.0.u64()?,
+            }),
+            23 => Self::Shield,
+            24 => Self::NotUndone {
+                function: from.function()?,
+                input: from.data()?,
+                error: from.key()?,
+            },
+            25 => Self::NextRound { input: from.data()? },
             other => return from.invalid_value(other),
         })
     }

@@ -7,6 +7,7 @@
 
 mod crashes;
 mod declarations;
+mod effects;
 mod journal;
 mod launch;
 mod operations;
@@ -20,10 +21,6 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 
-pub use journal::Journal;
-pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
-pub use operations::OwnedOutcome;
-
 use self::crashes::Trial;
 use self::declarations::Declarations;
 use self::journal::{Entry, Kept};
@@ -31,14 +28,18 @@ use self::operations::{OwnedOperation, copy_operation, describe, send};
 use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
 use crate::message::{Data, EndReason, Finish, Invoke, Level, Operation, Request};
+use crate::tries::StepLimits;
 use crate::{Doorbell, RingError};
+pub use journal::Journal;
+pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
+pub use operations::OwnedOutcome;
 
 /// How an instance ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Ended {
     /// The function returned this.
     Returned(Vec<u8>),
-    /// The function returned an error.
+    /// The function returned an error. If the call is in doubt, the error ends with `(in doubt)`.
     Failed(Vec<u8>),
 }
 
@@ -161,6 +162,8 @@ struct Instance {
     id: u128,
     function: String,
     input: Vec<u8>,
+    /// How often the function has begun anew.
+    round: u64,
 }
 
 /// One attempt under way.
@@ -171,8 +174,12 @@ struct Attempt<'a> {
     depth: usize,
     /// Whether the function, or one that waits for it, is declared `read_only`.
     is_read_only: bool,
-    /// The encoded request of the wait that has ended the attempt.
-    waits_for: Option<Vec<u8>>,
+    /// Set if a wait or the next round has ended the attempt.
+    early_end: Option<AttemptEnd>,
+    /// The limits for side effects without any of their own.
+    inherited_limits: StepLimits,
+    /// The limits that the function has set for its next operation.
+    next_limits: StepLimits,
     transaction: Option<Transaction>,
     /// Whether the attempt was interrupted.
     is_over: bool,
@@ -219,6 +226,8 @@ struct Caller<'a> {
     is_read_only: bool,
     /// The transaction in which the instance takes part.
     transaction: Option<&'a mut Transaction>,
+    /// The limits for side effects without any of their own.
+    limits: StepLimits,
 }
 
 /// How the attempts of an instance have ended.
@@ -226,18 +235,22 @@ enum Run {
     Ended(Ended),
     /// The function waits. This is its encoded request.
     Waits(Vec<u8>),
+    /// The function begins anew with this input.
+    NextRound(Vec<u8>),
 }
 
 /// How an attempt has ended.
 enum AttemptEnd {
     /// The function waits.
     Waits(Vec<u8>),
+    /// The function begins anew with this input.
+    NextRound(Vec<u8>),
     /// The function has a result.
     Ended(Ended),
     /// The engine has interrupted the attempt.
     Unwound,
-    /// The function asks for another attempt. The text says why.
-    Retry(String),
+    /// The function asks for another attempt, after this many ms.
+    Retry { why: String, after_ms: u64 },
     /// The attempt has failed, and its worker is not used again. The text says why.
     Failed(String),
 }
@@ -339,26 +352,29 @@ impl FakeEngine {
         journal: &mut Journal,
         mut caller: Caller<'_>,
     ) -> Result<Run, FakeError> {
-        let mut last_failure = String::new();
-        for attempt in 1..=ATTEMPTS_MAX {
-            self.attempts += 1;
+        let (mut number, mut counted, mut last_failure) = (0, 0, String::new());
+        while counted < ATTEMPTS_MAX {
+            (number, self.attempts) = (number + 1, self.attempts + 1);
             let mut worker = self.worker()?;
-            match self.attempt(&mut worker, instance, attempt, journal, &mut caller)? {
-                AttemptEnd::Ended(ended) => {
-                    self.idle.push(worker);
-                    return Ok(Run::Ended(ended));
-                }
-                AttemptEnd::Waits(request) => {
-                    self.idle.push(worker);
-                    return Ok(Run::Waits(request));
-                }
-                AttemptEnd::Unwound => self.idle.push(worker),
-                AttemptEnd::Retry(why) => {
-                    self.idle.push(worker);
-                    last_failure = why;
-                }
-                AttemptEnd::Failed(why) => last_failure = why,
+            let end = self.attempt(&mut worker, instance, number, journal, &mut caller)?;
+            if !matches!(end, AttemptEnd::Failed(_)) {
+                self.idle.push(worker);
             }
+
+            let (why, after_ms) = match end {
+                AttemptEnd::Ended(ended) => return Ok(Run::Ended(ended)),
+                AttemptEnd::Waits(request) => return Ok(Run::Waits(request)),
+                AttemptEnd::NextRound(input) => return Ok(Run::NextRound(input)),
+                AttemptEnd::Unwound => {
+                    journal.effect.forget_try();
+                    counted += 1;
+                    continue;
+                }
+                AttemptEnd::Retry { why, after_ms } => (why, after_ms),
+                AttemptEnd::Failed(why) => (why, 0),
+            };
+            counted += u32::from(!self.pause_after_try(&mut journal.effect, &why, after_ms));
+            last_failure = why;
         }
         Err(FakeError::Parked { attempts: ATTEMPTS_MAX, text: last_failure })
     }
@@ -407,7 +423,9 @@ impl FakeEngine {
             instance,
             depth: caller.depth,
             is_read_only: caller.is_read_only || declared.is_read_only,
-            waits_for: None,
+            early_end: None,
+            inherited_limits: caller.limits,
+            next_limits: StepLimits::NONE,
             transaction,
             is_over: false,
             operations: 0,
@@ -439,7 +457,7 @@ impl FakeEngine {
             (Some(open), ..) => self.last_instance = open.last_instance,
             (None, ..) => {}
         }
-        Ok(attempt.waits_for.map_or(end_of_attempt, AttemptEnd::Waits))
+        Ok(attempt.early_end.unwrap_or(end_of_attempt))
     }
 
     /// Waits for a message of the worker, or for some time.
@@ -470,8 +488,9 @@ impl FakeEngine {
                 AttemptEnd::Ended(_) if self.crashes_now() => AttemptEnd::Unwound,
                 AttemptEnd::Ended(ended) => AttemptEnd::Ended(attempt.end(ended)?),
                 end @ (AttemptEnd::Waits(_)
+                | AttemptEnd::NextRound(_)
                 | AttemptEnd::Unwound
-                | AttemptEnd::Retry(_)
+                | AttemptEnd::Retry { .. }
                 | AttemptEnd::Failed(_)) => end,
             })),
             Request::Ask { id, operation } => {
@@ -508,8 +527,11 @@ impl FakeEngine {
             return Ok(first.map_or(OwnedOutcome::Done, OwnedOutcome::Value));
         }
 
-        // A secret has no entry, so each attempt gets its present value.
-        if matches!(operation, OwnedOperation::Secret { .. }) {
+        // These have no entry. So each attempt gets the present value of a secret.
+        if matches!(
+            operation,
+            OwnedOperation::Secret { .. } | OwnedOperation::LimitNext(_) | OwnedOperation::Shield
+        ) {
             return self.execute(attempt, operation);
         }
 
@@ -520,6 +542,7 @@ impl FakeEngine {
                 return Err(FakeError::NotDeterministic { index, recorded, now: description });
             }
             let outcome = entry.outcome.clone();
+            attempt.next_limits = StepLimits::NONE;
             if let OwnedOperation::Join { call } = operation {
                 attempt.journal.join(call);
             }
@@ -528,6 +551,7 @@ impl FakeEngine {
 
         let kept = Kept::of(&operation, attempt.transaction.is_some());
         let outcome = self.execute(attempt, operation)?;
+        attempt.next_limits = StepLimits::NONE;
         if attempt.is_over {
             return Ok(outcome);
         }
@@ -558,7 +582,7 @@ fn handle_finish(worker: &mut Worker, finish: Finish<'_>) -> Result<AttemptEnd, 
         Finish::Failed(data) => AttemptEnd::Ended(Ended::Failed(copy(data)?)),
         Finish::Unwound => AttemptEnd::Unwound,
         Finish::Crashed { text } => AttemptEnd::Failed(text.to_owned()),
-        Finish::Retry { text, .. } => AttemptEnd::Retry(text.to_owned()),
+        Finish::Retry { text, after_ms } => AttemptEnd::Retry { why: text.to_owned(), after_ms },
     })
 }
 

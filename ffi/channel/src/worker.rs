@@ -386,6 +386,12 @@ impl Sender {
         self.hub.takes_effect_names
     }
 
+    /// Whether the engine knows the operations from [`Operation::LimitNext`] on.
+    #[must_use]
+    pub fn knows_step_limits(&self) -> bool {
+        self.hub.knows_step_limits
+    }
+
     /// Sends an operation. Returns the id of its answer.
     pub fn ask(&self, operation: &Operation<'_>) -> Result<u64, WorkerError> {
         self.hub.ask(self.slot, operation)

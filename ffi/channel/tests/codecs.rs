@@ -4,6 +4,7 @@ use halfmoon_channel::limits::{
     ENTRY_MAX_BYTES, FUNCTION_NAME_MAX_BYTES, INLINE_MAX_BYTES, KEY_MAX_BYTES,
     TABLE_NAME_MAX_BYTES, TEXT_MAX_BYTES,
 };
+use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{
     Buffer, Data, EndReason, Finish, Invoke, Level, Operation, Outcome, Refusal, Request, ToWorker,
 };
@@ -93,6 +94,10 @@ impl Parts {
             Operation::Now,
             Operation::Random,
             Operation::Secret { name: "key" },
+            Operation::LimitNext(StepLimits { max_attempts: 3, retry_for_ms: 4, timeout_ms: 5 }),
+            Operation::Shield,
+            Operation::NotUndone { function: "refund", input: Data::Inline(b"in"), error: b"no" },
+            Operation::NextRound { input: Data::Inline(b"in") },
             Operation::ReadMany { table, keys: self.data() },
         ];
 

@@ -89,7 +89,7 @@ impl Postgres {
     /// - [`Error::App`](halfmoon::Error::App): the transaction has not happened, and never will. `body` has
     ///   returned an error, or the database has refused its data.
     /// - Any other error: the transaction may have happened. Pass the error on, so that the next attempt
-    ///   finds out.
+    ///   finds out. After [`Error::InDoubt`](halfmoon::Error::InDoubt), none does.
     pub fn transaction<T: Serialize + DeserializeOwned>(
         &self,
         ctx: &mut Ctx,
@@ -132,7 +132,7 @@ impl Postgres {
         needs: Needs<'_>,
         mut body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        let prepare = self.preparation(ctx.attempt(), ctx.time_limit());
+        let prepare = self.preparation(ctx.attempt());
         let body = async |sql: &mut AsyncSql<'_>| {
             outcome::of_value(&tokio::task::block_in_place(|| body(&mut Sql::new(sql)))?)
         };
@@ -147,7 +147,7 @@ impl Postgres {
         needs: Needs<'_>,
         mut body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        let prepare = self.preparation(ctx.attempt(), ctx.time_limit());
+        let prepare = self.preparation(ctx.attempt());
         let body = async |sql: &mut AsyncSql<'_>| outcome::of_value(&body(sql).await?);
 
         let run = async |(job, early): Prepared| Box::pin(job.run(early, body)).await;
@@ -155,13 +155,9 @@ impl Postgres {
     }
 
     /// What happens before the engine has said whether the transaction has to run.
-    fn preparation(
-        self,
-        attempt: u32,
-        of_attempt: Option<Duration>,
-    ) -> impl FnOnce(Given) -> Prepared {
-        move |Given { secret, stamp, is_first }| {
-            let (pool, limit) = (Pool::of(&self, secret.bytes()), time_limit(of_attempt));
+    fn preparation(self, attempt: u32) -> impl FnOnce(Given) -> Prepared {
+        move |Given { secret, stamp, is_first, time_limit: of_try }| {
+            let (pool, limit) = (Pool::of(&self, secret.bytes()), time_limit(of_try));
             let step = stamp.map(|(id, now_ns)| Step::new(id, now_ns));
             let job = Job { database: self, pool, step, limit, attempt };
             let early = is_first.then(|| job.begin_early()).flatten();
@@ -172,10 +168,10 @@ impl Postgres {
 
 type Prepared = (Job, Option<Early>);
 
-/// How long a step may take. That is a little less than its attempt may, so that the error usually names the
+/// How long a step may take. That is a little less than its try may, so that the error usually names the
 /// database, and the engine need not end the worker.
-fn time_limit(of_attempt: Option<Duration>) -> Duration {
-    of_attempt.unwrap_or(Duration::from_millis(TIMEOUT_MAX_MS)) * 9 / 10
+fn time_limit(of_try: Option<Duration>) -> Duration {
+    of_try.unwrap_or(Duration::from_millis(TIMEOUT_MAX_MS)) * 9 / 10
 }
 
 /// Doctests compile the examples of the manual.

@@ -1,5 +1,6 @@
 //! The *outcome* of a step, in the database and in the log: `+` and a value as JSON, or `-` and an error.
 
+use halfmoon::embed::ErrorKind;
 use halfmoon::limits::VALUE_MAX_BYTES;
 use halfmoon::{Error, Result};
 use serde::Serialize;
@@ -32,7 +33,10 @@ pub(crate) fn of_error(error: &[u8]) -> Vec<u8> {
 /// A value that does not parse is not a failure of the step, because its transaction has committed.
 pub(crate) fn parse<T: DeserializeOwned>(outcome: &[u8]) -> Result<T> {
     match outcome {
-        [ERROR, error @ ..] => Err(Error::app_bytes(error.to_vec())),
+        [ERROR, error @ ..] => Err(match ErrorKind::split(error) {
+            (error, ErrorKind::Expected) => Error::Expected(error.to_vec()),
+            (error, _) => Error::app_bytes(error.to_vec()),
+        }),
         [VALUE, value @ ..] => serde_json::from_slice(value).map_err(|why| {
             Error::retry(format!("a SQL step has happened, but its result has another type: {why}"))
         }),

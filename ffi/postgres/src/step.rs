@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use halfmoon::embed::ErrorKind;
 use halfmoon::{Error, Result, Uuid};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
@@ -313,7 +314,10 @@ fn judge(returned: Result<Vec<u8>>, failure: Option<Failure>) -> Result<Vec<u8>,
         (Err(error @ (Error::Retry { .. } | Error::Ended(_) | Error::Channel(_))), _) => {
             Err(Stop::Ended(error))
         }
-        (Err(Error::App(error)), _) => Err(Failure::Refused(error).into()),
+        (Err(Error::App(error)), _) => Err(Failure::Refused(ErrorKind::Plain.mark(error)).into()),
+        (Err(Error::Expected(error)), _) => {
+            Err(Failure::Refused(ErrorKind::Expected.mark(error)).into())
+        }
         (Err(error), _) => Err(Failure::Refused(error.to_string().into_bytes()).into()),
     }
 }

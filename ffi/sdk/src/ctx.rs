@@ -63,7 +63,8 @@ impl Ctx {
         self.ops.attempt
     }
 
-    /// The time that this attempt may take in all; `None` if it has no limit.
+    /// The time that the function may take, anew after each side effect, wait or call; `None` if it has no
+    /// limit.
     #[must_use]
     pub const fn time_limit(&self) -> Option<Duration> {
         self.ops.time_limit
@@ -92,7 +93,8 @@ impl AsyncCtx {
         self.ops.attempt
     }
 
-    /// The time that this attempt may take in all; `None` if it has no limit.
+    /// The time that the function may take, anew after each side effect, wait or call; `None` if it has no
+    /// limit.
     #[must_use]
     pub const fn time_limit(&self) -> Option<Duration> {
         self.ops.time_limit

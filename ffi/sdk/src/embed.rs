@@ -9,9 +9,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
+pub use halfmoon_channel::{ErrorKind, WorkerError, WorkerSide, connect_from_env};
 use halfmoon_channel::{Incoming, Invocation, RunsAs, Slot, TaskSide, webhook};
-pub use halfmoon_channel::{WorkerError, WorkerSide, connect_from_env};
 
 use crate::app::Handler;
 use crate::link::{Link, Port};
@@ -152,6 +153,12 @@ impl Runner {
     /// Tells the engine what the function has returned.
     pub async fn finish(&mut self, returned: Result<Vec<u8>>) -> Result<(), WorkerError> {
         conclude(&mut self.ctx.ops, Ok(returned)).await.map(drop)
+    }
+
+    /// The time that the next side effect may take.
+    #[must_use]
+    pub fn time_limit_of_next(&self) -> Option<Duration> {
+        self.ctx.ops.time_limit_of_next()
     }
 
     /// Begins a side effect. Returns its result if that is recorded already.

@@ -15,6 +15,17 @@ pub enum Error {
     /// An error that the function itself has made: any bytes, usually a text.
     #[error("{}", String::from_utf8_lossy(.0))]
     App(Vec<u8>),
+    /// The same, if it is a normal end of the function. [`Error::expected`] makes this error.
+    #[error("{}", String::from_utf8_lossy(.0))]
+    Expected(Vec<u8>),
+    /// A side effect has reached its [limits](crate::Limits), here or in a callee. It is not sent again, and
+    /// may have happened. Later operations work as usual. If the function fails after this, its call ends *in
+    /// doubt*, unless its error is [expected](Error::expected).
+    #[error("{0}")]
+    InDoubt(String),
+    /// The function begins anew with this input. [`Error::next_round`] makes this.
+    #[error("the function goes on in its next round")]
+    NextRound(Vec<u8>),
     /// A function that was called returned an error.
     #[error("{function}: {}", String::from_utf8_lossy(.error))]
     Callee {
@@ -55,8 +66,9 @@ pub enum Error {
         /// The least time until the next attempt; `None` lets the engine choose.
         after: Option<Duration>,
     },
-    /// Somebody has cancelled the call. Only a wait returns this, and only once. Later operations work as
-    /// usual, so the function can clean up.
+    /// Somebody has cancelled the call. A wait, a side effect or a call returns this, and only once. Later
+    /// operations work as usual, so the function can clean up. A side effect that returns it may have
+    /// happened.
     #[error("the call was cancelled")]
     Cancelled,
     /// The attempt is over. Return from the function.
@@ -77,6 +89,21 @@ impl Error {
     #[must_use]
     pub const fn app_bytes(bytes: Vec<u8>) -> Self {
         Self::App(bytes)
+    }
+
+    /// The function's own error, if that is a normal end, such as a hold that has expired. The undo calls are
+    /// made, and the caller gets the error. But the call is not listed as failed, and no alarm counts it. A
+    /// caller that passes the error on ends in the same way.
+    pub fn expected(text: impl fmt::Display) -> Self {
+        Self::Expected(text.to_string().into_bytes())
+    }
+
+    /// Ends this round of a loop. The function then begins anew with `input`, under the same id, in the
+    /// version that is deployed by then. So the loop has no history that grows. As after a result, its
+    /// children are joined first, and its undo calls are dropped. The function has to be declared to
+    /// [wait](crate::Function::waits).
+    pub fn next_round(input: impl Into<Vec<u8>>) -> Self {
+        Self::NextRound(input.into())
     }
 
     /// Asks for another attempt later, for example because a service is down or a lock is taken. When the
@@ -103,6 +130,9 @@ impl Error {
             | Self::Ended(_)
             | Self::Channel(_) => true,
             Self::App(_)
+            | Self::Expected(_)
+            | Self::InDoubt(_)
+            | Self::NextRound(_)
             | Self::Callee { .. }
             | Self::Refused { .. }
             | Self::TooLong(_)
@@ -115,8 +145,10 @@ impl Error {
     /// The error as the function's caller gets it.
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {
-            Self::App(bytes) => bytes,
+            Self::App(bytes) | Self::Expected(bytes) => bytes,
             other @ (Self::Callee { .. }
+            | Self::InDoubt(_)
+            | Self::NextRound(_)
             | Self::Refused { .. }
             | Self::TooLong(_)
             | Self::Form { .. }

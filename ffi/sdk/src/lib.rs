@@ -39,6 +39,8 @@
 //! - `Ok(bytes)` is the function's result, and is recorded.
 //! - An error of its own ([`Error::app`]), or one that an operation returned and the function passed on, is
 //!   also a *result*. It is recorded, the caller gets it, and the function is not attempted again.
+//! - [`Error::expected`] is such an error, too, but no reason for an alarm. [`Error::InDoubt`] says that a
+//!   side effect has reached its [`Limits`], and may have happened.
 //! - [`Error::retry`] says that the function cannot go on now. Nothing is recorded, and the function is
 //!   attempted again later.
 //! - After a panic, a crashed process or a timeout, this *attempt* has failed. The engine makes further ones,
@@ -87,6 +89,7 @@ pub use json::json_async;
 #[cfg(feature = "json")]
 pub use json_table::JsonTable;
 pub use ops::calls::Pending;
+pub use ops::limits::Limits;
 pub use ops::outside::Uuid;
 pub use ops::secrets::Secret;
 #[cfg(feature = "async")]
@@ -111,6 +114,8 @@ mod pages {
     #[doc = include_str!("../../../docs/waiting.md")]
     struct Waiting;
 
+    #[doc = include_str!("../../../docs/providers.md")]
+    struct Providers;
     #[doc = include_str!("../../../docs/external-tables.md")]
     struct ExternalTables;
 

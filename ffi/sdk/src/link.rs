@@ -174,6 +174,11 @@ impl Link {
         self.takes_effect_names()
     }
 
+    /// Whether the engine knows limits of steps, and all that came with them.
+    pub(crate) fn knows_step_limits(&self) -> bool {
+        self.port.sender().knows_step_limits()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }

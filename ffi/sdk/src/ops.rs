@@ -17,6 +17,8 @@ pub(crate) mod calls;
 mod children;
 #[cfg(feature = "async")]
 pub(crate) mod databases;
+mod errors;
+pub(crate) mod limits;
 mod objects;
 pub(crate) mod outside;
 mod scans;
@@ -29,7 +31,7 @@ use std::time::Duration;
 use halfmoon_channel::{Answer, Operation, Refusal};
 
 use crate::link::Link;
-use crate::{Error, Function, Result};
+use crate::{Error, Function, Limits, Result};
 
 /// One attempt of an invocation.
 pub(crate) struct Ops {
@@ -52,7 +54,11 @@ pub(crate) struct Ops {
     /// Whether this attempt has begun a side effect.
     has_begun_effect: bool,
     /// The calls to make if the function fails, in the order in which they were noted.
-    undos: Vec<waits::Undo>,
+    undos: Vec<errors::Undo>,
+    /// The limits that the function has set for its next side effect or call.
+    next_limits: Limits,
+    /// What decides the kind of the function's error.
+    met: errors::Met,
 }
 
 impl Ops {
@@ -69,6 +75,8 @@ impl Ops {
             effect_name: None,
             has_begun_effect: false,
             undos: Vec::new(),
+            next_limits: Limits::new(),
+            met: errors::Met::NOTHING,
         }
     }
 
@@ -82,6 +90,8 @@ impl Ops {
         self.effect_name = None;
         self.has_begun_effect = false;
         self.undos.clear();
+        self.next_limits = Limits::new();
+        self.met = errors::Met::NOTHING;
     }
 
     /// Takes over the settings of the function that is about to run.
@@ -109,6 +119,15 @@ impl Ops {
             code: Refusal::NotAllowed,
             text: format!("this engine is too old for {what}"),
         })
+    }
+
+    /// Ends the attempt if the engine does not know limits of steps yet. The next attempt may run on one that
+    /// does.
+    fn need_new_engine(&mut self, what: &str) -> Result<()> {
+        if self.link.knows_step_limits() {
+            return Ok(());
+        }
+        Err(self.link.end_with(Error::retry(format!("this engine is too old for {what}"))))
     }
 
     /// Waits for the answer to an operation without a result.

@@ -222,19 +222,16 @@ pub(crate) async fn conclude(
     outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
     settle(ops).await?;
-    let outcome = match outcome {
-        Ok(returned) if ops.waits => Ok(Box::pin(ops.join_children(returned)).await),
-        other => other,
+    let returned = match outcome {
+        Ok(Ok(result)) if ops.waits => match Box::pin(ops.join_children(Ok(result))).await {
+            Err(error) => Err(Box::pin(ops.fail(error)).await),
+            joined => joined,
+        },
+        Ok(Ok(result)) => Ok(result),
+        Ok(Err(error)) => Err(Box::pin(ops.end_with_error(error)).await),
+        Err(panic) => return ops.link.crashed(&panic).map(|()| Some(panic)),
     };
-
-    match outcome {
-        Ok(Err(error)) if !error.is_of_attempt() => {
-            let error = ops.undo_all().await.err().unwrap_or(error);
-            ops.link.finish(Err(error)).await.map(|()| None)
-        }
-        Ok(returned) => ops.link.finish(returned).await.map(|()| None),
-        Err(panic) => ops.link.crashed(&panic).map(|()| Some(panic)),
-    }
+    ops.link.finish(returned).await.map(|()| None)
 }
 
 /// Waits for everything that is under way. Only a broken channel is an error here. If the attempt is over,

@@ -67,6 +67,8 @@ pub(crate) enum Task {
     Order,
     /// The program fails if it finds anything wrong.
     ChecksItself,
+    /// Likewise, and it may be cancelled at any moment.
+    Saga,
 }
 
 /// All requests to functions, and the replies.
@@ -137,7 +139,7 @@ pub(crate) fn decode(bytes: &[u8]) -> Vec<i64> {
 impl Task {
     /// Whether the root is likely to be suspended.
     pub(crate) const fn is_patient(self) -> bool {
-        matches!(self, Self::Sleeper { .. } | Self::Order | Self::ChecksItself)
+        matches!(self, Self::Sleeper { .. } | Self::Order | Self::ChecksItself | Self::Saga)
     }
 
     /// For a `Delegate`, returns the root that it has started, and the task of that root. `reply` is the
@@ -425,7 +427,7 @@ impl Ledger {
                     self.report(READS_OWN_WRITE, format!("{root} finds {value} in its promise"));
                 }
             }
-            (Task::ChecksItself, [_, ..])
+            (Task::ChecksItself | Task::Saga, [_, ..])
             | (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
             | (Task::Increment { .. }, [_]) => {}
             _ => self.report(ONE_REPLY, format!("{root} is told {reply:?}, which makes no sense")),

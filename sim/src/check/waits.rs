@@ -18,6 +18,10 @@ use halfmoon_wire::{InstanceId, RecordRef};
 /// The watched table of promises. The key of a root's promise is the root's id.
 pub(crate) const PROMISES: &str = "promises";
 
+/// The function that may be told of a cancel at a side effect, and may move.
+pub(crate) const SAGA: &str = "saga";
+/// The error of its callee, if the payment is given up.
+pub(crate) const NOT_PAID: &str = "it is not paid";
 /// The error of the only roots that are meant to fail.
 pub(crate) const AS_PLANNED: &str = "it fails as planned";
 
@@ -61,6 +65,8 @@ struct Root {
     rest: Option<State>,
     /// Whether the log has a request to cancel the root at a wait.
     is_asked: bool,
+    /// Whether the root is a saga. That checks by itself how it is told.
+    is_saga: bool,
     waits: Vec<Logged>,
 }
 
@@ -136,6 +142,9 @@ impl WaitLedger {
     pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
         let id = entry.instance;
         let rest = self.note_writes(entry)?;
+        if entry.init.as_ref().is_some_and(|init| init.function.name() == SAGA) {
+            self.roots.entry(id).or_default().is_saga = true;
+        }
         let is_suspended = self.roots.get(&id).is_some_and(|root| root.rest.is_some());
         // An engine that has yet to learn of the Suspend may announce itself as a rival, in vain.
         if is_suspended != entry.body.is_wake() && entry.body != Body::Rival {
@@ -156,14 +165,15 @@ impl WaitLedger {
             } else {
                 "".into()
             };
-            if error != AS_PLANNED || rest != Some(State::Failed) {
+            if !error.starts_with(NOT_PAID) && (error != AS_PLANNED || rest != Some(State::Failed))
+            {
                 return Err((FAILS_AS_PLANNED, format!("{id} fails, and is {rest:?}: {error}")));
             }
         } else if let Some(state) = rest {
             *self.suspensions.entry(state).or_default() += 1;
             let root = self.roots.entry(id).or_default();
             root.rest = rest;
-            if state == State::Waiting && root.is_asked && !root.was_told() {
+            if state == State::Waiting && root.is_asked && !root.was_told() && !root.is_saga {
                 return Err((CANCEL_TOLD, format!("{id} waits, and was not told")));
             }
         } else if entry.body.is_wake() {

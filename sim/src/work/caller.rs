@@ -18,6 +18,7 @@ use halfmoon_wire::wait::Request;
 use halfmoon_wire::{InstanceId, many};
 
 use super::programs::decode_number;
+use super::sagas::Provider;
 use crate::time::MILLI;
 
 /// The error of an attempt that does not get a secret.
@@ -32,6 +33,7 @@ pub(super) struct Caller {
     executor: Executor,
     most_tries: MostTries,
     gate: Gate,
+    provider: Rc<Provider>,
     /// The id of the next operation.
     next_id: Cell<u64>,
     /// Operations that the worker has not sent to the engine yet.
@@ -54,6 +56,8 @@ pub(super) enum Stopped {
     AttemptEnded,
     /// The program lacks something, and asks for another attempt after a long pause.
     Retry(String),
+    /// The same, after the usual pause.
+    RetrySoon(String),
     /// Something has happened that never should.
     Failed(String),
 }
@@ -86,7 +90,7 @@ pub(super) fn copy_answer(outcome: &Outcome<'_>) -> Answer {
 }
 
 /// Returns the reason for a program to stop after an answer that it did not expect.
-fn unexpected(answer: Answer) -> Stopped {
+pub(super) fn unexpected(answer: Answer) -> Stopped {
     match answer {
         Answer::Ended(_) => Stopped::AttemptEnded,
         Answer::CalleeFailed(error) => {
@@ -103,6 +107,7 @@ impl Caller {
         executor: Executor,
         most_tries: MostTries,
         gate: Gate,
+        provider: Rc<Provider>,
     ) -> Self {
         Self {
             instance,
@@ -110,6 +115,7 @@ impl Caller {
             executor,
             most_tries,
             gate,
+            provider,
             next_id: Cell::new(1),
             asked: RefCell::default(),
             answers: RefCell::default(),
@@ -137,6 +143,18 @@ impl Caller {
 
     pub(super) fn most_tries(&self) -> &MostTries {
         &self.most_tries
+    }
+
+    pub(super) fn provider(&self) -> &Provider {
+        &self.provider
+    }
+
+    /// Random bytes, the same in every attempt.
+    pub(super) async fn draw(&self) -> ProgramResult<[u8; 32]> {
+        match self.ask(Operation::Random).await? {
+            Answer::Draw(bytes) => Ok(bytes),
+            other => Err(unexpected(other)),
+        }
     }
 
     pub(super) async fn sleep(&self, ns: u64) {
@@ -326,7 +344,7 @@ impl Caller {
     }
 
     /// Asks for an operation that has no result.
-    async fn ask_without_result(&self, operation: Operation) -> ProgramResult<()> {
+    pub(super) async fn ask_without_result(&self, operation: Operation) -> ProgramResult<()> {
         match self.ask(operation).await? {
             Answer::Done => Ok(()),
             other => Err(unexpected(other)),
@@ -334,7 +352,7 @@ impl Caller {
     }
 
     /// Asks for an operation, and waits for the answer.
-    async fn ask(&self, operation: Operation) -> ProgramResult<Answer> {
+    pub(super) async fn ask(&self, operation: Operation) -> ProgramResult<Answer> {
         let id = self.next_id.get();
         self.next_id.set(id + 1);
         self.asked.borrow_mut().push_back(Message::Ask(id, operation));

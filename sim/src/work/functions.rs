@@ -20,7 +20,7 @@ use halfmoon_roots::command::{
 };
 use halfmoon_roots::secrets::Change;
 use halfmoon_roots::stores::StoreParts;
-use halfmoon_roots::{AWAKE_MAX, Engine, Parts, Scratch, carry_out};
+use halfmoon_roots::{AWAKE_MAX, Engine, MOVE_AFTER_NS, Parts, Scratch, carry_out};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{InstanceId, SeqNum};
@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 
 use super::caller::MostTries;
 use super::programs::{self, BANK, OWN_TABLES, Program};
+use super::sagas::Provider;
 use super::store::{Connections, Database};
 use super::workers::Workers;
 use crate::check::Judge;
@@ -136,6 +137,7 @@ pub(crate) struct FunctionWork {
     most_tries: MostTries,
     /// A client closes the [gate](super::caller::Gate) by a clone of this.
     gate: Rc<()>,
+    provider: Rc<Provider>,
     /// How many times an engine has begun to check what is stored at the end.
     checks: Cell<usize>,
     is_verified: Cell<bool>,
@@ -179,6 +181,7 @@ impl FunctionWork {
             clients: Rc::new(()),
             most_tries: MostTries::default(),
             gate: Rc::new(()),
+            provider: Rc::default(),
             checks: Cell::new(0),
             is_verified: Cell::new(false),
         })
@@ -623,7 +626,8 @@ impl Work for FunctionWork {
         // The small cache has room for a few values only.
         let cache_bytes = [8 << 10, 1 << 20, 1 << 20][usize::from(seed[0]) % 3];
         let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
-        let workers = Workers::new(process.clone(), self.judge.clone(), most_tries, gate, random);
+        let (judge, provider) = (self.judge.clone(), Rc::clone(&self.provider));
+        let workers = Workers::new(process.clone(), judge, most_tries, gate, provider, random);
 
         let shared = self.shared.clone();
         let engine = Engine::new(Parts {
@@ -640,6 +644,7 @@ impl Work for FunctionWork {
             spans: None,
             versions_kept: 0,
             awake_max,
+            move_after_ns: [5 * MILLI, MOVE_AFTER_NS][usize::from(seed[1]) % 2],
             secrets_key: "07".repeat(32).parse().ok(),
             stores: self.stores(process),
         });

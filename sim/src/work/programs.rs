@@ -9,10 +9,11 @@ use halfmoon_roots::command::DeployBinary;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::caller::{Caller, Stopped};
-use super::{second_store, waits, webhook};
+use super::{sagas, second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
 use crate::check::schedule::{BEAT, RARE};
+use crate::check::waits::SAGA;
 use crate::time::MILLI;
 
 /// The accounts and counters that all roots share.
@@ -75,6 +76,10 @@ pub(super) enum Program {
     Postpone { ms: u8 },
     /// Sleeps for this many ms between two calls, and then starts a child or spawns a root.
     Founder { ms: u8, is_parent: bool },
+    /// Pays at a provider that fails, with this limit. 0 is none.
+    Saga { table: u8, max_attempts: u8, by_callee: bool },
+    /// Runs this many rounds after the first.
+    Loop { rounds: u8 },
     /// Writes a counter's value between two other writes, and pauses for this many ms after each part.
     Copier { table: u8, ms: u8 },
     /// Reads a secret of its own, and then sleeps for this many ms.
@@ -129,6 +134,8 @@ impl Program {
             Self::Copier { .. } => (DEFAULT_NAMESPACE, "copier"),
             Self::Keeper { is_strict: true, .. } => (DEFAULT_NAMESPACE, STRICT),
             Self::Keeper { .. } => (DEFAULT_NAMESPACE, "keeper"),
+            Self::Saga { .. } => (DEFAULT_NAMESPACE, SAGA),
+            Self::Loop { .. } => (DEFAULT_NAMESPACE, "loop"),
             Self::Occupier => (DEFAULT_NAMESPACE, "occupier"),
             Self::Relay => (DEFAULT_NAMESPACE, "relay"),
             Self::Put { .. } => (DEFAULT_NAMESPACE, PUT),
@@ -156,6 +163,10 @@ impl Program {
             Self::Parent { child_ms, ms } => vec![child_ms, ms],
             Self::Founder { ms, is_parent } => vec![ms, is_parent.into()],
             Self::Listener { pause } => vec![pause],
+            Self::Saga { table, max_attempts, by_callee } => {
+                vec![table, max_attempts, by_callee.into()]
+            }
+            Self::Loop { rounds } => vec![rounds, 0],
             Self::ReadObject { workflow: key, table } | Self::Put { table, key } => {
                 object_input(key, table)
             }
@@ -223,6 +234,10 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"founder","waits":true},
         {"name":"heir","waits":true},
         {"name":"probe"},
+        {"name":"saga","waits":true},
+        {"name":"pay"},
+        {"name":"refund"},
+        {"name":"loop","waits":true},
         {"name":"copier","batched":true},
         {"name":"later"},
         {"name":"keeper","waits":true},
@@ -368,6 +383,12 @@ pub(super) async fn run(
         ("probe", []) => vec![caller.version(), caller.instance().0 as i64],
         (BEAT, _) => waits::beat(&caller).await?,
         (RARE, _) => vec![],
+        (SAGA, [table, most, by_callee]) => {
+            sagas::saga(&caller, *table, *most, *by_callee == 1).await?
+        }
+        ("pay", [table, key @ ..]) => sagas::paying(&caller, *table, key).await?,
+        ("refund", _) => sagas::refund(&caller).await?,
+        ("loop", [left, done, last @ ..]) => sagas::looper(&caller, *left, *done, last).await?,
         ("keeper" | STRICT, [ms]) => waits::keeper(&caller, *ms).await?,
         ("occupier", []) => waits::occupier(&caller).await?,
         ("relay", []) => waits::relay(&caller).await?,

@@ -24,18 +24,18 @@ const LAST_TICK: i64 = 3;
 type ProgramResult<T> = Result<T, Stopped>;
 
 /// The waits of one root.
-struct Waits<'a> {
+pub(super) struct Waits<'a> {
     caller: &'a Caller,
     told: Vec<Told>,
 }
 
 impl<'a> Waits<'a> {
-    const fn of(caller: &'a Caller) -> Self {
+    pub(super) const fn of(caller: &'a Caller) -> Self {
         Self { caller, told: Vec::new() }
     }
 
     /// Waits for the root's own promise, or for this long. 0 ms is for ever.
-    async fn for_promise(&mut self, ms: u8) -> ProgramResult<Waited> {
+    pub(super) async fn for_promise(&mut self, ms: u8) -> ProgramResult<Waited> {
         let key = self.caller.instance().0.to_le_bytes();
         self.wait(Some(Until { table: PROMISES, key: &key, seen: digest(None) }), ms).await
     }
@@ -53,7 +53,7 @@ impl<'a> Waits<'a> {
         Ok(outcome)
     }
 
-    fn end(self, mut reply: Reply) -> Reply {
+    pub(super) fn end(self, mut reply: Reply) -> Reply {
         Told::append_all(&self.told, &mut reply);
         reply
     }

@@ -19,6 +19,7 @@ use halfmoon_registry::manifest::Version;
 
 use super::caller::{Answer, Caller, Gate, MostTries, Stopped, copy_answer};
 use super::programs;
+use super::sagas::Provider;
 use crate::check::Judge;
 use crate::host::engine::EngineProcess;
 use crate::random::Random;
@@ -50,6 +51,7 @@ pub(super) struct Workers {
     judge: Judge,
     most_tries: MostTries,
     gate: Gate,
+    provider: Rc<Provider>,
     random: RefCell<Random>,
     /// Binaries that were fetched.
     binaries: RefCell<BTreeSet<Version>>,
@@ -78,10 +80,11 @@ impl Workers {
         judge: Judge,
         most_tries: MostTries,
         gate: Gate,
+        provider: Rc<Provider>,
         random: Random,
     ) -> Rc<Self> {
         let (random, binaries) = (RefCell::new(random), RefCell::default());
-        Rc::new(Self { process, judge, most_tries, gate, random, binaries })
+        Rc::new(Self { process, judge, most_tries, gate, provider, random, binaries })
     }
 
     /// Fetches a binary when this engine runs it for the first time.
@@ -139,7 +142,7 @@ impl Host for Workers {
                 until_retry: Cell::new(until_retry),
                 running: RefCell::default(),
             };
-            Ok(Box::new(worker) as Box<dyn Worker>)
+            Ok(Rc::new(worker) as Rc<dyn Worker>)
         })
     }
 
@@ -158,10 +161,16 @@ impl SimWorker {
 
 impl Worker for SimWorker {
     fn invoke(&self, invocation: &Invocation<'_>) -> Result<(), WorkerLost> {
-        let Workers { process, most_tries, gate, .. } = &*self.workers;
+        let Workers { process, most_tries, gate, provider, .. } = &*self.workers;
         let (id, executor) = (invocation.instance, process.executor.clone());
-        let caller =
-            Rc::new(Caller::new(id, self.version, executor, most_tries.clone(), gate.clone()));
+        let caller = Rc::new(Caller::new(
+            id,
+            self.version,
+            executor,
+            most_tries.clone(),
+            gate.clone(),
+            Rc::clone(provider),
+        ));
         let (function, input) = (invocation.function.clone(), invocation.input.bytes().to_vec());
         let program = Box::pin(programs::run(Rc::clone(&caller), function, input));
         self.running.replace(Some(RunningProgram { caller, program }));
@@ -186,6 +195,7 @@ impl Worker for SimWorker {
                 Ok(result) => Finished::Returned(result.into()),
                 Err(Stopped::AttemptEnded) => Finished::Unwound,
                 Err(Stopped::Retry(why)) => Finished::Retry { why, after_ms: RETRY_AFTER_MS },
+                Err(Stopped::RetrySoon(why)) => Finished::Retry { why, after_ms: 0 },
                 Err(Stopped::Failed(why)) => Finished::Failed(why.into_bytes().into()),
             })));
         }

@@ -287,6 +287,24 @@ rules! {
     HeirSuspends,
     /// An engine attempts the run of another one without saying so.
     RivalUnannounced,
+    /// A rival sends a side effect, although another engine has its root.
+    RivalSendsEffect,
+    /// An attempt sends a side effect on a Try that an earlier attempt has appended.
+    SentWithoutOwnTry,
+    /// A root is suspended without the tries of its side effects.
+    TriesNotCarried,
+    /// A callee is attempted as often as its root may be.
+    CalleeLimitsIgnored,
+    /// A failed attempt ends at once, and with it the side effects of its other callees.
+    CalleesNotAwaited,
+    /// A cancelled call sends a side effect again that an earlier attempt may have sent.
+    CancelSendsAgain,
+    /// A cancel reaches an undo call.
+    UndoNotShielded,
+    /// A root moves to the end of the log without its side effects that run.
+    FlightDropped,
+    /// An heir takes its journals to be whole if the root waits for a pinned callee, whatever the others do.
+    OnePinIsEnough,
     /// A failed root is suspended without the journals of its callees.
     CalleeJournalsForgotten,
     /// A lane comes up with a node of another cluster whose certificate the same authority has signed.

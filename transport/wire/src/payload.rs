@@ -129,6 +129,8 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         | Body::Commit { .. }
         | Body::TooManyConflicts { .. }
         | Body::SideEffect { .. }
+        | Body::Try { .. }
+        | Body::GivenUp(_)
         | Body::Select { .. }
         | Body::Detached(_)
         | Body::Start { .. }
@@ -270,6 +272,8 @@ pub struct Lineage {
     pub spawns_at: Option<SeqNum>,
     /// The root's work was decided on at this position: by a request, or by the plan of a schedule.
     pub caused_at: Option<SeqNum>,
+    /// How often the function has begun anew, with another input.
+    pub round: u64,
 }
 
 /// An Init: the part of a record that begins a root.
@@ -370,6 +374,11 @@ pub enum Body {
     /// The result of a side effect, and the name that the function has given to the effect. Only a tree with
     /// a [`Seed`] records names.
     SideEffect { name: Option<Vec<u8>>, result: Stored },
+    /// The attempt that has appended this may send its side effect once. `at_ns` is the time of the
+    /// sequencer's clock. Since version [`LINEAGES`](crate::version::LINEAGES).
+    Try { at_ns: u64 },
+    /// A side effect has no result, and is not sent any more. Since the same version.
+    GivenUp(GivenUp),
     /// An empty step.
     Fence,
     /// The function has waited for the first of several calls to end, and `call` has ended first.
@@ -422,6 +431,15 @@ pub enum Body {
     Change { writes: Vec<(Object, Option<Stored>)> },
     /// An engine attempts the run `run`, which belongs to another engine.
     Rival,
+}
+
+/// What a function gets in place of the result of a side effect.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct GivenUp {
+    /// Whether the root is cancelled. Otherwise, the side effect has reached a limit.
+    pub is_cancelled: bool,
+    /// The error. It has at most [`KEY_MAX_BYTES`].
+    pub error: String,
 }
 
 /// The outcome of a wait.
@@ -594,6 +612,7 @@ impl Lineage {
                 out.seq(position);
             });
         }
+        out.u64(self.round);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
@@ -602,6 +621,7 @@ impl Lineage {
             declared_at: reader.option(Reader::seq)?,
             spawns_at: reader.option(Reader::seq)?,
             caused_at: reader.option(Reader::seq)?,
+            round: reader.u64()?,
         })
     }
 }
@@ -800,7 +820,7 @@ impl Body {
             Self::WriteIntent { .. } => "the start of a write",
             Self::WriteDone { .. } => "the end of a write",
             Self::Commit { .. } | Self::TooManyConflicts { .. } => "a transaction",
-            Self::SideEffect { .. } => "a side effect",
+            Self::SideEffect { .. } | Self::Try { .. } | Self::GivenUp(_) => "a side effect",
             Self::Fence => "a fence",
             Self::Select { .. } => "a wait for the first of several calls",
             Self::Detached(_) => "the start of a detached root",
@@ -836,6 +856,10 @@ impl Body {
             Self::TooManyConflicts { transaction } => drop(out.u8(6).u32(*transaction)),
             Self::SideEffect { name: None, result } => result.encode(out.u8(7)),
             Self::SideEffect { name: Some(name), result } => result.encode(out.u8(20).bytes(name)),
+            Self::Try { at_ns } => drop(out.u8(31).u64(*at_ns)),
+            Self::GivenUp(GivenUp { is_cancelled, error }) => {
+                out.u8(32).u8(u8::from(*is_cancelled)).text(error);
+            }
             Self::Fence => drop(out.u8(8)),
             Self::Select { call } => drop(out.u8(9).u32(*call)),
             Self::Detached(init) => init.encode(out.u8(10)),
@@ -938,8 +962,17 @@ impl Body {
             30 => Self::Batch { writes: take_writes(reader)? },
             27 => Self::Page { asked: reader.u64()?, page: Stored::decode(reader)? },
             28 => Self::Start { init: Init::decode(reader)?.into(), writes: take_writes(reader)? },
+            31 => Self::Try { at_ns: reader.u64()? },
+            32 => Self::GivenUp(GivenUp::decode(reader)?),
             other => return Err(reader.invalid_value(u64::from(other))),
         })
+    }
+}
+
+impl GivenUp {
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let is_cancelled = reader.flag()?;
+        Ok(Self { is_cancelled, error: reader.copied_text(KEY_MAX_BYTES, str::to_owned)? })
     }
 }
 

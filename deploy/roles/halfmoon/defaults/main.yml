@@ -23,7 +23,7 @@ halfmoon_pki: "{{ inventory_dir }}.pki"
 # The `halfmoon` program on the machine that runs Ansible. It makes certificates and tokens.
 halfmoon_command: halfmoon
 
-# The tokens that clients need, with their rights: invoke, resolve, deploy, publish, metrics, admin.
+# The tokens that clients need, with their rights: invoke, resolve, cancel, deploy, publish, metrics, admin.
 halfmoon_tokens:
   admin: [admin]
   deployer: [deploy, invoke]

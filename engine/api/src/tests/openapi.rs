@@ -8,7 +8,7 @@ use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Map, Value, json};
 
 use crate::ErrorCode::{
-    BadRequest, BodyTimeout, Cancelled, DeployRefused, Forbidden, FunctionFailed, GaveUp,
+    BadRequest, BodyTimeout, Cancelled, DeployRefused, Forbidden, FunctionFailed, GaveUp, InDoubt,
     InputGone, KeyReused, NeedsTls, NoSuchPath, NotFailed, NotParked, Overloaded, Parked,
     ResolvedOtherwise, TableRefused, TooLarge, Unauthorized, Unavailable, Unknown, UnknownFunction,
     UnknownInvocation, UnknownTable, UnsupportedEncoding,
@@ -34,8 +34,17 @@ const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later r
     the requests that need the right `invoke` or `resolve`, or none.";
 
 /// The errors with which a call may end, or fail to begin.
-const OF_CALLS: &[ErrorCode] =
-    &[UnknownFunction, Cancelled, FunctionFailed, KeyReused, Overloaded, Parked, GaveUp, Unknown];
+const OF_CALLS: &[ErrorCode] = &[
+    UnknownFunction,
+    Cancelled,
+    FunctionFailed,
+    InDoubt,
+    KeyReused,
+    Overloaded,
+    Parked,
+    GaveUp,
+    Unknown,
+];
 
 /// The schema of an enum of words. It names the known words, and allows others.
 pub(crate) fn schema_of_words(about: &str, known: &[(&str, &str)]) -> Schema {
@@ -392,7 +401,7 @@ fn add_invocations(document: &mut Document) {
         .errors(&[NotParked])
         .add();
     document
-        .request(("post", path::CANCEL), "cancel", "admin", "Cancel an invocation")
+        .request(("post", path::CANCEL), "cancel", "cancel", "Cancel an invocation")
         .id()
         .query::<CancelQuery>()
         .answer::<FlatInvocation>(200, "The invocation had ended already.")

@@ -71,12 +71,9 @@ impl Node {
         let memory = Scratch::memory();
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
-        let workers = Workers::new(
-            config.pool,
-            Box::new(start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?),
-            doorbell.clone(),
-            Arc::clone(&metrics),
-        );
+        let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
+        let workers =
+            Workers::new(config.pool, Box::new(spawner), doorbell.clone(), Arc::clone(&metrics));
 
         let engine = Engine::new(Parts {
             me: Owner { engine: config.node, incarnation },
@@ -92,6 +89,7 @@ impl Node {
             spans: config.spans.clone(),
             versions_kept: config.versions_kept,
             awake_max: halfmoon_roots::AWAKE_MAX,
+            move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });

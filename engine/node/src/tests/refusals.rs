@@ -5,7 +5,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use halfmoon::testing::{self, FakeEngine, FakeError};
-use halfmoon::{App, Ctx, Error, Function, Refusal, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, Limits, Refusal, Result, Table};
+use halfmoon_channel::ErrorKind;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
@@ -231,8 +232,42 @@ const WAITING: &[Program] = &[
     ("journal_not_needed", WAITS, wait_briefly_with_long_journal, PASSES),
 ];
 
+const GIVEN_UP: &str = "a side effect is given up, and may have happened: try 2 fails";
+
+const LIMITS: &[Program] = &[
+    ("tries_used_up", PLAIN, |ctx| fail_twice(ctx.limit_next(TWO_TRIES)), GIVEN_UP),
+    ("fails_at_first", PLAIN, fail_twice, PASSES),
+    ("tries_of_callee", PLAIN, |ctx| call(ctx.limit_next(TWO_TRIES), "fails_at_first"), GIVEN_UP),
+    (
+        "limits_on_child",
+        WAITS,
+        |ctx| call(ctx.limit_next(TWO_TRIES), "child"),
+        "NotAllowed: a call of a function that waits cannot have limits",
+    ),
+    (
+        "timeout_too_long",
+        PLAIN,
+        |ctx| effect(ctx.limit_next(Limits::new().timeout(Duration::from_secs(24 * 3600 + 1))), 0),
+        "TooLong: the timeout of a side effect is 24 hours at most",
+    ),
+];
+
+const TWO_TRIES: Limits = Limits::new().max_attempts(2);
+
+/// Makes a side effect that fails in the first two attempts.
+fn fail_twice(ctx: &mut Ctx) -> Result<()> {
+    let attempt = ctx.attempt();
+    let send = || {
+        if attempt > 2 { Ok(Vec::new()) } else { Err(Error::retry(format!("try {attempt} fails"))) }
+    };
+    ctx.try_side_effect(send).map(drop)
+}
+
 fn programs() -> impl Iterator<Item = Program> {
-    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING].into_iter().flatten().copied()
+    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS]
+        .into_iter()
+        .flatten()
+        .copied()
 }
 
 /// Two such values are too long for one answer, and three for a worker's arena.
@@ -381,6 +416,7 @@ fn end_in_words(result: Result<()>) -> Result<Vec<u8>> {
         Ok(()) => PASSES.to_owned(),
         Err(Error::Refused { code, text }) => format!("{code:?}: {text}"),
         Err(Error::Cancelled) => CANCELLED.to_owned(),
+        Err(Error::InDoubt(why)) => why,
         Err(Error::App(of_callee)) => return Ok(of_callee),
         Err(error) => return Err(error),
     };
@@ -429,6 +465,9 @@ fn end_on_real(engine: &mut TestEngine, program: &str) -> String {
                 Some(match ended {
                     Ended::Returned(text) => String::from_utf8(text.into()).unwrap(),
                     Ended::Failed(error) => failed(error.as_bytes()),
+                    Ended::InDoubt(error) => {
+                        failed(ErrorKind::InDoubt.mark_text(&error).as_bytes())
+                    }
                     Ended::Cancelled => panic!("{program} was not told that it is cancelled"),
                 })
             }

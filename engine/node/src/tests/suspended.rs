@@ -92,7 +92,8 @@ impl TestEngine {
 
     /// Makes the log three quarters full, and more.
     pub(super) fn fill_log(&mut self) {
-        for number in 0..20 {
+        let end = self.end_of_log();
+        for number in end..end + 20 {
             self.result("mark", &number.to_string(), b"filler");
         }
         self.world.kill_sequencer();

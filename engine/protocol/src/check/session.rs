@@ -13,12 +13,13 @@ use super::mock::Mock;
 use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBody, root_id};
 use super::stage::{Never, Reply, When};
 use super::world::TestValue;
-use crate::attempt::{BeginTransaction, Callee, SideEffect};
+use crate::attempt::{BeginTransaction, Callee};
 use crate::batch::Batching;
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::finish::Finish;
 use crate::payload::Seed;
 use crate::root::{self, Reload, Request, Start, Started};
+use crate::side_effect::SideEffect;
 use crate::transaction::Commit;
 use crate::{Attempt, Mode, Stop, TableSpec};
 
@@ -550,7 +551,10 @@ impl Session<'_> {
                 if self.scenario.mode != Mode::Unlogged {
                     self.mock.must_have_init(attempt.identity().root);
                 }
-                attempt.record_side_effect(Some(&[at]), value).await?
+                attempt.record_side_effect(Some(&[at]), value).await?.expect("no program gives up")
+            }
+            SideEffect::GivenUp(_) | SideEffect::Tried { .. } => {
+                unreachable!("no program has limits")
             }
         };
 

@@ -1,6 +1,7 @@
 //! How a root has ended, in the form for clients.
 
 use bytes::Bytes;
+use halfmoon_channel::ErrorKind;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Status;
 
@@ -11,17 +12,26 @@ pub enum Ended {
     Returned(Bytes),
     /// The function returned an error.
     Failed(String),
+    /// The function returned an error, and one of its side effects may have happened without a result.
+    InDoubt(String),
     /// The root was cancelled.
     Cancelled,
+}
+
+impl Ended {
+    /// The end with an error that is marked with its kind.
+    pub(crate) fn with_error(marked: &[u8]) -> Self {
+        let (error, kind) = ErrorKind::split(marked);
+        let error = String::from_utf8_lossy(error).into_owned();
+        if kind.is_in_doubt() { Self::InDoubt(error) } else { Self::Failed(error) }
+    }
 }
 
 /// How a root ended, in the form for clients.
 pub(crate) fn client_end(status: Status, result: &Value) -> Ended {
     match status {
         Status::Returned => Ended::Returned(result.bytes()),
-        Status::Failed | Status::Parked => {
-            Ended::Failed(String::from_utf8_lossy(&result.bytes()).into_owned())
-        }
+        Status::Failed | Status::Parked => Ended::with_error(&result.bytes()),
         Status::Cancelled => Ended::Cancelled,
     }
 }

@@ -15,6 +15,7 @@
 //! - J4. The entries of a batch count only once the log is known to have it.
 //! - J5. Beside its entries, a journal keeps the secrets that the function has read, sealed as they are in
 //!   their table. A replay gets one of them only if it was removed since, and only where it had read it.
+//! - J6. It also keeps the tries of the side effect at which the function stands, and their last error.
 
 mod kept;
 mod recorder;
@@ -28,7 +29,7 @@ use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
-pub(crate) use kept::{CallResult, Journals, Slot};
+pub(crate) use kept::{CallResult, Journals, Pin, Slot};
 pub(crate) use recorder::{Recorder, Replay};
 
 /// The room with which a journal begins. It is enough for most functions.
@@ -153,10 +154,14 @@ impl Asked {
             Operation::SideEffectBegin => (Kind::SideEffect, 0),
             Operation::NamedEffectBegin { name } => (Kind::SideEffect, hash(Some(name))),
             Operation::SideEffectDone { .. } => (Kind::SideEffect, hash(effect_name)),
-            Operation::Fence => (Kind::Fence, 0),
+            Operation::Fence | Operation::NotUndone { .. } => (Kind::Fence, 0),
             Operation::Now => (Kind::Now, 0),
             Operation::Wait { .. } => (Kind::Wait, 0),
-            Operation::Random | Operation::Secret { .. } => return None,
+            Operation::NextRound { .. } => (Kind::Wait, 1),
+            Operation::Random
+            | Operation::Secret { .. }
+            | Operation::LimitNext(_)
+            | Operation::Shield => return None,
         };
         Some(Self { kind, names })
     }

@@ -95,6 +95,7 @@ impl Trail {
         let detail = match ended {
             Ended::Returned(_) => Detail::default(),
             Ended::Failed(error) => Detail::of(&[b"failed: ", error.as_bytes()]),
+            Ended::InDoubt(error) => Detail::of(&[b"in doubt: ", error.as_bytes()]),
             Ended::Cancelled => Detail::of(&[b"cancelled"]),
         };
         self.push(Step { kind: StepKind::End, detail, at_ns, depth: 0, instance: ROOT, number: 0 });

@@ -14,6 +14,8 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::Object;
 use halfmoon_wire::{InstanceId, WriteRank};
 
+use crate::base::blame::Blame;
+use crate::base::flights::Flights;
 use crate::base::journal::Journals;
 use crate::base::ops::Pending;
 use crate::base::trail::Trail;
@@ -37,6 +39,19 @@ pub(crate) struct Tree {
     held_since_ns: Cell<u64>,
     /// What the root has to do because it holds a log that fills up.
     pub(crate) pressure: Cell<Pressure>,
+    /// Tells the root's attempt that the log presses it, or that a side effect has begun.
+    pub(crate) changed: Notify,
+    /// Tells the root's session to make a checkpoint while its side effect runs.
+    pub(crate) checkpoint_due: Notify,
+    /// How often the root has failed to move away from its present horizon.
+    pub(crate) failed_moves: Cell<u32>,
+    pub(crate) flights: Flights,
+    /// What has failed in the present attempt.
+    pub(crate) blame: RefCell<Option<Box<Blame>>>,
+    /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
+    pub(crate) parked_for: RefCell<Option<String>>,
+    /// When a callee has last ended, in ns.
+    pub(crate) callee_ended_ns: Cell<u64>,
     /// A put to an external table has a clone of this until it has looked whether it can be withdrawn. The
     /// attempt is not ended before that, because the outcome of the put would be unknown then.
     pub(crate) respites: Rc<()>,
@@ -51,7 +66,6 @@ pub(crate) struct Tree {
     /// What the functions have done, for people.
     pub(crate) trail: RefCell<Trail>,
     waits: Rc<Waits>,
-    reservation_waits: Rc<ReservationWaits>,
     /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
     /// limited, because the log takes only so many appends without an answer.
     unanswered: RefCell<Vec<Pending>>,
@@ -112,6 +126,7 @@ struct Waits {
     /// first.
     since_ns: RefCell<VecDeque<(u64, (u64, Awaited))>>,
     next_number: Cell<u64>,
+    reservations: ReservationWaits,
 }
 
 /// What an operation waits for.
@@ -156,13 +171,13 @@ struct ReservationWaits {
 
 /// A wait for a reservation. It ends when this is dropped.
 pub(crate) struct ReservationWait {
-    waits: Rc<ReservationWaits>,
+    waits: Rc<Waits>,
     executor: Executor,
 }
 
 impl Drop for ReservationWait {
     fn drop(&mut self) {
-        let ReservationWaits { waiting, since_ns, total_ns } = &*self.waits;
+        let ReservationWaits { waiting, since_ns, total_ns } = &self.waits.reservations;
         waiting.set(waiting.get() - 1);
         if waiting.get() == 0 {
             let waited_ns = self.executor.now_ns().saturating_sub(since_ns.get());
@@ -174,21 +189,21 @@ impl Drop for ReservationWait {
 impl Tree {
     /// Begins a wait for a reservation.
     pub(crate) fn begin_reservation_wait(&self, executor: &Executor) -> ReservationWait {
-        let (waits, executor) = (Rc::clone(&self.reservation_waits), executor.clone());
-        if waits.waiting.replace(waits.waiting.get() + 1) == 0 {
-            waits.since_ns.set(executor.now_ns());
+        let ReservationWaits { waiting, since_ns, .. } = &self.waits.reservations;
+        if waiting.replace(waiting.get() + 1) == 0 {
+            since_ns.set(executor.now_ns());
         }
-        ReservationWait { waits, executor }
+        ReservationWait { waits: Rc::clone(&self.waits), executor: executor.clone() }
     }
 
     /// How long the tree has waited for reservations in all, in ns.
     pub(crate) fn reservation_waits_ns(&self, now_ns: u64) -> u64 {
-        self.reservation_waits.total_ns.get() + self.present_reservation_wait_ns(now_ns)
+        self.waits.reservations.total_ns.get() + self.present_reservation_wait_ns(now_ns)
     }
 
     /// How long the present wait for a reservation has lasted, in ns; 0 if there is none.
     pub(crate) fn present_reservation_wait_ns(&self, now_ns: u64) -> u64 {
-        let ReservationWaits { waiting, since_ns, .. } = &*self.reservation_waits;
+        let ReservationWaits { waiting, since_ns, .. } = &self.waits.reservations;
         if waiting.get() == 0 { 0 } else { now_ns.saturating_sub(since_ns.get()) }
     }
 
@@ -224,6 +239,19 @@ impl Tree {
             .copied()
     }
 
+    /// Whether the log or the state store owes the tree an answer.
+    pub(crate) fn waits_for_store(&self) -> bool {
+        self.waits.since_ns.borrow().iter().any(|(_, (_, awaited))| *awaited == Awaited::Store)
+    }
+
+    /// Notes a failure in the present attempt.
+    pub(crate) fn note_blame(&self, blame: Blame) {
+        match &mut *self.blame.borrow_mut() {
+            Some(earlier) => earlier.add(&blame),
+            none => *none = Some(Box::new(blame)),
+        }
+    }
+
     /// Notes that the tree may have effects that are not in the log.
     pub(crate) fn note_effect(&self) {
         self.has_unlogged_effects.set(true);
@@ -237,6 +265,7 @@ impl Tree {
     pub(crate) fn note_new_horizon(&self, now_ns: u64) {
         self.held_since_ns.set(now_ns);
         self.pressure.set(Pressure::None);
+        self.failed_moves.set(0);
     }
 
     /// When the root got its present horizon, in ns.

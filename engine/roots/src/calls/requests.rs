@@ -10,7 +10,7 @@ use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
 
 use crate::base::{Base, Look, NotDone, client_end};
-use crate::calls::messages::{Cancelled, Choice, Invoke, Resumed, RootStatus};
+use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, sleepers};
 
@@ -160,8 +160,12 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     };
 
     let root = calls.roots.borrow().get(&id).cloned();
-    if let Some(root) = root.filter(|_| how == Cancel::AtOnce) {
-        return Cancelled::Asked(Some(root.note_cancel(calls)));
+    match root {
+        Some(root) if how == Cancel::AtOnce => {
+            return Cancelled::Asked(Some(root.note_cancel(calls)));
+        }
+        Some(root) => root.note_asked(calls),
+        None => {}
     }
     if calls.base.own_horizon(id).is_none() {
         return Cancelled::Asked(None);
@@ -169,6 +173,13 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     let (reply, end) = oneshot::channel();
     sleepers::keep_caller(calls, id, reply);
     Cancelled::Asked(Some(end))
+}
+
+/// Answers once the newest root of the invocation `id` has ended, is parked, or waits long for its next
+/// attempt. The root has to have an Init.
+pub(crate) async fn wait_for(calls: &Rc<Calls>, id: InstanceId, reply: oneshot::Sender<Invoked>) {
+    let Newest { id, .. } = roots::newest_root(calls, id).await;
+    sleepers::keep_caller(calls, id, reply);
 }
 
 /// How a root has ended, if this engine remembers that. `has_key` says whether the root has to be one with an

@@ -5,19 +5,22 @@
 mod answers;
 mod batches;
 mod callees;
+mod cancels;
 mod declined;
 mod detached;
+mod effects;
 mod operations;
 mod steps;
 mod stores;
 mod unjoined;
 mod waits;
+mod watch;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::time::Duration;
 
+use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::{Either, first_of};
@@ -31,6 +34,7 @@ use halfmoon_registry::Function;
 use halfmoon_wire::{FunctionName, InstanceId, Tag};
 
 use crate::base::Base;
+use crate::base::flights::InFlight;
 use crate::base::journal::{Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
@@ -39,23 +43,19 @@ use crate::calls::Calls;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
 use callees::{Call, Handles};
+pub(crate) use cancels::Cancel;
 use declined::changes_something;
-use operations::BegunEffect;
+use effects::BegunEffect;
 use steps::Steps;
+pub(crate) use watch::Watch;
+use watch::Work;
 
 /// How long a worker may take to unwind an attempt that is over, in ns.
 const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
-/// An attempt that runs out of time is not to blame if the log or the state store did not answer. The timeout
-/// counts as such an outage if the attempt has waited this long for an answer, in ns. For a short time limit,
-/// half of the limit is enough.
-const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
-/// Nor is the attempt to blame if other invocations have held it up for this long. For a short time limit, a
-/// quarter of the limit is enough.
-const HELD_UP_AFTER: Duration = Duration::from_secs(1);
-/// The shortest pause between two checks of an attempt's deadline, in ns. The deadline moves on while the
-/// attempt waits for reservations.
-const CHECK_AGAIN_NS: u64 = 10_000_000;
 
+/// How long a replay may wait for a worker while the side effects of an earlier attempt run, in ns. After
+/// that, these are ended, because they may have taken all workers.
+const FLIGHTS_WAIT_NS: u64 = 10_000_000_000;
 /// Older workers do not know `Finish::Retry`. They report a result that is too long as a panic, with an error
 /// that starts like this. Every attempt would have such a result, so the error is the function's answer.
 const OLD_TOO_LONG_ERROR: &str = "the result cannot be sent: a value has at most";
@@ -76,6 +76,10 @@ pub(crate) enum AttemptLost {
     SharedWorker { why: String, invocations: usize },
     /// The function wants another attempt, after at least `after_ns` if that is set.
     Retry { error: String, after_ns: Option<u64> },
+    /// `Failed` or `Retry`, once it is noted in the tree's [blame](crate::base::blame).
+    Blamed(String),
+    /// The root [moves](super::roots) to the end of the log.
+    Moves,
     /// A [webhook](crate::calls::webhooks) has declined its request. The root ends like this, and leaves no
     /// trace.
     Declined(crate::base::Ended),
@@ -88,7 +92,9 @@ impl AttemptLost {
             Self::Stop(stop) => stop.to_string(),
             Self::NoWorker(error) => error.to_string(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
+            Self::Moves => "the call moves to the end of the log".to_owned(),
             Self::Outage(why)
+            | Self::Blamed(why)
             | Self::Failed(why)
             | Self::SharedWorker { why, .. }
             | Self::Retry { error: why, .. } => why.clone(),
@@ -108,6 +114,8 @@ pub(crate) struct Plan {
     pub(crate) callers: Rc<Vec<FunctionName>>,
     /// The number of the attempt, from 1.
     pub(crate) attempt_number: u32,
+    /// How often the root's function has begun anew.
+    pub(crate) round: u64,
     /// The positions in the log as of which the invocation sees functions and tables.
     pub(crate) positions: Positions,
     /// See [`WorkerRequest::invocations_max`].
@@ -117,6 +125,12 @@ pub(crate) struct Plan {
     /// The caller's span. Once the attempt runs, this is its own span. `None` if the attempt is not traced,
     /// or if the root's Init names the span above it.
     pub(crate) trace: Option<Trace>,
+    /// The limits for side effects without any of their own. A caller has set them.
+    pub(crate) step_limits: StepLimits,
+    pub(crate) cancel: Cancel,
+    /// Whether an earlier attempt may have come as far as this one.
+    pub(crate) is_repeat: bool,
+    pub(crate) watch: Rc<Watch>,
 }
 
 /// An attempt on its worker.
@@ -133,6 +147,10 @@ struct Session {
     input_bytes: usize,
     /// The side effect that the function was told to make, until it has sent the result.
     begun_effect: Option<BegunEffect>,
+    /// Set while the function may be in a side effect.
+    flight: Option<InFlight>,
+    /// The limits that the function has set for its next operation.
+    next_limits: StepLimits,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// Whether a batch would be open if all tables were under `halfmoon-read`.
@@ -220,25 +238,18 @@ async fn run_on_worker(
     plan: Plan,
     attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
-    // The wait for a worker counts as an operation under way. So a caller that runs out of time meanwhile is
-    // not blamed for it.
-    let awaited = match plan.callers.is_empty() {
-        true => Awaited::Worker { concurrency: plan.function.spec.concurrency },
-        false => Awaited::WorkerOfCallee,
-    };
-    let wait = tree.begin_wait(calls.base.now_ns(), awaited);
-    let host = Rc::clone(&calls.base.host);
-    let worker = host.acquire(worker_request(&plan)).await.map_err(AttemptLost::NoWorker)?;
-    drop(wait);
+    let known_as = attempt.identity().known_as;
+    let place = place_in_tree(&plan, known_as);
+    let worker = acquire(&calls.base, tree, &plan, place).await.map_err(AttemptLost::NoWorker)?;
 
+    let (watch, slot) = (Rc::clone(&plan.watch), plan.slot);
     let limit_ms = plan.function.spec.timeout_ms.max(1);
-    let deadline_ns = calls.base.now_ns() + limit_ms * 1_000_000;
+    watch.begin(calls.base.now_ns(), limit_ms);
     let name = plan.function.name.clone();
     let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
-    let known_as = attempt.identity().known_as;
-    let recorder = plan.slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
-    let steps =
-        Steps::new(tree, &calls.base.executor, place_in_tree(&plan, known_as), plan.callers.len());
+
+    let recorder = slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
+    let steps = Steps::new(tree, &calls.base.executor, place, plan.callers.len());
     let session = Session {
         calls: Rc::clone(calls),
         tree: Rc::clone(tree),
@@ -249,6 +260,8 @@ async fn run_on_worker(
         handles: Handles::default(),
         input_bytes: 0,
         begun_effect: None,
+        flight: None,
+        next_limits: StepLimits::NONE,
         last_written: None,
         would_batch: false,
         tables_read: crate::base::meter::TableSet::EMPTY,
@@ -257,58 +270,43 @@ async fn run_on_worker(
         steps,
         is_replaying: false,
     };
-
     let mut driven = std::pin::pin!(session.drive(limit_ms));
-    if let Some(result) = wait_until_deadline(&calls.base, tree, deadline_ns, driven.as_mut()).await
-    {
+    if let Some(result) = watch.wait_for(&calls.base, tree, driven.as_mut()).await {
         return result;
     }
 
     // The session is dropped at the end of this function, which ends the worker.
-    let late = format!("{name} did not end within {limit_ms} ms");
-    let timeout_ns = OUTAGE_AFTER_NS.min(limit_ms * 1_000_000 / 2);
-    if tree.longest_wait_ns(calls.base.now_ns()) >= timeout_ns {
-        let why = "as it waited for the log, the state store or a worker";
-        return Err(AttemptLost::Outage(format!("{late}, {why}")));
-    }
-
-    // The function may be the one that holds up the others. Its attempts get fewer neighbours each time, so
-    // it is blamed in the end.
-    let (held_up, invocations) = tree.notes.held_up();
-    let is_held_up =
-        held_up - held_up_before >= HELD_UP_AFTER.min(Duration::from_millis(limit_ms) / 4);
-    if is_held_up && invocations_max != Some(1) {
-        let why = format!("{late}, and others in the same worker may have held it up");
-        let invocations = invocations.min(invocations_max.unwrap_or(usize::MAX));
-        return Err(AttemptLost::SharedWorker { why, invocations });
-    }
-    Err(AttemptLost::Failed(late))
+    let late = watch.why_late(&calls.base, tree, &name, held_up_before, invocations_max);
+    Err(watch.blame(tree, slot, late))
 }
 
-/// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which its
-/// tree waits to reserve objects does not count, so the deadline moves on by that time.
-async fn wait_until_deadline<T>(
+/// Waits for a worker. That counts as an operation under way, so a caller that runs out of time meanwhile is
+/// not blamed for it. `place` is that of the instance in its tree.
+async fn acquire(
     base: &Base,
     tree: &Tree,
-    deadline_ns: u64,
-    mut session: impl Future<Output = T> + Unpin,
-) -> Option<T> {
-    let reserving_before_ns = tree.reservation_waits_ns(base.now_ns());
-    let mut check_ns = deadline_ns;
-    loop {
-        let check = base.executor.sleep_until(check_ns);
-        if let Either::Left(done) = first_of(&mut session, check).await {
-            return Some(done);
-        }
-
-        let now_ns = base.now_ns();
-        let reserving_ns = tree.reservation_waits_ns(now_ns) - reserving_before_ns;
-        let moved_deadline_ns = deadline_ns + reserving_ns;
-        if moved_deadline_ns <= now_ns {
-            return None;
-        }
-        check_ns = moved_deadline_ns.max(now_ns + CHECK_AGAIN_NS);
+    plan: &Plan,
+    place: u64,
+) -> Result<Rc<dyn Worker>, AcquireError> {
+    let awaited = match plan.callers.is_empty() {
+        true => Awaited::Worker { concurrency: plan.function.spec.concurrency },
+        false => Awaited::WorkerOfCallee,
+    };
+    let _wait = tree.begin_wait(base.now_ns(), awaited);
+    let mut request = worker_request(plan);
+    if !tree.flights.are_any_left() {
+        return Rc::clone(&base.host).acquire(request).await;
     }
+
+    // A flight and its replay count once for `concurrency`.
+    request.recursive |= tree.flights.is_left(place);
+    let mut acquiring = Rc::clone(&base.host).acquire(request);
+    let until_ns = base.now_ns() + FLIGHTS_WAIT_NS;
+    if let Ok(acquired) = base.executor.timeout_at(until_ns, &mut acquiring).await {
+        return acquired;
+    }
+    tree.flights.end_left();
+    acquiring.await
 }
 
 /// A name of an instance within its tree. It is the same in all attempts, and usually in all runs.
@@ -343,7 +341,8 @@ impl Session {
         let place = place_in_tree(&self.plan, identity.known_as);
         let invocation = Invocation {
             root: identity.root,
-            voice: identity.seed.map_or(identity.root.0, |seed| seed.secret) ^ u128::from(place),
+            voice: identity.seed.map_or(identity.root.0, |seed| seed.secret)
+                ^ (u128::from(self.plan.round) << 64 | u128::from(place)),
             is_replaying: self.is_replaying,
             function: &self.plan.function.name,
             instance: self.attempt.identity().known_as,
@@ -353,19 +352,34 @@ impl Session {
             tree: &self.tree.notes,
         };
         self.note_reached();
-        self.worker.invoke(&invocation)?;
+        let served = match self.worker.invoke(&invocation) {
+            Ok(()) => self.serve_operations().await,
+            Err(lost) => Err(lost.into()),
+        };
 
-        match self.serve_operations().await {
-            Ok(finished) => self.finish(finished).await,
-            Err(Unanswered::Worker(lost)) => Err(lost.into()),
+        let lost = match served {
+            Ok(finished) => match self.conclude(finished).await {
+                Ok(result) => {
+                    let Self { attempt, worker, .. } = self;
+                    // The worker is free for the next invocation while the end is logged.
+                    drop(worker);
+                    return attempt.finish(result).await.map_err(AttemptLost::Stop);
+                }
+                Err(AttemptLost::Stop(Stop::Cancelled)) => return self.end_cancelled().await,
+                Err(lost) => lost,
+            },
+            Err(Unanswered::Worker(lost)) => lost.into(),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
-                self.end_stopped(stop).await
+                return self.end_stopped(stop).await;
             }
             Err(Unanswered::Attempt(lost)) => {
-                unwind(&self.calls.base, self.worker.into_inner(), EndReason::Restart);
-                Err(lost)
+                unwind(&self.calls.base, self.worker.shared(), EndReason::Restart);
+                lost
             }
-        }
+        };
+        self.flight = None;
+        let lost = self.plan.watch.blame(&self.tree, self.plan.slot, lost);
+        Err(Box::pin(self.let_callees_end(lost)).await)
     }
 
     /// Carries out operations until the function ends.
@@ -375,14 +389,22 @@ impl Session {
                 0 => self.next_message().await?,
                 _ => self.next_message_in_batch().await?,
             };
+            // A side effect may ask for a secret.
+            if !matches!(message, Message::Ask(_, Operation::Secret { .. })) {
+                self.flight = None;
+            }
             match message {
+                Message::Ask(id, operation @ (Operation::LimitNext(_) | Operation::Shield)) => {
+                    self.take_notice(id, &operation)?;
+                }
                 Message::Ask(id, operation) => {
                     self.has_operated |=
                         !matches!(operation, Operation::Secret { .. } | Operation::Now);
                     self.tree.may_have_changed.update(|may| may || changes_something(&operation));
                     self.want_checkpoint_if_due();
+                    let (kind, own_steps) = (Work::of(&operation), self.attempt.own_steps());
                     let answered = self.answer(id, operation).await;
-                    self.note_reached();
+                    self.note_answered(kind, own_steps);
                     answered?;
                 }
                 Message::Finish(finished) => return Ok(finished),
@@ -390,8 +412,24 @@ impl Session {
         }
     }
 
+    /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
+    fn note_answered(&mut self, kind: Work, own_steps: u32) {
+        self.next_limits = StepLimits::NONE;
+        self.note_reached();
+        self.note_if_told();
+        if kind == Work::Progress && self.attempt.own_steps() > own_steps {
+            self.plan.watch.note_progress();
+        }
+        if kind == Work::Effect && self.begun_effect.is_none() && self.tree.flights.are_any_left() {
+            self.take_unasked_flight();
+        }
+    }
+
     /// Waits for the next message of the function. Meanwhile, a root sends its Init if a callee needs that.
     async fn next_message(&mut self) -> Result<Message, Unanswered> {
+        if self.is_root() && self.begun_effect.is_some() && self.callees.is_empty() {
+            return Box::pin(self.next_message_in_effect()).await;
+        }
         let next = next_message_of(&*self.worker);
         if self.plan.callers.is_empty() {
             Ok(wait_and_send_init(&self.tree, &mut self.attempt, next).await??)
@@ -460,16 +498,12 @@ impl Session {
         }
     }
 
-    /// Ends the instance, because its function has ended.
-    async fn finish(mut self, finished: Finished) -> Result<Ending<EngineOps>, AttemptLost> {
+    /// Finds the result or the error of the instance, now that its function has ended.
+    async fn conclude(&mut self, finished: Finished) -> Result<Result<Value, Value>, AttemptLost> {
         if matches!(&finished, Finished::Crashed(text) if !text.starts_with(OLD_TOO_LONG_ERROR)) {
             self.worker.mark_panicked();
         }
-        match self.send_batch().await {
-            Ok(()) => {}
-            Err(Stop::Cancelled) => return self.end_cancelled().await,
-            Err(stop) => return Err(AttemptLost::Stop(stop)),
-        }
+        self.send_batch().await.map_err(AttemptLost::Stop)?;
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
@@ -507,11 +541,7 @@ impl Session {
                 Err(Unanswered::Attempt(lost)) => return Err(lost),
                 Err(Unanswered::Worker(lost)) => return Err(lost.into()),
             };
-            match joined {
-                Ok(()) => {}
-                Err(Stop::Cancelled) => return self.end_cancelled().await,
-                Err(stop) => return Err(AttemptLost::Stop(stop)),
-            }
+            joined.map_err(AttemptLost::Stop)?;
         }
 
         // The body of the transaction has panicked, and the function has caught the panic. Every attempt
@@ -521,11 +551,7 @@ impl Session {
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }
-
-        let Self { attempt, worker, .. } = self;
-        // The worker is free for the next invocation while the end is logged.
-        drop(worker);
-        attempt.finish(result).await.map_err(AttemptLost::Stop)
+        Ok(result)
     }
 
     /// Ends a cancelled instance whose function has ended.
@@ -539,7 +565,8 @@ impl Session {
     async fn end_stopped(mut self, stop: Halt) -> Result<Ending<EngineOps>, AttemptLost> {
         // Dropping the handles aborts the callees.
         self.handles = Handles::default();
-        unwind(&self.calls.base, self.worker.into_inner(), end_reason(&stop));
+        unwind(&self.calls.base, self.worker.shared(), end_reason(&stop));
+        drop((self.worker, self.flight));
         if matches!(stop, Stop::Cancelled) {
             self.attempt.finish_cancelled().await.map_err(AttemptLost::Stop)
         } else {
@@ -568,7 +595,7 @@ async fn wait_and_send_init<T>(
 
 /// Tells the function that its attempt is over, so that it unwinds. This happens in the background. A worker
 /// whose function does not end in time is killed.
-fn unwind(base: &Rc<Base>, worker: Box<dyn Worker>, why: EndReason) {
+fn unwind(base: &Rc<Base>, worker: Rc<dyn Worker>, why: EndReason) {
     let executor = base.executor.clone();
     let deadline_ns = executor.now_ns() + UNWIND_WITHIN_NS;
     let task = async move {

@@ -37,7 +37,7 @@ pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::can_be_listed;
 use leftovers::Leftovers;
 use pages::{Pages, Topic};
-pub(crate) use requests::{cancel, resolve, resume};
+pub(crate) use requests::{cancel, resolve, resume, wake_moved};
 pub(crate) use show::{counts, list, status, total};
 pub(crate) use wakers::serve;
 

@@ -147,7 +147,7 @@ impl Host for LineHost {
             next: Cell::new(0),
             input: RefCell::default(),
         };
-        Box::pin(async { Ok(Box::new(worker) as Box<dyn Worker>) })
+        Box::pin(async { Ok(Rc::new(worker) as Rc<dyn Worker>) })
     }
 }
 

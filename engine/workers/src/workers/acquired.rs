@@ -59,7 +59,7 @@ impl Host for Workers {
     fn acquire(self: Rc<Self>, request: WorkerRequest) -> Acquiring {
         Box::pin(async move {
             let worker = self.acquire_worker(request).await?;
-            Ok(Box::new(worker) as Box<dyn Worker>)
+            Ok(Rc::new(worker) as Rc<dyn Worker>)
         })
     }
 

@@ -6,6 +6,7 @@ use halfmoon_wire::Refused;
 use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES};
 
 use super::OwnedOutcome;
+use super::effects::Effect;
 use super::operations::OwnedOperation;
 use super::refusals::Reason;
 
@@ -30,6 +31,8 @@ pub struct Journal {
     next: usize,
     /// The number of side effects whose results are recorded.
     pub(super) effects: usize,
+    /// The side effect that has no result yet.
+    pub(super) effect: Effect,
     /// How often this attempt has asked for random bytes.
     draws: u64,
     /// The calls that this attempt has begun and not joined: the index of each one's entry, by the id of its
@@ -208,7 +211,7 @@ impl Journal {
     /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`. `begin`
     /// is the description of a `SideEffectBegin`, for the case that this attempt has left that operation out.
     pub(super) fn record_side_effect(&mut self, begin: String, result: Vec<u8>) {
-        self.effects += 1;
+        (self.effects, self.effect) = (self.effects + 1, Effect::default());
         let outcome = OwnedOutcome::Value(result);
         if let Some(last) = self.entries.last_mut()
             && last.outcome == OwnedOutcome::Go
@@ -220,12 +223,12 @@ impl Journal {
         }
     }
 
-    /// Draws random bytes. The bytes depend only on the instance and the number of earlier draws. So each
-    /// attempt draws the same ones.
-    pub(super) fn draw(&mut self, instance: u128) -> OwnedOutcome {
+    /// Draws random bytes. The bytes depend only on the instance, its round, and the number of earlier draws.
+    /// So each attempt draws the same ones.
+    pub(super) fn draw(&mut self, instance: u128, round: u64) -> OwnedOutcome {
         let mut bytes = [0; 32];
         let [low, high] = bytemuck::cast::<u128, [u64; 2]>(instance);
-        let seed = mix(low ^ mix(high) ^ mix(self.draws));
+        let seed = mix(low ^ mix(high ^ round) ^ mix(self.draws));
         for (chunk, index) in bytes.chunks_exact_mut(8).zip(1_u64..) {
             chunk.copy_from_slice(&mix(seed ^ index).to_le_bytes());
         }

@@ -4,8 +4,8 @@ use halfmoon_wire::scan;
 
 use super::refusals::own_name;
 use super::{
-    Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run, Transaction,
-    Worker,
+    Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run,
+    Transaction, Worker,
 };
 use crate::engine::{ChannelError, SendError};
 use crate::message::{Data, EndReason, Refusal};
@@ -144,12 +144,7 @@ impl FakeEngine {
                 OwnedOutcome::Begun(Box::new(self.call(attempt, &function, input)?))
             }
             OwnedOperation::Join { call } => attempt.journal.join(call),
-            OwnedOperation::Spawn { function, input } => {
-                let instance = self.new_callee(&function, input);
-                let id = instance.id;
-                self.spawned.push(instance);
-                OwnedOutcome::Instance(id)
-            }
+            OwnedOperation::Spawn { function, input } => self.spawn(&function, input),
             OwnedOperation::SpawnAt { function, input, at_ns } => {
                 self.spawn_at(&function, input, at_ns)
             }
@@ -157,16 +152,32 @@ impl FakeEngine {
                 self.cancelled.entry(child).or_insert(false);
                 OwnedOutcome::Done
             }
-            OwnedOperation::SideEffectBegin | OwnedOperation::NamedEffectBegin { .. } => {
-                OwnedOutcome::Go
+            OwnedOperation::SideEffectBegin => self.begin_effect(attempt, None),
+            OwnedOperation::NamedEffectBegin { name } => self.begin_effect(attempt, Some(&name)),
+            // The journal has the result of a side effect already, and a failed undo call is in the lines.
+            OwnedOperation::SideEffectDone { .. }
+            | OwnedOperation::Fence
+            | OwnedOperation::NotUndone { .. } => OwnedOutcome::Done,
+            OwnedOperation::LimitNext(limits) => {
+                attempt.next_limits = limits;
+                OwnedOutcome::Done
             }
-            // The journal has the result already.
-            OwnedOperation::SideEffectDone { .. } | OwnedOperation::Fence => OwnedOutcome::Done,
+            OwnedOperation::Shield => self.shield(attempt.instance.id),
+            OwnedOperation::NextRound { input } => attempt.end_early(AttemptEnd::NextRound(input)),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
-            OwnedOperation::Random => attempt.journal.draw(attempt.instance.id),
+            OwnedOperation::Random => {
+                attempt.journal.draw(attempt.instance.id, attempt.instance.round)
+            }
             OwnedOperation::Secret { name } => self.secret(attempt, name),
         })
+    }
+
+    pub(super) fn spawn(&mut self, function: &str, input: Vec<u8>) -> OwnedOutcome {
+        let instance = self.new_callee(function, input);
+        let id = instance.id;
+        self.spawned.push(instance);
+        OwnedOutcome::Instance(id)
     }
 
     fn secret(&self, attempt: &mut Attempt<'_>, name: String) -> OwnedOutcome {
@@ -180,7 +191,12 @@ impl FakeEngine {
 
     /// A new instance of the function that another one names like this.
     pub(super) fn new_callee(&mut self, function: &str, input: Vec<u8>) -> Instance {
-        Instance { id: self.next_instance(), function: own_name(function).to_owned(), input }
+        Instance {
+            id: self.next_instance(),
+            function: own_name(function).to_owned(),
+            input,
+            round: 0,
+        }
     }
 
     /// Runs a callee to its end.
@@ -194,12 +210,13 @@ impl FakeEngine {
         let caller = Caller {
             depth: attempt.depth + 1,
             is_read_only: attempt.is_read_only,
+            limits: attempt.next_limits.or(attempt.inherited_limits),
             transaction: attempt.transaction.as_mut(),
         };
         Ok(match self.run(&callee, &mut Journal::default(), caller)? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
             Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
-            Run::Waits(_) => return Err(FakeError::Waits),
+            Run::Waits(_) | Run::NextRound(_) => return Err(FakeError::Waits),
         })
     }
 

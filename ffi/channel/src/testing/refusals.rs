@@ -17,6 +17,7 @@ use super::{Attempt, FakeEngine, OwnedOutcome};
 use crate::limits::TEXT_MAX_BYTES;
 use crate::many;
 use crate::message::Refusal;
+use crate::tries::{self, StepLimits};
 
 /// What may stand before the name of a function. The program counts as deployed in this namespace.
 const OWN_NAMESPACE: &str = "default.";
@@ -34,7 +35,7 @@ impl Reason {
     pub(super) fn journal_too_long() -> Self {
         let text = format!(
             "the call cannot wait: it has got more than {JOURNALS_MAX_BYTES} bytes of answers. Let it \
-             spawn a call that goes on"
+             go on in a next round"
         );
         Self(Refusal::TooLong, text)
     }
@@ -85,6 +86,12 @@ impl Attempt<'_> {
 
     fn check_no_calls(&self) -> Checked {
         refuse_if(self.journal.outstanding() > 0, Refused::CallsOutstanding)
+    }
+
+    fn check_may_wait(&self) -> Checked {
+        self.check_no_transaction()?;
+        self.check_no_calls()?;
+        refuse_if(self.depth > 0, Refused::CannotWait)
     }
 
     /// Checks a side effect, or the start of a root.
@@ -150,12 +157,23 @@ impl FakeEngine {
                 attempt.check_effect()
             }
             OwnedOperation::Fence => attempt.check_no_transaction(),
+            OwnedOperation::NotUndone { function, .. } => {
+                self.check_function(function)?;
+                attempt.check_no_transaction()
+            }
+            OwnedOperation::NextRound { input } => {
+                self.check_waits(attempt)?;
+                check_input(input)?;
+                attempt.check_may_wait()
+            }
             OwnedOperation::Wait { request } => self.check_wait(attempt, request),
             OwnedOperation::Join { .. }
             | OwnedOperation::CancelChild { .. }
             | OwnedOperation::SideEffectDone { .. }
             | OwnedOperation::Now
             | OwnedOperation::Random
+            | OwnedOperation::LimitNext(_)
+            | OwnedOperation::Shield
             | OwnedOperation::Secret { .. } => Ok(()),
         }
     }
@@ -218,6 +236,9 @@ impl FakeEngine {
                     own_name(function)
                 )));
             }
+            if attempt.next_limits != StepLimits::NONE {
+                return Err(Reason::not_allowed(tries::NOT_FOR_CHILD));
+            }
             check_input(input)?;
             return attempt.check_effect();
         }
@@ -235,11 +256,16 @@ impl FakeEngine {
         refuse_if(attempt.transaction.is_some() && outstanding > 0, Refused::ParallelInTransaction)
     }
 
-    fn check_wait(&self, attempt: &Attempt<'_>, request: &[u8]) -> Checked {
+    fn check_waits(&self, attempt: &Attempt<'_>) -> Checked {
         if self.declared.waits(&attempt.instance.function) == Some(false) {
             let text = "this function is not declared to wait (Function::waits, hm_app_waits)";
             return Err(Reason::not_allowed(text));
         }
+        Ok(())
+    }
+
+    fn check_wait(&self, attempt: &Attempt<'_>, request: &[u8]) -> Checked {
+        self.check_waits(attempt)?;
 
         let Request { conditions, .. } = Request::decode(request).map_err(Reason::not_allowed)?;
         for Until { table, .. } in conditions.iter().filter(|until| until.table != child::TABLE) {
@@ -252,9 +278,7 @@ impl FakeEngine {
             }
         }
 
-        attempt.check_no_transaction()?;
-        attempt.check_no_calls()?;
-        refuse_if(attempt.depth > 0, Refused::CannotWait)
+        attempt.check_may_wait()
     }
 }
 

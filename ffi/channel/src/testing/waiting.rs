@@ -8,9 +8,10 @@ use halfmoon_wire::wait::{Request, Until, child, digest};
 
 use super::refusals::{Reason, own_name};
 use super::{
-    Attempt, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, OwnedOutcome, Run,
-    TIME_AT_START_NS,
+    Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
+    OwnedOutcome, Run, TIME_AT_START_NS,
 };
+use crate::ErrorKind;
 use crate::message::{EndReason, Refusal};
 
 /// An instance that waits.
@@ -27,7 +28,8 @@ impl FakeEngine {
     /// for [`FakeEngine::result`] and [`FakeEngine::cancel`].
     pub fn start(&mut self, function: &str, input: &[u8]) -> Result<u128, FakeError> {
         let id = self.next_instance();
-        self.spawned.push(Instance { id, function: function.to_owned(), input: input.to_vec() });
+        let (function, input) = (function.to_owned(), input.to_vec());
+        self.spawned.push(Instance { id, function, input, round: 0 });
         self.run_all().map(|()| id)
     }
 
@@ -106,6 +108,10 @@ impl FakeEngine {
             match self.run(&instance, &mut journal, Caller::default())? {
                 Run::Ended(ended) => self.end(instance.id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
+                Run::NextRound(input) => {
+                    self.cancelled.retain(|id, was_told| *id != instance.id || !*was_told);
+                    self.spawned.push(Instance { input, round: instance.round + 1, ..instance });
+                }
             }
         }
     }
@@ -118,7 +124,21 @@ impl FakeEngine {
                 Ended::Failed(error) => child::encode_end(Status::Failed, error),
             };
         }
+
+        let ended = match ended {
+            Ended::Failed(error) => Ended::Failed(match ErrorKind::split(&error) {
+                (error, kind) if kind.is_in_doubt() => ErrorKind::InDoubt.mark(error.to_vec()),
+                (error, _) => error.to_vec(),
+            }),
+            returned @ Ended::Returned(_) => returned,
+        };
         self.results.insert(id, ended);
+    }
+
+    /// Lets no cancel reach an instance any more.
+    pub(super) fn shield(&mut self, id: u128) -> OwnedOutcome {
+        self.cancelled.insert(id, true);
+        OwnedOutcome::Done
     }
 
     pub(super) fn spawn_at(&mut self, function: &str, input: Vec<u8>, at_ns: u64) -> OwnedOutcome {
@@ -151,8 +171,7 @@ impl FakeEngine {
                 }
                 attempt.journal.note_suspension();
             }
-            (attempt.is_over, attempt.waits_for) = (true, Some(request));
-            return OwnedOutcome::Ended(EndReason::Superseded);
+            return attempt.end_early(AttemptEnd::Waits(request));
         };
         if let Some(was_told) = self.cancelled.get_mut(&attempt.instance.id) {
             *was_told = true;
@@ -184,6 +203,14 @@ impl FakeEngine {
             Some((index, _)) => Some(OwnedOutcome::Value(vec![index])),
             None => (deadline_ns? <= self.now_ns()).then_some(OwnedOutcome::Absent),
         }
+    }
+}
+
+impl Attempt<'_> {
+    /// Ends the attempt before its function has ended. Returns the answer to the function.
+    pub(super) fn end_early(&mut self, end: AttemptEnd) -> OwnedOutcome {
+        (self.is_over, self.early_end) = (true, Some(end));
+        OwnedOutcome::Ended(EndReason::Superseded)
     }
 }
 

@@ -45,6 +45,9 @@ impl Ops {
         }
 
         let payload = self.link.payload(input).await?;
+        if let CallKind::Wait | CallKind::Begin = kind {
+            self.send_limits().await?;
+        }
         let call = |input| match kind {
             CallKind::Wait => Operation::Call { function, input },
             CallKind::Begin => Operation::CallBegin { function, input },
@@ -91,11 +94,16 @@ impl Ops {
             joins.push((pending, id));
         }
 
-        let mut results = Vec::with_capacity(joins.len());
+        // After a cancel, the children are left to the end of the function, which cancels them.
+        let (mut results, mut is_cancelled) = (Vec::with_capacity(joins.len()), false);
         for (pending, id) in joins {
-            results.push(self.finish_join(&pending, id).await);
+            if !is_cancelled || pending.child.is_none() {
+                let result = self.finish_join(&pending, id).await;
+                is_cancelled |= matches!(result, Err(Error::Cancelled));
+                results.push(result);
+            }
         }
-        Ok(results)
+        if is_cancelled { Err(Error::Cancelled) } else { Ok(results) }
     }
 
     /// Sends the join of a call, unless it is a child. [`Self::finish_join`] waits for its answer.
@@ -121,9 +129,7 @@ impl Ops {
     async fn callee_result(&mut self, function: &str, id: u64) -> Result<Value> {
         match self.link.answer(id).await? {
             Answer::Value(value) => Ok(Value::new(value)),
-            Answer::CalleeFailed(error) => {
-                Err(Error::Callee { function: function.to_owned(), error: error.to_vec() })
-            }
+            Answer::CalleeFailed(error) => Err(self.met.of_callee(function, &error, false)),
             Answer::Instance(child) => {
                 let child = self.note_child(child);
                 Box::pin(self.join_child(function, child)).await
@@ -168,7 +174,8 @@ impl Ctx {
         ready(self.ops.join(pending))
     }
 
-    /// Waits for the results of several calls. They are in the order of `pending`.
+    /// Waits for the results of several calls. They are in the order of `pending`. If this call is cancelled
+    /// meanwhile, the whole returns [`Error::Cancelled`].
     pub fn join_all(
         &mut self,
         pending: impl IntoIterator<Item = Pending>,

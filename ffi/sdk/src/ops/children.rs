@@ -22,9 +22,7 @@ impl Ops {
         let end = self.wait_for_child(child).await?;
         match end.as_deref().and_then(child::parse_end) {
             Some(Ok(result)) => Ok(Value::copy_of(result)),
-            Some(Err(error)) => {
-                Err(Error::Callee { function: function.to_owned(), error: error.to_vec() })
-            }
+            Some(Err(error)) => Err(self.met.of_callee(function, error, true)),
             None => Err(unexpected("a child", &Answer::Absent)),
         }
     }

@@ -1,6 +1,8 @@
 //! Side effects in a database, for `ffi/postgres`. Each needs a secret, and most need an id and the time.
 //! These functions ask for all of that at once, so the engine is woken once and not four times.
 
+use std::time::Duration;
+
 use halfmoon_channel::Operation;
 
 use super::Ops;
@@ -24,6 +26,8 @@ pub struct Given {
     pub stamp: Option<(Uuid, u64)>,
     /// Whether this is the attempt's first side effect. No later one has to wait for the Init.
     pub is_first: bool,
+    /// The time that the side effect may take.
+    pub time_limit: Option<Duration>,
 }
 
 /// [`Ctx::try_side_effect`], after the operations that the effect needs. `prepare` runs before the engine has
@@ -55,6 +59,7 @@ impl Ops {
         effect: impl AsyncFnOnce(P) -> Result<Vec<u8>>,
     ) -> Result<Value> {
         let is_first = !self.has_begun_effect;
+        let time_limit = self.time_limit_of_next();
         let secret = self.ask_for_secret(needs.secret).await?;
         let stamp = match needs.stamp {
             true => Some((
@@ -73,7 +78,7 @@ impl Ops {
             None => None,
         };
 
-        let prepared = prepare(Given { secret, stamp, is_first });
+        let prepared = prepare(Given { secret, stamp, is_first, time_limit });
         if let Some(recorded) = self.take_side_effect(begin).await? {
             return Ok(recorded);
         }

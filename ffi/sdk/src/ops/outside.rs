@@ -84,12 +84,14 @@ impl Ops {
     pub(super) async fn ask_for_side_effect(&mut self) -> Result<Option<u64>> {
         self.has_begun_effect = true;
         let name = self.effect_name.take();
-        let begin = match name.as_deref() {
+        if let Some(len) = name.as_ref().map(Vec::len).filter(|len| *len > KEY_MAX_BYTES) {
             // This does not depend on the engine, so all attempts get the error.
-            Some(name) if name.len() > KEY_MAX_BYTES => {
-                let what = "the side effect's name";
-                return Err(TooLong { what, len: name.len(), limit: KEY_MAX_BYTES }.into());
-            }
+            return Err(
+                TooLong { what: "the side effect's name", len, limit: KEY_MAX_BYTES }.into()
+            );
+        }
+        self.send_limits().await?;
+        let begin = match name.as_deref() {
             Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
             Some(_) | None if self.link.is_ahead()? => return Ok(None),
             Some(_) | None => Operation::SideEffectBegin,
@@ -99,7 +101,7 @@ impl Ops {
 
     pub(super) async fn take_side_effect(&mut self, request: Option<u64>) -> Result<Option<Value>> {
         let Some(request) = request else { return Ok(None) };
-        match self.link.answer(request).await? {
+        match self.answer_to_effect(request).await? {
             Answer::Value(recorded) => self.unless_lost(Value::new(recorded)).map(Some),
             Answer::Go => Ok(None),
             other => Err(unexpected("a side effect", &other)),
@@ -114,7 +116,7 @@ impl Ops {
         let done = |result| Operation::SideEffectDone { result };
         let id = self.link.send_payload(payload, done).await?;
 
-        match self.link.answer(id).await? {
+        match self.answer_to_effect(id).await? {
             Answer::Done => {
                 self.link.note_recorded();
                 self.unless_lost(Value::copy_of(result))
@@ -122,6 +124,14 @@ impl Ops {
             // Another attempt has recorded its result first.
             Answer::Value(recorded) => self.unless_lost(Value::new(recorded)),
             other => Err(unexpected("a side effect's result", &other)),
+        }
+    }
+
+    /// Waits for an answer about a side effect, which may be given up.
+    async fn answer_to_effect(&mut self, request: u64) -> Result<Answer> {
+        match self.link.answer(request).await {
+            Err(Error::Refused { code, text }) => Err(self.met.refusal(code, text)),
+            answer => answer,
         }
     }
 
@@ -209,7 +219,7 @@ impl Ctx {
     /// If `effect` returns `Err`, nothing is recorded. This attempt ends, and the function is attempted again
     /// later, as after [`Error::retry`]. Every further operation of this attempt returns
     /// the same error, so pass it on with `?`. A final outcome, such as a declined card, is a result: return
-    /// it as `Ok`.
+    /// it as `Ok`. [`Ctx::limit_next`] limits the tries.
     ///
     /// ```no_run
     /// # use halfmoon::{Ctx, Error, Result};

@@ -5,8 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use halfmoon_channel::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_channel::wait::{self, CONDITIONS_MAX, child, digest};
-use halfmoon_channel::{Answer, Level, Operation, Refusal, TooLong};
+use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
 
+use super::errors::Undo;
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
@@ -20,12 +21,6 @@ pub struct Until<'a>(wait::Until<'a>);
 /// What has ended a wait before its deadline: the index of the condition, and the new value of its object.
 /// The value is `None` if the object was deleted, or if a call has ended.
 pub type Changed = (usize, Option<Value>);
-
-/// A call that makes up for something, if the function fails.
-pub(crate) struct Undo {
-    function: String,
-    input: Vec<u8>,
-}
 
 impl<'a> Until<'a> {
     /// The object has another value than `seen`. `None` stands for an object that does not exist. The table
@@ -153,21 +148,6 @@ impl Ops {
     fn undo(&mut self, function: &str, input: &[u8]) {
         self.undos.push(Undo { function: function.to_owned(), input: input.to_vec() });
     }
-
-    /// Calls the functions of `undo`, the last one first, because the function has failed. One that fails
-    /// does not keep the others from being called.
-    pub(crate) async fn undo_all(&mut self) -> Result<()> {
-        while let Some(Undo { function, input }) = self.undos.pop() {
-            match self.call(&function, &input).await {
-                Err(error) if error.is_of_attempt() => return Err(error),
-                Err(error) => self
-                    .link
-                    .log(Level::Error, &format!("{function} has undone nothing: {error}"))?,
-                Ok(_) => {}
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Waits. Only a function that is declared with [`Function::waits`](crate::Function::waits) may wait, and not
@@ -220,9 +200,9 @@ impl Ctx {
         })
     }
 
-    /// Notes a call that makes up for what this function has just done. If this function returns an error,
-    /// such as [`Error::Cancelled`], these calls are made first, the last one first. Any function may do
-    /// this.
+    /// Notes a call that makes up for something that this function does. If this function returns an error,
+    /// such as [`Error::Cancelled`], these calls are made first, the last one first. No cancel reaches them,
+    /// and one that fails is listed as a failed call. Any function may do this.
     pub fn undo(&mut self, function: &str, input: impl AsRef<[u8]>) {
         self.ops.undo(function, input.as_ref());
     }

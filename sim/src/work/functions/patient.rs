@@ -18,14 +18,18 @@ const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
 /// The chance, in millionths, that a client deploys a new version before it turns to the next order.
 const RELEASE_CHANCE: u64 = 40_000;
 
+/// The chance, in millionths, that a client cancels a saga before it turns to the next order.
+const SAGA_CANCELLED_CHANCE: u64 = 30_000;
+
 const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 
-/// Draws a root that is likely to be suspended. Founders come only once all engines have lineages.
+/// Draws a root that is likely to be suspended. Founders, sagas and loops come only once all engines have
+/// lineages.
 pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program, Task) {
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
     // A table that is switched, or an external one.
     let table = [0, 0, 1, 1, FIRST_STORED, FIRST_STORED, FIRST_STORED + 1][usize::from(below(7))];
-    match below(if has_lineages { 21 } else { 17 }) {
+    match below(if has_lineages { 28 } else { 17 }) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
@@ -36,6 +40,11 @@ pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program,
         11 | 12 => (Program::Parent { child_ms: 1 + below(60), ms: below(40) }, Task::ChecksItself),
         13..16 => (Program::Copier { table, ms: below(10) }, Task::ChecksItself),
         16 => (Program::Postpone { ms: below(256) >> below(6) }, Task::ChecksItself),
+        21..27 => (
+            Program::Saga { table: below(2), max_attempts: below(4), by_callee: below(3) > 0 },
+            Task::Saga,
+        ),
+        27 => (Program::Loop { rounds: 1 + below(3) }, Task::ChecksItself),
         _ => {
             (Program::Founder { ms: 1 + below(120), is_parent: below(2) == 0 }, Task::ChecksItself)
         }
@@ -70,15 +79,21 @@ impl Client {
         }
     }
 
-    /// Takes a root off the list of failed ones, and cancels one that the second store's client has left.
-    /// Once clients begin nothing new, it also ends a schedule: by a version without one, or by removing the
-    /// function.
+    /// Takes a root off the list of failed ones, and cancels a saga or one that the second store's client has
+    /// left. Once clients begin nothing new, it also ends a schedule: by a version without one, or by
+    /// removing the function.
     async fn tidy_up(&mut self) {
         let failed: Vec<_> = self.work.ledger.borrow().waits().failed().collect();
         if let Some(&root) = self.random.pick(&failed) {
             self.ask(|reply| Command::Cancel(root, reply)).await;
         }
 
+        let sagas: Vec<_> = self.work.ledger.borrow().running(Task::Saga).collect();
+        if let Some(&(saga, _)) =
+            self.random.pick(&sagas).filter(|_| self.random.chance(SAGA_CANCELLED_CHANCE))
+        {
+            self.cancel(saga).await;
+        }
         let left = self.work.ledger.borrow().running_one_of(PUT);
         if let Some(root) = left.filter(|_| self.work.database.second.is_left_alone()) {
             self.cancel(root).await;

@@ -43,6 +43,7 @@ fn init(root: u128) -> Init {
                 declared_at: Some(SeqNum(3)),
                 spawns_at: Some(SeqNum(4)),
                 caused_at: Some(SeqNum(2)),
+                round: 3,
             },
             _ => Lineage::default(),
         },
@@ -98,6 +99,8 @@ fn bodies() -> Vec<Body> {
         Body::Ask,
         Body::Change { writes: writes.clone() },
         Body::Rival,
+        Body::Try { at_ns: 5 },
+        Body::GivenUp(super::GivenUp { is_cancelled: true, error: "away".to_owned() }),
         Body::Page { asked: 6, page: large() },
         Body::Detached(Init { launch: Launch::Delayed(7), ..init(2) }.into()),
         Body::Start {

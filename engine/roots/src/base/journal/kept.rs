@@ -5,11 +5,13 @@
 //! encoding:  slot u128 | 0 | id u128 | entries      an instance that has not ended
 //!            slot u128 | 1 or 2 | result            a callee that has returned, or has failed
 //!            slot u128 | 3 | name | entries u32 | sealed   a secret of the instance before (J5)
+//!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
 //! ```
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use halfmoon_channel::tries::Tries;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
@@ -44,6 +46,18 @@ pub(super) struct Unended {
     pub(super) lacks_effect: bool,
     /// How far a root had come.
     pub(super) reached: Option<Reached>,
+    /// The tries of the side effect that follows the last entry.
+    pub(super) tries: Tries,
+    pub(super) pin: Option<Pin>,
+}
+
+/// What keeps every attempt of an instance from going further (A3 in the protocols).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Pin {
+    /// A side effect without a result.
+    Effect,
+    /// The function waits for this callee.
+    Callee(Slot),
 }
 
 /// A secret that a function has read (J5).
@@ -73,6 +87,8 @@ pub(crate) struct Journals {
     /// The root's longest journal. Most roots have no callees, and so need no map.
     root: Option<Unended>,
     callees: BTreeMap<Slot, Kept>,
+    /// The last errors of the side effects whose tries are counted (J6).
+    errors: BTreeMap<Slot, String>,
     /// The bytes of the results in `callees`.
     result_bytes: usize,
     /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
@@ -111,8 +127,8 @@ impl Journals {
     ) -> Result<(), DecodeError> {
         // No attempt gets past the beginning of another run. So what was seen before it is of no use.
         if self.run != Some(run) {
-            let (run, woken, running) = (Some(run), decode(woken)?, self.running);
-            *self = Self { run, woken, running, ..Self::default() };
+            let (run, (woken, errors), running) = (Some(run), decode(woken)?, self.running);
+            *self = Self { run, woken, errors, running, ..Self::default() };
         }
         self.max_bytes = max_bytes;
         Ok(())
@@ -140,6 +156,41 @@ impl Journals {
         } else {
             None
         }
+    }
+
+    /// Notes why a try of an instance's side effect has failed.
+    pub(crate) fn note_try_error(&mut self, slot: Slot, error: String) {
+        self.errors.insert(slot, error);
+    }
+
+    /// Takes the error of the last try, because another one begins or none will.
+    pub(crate) fn take_try_error(&mut self, slot: Slot) -> Option<String> {
+        self.errors.remove(&slot)
+    }
+
+    /// Whether the tree is pinned, once its attempts are over (A3 in the protocols).
+    pub(crate) fn are_pinned(&self) -> bool {
+        self.root.as_ref().is_some_and(|root| self.is_pinned(Slot::ROOT, root))
+    }
+
+    fn is_pinned(&self, slot: Slot, unended: &Unended) -> bool {
+        let has_stopped = |slot| match self.callee(slot) {
+            Some(Kept::Unended(callee)) => self.is_pinned(slot, callee),
+            Some(Kept::Ended(_) | Kept::LongResult) => true,
+            None => false,
+        };
+        let stands = match unended.pin {
+            Some(Pin::Effect) => true,
+            Some(Pin::Callee(callee)) => matches!(self.callee(callee), Some(Kept::Unended(_))),
+            None => false,
+        };
+        let mut callees = (0..unended.journal.calls).map(|number| slot.callee(number));
+        stands && (broken!(OnePinIsEnough) || callees.all(has_stopped))
+    }
+
+    /// What is kept of a callee. `None`: it has never run.
+    fn callee(&self, slot: Slot) -> Option<&Kept> {
+        self.callees.get(&slot).or_else(|| self.woken.get(&slot))
     }
 
     /// Keeps the journal of an attempt that is over, unless an earlier one got further.
@@ -212,7 +263,7 @@ impl Journals {
     }
 
     fn encode_unended(&self, slot: Slot, unended: &Unended, out: &mut Writer<'_>) -> Option<()> {
-        let Unended { known_as, journal, secrets, lacks_effect, .. } = unended;
+        let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
             return None;
         }
@@ -221,8 +272,12 @@ impl Journals {
             out.u128(slot.0).u8(3).text(name).u32(*entries).bytes(sealed);
         }
 
+        if tries.count > 0 && !broken!(TriesNotCarried) {
+            let error = self.errors.get(&slot).map_or("", String::as_str);
+            out.u128(slot.0).u8(4).u32(tries.count).u64(tries.first_ns).text(error);
+        }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
-            match self.callees.get(&slot).or_else(|| self.woken.get(&slot)) {
+            match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
                 Some(Kept::Unended(callee)) => self.encode_unended(slot, callee, out)?,
                 Some(Kept::Ended(CallResult { has_failed, bytes })) => {
@@ -252,13 +307,18 @@ impl Unended {
                 later.reached.is_none_or(|new| old.run == new.run && old.place > new.place)
             };
             let reached = self.reached.filter(is_further).or(later.reached);
-            *self = Self { lacks_effect, reached, ..later };
+            let tries = if self.tries.count > later.tries.count { self.tries } else { later.tries };
+            *self = Self { lacks_effect, reached, tries, pin: later.pin.or(self.pin), ..later };
         }
         do_agree
     }
 }
 
-fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
+/// What a root was woken with, and the errors of its tries.
+type Decoded = (BTreeMap<Slot, Kept>, BTreeMap<Slot, String>);
+
+fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
+    let mut errors = BTreeMap::new();
     let (mut all, mut reader) = (BTreeMap::new(), Reader::new(bytes, "journals of a root"));
     while !reader.rest().is_empty() {
         let slot = Slot(reader.u128()?);
@@ -269,6 +329,8 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
                 secrets: BTreeMap::new(),
                 lacks_effect: false,
                 reached: None,
+                tries: Tries::default(),
+                pin: None,
             }),
             3 => {
                 let (name, entries) = (reader.text(JOURNALS_MAX_BYTES)?.to_owned(), reader.u32()?);
@@ -279,6 +341,16 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
                 unended.secrets.insert(name, ReadSecret { entries, sealed });
                 continue;
             }
+            4 => {
+                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
+                    return Err(reader.invalid_value(4));
+                };
+                unended.tries = Tries { count: reader.u32()?, first_ns: reader.u64()? };
+                let error =
+                    Some(reader.text(JOURNALS_MAX_BYTES)?).filter(|error| !error.is_empty());
+                errors.extend(error.map(|error| (slot, error.to_owned())));
+                continue;
+            }
             kind @ (1 | 2) => {
                 let bytes = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
                 Kept::Ended(CallResult { has_failed: kind == 2, bytes })
@@ -287,5 +359,5 @@ fn decode(bytes: &[u8]) -> Result<BTreeMap<Slot, Kept>, DecodeError> {
         };
         all.insert(slot, kept);
     }
-    Ok(all)
+    Ok((all, errors))
 }

@@ -5,11 +5,12 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use halfmoon_channel::tries::Tries;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::{InstanceId, broken};
 
 use super::kept::{ReadSecret, Unended};
-use super::{Asked, Journal, Journals, Kind, Recorded, Slot, first_entry};
+use super::{Asked, Journal, Journals, Kind, Pin, Recorded, Slot, first_entry};
 
 /// The most bytes of a callee's journal. Thousands of callees may run at once.
 const CALLEE_MAX_BYTES: usize = 256 * 1024;
@@ -49,6 +50,7 @@ impl Recorder {
         journals.running += 1;
         let ahead = journals.woken(slot).map(|woken| Bytes::copy_from_slice(&woken.journal.bytes));
         let secrets = journals.woken(slot).map(|woken| woken.secrets.clone()).unwrap_or_default();
+        let tries = journals.woken(slot).map(|woken| woken.tries).unwrap_or_default();
         let own_max = if slot == Slot::ROOT { usize::MAX } else { CALLEE_MAX_BYTES };
 
         Self {
@@ -60,6 +62,8 @@ impl Recorder {
                 secrets,
                 lacks_effect: false,
                 reached: None,
+                tries,
+                pin: None,
             },
             max_bytes: journals.max_bytes.min(own_max),
             ahead: ahead.unwrap_or_default(),
@@ -73,6 +77,7 @@ impl Recorder {
     /// Notes that the function asks for an operation. `is_other_version` says whether a person has chosen
     /// another version of the function. That one may read other objects than the journal has.
     pub(crate) fn ask(&mut self, asked: Option<Asked>, is_other_version: bool) -> Replay {
+        self.own.pin.take_if(|_| asked.is_some());
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
@@ -135,6 +140,21 @@ impl Recorder {
         (self.own.journal.len <= read.entries).then(|| read.sealed.clone())
     }
 
+    /// The tries of the side effect that was asked for (J6). At first, they are those of earlier runs.
+    pub(crate) const fn tries(&mut self) -> &mut Tries {
+        &mut self.own.tries
+    }
+
+    /// Notes what the operation that was asked for waits for.
+    pub(crate) fn pin(&mut self, pin: Pin) {
+        self.own.pin = self.ahead.is_empty().then_some(pin);
+    }
+
+    /// The number of entries.
+    pub(crate) const fn entries(&self) -> u32 {
+        self.own.journal.len
+    }
+
     /// Notes that the operation which was asked for may have an effect from now on.
     pub(crate) const fn begin_effect(&mut self) {
         self.own.lacks_effect = true;
@@ -160,6 +180,8 @@ impl Recorder {
         let Some(asked) = self.asked.take() else { return };
         if let Some(ahead) = self.ahead_after.take() {
             self.ahead = ahead;
+        } else if asked.kind == Kind::SideEffect {
+            self.own.tries = Tries::default();
         }
 
         let journal = &mut self.own.journal;

@@ -6,7 +6,9 @@
 use std::pin::pin;
 use std::rc::Rc;
 
+use halfmoon_channel::ErrorKind;
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
+use halfmoon_channel::tries::StepLimits;
 use halfmoon_client::LogError;
 use halfmoon_host::AcquireError;
 use halfmoon_host::metrics::count;
@@ -24,18 +26,19 @@ use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::life::Setback;
-use super::limits::Failures;
+use super::moves::{self, Pressed, wait_until_pressed};
 use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
-use super::suspension::{HOLDS_LOG, hand_over_callers, wait_until_pressed};
+use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
 use super::{Acceptance, Origin, Root, note_init, surplus};
 use crate::base::journal::{JOURNALS_MAX_BYTES, Slot};
+use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::tree::Pressure;
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
 use crate::calls::messages::{Consistency, Invoke, Invoked};
-use crate::calls::session::{self, AttemptLost, Plan};
+use crate::calls::session::{self, AttemptLost, Cancel, Plan, Watch};
 use crate::calls::{Calls, sleepers};
 
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
@@ -175,23 +178,54 @@ pub(super) async fn attempt(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
         Err(next) => return next,
     };
 
-    match Box::pin(run(calls, root, attempt)).await {
+    let watch = Rc::<Watch>::default();
+    match Box::pin(run(calls, root, attempt, Rc::clone(&watch))).await {
         Ok(ending) => end(calls, root, ending).await,
-        Err(AttemptLost::Stop(stop)) => after_stop(calls, root, stop).await,
-        Err(AttemptLost::Declined(ended)) => {
+        Err(lost) => Box::pin(after_loss(calls, root, lost, watch.has_progressed())).await,
+    }
+}
+
+/// Decides what follows an attempt that has broken off. `has_progressed` says whether the root's function has
+/// come further than before.
+async fn after_loss(
+    calls: &Rc<Calls>,
+    root: &Root,
+    lost: AttemptLost,
+    has_progressed: bool,
+) -> Next {
+    // A failure counts even if something else has ended the attempt since.
+    let is_overtaken = matches!(&lost, AttemptLost::Stop(stop) if !matches!(stop, Stop::Ops(_)));
+    let blame = root.tree.blame.take().filter(|_| !is_overtaken);
+    if blame.as_ref().map_or(has_progressed, |blame| blame.has_progressed) {
+        root.life.borrow_mut().note_progress();
+        root.tree.parked_for.take();
+    }
+    let lost = match &blame {
+        Some(blame) => AttemptLost::Retry { error: blame.error.clone(), after_ns: blame.after_ns },
+        None => lost,
+    };
+    root.blame.replace(blame);
+
+    match lost {
+        AttemptLost::Stop(stop) => after_stop(calls, root, stop).await,
+        AttemptLost::Moves => {
+            moves::move_to_end(&calls.base, root).await;
+            Next::After(Setback::StartOver)
+        }
+        AttemptLost::Declined(ended) => {
             let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
             root.answer(&Invoked::Ended { ended, cursor, appends });
             Next::Done
         }
-        Err(AttemptLost::NoWorker(error)) => after_no_worker(&error),
-        Err(AttemptLost::Outage(why)) => Next::After(Setback::Outage(why)),
-        Err(AttemptLost::Failed(error)) => Box::pin(after_failure(calls, root, error, None)).await,
-        Err(AttemptLost::SharedWorker { why, invocations }) => {
+        AttemptLost::NoWorker(error) => after_no_worker(&error),
+        AttemptLost::Outage(why) => Next::After(Setback::Outage(why)),
+        AttemptLost::SharedWorker { why, invocations } => {
             Next::After(Setback::SharedWorker { why, invocations })
         }
-        Err(AttemptLost::Retry { error, after_ns }) => {
-            Box::pin(after_failure(calls, root, error, after_ns)).await
+        AttemptLost::Failed(error) | AttemptLost::Blamed(error) => {
+            after_failure(calls, root, error, None).await
         }
+        AttemptLost::Retry { error, after_ns } => after_failure(calls, root, error, after_ns).await,
     }
 }
 
@@ -203,6 +237,11 @@ async fn after_failure(
     error: String,
     after_ns: Option<u64>,
 ) -> Next {
+    // The cancel has not reached the function, so the root is parked as it was.
+    if let Some(error) = root.tree.parked_for.take() {
+        return Next::After(Setback::Fault(error));
+    }
+
     let failed = Next::After(Setback::Failed { error, after_ns });
     if !root.is_keyed || root.attempts_logged_run(&calls.base) || broken!(RepeatFailsForCall) {
         return failed;
@@ -289,6 +328,9 @@ fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
         let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
         let circumstances = circumstances(calls, root);
         root.life.borrow_mut().carry_over(failures, carried.error.clone(), circumstances);
+    } else if !carried.error.is_empty() {
+        // A person who resumes a parked root clears its error, and one who cancels it does not.
+        root.tree.parked_for.replace(Some(carried.error.clone()));
     }
 }
 
@@ -320,8 +362,10 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
 
     let is_answered = reply(calls, root, &outcome.ended, Source::Attempt);
     let Some(mut finish) = finish else { return Next::Done };
+    if outcome.ended.status == Status::Failed {
+        list_failure(calls, root, &outcome.ended.result, is_answered, &mut finish);
+    }
     if !is_answered {
-        list_if_failed(calls, root, &outcome.ended, &mut finish);
         finish.keep_result();
     }
 
@@ -332,23 +376,30 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
     log_end(calls, root, finish, is_answered).await
 }
 
-/// Logs and lists the error of a function whose caller does not wait, because nobody else learns of it.
-fn list_if_failed(
+/// Logs and lists the error of a function whose caller does not wait, because nobody else learns of it. An
+/// expected error is never listed, and one that is in doubt always.
+fn list_failure(
     calls: &Calls,
     root: &Root,
-    end: &call::Ended<Value>,
+    error: &Value,
+    is_answered: bool,
     finish: &mut Finish<EngineOps>,
 ) {
-    if end.status != Status::Failed || calls.sleepers.callers.borrow().wait_for(root.id) {
+    let marked = error.bytes();
+    let (error, kind) = ErrorKind::split(&marked);
+    let is_noticed = is_answered || calls.sleepers.callers.borrow().wait_for(root.id);
+    let is_in_doubt = kind.is_in_doubt();
+    if !is_in_doubt && (is_noticed || kind != ErrorKind::Plain) {
         return;
     }
 
-    let (function, error) = (root.function_name(), end.result.bytes());
+    let (function, attempts) = (root.function_name(), root.attempts.get());
     let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
-    let attempts = root.attempts.get();
-    let failure = Failure { engine: calls.base.me.engine, attempts, error: error.to_string() };
+    let engine = calls.base.me.engine;
+    let failure = Failure { engine, attempts, error: kind.mark_text(&error), is_in_doubt };
     if finish.list_as(failure, sleepers::can_be_listed(&calls.base)) {
-        tracing::warn!(root = %root.id, %function, ?error, "a call has failed, and nobody waits for it");
+        let how = if is_in_doubt { "is in doubt" } else { "has failed, and nobody waits for it" };
+        tracing::warn!(root = %root.id, %function, ?error, "a call {how}");
     }
 }
 
@@ -357,6 +408,7 @@ async fn run(
     calls: &Rc<Calls>,
     root: &Root,
     mut attempt: Box<Attempt<EngineOps>>,
+    watch: Rc<Watch>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
     if root.requested.borrow().is_none() {
         let function = attempt.identity().function.clone();
@@ -397,30 +449,67 @@ async fn run(
         return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt)).await));
     }
 
+    let cancel = match function.spec.waits {
+        true => Box::pin(find_cancel(&calls.base, root, &mut attempt)).await?,
+        false => Cancel::Ignored,
+    };
     let plan = Plan {
         function,
         slot,
         is_version_chosen: root.is_version_chosen.get(),
         callers: Rc::default(),
         attempt_number: root.attempts.get(),
+        round: attempt.identity().lineage.round,
         positions: root.positions.get(),
         invocations_max: root.life.borrow().invocations_max(),
         is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
         trace: None,
+        step_limits: StepLimits::NONE,
+        cancel,
+        is_repeat: root.attempts.get() > 1
+            || cancel != Cancel::Ignored && is_inherited(&calls.base, root),
+        watch,
     };
 
     // The future is large. Pinned here, it is not copied.
     let ran = pin!(session::run(calls, &root.tree, plan, attempt));
-    let must_end = first_of(wait_for_forced_cancel(&calls.base, root), wait_until_pressed(root));
-    match first_of(ran, must_end).await {
+    let pressed = wait_until_pressed(&calls.base, root, slot.is_some());
+    match first_of(ran, first_of(wait_for_forced_cancel(&calls.base, root), pressed)).await {
         Either::Left(ran) => ran,
         // The session is dropped, which ends its worker.
         Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
-        Either::Right(Either::Right(())) if surplus::has_not_begun(&calls.base, root) => {
-            Err(start_over(Ok(())))
-        }
-        Either::Right(Either::Right(())) => Err(AttemptLost::Failed(HOLDS_LOG.to_owned())),
+        Either::Right(Either::Right(pressed)) => Err(after_pressure(&calls.base, root, &pressed)),
     }
+}
+
+/// How an attempt is lost that holds the log for too long. Its session is about to be dropped.
+fn after_pressure(base: &Base, root: &Root, pressed: &Pressed) -> AttemptLost {
+    match pressed {
+        Pressed::Move if broken!(FlightDropped) => AttemptLost::Moves,
+        Pressed::Move => {
+            root.tree.flights.leave();
+            AttemptLost::Moves
+        }
+        Pressed::Leave if surplus::has_not_begun(base, root) => start_over(Ok(())),
+        Pressed::Leave => AttemptLost::Failed(HOLDS_LOG.to_owned()),
+    }
+}
+
+/// Finds out whether a function that waits has to be told of a request to cancel.
+async fn find_cancel(
+    base: &Base,
+    root: &Root,
+    attempt: &mut Attempt<EngineOps>,
+) -> Result<Cancel, AttemptLost> {
+    let letters = base.log.tag_len(tag::inbox(root.id));
+    let cancel = Cancel::of_root(attempt.cancellation().await.map_err(AttemptLost::Stop)?);
+    root.letters_seen.set((cancel == Cancel::Possible).then_some(letters));
+    Ok(cancel)
+}
+
+/// Whether the present run of a root has had attempts of which this engine knows nothing.
+fn is_inherited(base: &Base, root: &Root) -> bool {
+    base.intents.borrow().find(root.id).is_some_and(|root| root.has_unseen_attempts)
 }
 
 /// The end of an attempt that has tried to suspend its root. If that has not stopped it, the root starts
@@ -535,7 +624,9 @@ enum Source {
 fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -> bool {
     let ended = client_end(end.status, &end.result);
     count(&calls.base.metrics.roots_finished_total);
-    if matches!(ended, Ended::Failed(_)) {
+    let is_expected = end.status == Status::Failed
+        && ErrorKind::split(&end.result.bytes()).1 == ErrorKind::Expected;
+    if matches!(ended, Ended::Failed(_) | Ended::InDoubt(_)) && !is_expected {
         count(&calls.base.metrics.roots_failed_total);
     }
     if end.status == Status::Cancelled {
@@ -552,7 +643,10 @@ fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -
         let ended = EndedRoot { id: root.id, function, ended: ended.clone(), cursor, has_key };
         calls.ended_roots.borrow_mut().note(ended);
     }
-    calls.unsuccessful.borrow_mut().note(root, &ended);
+    match is_expected {
+        true => calls.unsuccessful.borrow_mut().forget(root.id),
+        false => calls.unsuccessful.borrow_mut().note(root, &ended),
+    }
     if source == Source::Attempt {
         root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
     }
@@ -605,7 +699,7 @@ async fn append_finish(
     finish: &mut Finish<EngineOps>,
 ) -> Result<(), Halt> {
     if root.tree.has_children.get() && !broken!(ChildrenNotForgotten) {
-        Box::pin(sleepers::forget_children(calls, root.id, finish.horizon())).await?;
+        Box::pin(sleepers::forget_children(calls, root.id, finish.horizon(), None)).await?;
     }
     finish.append().await?;
 

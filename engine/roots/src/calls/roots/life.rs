@@ -11,7 +11,8 @@
 //! ```
 //!
 //! - L1. Only a root that has left no trace is given up. That is known once all of its appends are answered.
-//! - L2. Only failures of the function count towards its limits. An outage never parks a root.
+//! - L2. Only failures of the function count towards its limits. An outage never parks a root. They count
+//!   anew once the function has come further.
 //! - L3. A root whose Finish is in the log is neither parked nor given up. Its next attempt finds the result.
 //! - L4. Only time ends the pause after an outage. A cancelled root would otherwise try without a pause.
 
@@ -20,8 +21,8 @@ pub(crate) mod tests;
 
 use halfmoon_wire::{SeqNum, broken};
 
-use super::limits::{Failures, Limits, Pause, Verdict};
 use crate::base::backoff::backoff_ns;
+use crate::base::limits::{Failures, Limits, Pause, Verdict};
 
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
 /// the failures. Replacing a dead worker or restarting a node takes less time, and a person can still wait
@@ -191,6 +192,11 @@ impl Life {
         self.trouble = Some(error.clone());
         (self.tally.failures, self.tally.retry) =
             (failures, Some(RetryPlan { error, end_ns, is_last }));
+    }
+
+    /// Notes that the present attempt has come further than earlier ones, whose failures no longer count.
+    pub(super) fn note_progress(&mut self) {
+        self.tally.failures = Failures::default();
     }
 
     /// The number of failures in a row, and for how long they have gone on, in ns.

@@ -135,9 +135,7 @@ fn look_again(calls: &Calls, root: &Root, now_ns: u64) {
 /// Looks at a root whose row was just removed. It gets a task if there is something to do for it.
 fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
     let now_ns = calls.base.now_ns();
-    if is_cancelled(&calls.base, root) {
-        root.note(&calls.base, Event::Cancelled);
-    }
+    note_if_cancelled(&calls.base, root);
 
     // Somebody may wait for a root that was resumed, cancelled or ended. So it waits for no seat.
     if root.life.borrow().is_due() {
@@ -188,6 +186,24 @@ pub(super) fn is_cancelled(base: &Base, root: &Root) -> bool {
     base.log.tag_len(tag::cancel(root.id)) > 0
 }
 
+/// Whether the log has a request to cancel a root that waits, and no attempt has known of one.
+pub(super) fn is_newly_asked(base: &Base, root: &Root) -> bool {
+    let is_new = |seen| ![0, seen].contains(&base.log.tag_len(tag::inbox(root.id)));
+    root.letters_seen.get().is_some_and(is_new)
+}
+
+/// Ends the rest of a root that is cancelled. A function that waits is attempted once more, so that it is
+/// told. A repeated request changes nothing.
+pub(super) fn note_if_cancelled(base: &Base, root: &Root) {
+    if root.life.borrow().is_resting() && is_newly_asked(base, root) {
+        root.letters_seen.set(None);
+        root.tree.parked_for.replace(root.parked());
+    } else if !is_cancelled(base, root) {
+        return;
+    }
+    root.note(base, Event::Cancelled);
+}
+
 /// Returns once the root is cancelled and an attempt under way has had time to notice that.
 pub(super) async fn wait_for_forced_cancel(base: &Base, root: &Root) {
     root.cancel.notified().await;
@@ -204,6 +220,12 @@ impl Root {
         end
     }
 
+    /// Notes that the log has a request to cancel the root, whose function waits.
+    pub(crate) fn note_asked(&self, calls: &Calls) {
+        note_if_cancelled(&calls.base, self);
+        self.start_if_due(calls);
+    }
+
     /// Notes that the root's Finish is in the log. If another engine has written it, the next attempt here
     /// finds the result.
     pub(crate) fn note_finish(&self, calls: &Calls) {
@@ -213,6 +235,10 @@ impl Root {
     /// Notes an event that may end the root's rest. If it does, the root gets a task at once.
     fn wake(&self, calls: &Calls, event: Event) {
         self.note(&calls.base, event);
+        self.start_if_due(calls);
+    }
+
+    fn start_if_due(&self, calls: &Calls) {
         if self.whereabouts.get() != Whereabouts::Task && self.life.borrow().is_due() {
             calls.rest_table.put(self, 0);
         }
@@ -245,6 +271,7 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
         }
     }
 
+    root.tree.parked_for.take();
     root.wake(calls, Event::Resumed);
     Resumed::Yes
 }

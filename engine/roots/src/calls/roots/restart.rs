@@ -13,6 +13,7 @@ use std::rc::Rc;
 use halfmoon_protocol::payload::Provenance;
 use halfmoon_protocol::root::{self, Beginning};
 use halfmoon_protocol::{Stop, ids};
+use halfmoon_wire::wait::Image;
 use halfmoon_wire::{InstanceId, SeqNum, tag};
 use tokio::sync::oneshot;
 
@@ -43,8 +44,10 @@ pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest
         // A root without a key may be forgotten, while the root that was started in its place is known.
         let may_be_restarted = matches!(
             status,
-            RootStatus::Ended { ended: Ended::Failed(_) | Ended::Cancelled, .. }
-                | RootStatus::Unknown
+            RootStatus::Ended {
+                ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled,
+                ..
+            } | RootStatus::Unknown
         );
 
         if may_be_restarted && restarts < RESTARTS_MAX {
@@ -61,13 +64,17 @@ pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest
     }
 }
 
-/// How a root began, if the log or the state store still says so, or if the root is listed as failed.
+/// How a root began, if the log or the state store still says so, or if the root is listed as failed. The
+/// list has the last round of a loop, and the state store only its first.
 async fn beginning(base: &Rc<Base>, id: InstanceId) -> Result<Option<Beginning>, Halt> {
-    if let Some(beginning) = root::beginning(&base.ops(), id).await? {
-        return Ok(Some(beginning));
+    let known = root::beginning(&base.ops(), id).await?;
+    if base.log.tag_len(tag::step(id)) > 0 && known.is_some() {
+        return Ok(known);
     }
-    let failure = sleepers::find_failure(base, id).await?;
-    Ok(failure.map(|image| Beginning { init: image.init, position: image.declared_at }))
+    let listed = sleepers::find_failure(base, id).await?.filter(|Image { init, .. }| {
+        known.as_ref().is_none_or(|known| init.lineage.round > 0 && init.seed == known.init.seed)
+    });
+    Ok(listed.map(|image| Beginning { init: image.init, position: image.declared_at }).or(known))
 }
 
 /// The root that was started in the place of `id`, if there is one.
@@ -134,7 +141,10 @@ async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
     // describes the root that the earlier restart has started.
     let was_restarted = restarts > 0;
     match status {
-        RootStatus::Ended { ended: Ended::Failed(_) | Ended::Cancelled, .. } => {}
+        RootStatus::Ended {
+            ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled,
+            ..
+        } => {}
         RootStatus::Ended { ended, cursor } if was_restarted => {
             return Restarted::Started(Invoked::Ended {
                 ended,

@@ -15,6 +15,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
+use crate::base::blame::Blame;
 use crate::base::horizons::Horizon;
 use crate::base::tree::{Awaited, Tree};
 use crate::base::{Base, Ended, trace};
@@ -113,8 +114,13 @@ pub(crate) struct Root {
     pub(super) life: RefCell<Life>,
     /// Tells the present attempt that the log has a request to cancel the root.
     pub(super) cancel: Notify,
-    /// Tells the present attempt that the root holds a log which fills up.
-    pub(super) pressed: Notify,
+    /// Set if the log has pressed the root since its attempt has last looked.
+    pub(super) is_pressed: Cell<bool>,
+    /// What the last failed attempt has counted against. `None`: the limits of the root's function.
+    pub(super) blame: RefCell<Option<Box<Blame>>>,
+    /// Set while the root waits, and its attempts know of no request to cancel it: the number of records that
+    /// its inbox had when the last attempt began.
+    pub(super) letters_seen: Cell<Option<u64>>,
     /// Has one permit, which whoever suspends or resumes the root holds.
     pub(crate) change: Semaphore,
     /// Whether the root has left this engine because it was suspended.
@@ -194,7 +200,9 @@ impl Root {
             attempts: Cell::new(0),
             life: RefCell::default(),
             cancel: Notify::default(),
-            pressed: Notify::default(),
+            is_pressed: Cell::new(false),
+            blame: RefCell::default(),
+            letters_seen: Cell::new(None),
             change: Semaphore::new(1),
             has_slept: Cell::new(false),
 

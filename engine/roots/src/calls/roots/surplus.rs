@@ -74,7 +74,9 @@ fn knows_all_attempts(base: &Base, root: InstanceId) -> bool {
 
 /// Whether the function of a root has not begun in its present run, on any engine.
 pub(super) fn has_not_begun(base: &Base, root: &Root) -> bool {
-    root.tree.journals.borrow().are_untouched() && knows_all_attempts(base, root.id)
+    root.tree.journals.borrow().are_untouched()
+        && !root.tree.flights.are_any_left()
+        && knows_all_attempts(base, root.id)
 }
 
 /// Lets a root whose function has not begun give way to the log: it is suspended, or starts over at the end

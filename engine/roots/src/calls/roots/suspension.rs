@@ -4,7 +4,8 @@
 //! holds the log until a later attempt gets further. If the log fills up before that, the engine gives way in
 //! two steps, which both come before any request is refused:
 //!
-//! - When the log is half full, the roots that hold it are asked for a checkpoint.
+//! - When the log is half full, the roots that hold it are asked for a checkpoint. Those whose side effects
+//!   run [move](super::moves) to its end.
 //! - When it is three quarters full, their attempts are ended, and they are suspended. A root whose journals
 //!   are not whole is *set aside*: it is parked, and can only be cancelled.
 
@@ -19,7 +20,7 @@ use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{SeqNum, broken};
 
 use super::attempts::settle;
-use super::rest::{holds_for_long, is_long_rest, raise_horizon};
+use super::rest::{holds_for_long, is_long_rest, is_newly_asked, raise_horizon};
 use super::{Root, Whereabouts, surplus};
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::tree::Pressure;
@@ -67,20 +68,10 @@ pub(crate) fn relieve_log(calls: &Calls) {
 
         tree.pressure.set(pressure);
         if root.whereabouts.get() == Whereabouts::Task {
-            root.pressed.notify();
+            root.is_pressed.set(true);
+            tree.changed.notify();
         } else if root.life.borrow().is_resting() {
             calls.rest_table.put(root, 0);
-        }
-    }
-}
-
-/// Returns once the attempt of a root has to end, because the root holds a log that is nearly full.
-pub(super) async fn wait_until_pressed(root: &Root) {
-    loop {
-        root.pressed.notified().await;
-        let has_respite = Rc::strong_count(&root.tree.respites) > 1;
-        if root.tree.pressure.get() == Pressure::Leave && !has_respite {
-            return;
         }
     }
 }
@@ -117,7 +108,7 @@ async fn give_up(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
 
 /// Which journals a root may be suspended with.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Journals {
+pub(super) enum Journals {
     Whole,
     /// The root is set aside, unless its journals are whole.
     Any,
@@ -153,7 +144,20 @@ async fn suspend(calls: &Rc<Calls>, root: &Rc<Root>, allowed: Journals) -> bool 
 
 /// Stops with [`Stop::Asleep`] if the root is suspended, and returns if it cannot be.
 async fn try_suspend(base: &Rc<Base>, root: &Rc<Root>, allowed: Journals) -> Result<(), Halt> {
-    let Some((rest, mut failures)) = rest_of(base, root) else { return Ok(()) };
+    match rest_of(base, root) {
+        Some((rest, failures)) => suspend_for(base, root, rest, failures, allowed).await,
+        None => Ok(()),
+    }
+}
+
+/// Like [`try_suspend`], for any root whose attempt is over.
+pub(super) async fn suspend_for(
+    base: &Rc<Base>,
+    root: &Root,
+    rest: Rest,
+    mut failures: Failures,
+    allowed: Journals,
+) -> Result<(), Halt> {
     let unfinished = base.intents.borrow().find(root.id).copied();
     let Some(unfinished) = unfinished.filter(|unfinished| unfinished.owner == base.me) else {
         return Ok(());
@@ -161,10 +165,13 @@ async fn try_suspend(base: &Rc<Base>, root: &Rc<Root>, allowed: Journals) -> Res
 
     let has_seen_all = !unfinished.has_unseen_attempts || broken!(HeirSuspends);
     let is_whole = |(_, reached): &(_, Reached)| has_seen_all || reached.is_before_step;
-    let (rest, journals, reached) = match (
-        allowed,
-        root.tree.journals.borrow().of_failed().filter(is_whole),
-    ) {
+    let mut kept = root.tree.journals.borrow().of_failed();
+    if let Some((_, reached)) = &mut kept {
+        // The engines of earlier releases send side effects as rivals, too.
+        reached.is_before_step |= base.has_lineages() && root.tree.journals.borrow().are_pinned();
+    }
+
+    let (rest, journals, reached) = match (allowed, kept.filter(is_whole)) {
         (Journals::Whole, Some((journals, reached))) => (rest, journals, Some(reached)),
         (Journals::Whole, None) => return Ok(()),
         (Journals::Any, _) => {
@@ -182,6 +189,11 @@ async fn try_suspend(base: &Rc<Base>, root: &Rc<Root>, allowed: Journals) -> Res
     ops.complete_puts().await.map_err(Stop::Ops)?;
     let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
     let Started::Run(attempt) = root::start(ops, start).await? else { return Ok(()) };
+    // The Suspend would carry the request along, and no attempt would be made for it.
+    let has_failed = matches!(rest, Rest::Retrying { .. } | Rest::Parked);
+    if has_failed && (is_newly_asked(base, root) || !root.life.borrow().is_resting()) {
+        return Ok(());
+    }
     let suspension = Suspension { journals, ..sleepers::suspension(base, &attempt, failures) };
     Box::pin(attempt.suspend_idle(rest, suspension, reached)).await
 }

@@ -8,11 +8,11 @@ use halfmoon_host::metrics::count;
 use super::attempts::{self, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
-use super::limits::Limits;
 use super::rest::{self, is_cancelled};
 use super::streaks::FAILING_FROM;
 use super::{Origin, Root, invoke, suspension};
 use crate::base::Base;
+use crate::base::limits::Limits;
 use crate::calls::Calls;
 use crate::calls::messages::Invoked;
 
@@ -36,6 +36,7 @@ pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
         }
 
         root.span.take();
+        root.tree.flights.end_left();
         calls.roots.borrow_mut().remove(&root.id);
         calls.trails.borrow_mut().keep(&root);
         if !root.has_slept.get() {
@@ -109,9 +110,10 @@ async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Halted {
         if !Box::pin(goes_on_after(calls, root, setback)).await {
             return Halted::Left;
         }
-        if is_cancelled(&calls.base, root) {
-            root.note(&calls.base, Event::Cancelled);
+        if root.life.borrow().is_resting() {
+            root.tree.flights.end_left();
         }
+        rest::note_if_cancelled(&calls.base, root);
     }
     Halted::Waits
 }
@@ -189,9 +191,10 @@ fn note_failure(calls: &Calls, root: &Root, error: &str) {
 
 pub(super) fn circumstances(calls: &Calls, root: &Root) -> Circumstances {
     let (function, now_ns) = (root.function_name(), calls.base.now_ns());
+    let declared = Limits::declared(&calls.base, &function);
     Circumstances {
         now_ns,
-        limits: Limits::declared(&calls.base, &function),
+        limits: root.blame.borrow().as_ref().map_or(declared, |blame| blame.limits(declared)),
         is_failing: calls.streaks.borrow().is_failing(&function, now_ns),
         init: calls.base.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
         random: calls.base.random.draw(),

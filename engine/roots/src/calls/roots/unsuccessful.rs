@@ -40,6 +40,9 @@ impl Unsuccessful {
         let (state, error) = match ended {
             Ended::Returned(_) => return,
             Ended::Failed(error) => (State::Failed, Some(cut_error(error))),
+            Ended::InDoubt(error) => {
+                (State::Failed, Some(format!("in doubt: {}", cut_error(error))))
+            }
             Ended::Cancelled => (State::Cancelled, None),
         };
         self.ids.insert(root.id);

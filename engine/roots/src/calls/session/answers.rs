@@ -1,10 +1,11 @@
 //! The answers of a session to its function. Each goes into the [journal](crate::base::journal). After a root
 //! was woken, they come from there first.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::Deref;
+use std::rc::Rc;
 
-use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_channel::{ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
@@ -17,9 +18,11 @@ use crate::base::journal::{Asked, Kind, Recorded, Recorder, Replay};
 
 /// A worker whose answers are recorded.
 pub(super) struct RecordedWorker {
-    worker: Box<dyn Worker>,
+    worker: Rc<dyn Worker>,
     /// `None` if the instance needs no journal.
     recorder: RefCell<Option<Recorder>>,
+    /// Set by an answer that tells the function of a cancel.
+    pub(super) has_told: Cell<bool>,
 }
 
 impl Deref for RecordedWorker {
@@ -31,13 +34,18 @@ impl Deref for RecordedWorker {
 }
 
 impl RecordedWorker {
-    pub(super) const fn new(worker: Box<dyn Worker>, recorder: Option<Recorder>) -> Self {
-        Self { worker, recorder: RefCell::new(recorder) }
+    pub(super) const fn new(worker: Rc<dyn Worker>, recorder: Option<Recorder>) -> Self {
+        Self { worker, recorder: RefCell::new(recorder), has_told: Cell::new(false) }
     }
 
-    /// Ends the journal.
-    pub(super) fn into_inner(self) -> Box<dyn Worker> {
-        self.worker
+    /// The worker itself. Its answers are not recorded.
+    pub(super) fn shared(&self) -> Rc<dyn Worker> {
+        Rc::clone(&self.worker)
+    }
+
+    /// Goes on with another worker, whose function has got the same answers. Returns the present one.
+    pub(super) fn exchange(&mut self, worker: Rc<dyn Worker>) -> Rc<dyn Worker> {
+        std::mem::replace(&mut self.worker, worker)
     }
 
     /// Uses the recorder, if there is one.
@@ -60,6 +68,9 @@ impl RecordedWorker {
             Answer::Conflict => recorder.forget_transaction(),
             _ => {}
         });
+        if let Answer::Refused { code: Refusal::Cancelled, .. } = answer {
+            self.has_told.set(true);
+        }
         self.worker.reply(id, answer)
     }
 
@@ -71,6 +82,9 @@ impl RecordedWorker {
         value: &Value,
         kind: ValueAnswer,
     ) -> Result<bool, WorkerLost> {
+        if kind == ValueAnswer::CalleeFailed && ErrorKind::split(&value.bytes()).1.is_cancelled() {
+            self.has_told.set(true);
+        }
         let mut recorder = self.recorder.borrow_mut();
         let Some(recorder) = recorder.as_mut().filter(|recorder| recorder.asked().is_some()) else {
             return self.worker.reply_value(id, value, kind);
@@ -207,6 +221,7 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::Spawn { .. }
         | Operation::SpawnAt { .. }
         | Operation::SideEffectDone { .. }
+        | Operation::NextRound { .. }
         | Operation::Wait { .. } => true,
         Operation::Read { .. }
         | Operation::ReadMany { .. }
@@ -219,6 +234,9 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::SideEffectBegin
         | Operation::NamedEffectBegin { .. }
         | Operation::Fence
+        | Operation::NotUndone { .. }
+        | Operation::LimitNext(_)
+        | Operation::Shield
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,

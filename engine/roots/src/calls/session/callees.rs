@@ -18,14 +18,14 @@ use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
 use halfmoon_wire::{FunctionName, SeqNum, broken};
 
 use super::unjoined::Unjoined;
-use super::{AttemptLost, Plan, Session, Unanswered, run, wait_and_send_init};
-use crate::base::journal::{CallResult, Recorded, Slot};
+use super::watch::Doing;
+use super::{AttemptLost, Plan, Session, Unanswered, Watch, run, wait_and_send_init};
+use crate::base::journal::{CallResult, Pin, Recorded, Slot};
+use crate::base::limits::Limits;
 use crate::base::ops::EngineOps;
 use crate::base::tree::{Awaited, Tree};
 use crate::calls::Calls;
 
-/// The most attempts of a callee within one attempt of its caller.
-const CALLEE_ATTEMPTS_MAX: u32 = 4;
 /// The most bytes that the inputs of a function's running callees may have in the engine. A further call
 /// waits until earlier callees have ended. It is enough for eight inputs of the largest size.
 const INPUTS_HELD_MAX_BYTES: usize = 64 * 1024 * 1024;
@@ -42,7 +42,7 @@ pub(super) enum Call {
 /// A call of the present run.
 pub(super) enum LiveCall {
     /// The callee runs, as far as the caller knows. `number` is its number in [`Handles`].
-    Runs { number: u32, input_bytes: usize },
+    Runs { number: u32, slot: Option<Slot>, input_bytes: usize, watch: Rc<Watch> },
     /// The callee has ended.
     Ended(Box<Unjoined>),
 }
@@ -103,11 +103,25 @@ impl Session {
         function: &str,
         declared_at: SeqNum,
     ) -> Result<Option<Function>, WorkerLost> {
+        match self.find_callee(function, declared_at) {
+            Ok(callee) => Ok(Some(callee)),
+            Err((code, why)) => self.refuse(id, code, cut_text(&why)).map(|()| None),
+        }
+    }
+
+    /// The callee as it was declared at this position, or why it is refused.
+    pub(super) fn find_callee(
+        &self,
+        function: &str,
+        declared_at: SeqNum,
+    ) -> Result<Function, (Refusal, String)> {
         let Plan { function: caller, positions, .. } = &self.plan;
-        let home = caller.name.namespace();
-        let Ok(name) = FunctionName::parse(function, home) else {
-            return self.refuse_unknown(id, function).map(|()| None);
+        let unknown = || {
+            let text = format!("no function {function:?} was deployed when this call began");
+            (Refusal::UnknownFunction, text)
         };
+        let home = caller.name.namespace();
+        let name = FunctionName::parse(function, home).map_err(|_| unknown())?;
 
         // The reach is checked first, so that the answer does not tell which functions others have.
         let registry = self.calls.base.registry.borrow();
@@ -121,13 +135,9 @@ impl Session {
                  An administrator can allow that: halfmoon token add --calls {function}",
                 caller.name
             );
-            return self.refuse(id, Refusal::NotAllowed, cut_text(&text)).map(|()| None);
+            return Err((Refusal::NotAllowed, text));
         }
-
-        match registry.function(&name, declared_at) {
-            Some(callee) => Ok(Some(callee.clone())),
-            None => self.refuse_unknown(id, function).map(|()| None),
-        }
+        registry.function(&name, declared_at).cloned().ok_or_else(unknown)
     }
 
     /// Begins a call. Returns `None` if the call is refused, or starts a child; the function is told so.
@@ -238,16 +248,24 @@ impl Session {
 
         let mut callers = Vec::clone(&self.plan.callers);
         callers.push(self.plan.function.name.clone());
+        let limits =
+            Limits::own(&self.calls.base, &callee.name).filter(|_| !broken!(CalleeLimitsIgnored));
+        let watch = Rc::new(self.plan.watch.of_callee(limits));
         let plan = Plan {
             function: callee,
             slot,
             is_version_chosen: self.plan.is_version_chosen,
             callers: Rc::new(callers),
-            attempt_number: 1,
+            attempt_number: self.plan.attempt_number,
+            round: self.plan.round,
             positions: self.plan.positions,
             invocations_max: None,
             is_last: false,
             trace: self.plan.trace,
+            step_limits: self.next_limits.or(self.plan.step_limits),
+            cancel: self.cancel_of_callee(),
+            is_repeat: self.plan.is_repeat,
+            watch: Rc::clone(&watch),
         };
 
         let (number, input_bytes) = (envelope.call, envelope.input.len_bytes());
@@ -256,6 +274,7 @@ impl Session {
             let callee = envelope.instance;
             let outcome = run_callee(Rc::clone(&calls), Rc::clone(&tree), plan, envelope).await?;
             note_end(&tree, slot, &outcome);
+            tree.callee_ended_ns.set(calls.base.now_ns());
             Ok(Unjoined::keep(&calls.base, &tree, callee, outcome).await)
         };
         let handle = self.calls.base.executor.spawn(task).map_err(|error: TooManyTasks| {
@@ -263,7 +282,7 @@ impl Session {
         })?;
         self.handles.0.insert(number, handle);
         self.input_bytes += input_bytes;
-        Ok(LiveCall::Runs { number, input_bytes })
+        Ok(LiveCall::Runs { number, slot, input_bytes, watch })
     }
 
     /// Waits for the end of a call, and answers the function with it.
@@ -291,20 +310,45 @@ impl Session {
         Ok(())
     }
 
+    /// Waits for the callees that still run, if the attempt is lost by a failure. Otherwise, each failure of
+    /// one callee would end the side effects of all others, and they would be sent again.
+    pub(super) async fn let_callees_end(&mut self, lost: AttemptLost) -> AttemptLost {
+        let is_failure = matches!(lost, AttemptLost::Blamed(_) | AttemptLost::SharedWorker { .. });
+        if !is_failure || broken!(CalleesNotAwaited) {
+            return lost;
+        }
+
+        self.plan.watch.restart(self.calls.base.now_ns(), Doing::Joining);
+        let is_root = self.is_root();
+        for handle in self.handles.0.values_mut() {
+            if !is_root {
+                drop(handle.await);
+            } else if let Err(stop) =
+                wait_and_send_init(&self.tree, &mut self.attempt, handle).await
+            {
+                return AttemptLost::Stop(stop);
+            }
+        }
+        lost
+    }
+
     /// Waits for the outcome of a callee.
     pub(super) async fn wait_for_callee(
         &mut self,
         call: LiveCall,
     ) -> Result<Outcome<Value>, Unanswered> {
+        if let LiveCall::Runs { slot: Some(slot), .. } = call {
+            self.worker.journal(|recorder| recorder.pin(Pin::Callee(slot)));
+        }
         let ended = self.wait_for_end(call).await?;
         Ok(ended.take(&self.calls.base, &self.tree).await?)
     }
 
     /// Waits for the end of a callee. Meanwhile, a root sends its Init if a callee needs that.
     async fn wait_for_end(&mut self, call: LiveCall) -> Result<Unjoined, Unanswered> {
-        let (number, input_bytes) = match call {
+        let (number, input_bytes, watch) = match call {
             LiveCall::Ended(ended) => return Ok(*ended),
-            LiveCall::Runs { number, input_bytes } => (number, input_bytes),
+            LiveCall::Runs { number, input_bytes, watch, .. } => (number, input_bytes, watch),
         };
 
         let is_root = self.is_root();
@@ -314,6 +358,7 @@ impl Session {
             let why = "a call was joined twice".to_owned();
             return Err(Unanswered::Attempt(AttemptLost::Failed(why)));
         };
+        self.plan.watch.restart(self.calls.base.now_ns(), Doing::Joining);
         let joined = if is_root {
             wait_and_send_init(&self.tree, &mut self.attempt, handle).await?
         } else {
@@ -322,15 +367,14 @@ impl Session {
 
         self.handles.0.remove(&number);
         self.input_bytes -= input_bytes;
+        self.plan.watch.restart(self.calls.base.now_ns(), Doing::Computing);
+        if watch.has_progressed() {
+            self.plan.watch.note_progress();
+        }
         match joined {
             Ok(outcome) => outcome.map_err(Unanswered::Attempt),
             Err(aborted) => Err(Unanswered::Attempt(AttemptLost::Failed(aborted.to_string()))),
         }
-    }
-
-    fn refuse_unknown(&self, id: u64, function: &str) -> Result<(), WorkerLost> {
-        let text = format!("no function {function:?} was deployed when this call began");
-        self.refuse(id, Refusal::UnknownFunction, cut_text(&text))
     }
 }
 
@@ -341,7 +385,7 @@ fn note_end(tree: &Tree, slot: Option<Slot>, outcome: &Outcome<Value>) {
     }
 }
 
-/// Attempts a callee until it ends or has failed too often.
+/// Attempts a callee until it ends or fails. If it fails, the root is attempted again.
 async fn run_callee(
     calls: Rc<Calls>,
     tree: Rc<Tree>,
@@ -351,12 +395,11 @@ async fn run_callee(
     let call = envelope.call;
     let mut full_queues = 0;
     loop {
-        let why = match attempt_callee(&calls, &tree, &plan, envelope.clone()).await {
+        match attempt_callee(&calls, &tree, &plan, envelope.clone()).await {
             Err(AttemptLost::Stop(Stop::Ended(ended))) => {
                 tree.may_have_changed.set(true);
                 return Ok(Outcome { call, ended: *ended, transaction: None });
             }
-            Err(AttemptLost::Failed(why)) => why,
             Err(AttemptLost::SharedWorker { why, invocations }) => {
                 let invocations_max = fewer_invocations(invocations);
                 tracing::info!(
@@ -365,9 +408,9 @@ async fn run_callee(
                     why,
                     "calling again, with fewer others in its process"
                 );
-                plan.invocations_max = Some(invocations_max);
+                (plan.invocations_max, plan.is_repeat) = (Some(invocations_max), true);
+                plan.watch.forget_progress();
                 calls.base.executor.sleep(calls.base.backoff_ns(1)).await;
-                continue;
             }
             // The caller may have begun more calls than the queue for workers holds. This is not a failure,
             // so the callee waits and tries again.
@@ -375,18 +418,9 @@ async fn run_callee(
                 let _wait = tree.begin_wait(calls.base.now_ns(), Awaited::WorkerOfCallee);
                 full_queues += 1;
                 calls.base.executor.sleep(calls.base.backoff_ns(full_queues)).await;
-                continue;
             }
             result => return result,
-        };
-
-        let attempt = plan.attempt_number;
-        if attempt >= CALLEE_ATTEMPTS_MAX {
-            return Err(AttemptLost::Failed(why));
         }
-        tracing::info!(function = %plan.function.name, attempt, why, "calling again");
-        calls.base.executor.sleep(calls.base.backoff_ns(attempt)).await;
-        plan.attempt_number += 1;
     }
 }
 

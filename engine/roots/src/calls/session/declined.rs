@@ -80,6 +80,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::CancelChild { .. }
         | Operation::SideEffectBegin
         | Operation::NamedEffectBegin { .. }
+        | Operation::NotUndone { .. }
+        | Operation::NextRound { .. }
         | Operation::SideEffectDone { .. } => true,
         Operation::Read { .. }
         | Operation::ReadMany { .. }
@@ -92,6 +94,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::Join { .. }
         | Operation::Wait { .. }
         | Operation::Fence
+        | Operation::LimitNext(_)
+        | Operation::Shield
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,

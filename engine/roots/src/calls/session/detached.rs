@@ -1,5 +1,6 @@
 //! The roots that a function starts: those that it spawns, and its children.
 
+use halfmoon_channel::tries::{self, StepLimits};
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::value::Value;
@@ -62,6 +63,9 @@ impl Session {
             return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&text))?);
         }
 
+        if self.next_limits != StepLimits::NONE {
+            return Ok(self.refuse(id, Refusal::NotAllowed, tries::NOT_FOR_CHILD)?);
+        }
         self.tree.has_children.set(true);
         self.worker.journal(Recorder::begin_effect);
         let launch = Launch::ChildOf(self.attempt.identity().root);
@@ -85,11 +89,30 @@ impl Session {
             self.check_lane_version()?;
         }
 
+        let request = self.request_for(callee, &input, launch, lineage);
+        let root = self.attempt.call_detached(request.clone()).await?;
+        self.steps.note_started(&callee.name, root);
+        if request.mode == Mode::Unlogged {
+            // Nothing is in the log, so no other engine starts the root.
+            self.tree.note_effect();
+            self.calls.start_unlogged(root, request);
+        }
+        Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
+    }
+
+    /// The request for a root that this function starts.
+    pub(super) fn request_for(
+        &self,
+        callee: &Function,
+        input: &Value,
+        launch: Launch,
+        lineage: Lineage,
+    ) -> Request<Value> {
         let bytes = input.bytes();
         let mode = self.attempt.identity().mode;
         let function = self.plan.callers.first().unwrap_or(&self.plan.function.name);
         let caller = format!("call {} of {function}", self.attempt.identity().root);
-        let request = Request {
+        Request {
             function: callee.name.clone(),
             version: callee.version.0,
             input: Input { fingerprint: fingerprint(&bytes), value: Value::Bytes(bytes) },
@@ -100,16 +123,7 @@ impl Session {
             launch,
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
             lineage,
-        };
-
-        let root = self.attempt.call_detached(request.clone()).await?;
-        self.steps.note_started(&callee.name, root);
-        if mode == Mode::Unlogged {
-            // Nothing is in the log, so no other engine starts the root.
-            self.tree.note_effect();
-            self.calls.start_unlogged(root, request);
         }
-        Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
     }
 
     /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.

@@ -9,7 +9,7 @@ use halfmoon_host::metrics::count;
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
-use halfmoon_protocol::attempt::{BeginTransaction, Progress, SideEffect};
+use halfmoon_protocol::attempt::{BeginTransaction, Progress};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Launch;
 use halfmoon_protocol::transaction::Commit;
@@ -19,17 +19,11 @@ use halfmoon_wire::{broken, many, tag};
 
 use super::callees::cut_text;
 use super::{Session, Unanswered};
-use crate::base::journal::{Recorded, Recorder};
+use crate::base::journal::Recorder;
 use crate::base::meter::WaitKind;
 use crate::base::ops::{Halt, OpsError};
 use crate::base::secrets;
 use crate::tables::scans;
-
-/// A side effect that the function makes now.
-pub(super) struct BegunEffect {
-    /// The name that the function has given to the effect.
-    pub(super) name: Option<Vec<u8>>,
-}
 
 impl Session {
     /// Carries out an operation, and answers the function. If this returns an error, the function has no
@@ -72,6 +66,11 @@ impl Session {
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
+            Operation::LimitNext(_) | Operation::Shield => Ok(self.take_notice(id, &operation)?),
+            Operation::NotUndone { function, input, error } => {
+                Box::pin(self.list_not_undone(id, &function, &input, &error)).await
+            }
+            Operation::NextRound { input } => Box::pin(self.next_round(id, input)).await,
             Operation::Fence => {
                 self.attempt.fence().await?;
                 Ok(self.worker.reply(id, &Answer::Done)?)
@@ -336,47 +335,6 @@ impl Session {
             }
         }
         Ok(())
-    }
-
-    async fn begin_side_effect(
-        &mut self,
-        id: u64,
-        name: Option<Vec<u8>>,
-    ) -> Result<(), Unanswered> {
-        match self.attempt.begin_side_effect(name.as_deref()).await? {
-            SideEffect::Recorded(value) => {
-                Ok(self.worker.reply_value(id, &value, ValueAnswer::Value).map(drop)?)
-            }
-            SideEffect::Run => {
-                self.tree.note_effect();
-                self.begun_effect = Some(BegunEffect { name });
-                self.steps.note_effect_runs();
-                Ok(self.worker.reply(id, &Answer::Go)?)
-            }
-        }
-    }
-
-    async fn record_side_effect(&mut self, id: u64, result: &Value) -> Result<(), Unanswered> {
-        // If two side effects follow each other directly, the function makes the second one without sending
-        // `SideEffectBegin`. So the engine begins it here. An earlier attempt may have recorded a result for
-        // it.
-        let begun = self.begun_effect.take();
-        if begun.is_none() && !broken!(UnaskedEffect) {
-            if let SideEffect::Recorded(value) = self.attempt.begin_side_effect(None).await? {
-                return Ok(self.worker.reply_value(id, &value, ValueAnswer::Value).map(drop)?);
-            }
-            self.tree.note_effect();
-        }
-
-        // If a rival attempt was faster, its result counts.
-        let own = result.bytes();
-        let name = begun.as_ref().and_then(|begun| begun.name.as_deref());
-        let recorded = self.attempt.record_side_effect(name, Value::Bytes(own.clone())).await?;
-        if recorded.bytes() == own {
-            self.worker.journal(|recorder| recorder.record(Some(Recorded::Value(&own))));
-            return Ok(self.worker.reply(id, &Answer::Done)?);
-        }
-        Ok(self.worker.reply_value(id, &recorded, ValueAnswer::Value).map(drop)?)
     }
 
     pub(super) fn refuse(&self, id: u64, code: Refusal, text: &str) -> Result<(), WorkerLost> {

@@ -87,6 +87,10 @@ impl Steps {
             | Operation::Join { .. }
             | Operation::CancelChild { .. }
             | Operation::Fence
+            | Operation::LimitNext(_)
+            | Operation::Shield
+            | Operation::NotUndone { .. }
+            | Operation::NextRound { .. }
             | Operation::Secret { .. }
             | Operation::Now
             | Operation::Random => return,

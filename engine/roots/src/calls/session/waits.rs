@@ -12,9 +12,12 @@ use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
 use halfmoon_wire::wait::{Failures, Request, Until};
 
 use super::callees::cut_text;
+use super::watch::Doing;
 use super::{AttemptLost, Session, Unanswered};
 use crate::base::journal::JOURNALS_MAX_BYTES;
 use crate::calls::sleepers;
+
+const DOES_NOT_WAIT: &str = "this function is not declared to wait (Function::waits, hm_app_waits)";
 
 impl Session {
     /// Answers a wait with its outcome, unless the root is suspended.
@@ -26,6 +29,7 @@ impl Session {
         let until_ns = wait.deadline_ns.filter(|_| wait.conditions.is_empty());
         let left_ns = until_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);
         if (1..SHORT_SLEEP_NS).contains(&left_ns) {
+            self.plan.watch.restart(self.calls.base.now_ns() + left_ns, Doing::Computing);
             self.calls.base.executor.sleep(left_ns).await;
         }
 
@@ -45,6 +49,40 @@ impl Session {
         Ok(self.reply_waited(id, waited?)?)
     }
 
+    /// Ends this round of the root's function (K1 to K4 in the protocols).
+    pub(super) async fn next_round(&mut self, id: u64, input: Value) -> Result<(), Unanswered> {
+        if !self.plan.function.spec.waits {
+            return Ok(self.refuse(id, Refusal::NotAllowed, DOES_NOT_WAIT)?);
+        }
+        if self.refuses_input(id, &input)? {
+            return Ok(());
+        }
+        self.attempt.check_may_wait().map_err(Stop::Refused)?;
+        self.time_for_new_records("functions have rounds")?;
+        self.check_replayed()?;
+
+        let is_last_round = self.attempt.reach_end_of_round().await?;
+        self.attempt.ops().complete_puts().await.map_err(Stop::Ops)?;
+        if self.tree.has_children.get() {
+            let (root, horizon) = (self.attempt.identity().root, self.attempt.identity().horizon);
+            sleepers::forget_children(&self.calls, root, horizon, Some(is_last_round)).await?;
+        }
+        let suspension = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
+        let Err(stop) = self.attempt.next_round(Value::Bytes(input.bytes()), suspension).await;
+        Err(stop.into())
+    }
+
+    /// The time of the sequencer's clock. Ends the attempt as an outage unless all nodes can read what lane
+    /// version 8 has brought. `what` needs that.
+    pub(super) fn time_for_new_records(&self, what: &str) -> Result<u64, Unanswered> {
+        let base = &self.calls.base;
+        base.log.sequencer_time_ns().filter(|_| base.has_lineages()).ok_or_else(|| {
+            Unanswered::Attempt(AttemptLost::Outage(format!(
+                "{what} once all nodes speak lane version 8"
+            )))
+        })
+    }
+
     /// Ends the attempt as an outage unless all nodes can read the records of waits, children and scans.
     pub(super) fn check_lane_version(&self) -> Result<(), Unanswered> {
         self.sequencer_time_ns().map(drop)
@@ -62,7 +100,7 @@ impl Session {
         let refuse =
             |text: &str| self.refuse(id, Refusal::NotAllowed, cut_text(text)).map(|()| None);
         if !self.plan.function.spec.waits {
-            return refuse("this function is not declared to wait (Function::waits, hm_app_waits)");
+            return refuse(DOES_NOT_WAIT);
         }
 
         let bytes = request.bytes();
@@ -99,7 +137,7 @@ impl Session {
             Waited::TooLong => {
                 let text = format!(
                     "the call cannot wait: it has got more than {JOURNALS_MAX_BYTES} bytes of answers. Let \
-                     it spawn a call that goes on"
+                     it go on in a next round"
                 );
                 self.refuse(id, Refusal::TooLong, &text)
             }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use halfmoon_protocol::{Stop, detached};
 use halfmoon_wire::wait::child;
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{Condition, InstanceId, SeqNum};
 
 use super::keys::{end_of, list};
 use super::requests;
@@ -27,16 +27,19 @@ pub(crate) async fn cancel_child(
 }
 
 /// Deletes the objects of all children of a root that is about to end. `horizon` is its initial cursor.
+/// Nothing is deleted unless `condition` holds.
 pub(crate) async fn forget_children(
     calls: &Rc<Calls>,
     parent: InstanceId,
     horizon: SeqNum,
+    condition: Option<Condition>,
 ) -> Result<(), Halt> {
     let mut from = child::object(parent, &[]).key;
     let end = end_of(&from);
     while from != end {
         let page = list(calls, &from, &end).await.map_err(Stop::Ops)?;
-        detached::forget_children(&Look::new(&calls.base).ops, &page.keys, horizon).await?;
+        detached::forget_children(&Look::new(&calls.base).ops, &page.keys, horizon, condition)
+            .await?;
         from = page.end;
     }
     Ok(())

@@ -11,7 +11,7 @@ use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Object, watch};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::wait::Rest;
+use halfmoon_wire::wait::{Cancellation, Image, Rest};
 
 use crate::base::ops::Halt;
 use crate::base::{Base, Look, NotDone, tail_lease};
@@ -46,8 +46,15 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
         return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
     };
 
-    let can_run = !matches!(asleep.image.rest, Rest::SetAside | Rest::Delayed { .. });
-    let how = how_for(can_run.then_some(&asleep.image.init));
+    let Image { rest, init, carried, .. } = &asleep.image;
+    let has_not_begun = matches!(rest, Rest::Delayed { .. }) && init.lineage.round == 0;
+    let how = how_for((*rest != Rest::SetAside && !has_not_begun).then_some(init));
+
+    // An attempt has known of an earlier request. Another one would only send a side effect again.
+    let has_failed = matches!(rest, Rest::Retrying { .. } | Rest::Parked);
+    if how == Cancel::AtWait && has_failed && carried.cancellation != Cancellation::None {
+        return Ok(Some(how));
+    }
     let reason = if how == Cancel::AtWait { Reason::Asked } else { Reason::Cancelled };
     Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
 }
@@ -77,6 +84,8 @@ async fn try_resume(
     let Some(asleep) = look.find(id).await? else { return Ok(Resumed::NotHere) };
     let image = &asleep.image;
     match image.rest {
+        // A function that waits is replayed by the version that is named, and then waits again.
+        Rest::Waiting { .. } if choice.is_some() => {}
         Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } => {
             return Ok(Resumed::Runs);
         }
@@ -95,6 +104,15 @@ async fn try_resume(
             "the next attempt has just begun; send the request again",
         )),
     })
+}
+
+/// Wakes a root that this engine has just suspended to move it, unless another engine was faster.
+pub(crate) async fn wake_moved(base: &Rc<Base>, id: InstanceId) -> Result<(), Halt> {
+    let look = Look::new(base);
+    match look.find(id).await?.filter(|asleep| matches!(asleep.image.rest, Rest::Queued { .. })) {
+        Some(asleep) => look.wake(base, asleep, Reason::Changed).await.map(drop),
+        None => Ok(()),
+    }
 }
 
 /// Gives a promise a value, unless it has one.

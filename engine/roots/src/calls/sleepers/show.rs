@@ -11,10 +11,10 @@ use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::keys::{self, end_of};
+use crate::base::limits::Limits;
 use crate::base::ops::Halt;
 use crate::base::{Base, Ended, Look};
 use crate::calls::messages::{Filter, ListedRoot, Retry, RootStatus, State};
-use crate::calls::roots::Limits;
 use crate::calls::{Calls, listing};
 
 /// The most images that are read at once for a list. Each may have some MiB.
@@ -48,9 +48,10 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
             let what = "waits until others of its function have ended".to_owned();
             RootStatus::Waiting { function, what, next_in_ms: None }
         }
-        Rest::Failed => {
-            RootStatus::Ended { ended: Ended::Failed(error), cursor: image.declared_at }
-        }
+        Rest::Failed => RootStatus::Ended {
+            ended: Ended::with_error(error.as_bytes()),
+            cursor: image.declared_at,
+        },
         Rest::Retrying { at_ns } => {
             let end_ns = Limits::declared(base, &image.init.function).end_ns(failures.first_ns);
             let (next_in_ms, ends_in_ms) = (Some(ms_until(*at_ns)), end_ns.map(ms_until));
@@ -218,6 +219,8 @@ fn describe(base: &Base, image: &Image) -> ListedRoot {
         (listed.error, listed.next_in_ms) = (Some(what), next_in_ms);
     } else if let RootStatus::Retrying(retry) = status {
         (listed.next_in_ms, listed.ends_in_ms) = (retry.next_in_ms, retry.ends_in_ms);
+    } else if let RootStatus::Ended { ended: Ended::InDoubt(error), .. } = status {
+        listed.error = Some(format!("in doubt: {error}"));
     }
     listed
 }

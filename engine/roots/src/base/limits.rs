@@ -25,6 +25,8 @@ pub(crate) struct Limits {
     attempts: u32,
     /// The longest time from the first failure on, in ns; `None` means no time limit.
     time_ns: Option<u64>,
+    /// The next attempt begins at this time at the latest, in ns.
+    latest_ns: u64,
 }
 
 /// The consecutive failures of a root.
@@ -58,19 +60,45 @@ pub(crate) enum Verdict {
 }
 
 impl Limits {
+    /// No limits.
+    pub(crate) const NONE: Self = Self::of_try(u64::MAX);
+
+    /// The limits after a failed try of a side effect that has its own. The root is never parked for that.
+    /// The side effect is given up at `end_ns`, so no pause goes beyond that.
+    pub(crate) const fn of_try(end_ns: u64) -> Self {
+        Self { attempts: 0, time_ns: None, latest_ns: end_ns }
+    }
+
     /// The limits of a function, or the default limits if the function is not known.
     pub(crate) fn of(spec: Option<&FunctionSpec>) -> Self {
         let (attempts, time_ms) = match spec {
             Some(spec) => (spec.max_attempts, spec.retried_for_ms()),
             None => (0, Some(RETRY_FOR_DEFAULT_MS)),
         };
-        Self { attempts, time_ns: time_ms.map(|ms| ms.saturating_mul(1_000_000)) }
+        Self { attempts, time_ns: time_ms.map(|ms| ms.saturating_mul(1_000_000)), ..Self::NONE }
     }
 
     /// The limits that a function declares now.
     pub(crate) fn declared(base: &Base, function: &FunctionName) -> Self {
         let registry = base.registry.borrow();
         Self::of(registry.last_version(function).map(|function| &*function.spec))
+    }
+
+    /// The limits that a function declares now, unless it declares none.
+    pub(crate) fn own(base: &Base, function: &FunctionName) -> Option<Self> {
+        let registry = base.registry.borrow();
+        let spec = &registry.last_version(function)?.spec;
+        (spec.max_attempts > 0 || spec.retry_for_ms > 0).then(|| Self::of(Some(spec)))
+    }
+
+    /// The limits that keep both these and `other`.
+    pub(crate) fn and(self, other: Self) -> Self {
+        let attempts = [self.attempts, other.attempts].into_iter().filter(|most| *most > 0).min();
+        Self {
+            attempts: attempts.unwrap_or(0),
+            time_ns: self.time_ns.into_iter().chain(other.time_ns).min(),
+            latest_ns: self.latest_ns.min(other.latest_ns),
+        }
     }
 
     /// When the time limit is reached if the first failure was at `first_ns`; `None` if there is no such
@@ -114,15 +142,18 @@ impl Failures {
         if was_too_often || was_too_long {
             return Verdict::Over;
         }
+        let latest_ns = limits.latest_ns.max(now_ns);
         let failures = match pause {
             Pause::Growing => self.count,
             Pause::Long => self.count.max(FAILURES_OF_LONG_PAUSE),
             Pause::Asked(asked_ns) => {
-                return Verdict::Again(now_ns + asked_ns.clamp(ASKED_MIN_NS, ASKED_MAX_NS));
+                return Verdict::Again(
+                    latest_ns.min(now_ns + asked_ns.clamp(ASKED_MIN_NS, ASKED_MAX_NS)),
+                );
             }
         };
 
-        let at_ns = now_ns + pause_ns(failures, PAUSE_MAX_NS, random);
+        let at_ns = latest_ns.min(now_ns + pause_ns(failures, PAUSE_MAX_NS, random));
         // No pause goes beyond the time limit, so the last attempt is made exactly at the limit.
         Verdict::Again(end_ns.map_or(at_ns, |end_ns| at_ns.min(end_ns)))
     }
@@ -153,7 +184,7 @@ mod tests {
     const START_NS: u64 = 7;
 
     fn limits(attempts: u32, seconds: Option<u64>) -> Limits {
-        Limits { attempts, time_ns: seconds.map(|seconds| seconds * SECOND) }
+        Limits { attempts, time_ns: seconds.map(|seconds| seconds * SECOND), ..Limits::NONE }
     }
 
     /// The times of all attempts of a root, in ns, if each attempt fails at once.

@@ -1,0 +1,81 @@
+//! Loops that run under one id, round by round.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use halfmoon::{Error, Function};
+use halfmoon_roots::command::{Choice, Ended, Invoked, RootStatus};
+use halfmoon_wire::payload::Body;
+use halfmoon_wire::wait;
+
+use super::suspended::app_with;
+use super::{TestEngine, keyed, returned};
+
+#[test]
+fn each_round_has_its_own_random_numbers_and_children_and_leaves_nothing() {
+    let function = Function::new("f", |ctx, so_far| {
+        ctx.undo("mark", "undone");
+        let (own, of_child) = (ctx.uuid()?.0.to_le_bytes(), ctx.call("child", "")?);
+        let so_far = [so_far, &own, &of_child].concat();
+        if so_far.len() < 5 * 32 { Err(Error::next_round(so_far)) } else { Ok(so_far) }
+    });
+    let child = Function::new("child", |ctx, _| Ok(ctx.instance().to_le_bytes().to_vec()));
+    let mut engine =
+        TestEngine::with_waits(app_with(function.waits()).function_with(child.waits()));
+
+    let answer = engine.call(keyed("f", "key", b""));
+    assert_eq!(returned(&answer).unwrap().chunks(16).collect::<BTreeSet<_>>().len(), 10);
+    assert_eq!(returned(&engine.call(keyed("f", "key", b""))), returned(&answer));
+    assert_eq!(engine.call(keyed("f", "key", b"other")), Invoked::KeyReused);
+    assert_eq!(engine.count_writes(), 0);
+
+    let (mut children, mut most) = (BTreeSet::new(), 0);
+    for entry in engine.entries() {
+        for (object, value) in
+            entry.writes().filter(|(object, _)| object.key.first() == Some(&wait::CHILD))
+        {
+            _ = if value.is_some() {
+                children.insert(object.clone())
+            } else {
+                children.remove(object)
+            };
+            most = most.max(children.len());
+        }
+    }
+    assert_eq!((most, children.len()), (1, 0));
+}
+
+#[test]
+fn a_cancel_that_was_not_told_reaches_a_later_round() {
+    let gate = super::Gate::default();
+    let at_gate = gate.clone();
+    let function = Function::new("f", move |ctx, input| {
+        if input == b"in" {
+            at_gate.pass();
+            return Err(Error::next_round("second"));
+        }
+        ctx.sleep(Duration::from_secs(3600)).map(|()| Vec::new())
+    });
+    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let id = engine.start();
+    engine.until_at_gate(&gate, 1);
+
+    engine.cancel(id);
+    gate.open();
+    assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+}
+
+#[test]
+fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again() {
+    let function =
+        Function::new("f", |ctx, _| ctx.promise("promises", "p", None).map(|_| Vec::new()));
+    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let id = engine.start();
+    engine.trim_once_suspended();
+
+    engine.deploy(&engine.app.manifest(), None, b"a mended binary");
+    engine.resume_with(id, Some(Choice::Current));
+    engine.until("its next wait", |engine| matches!(engine.status(id), RootStatus::Waiting { .. }));
+    let has_version = |body: &Body| matches!(body, Body::Checkpoint { resume_seq: Some(_), .. });
+    assert!(engine.entries().iter().any(|entry| has_version(&entry.body)));
+}

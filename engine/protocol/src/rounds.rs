@@ -1,0 +1,79 @@
+//! Rounds: the function of a root begins anew with another input, so that a loop has a short journal.
+//!
+//! - K1. A round ends with a Suspend without journals, at the place of the root's next step. Every attempt
+//!   has to make that step, as at a wait. The next round begins like a delayed start that is due at once. So
+//!   it runs the version that is deployed then.
+//! - K2. Each round has other names and other random numbers, which follow from those of the round before
+//!   (N1). Otherwise, its SQL step would find the row of an earlier round, and do nothing.
+//! - K3. The root keeps its id, its seed, its parent, the fingerprint of its first input, and a request to
+//!   cancel it that was not told.
+//! - K4. The objects of a round's children are deleted before its Suspend, on the condition that the place
+//!   of that is still free. Otherwise, a slow attempt would delete those of the next round.
+
+use halfmoon_wire::wait::{Cancellation, Rest};
+use halfmoon_wire::{Condition, InstanceId, tag};
+
+use crate::payload::Lineage;
+use crate::root::Identity;
+use crate::suspend::Suspension;
+use crate::{Attempt, Ops, ProtocolResult, Stop, ids};
+
+impl Identity {
+    /// The name from which the instance's random numbers follow (K2).
+    #[must_use]
+    pub const fn name_in_round(&self) -> InstanceId {
+        InstanceId(self.known_as.0.wrapping_add(self.lineage.round as u128))
+    }
+}
+
+impl<O: Ops> Attempt<O> {
+    /// Comes to the place at which this round ends. Returns the condition that it has not ended yet (K4).
+    pub async fn reach_end_of_round(&mut self) -> ProtocolResult<Condition, O> {
+        self.end_batch().await?;
+        self.check_may_wait()?;
+        if self.is_before_checkpoint() && self.peek()?.is_none() {
+            self.pass_checkpoint()?;
+        }
+        self.ensure_init().await?;
+        self.check_round_is_over().await?;
+        Ok(Condition::Length { tag: tag::step(self.identity.root), length: self.log.next })
+    }
+
+    /// Ends this round, after [`Self::reach_end_of_round`]. It stops with [`Stop::Asleep`] if that succeeds.
+    pub async fn next_round(
+        &mut self,
+        input: O::Value,
+        suspension: Suspension,
+    ) -> ProtocolResult<std::convert::Infallible, O> {
+        let Identity { lineage, run, horizon, .. } = self.identity;
+        self.identity.lineage = Lineage {
+            first_run: Some(ids::next_round(lineage.first_run.unwrap_or(run))),
+            declared_at: None,
+            spawns_at: None,
+            caused_at: Some(self.positions().caused_at),
+            round: lineage.round + 1,
+        };
+        self.input.value = input;
+
+        // A request that was told belongs to this round, and so do those that have repeated it.
+        let was_told = self.carried.cancellation == Cancellation::Told;
+        loop {
+            let at = self.ops.applied();
+            self.read_inbox().await?;
+            if was_told {
+                self.carried.cancellation = Cancellation::None;
+            }
+            let at_ns = self.ops.timestamp(horizon, at).await.map_err(Stop::Ops)?;
+            self.suspend(Rest::Delayed { at_ns }, suspension.clone(), at, Vec::new()).await?;
+            self.check_round_is_over().await?;
+        }
+    }
+
+    /// Stops the attempt if another one has made a further step.
+    async fn check_round_is_over(&mut self) -> ProtocolResult<(), O> {
+        match self.replay().await? {
+            Some(step) => self.nondeterministic(&step.body, "the end of a round"),
+            None => Ok(()),
+        }
+    }
+}

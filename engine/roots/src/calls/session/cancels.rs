@@ -1,0 +1,109 @@
+//! How a request to cancel reaches the functions of a root that waits, and what they undo then.
+//!
+//! A function is told at a wait, or at a side effect. That is one with limits, or one that an earlier attempt
+//! may have sent. Any other side effect is made, so a healthy call does not stop between two of them. A
+//! callee that is told passes that on to its caller with its error.
+
+use halfmoon_channel::{ErrorKind, Outcome as Answer};
+use halfmoon_host::WorkerLost;
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::failure::Failure;
+use halfmoon_protocol::payload::{GivenUp, Launch, Lineage};
+use halfmoon_wire::broken;
+use halfmoon_wire::wait::Cancellation;
+
+use super::{AttemptLost, Session, Unanswered};
+use crate::base::ops::Halt;
+
+/// Whether a function is told of a request to cancel its root.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cancel {
+    /// It is not: its root does not wait, or it was told before, or it is part of an undo call.
+    Ignored,
+    /// It is, but no request is known.
+    Possible,
+    /// There is a request.
+    Asked,
+}
+
+impl Cancel {
+    /// What holds for the root's function, which is declared to wait.
+    pub(crate) const fn of_root(cancellation: Cancellation) -> Self {
+        match cancellation {
+            Cancellation::None => Self::Possible,
+            Cancellation::Asked => Self::Asked,
+            Cancellation::Told => Self::Ignored,
+        }
+    }
+}
+
+/// What a function gets at a side effect if its root is cancelled.
+pub(super) fn cancelled(may_be_sent: bool) -> GivenUp {
+    let error = match may_be_sent {
+        true => ErrorKind::CancelledInDoubt.mark_text("the call is cancelled"),
+        false => "the call is cancelled".to_owned(),
+    };
+    GivenUp { is_cancelled: true, error }
+}
+
+impl Session {
+    /// Takes note of what the function says about its next operations. Nothing of that is recorded.
+    pub(super) fn take_notice(&mut self, id: u64, notice: &Operation) -> Result<(), WorkerLost> {
+        if let Operation::LimitNext(limits) = notice {
+            self.next_limits = *limits;
+        } else if !broken!(UndoNotShielded) {
+            self.plan.cancel = Cancel::Ignored;
+            self.attempt.shield();
+        }
+        self.worker.shared().reply(id, &Answer::Done)
+    }
+
+    /// Notes if the last answer has told the function of a cancel.
+    pub(super) fn note_if_told(&mut self) {
+        if self.worker.has_told.take() {
+            self.plan.cancel = Cancel::Ignored;
+            self.attempt.note_told();
+        }
+    }
+
+    /// What holds for a callee that begins now. A checkpoint may have taken the request out of the log.
+    pub(super) fn cancel_of_callee(&self) -> Cancel {
+        match (self.plan.cancel, self.attempt.carried().cancellation) {
+            (Cancel::Possible, Cancellation::Asked) => Cancel::Asked,
+            (cancel, _) => cancel,
+        }
+    }
+
+    /// Whether the function has yet to be told of a request to cancel.
+    pub(super) async fn is_to_be_told(&mut self) -> Result<bool, Halt> {
+        Ok(match self.plan.cancel {
+            Cancel::Ignored => false,
+            Cancel::Possible => self.attempt.cancellation().await? == Cancellation::Asked,
+            Cancel::Asked => true,
+        })
+    }
+
+    /// Lists an undo call that has failed, so that a person sees it and can start it again.
+    pub(super) async fn list_not_undone(
+        &mut self,
+        id: u64,
+        function: &str,
+        input: &Value,
+        error: &[u8],
+    ) -> Result<(), Unanswered> {
+        self.check_lane_version()?;
+        let callee = self.find_callee(function, self.plan.positions.declared_at);
+        let callee = callee.map_err(|(_, why)| {
+            Unanswered::Attempt(AttemptLost::Failed(format!("an undo call is not made: {why}")))
+        })?;
+
+        let mut call = self.request_for(&callee, input, Launch::Plain, Lineage::default());
+        call.provenance.caller.insert_str(0, "undo in ");
+        let (engine, error) =
+            (self.calls.base.me.engine, String::from_utf8_lossy(error).into_owned());
+        let failure = Failure { engine, attempts: 1, error, is_in_doubt: false };
+        self.attempt.list_not_undone(call, &failure).await?;
+        Ok(self.worker.reply(id, &Answer::Done)?)
+    }
+}

@@ -1,0 +1,250 @@
+//! Watches one attempt of a function: how much time it has left, how far it has come, and which limits its
+//! failure counts against.
+//!
+//! The function's time begins anew when a side effect begins or ends, and after a wait or a callee. It does
+//! not run out while the function waits for callees that get on. Each of those has a limit of its own.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+use std::time::Duration;
+
+use halfmoon_host::operation::Operation;
+use halfmoon_wire::FunctionName;
+
+use super::AttemptLost;
+use crate::base::Base;
+use crate::base::blame::Blame;
+use crate::base::journal::Slot;
+use crate::base::limits::Limits;
+use crate::base::tree::Tree;
+
+/// An attempt that runs out of time is not to blame if the log or the state store did not answer. The timeout
+/// counts as such an outage if the attempt has waited this long for an answer, in ns. For a short time limit,
+/// half of the limit is enough.
+const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
+/// Nor is the attempt to blame if other invocations have held it up for this long. For a short time limit, a
+/// quarter of the limit is enough.
+const HELD_UP_AFTER: Duration = Duration::from_secs(1);
+/// The shortest pause between two checks of an attempt's deadline, in ns. The deadline moves on while the
+/// attempt waits for reservations.
+const CHECK_AGAIN_NS: u64 = 10_000_000;
+
+/// What a session shares with those that wait for it.
+#[derive(Default)]
+pub(crate) struct Watch {
+    /// The limits of the function, or of its nearest caller that declares some. `None`: those of the root.
+    pub(super) limits: Option<Limits>,
+    /// The function's time limit, in ms.
+    limit_ms: Cell<u64>,
+    deadline_ns: Cell<u64>,
+    /// Whether the deadline was brought forward since its timer was set.
+    is_earlier: Cell<bool>,
+    doing: Cell<Doing>,
+    /// Whether the function has come further than any earlier attempt. It has if it, a callee that it has
+    /// joined, or a caller before it has made a new step.
+    has_progressed: Cell<bool>,
+}
+
+/// What a function does.
+#[derive(Clone, Copy, Default)]
+pub(super) enum Doing {
+    #[default]
+    Computing,
+    /// It waits for a callee.
+    Joining,
+    /// It runs a side effect.
+    Effect {
+        /// The time limit of the side effect, in ms; 0 if that of the function applies.
+        timeout_ms: u64,
+        /// If the side effect can be given up: from when on, in ns.
+        end_ns: Option<u64>,
+    },
+}
+
+/// What an operation means for the progress of its function.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Work {
+    /// A new step of it is progress.
+    Progress,
+    /// It begins a side effect. A try is no progress.
+    Effect,
+    /// Nothing. If reads counted, an endless loop of reads would never be parked.
+    None,
+}
+
+impl Work {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation changes anything")]
+    pub(super) const fn of(operation: &Operation) -> Self {
+        match operation {
+            Operation::Write { .. }
+            | Operation::TxnCommit
+            | Operation::Spawn { .. }
+            | Operation::SpawnAt { .. }
+            | Operation::SideEffectDone { .. }
+            | Operation::NotUndone { .. }
+            | Operation::Wait { .. } => Self::Progress,
+            Operation::SideEffectBegin | Operation::NamedEffectBegin { .. } => Self::Effect,
+            _ => Self::None,
+        }
+    }
+}
+
+impl Watch {
+    /// The watch of a callee that begins now, and declares these limits.
+    pub(super) fn of_callee(&self, limits: Option<Limits>) -> Self {
+        let has_progressed = self.has_progressed.clone();
+        Self { limits: limits.or(self.limits), has_progressed, ..Self::default() }
+    }
+
+    /// Notes that the function has got its worker.
+    pub(super) fn begin(&self, now_ns: u64, limit_ms: u64) {
+        self.limit_ms.set(limit_ms);
+        self.deadline_ns.set(now_ns + limit_ms * 1_000_000);
+        self.doing.set(Doing::Computing);
+    }
+
+    /// Lets the time begin anew, for what the function does from `now_ns` on.
+    pub(super) fn restart(&self, now_ns: u64, doing: Doing) {
+        self.doing.set(doing);
+        self.set_deadline(now_ns + self.present_limit_ms() * 1_000_000);
+    }
+
+    pub(super) fn set_deadline(&self, deadline_ns: u64) {
+        let before_ns = self.deadline_ns.replace(deadline_ns);
+        self.is_earlier.update(|is_earlier| is_earlier || deadline_ns < before_ns);
+    }
+
+    pub(super) const fn deadline_ns(&self) -> u64 {
+        self.deadline_ns.get()
+    }
+
+    pub(crate) const fn has_progressed(&self) -> bool {
+        self.has_progressed.get()
+    }
+
+    pub(super) fn note_progress(&self) {
+        self.has_progressed.set(true);
+    }
+
+    /// Notes that the function is attempted again.
+    pub(super) fn forget_progress(&self) {
+        self.has_progressed.set(false);
+    }
+
+    fn present_limit_ms(&self) -> u64 {
+        match self.doing.get() {
+            Doing::Effect { timeout_ms: timeout_ms @ 1.., .. } => timeout_ms,
+            Doing::Effect { .. } | Doing::Computing | Doing::Joining => self.limit_ms.get(),
+        }
+    }
+
+    /// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which
+    /// its tree waits to reserve objects does not count, so the deadline moves on by that time.
+    pub(super) async fn wait_for<T>(
+        &self,
+        base: &Base,
+        tree: &Tree,
+        mut session: impl Future<Output = T> + Unpin,
+    ) -> Option<T> {
+        let reserving_before_ns = tree.reservation_waits_ns(base.now_ns());
+        let (mut check_ns, mut held_up_before) = (self.deadline_ns.get(), tree.notes.held_up().0);
+        loop {
+            let mut check = base.executor.sleep_until(check_ns);
+            let done = poll_fn(|context| match Pin::new(&mut session).poll(context) {
+                Poll::Ready(done) => Poll::Ready(Some(done)),
+                Poll::Pending if self.is_earlier.take() => Poll::Ready(None),
+                Poll::Pending => Pin::new(&mut check).poll(context).map(|()| None),
+            });
+            if let Some(done) = done.await {
+                return Some(done);
+            }
+
+            let now_ns = base.now_ns();
+            let is_joining = matches!(self.doing.get(), Doing::Joining);
+            if is_joining && self.do_callees_get_on(tree, now_ns, held_up_before) {
+                self.restart(now_ns, Doing::Joining);
+                held_up_before = tree.notes.held_up().0;
+            }
+            let reserving_ns = tree.reservation_waits_ns(now_ns) - reserving_before_ns;
+            let moved_deadline_ns = self.deadline_ns.get() + reserving_ns;
+            if moved_deadline_ns <= now_ns {
+                return None;
+            }
+            check_ns = moved_deadline_ns.max(now_ns + CHECK_AGAIN_NS);
+        }
+    }
+
+    /// Whether a tree gets on. It does not if it only waits for workers, which its own callers may hold, or
+    /// for a thread that others keep. It had been held up for `held_up_before` when its time began.
+    fn do_callees_get_on(&self, tree: &Tree, now_ns: u64, held_up_before: Duration) -> bool {
+        let limit_ns = self.limit_ms.get() * 1_000_000;
+        let held_up = tree.notes.held_up().0 - held_up_before;
+        let stood_still = held_up.max(Duration::from_nanos(tree.longest_wait_ns(now_ns)));
+        stood_still < Duration::from_nanos(limit_ns / 2)
+            || now_ns - tree.callee_ended_ns.get() < limit_ns
+            || tree.flights.are_any_live()
+    }
+
+    /// Why the function has run out of time. When it began, its tree had been held up for `held_up_before`.
+    pub(super) fn why_late(
+        &self,
+        base: &Base,
+        tree: &Tree,
+        function: &FunctionName,
+        held_up_before: Duration,
+        invocations_max: Option<usize>,
+    ) -> AttemptLost {
+        let limit_ms = self.present_limit_ms();
+        let late = match self.doing.get() {
+            Doing::Effect { timeout_ms: 1.., .. } => {
+                format!("a side effect of {function} did not end within {limit_ms} ms")
+            }
+            Doing::Effect { .. } | Doing::Computing | Doing::Joining => {
+                format!("{function} did not end within {limit_ms} ms")
+            }
+        };
+        let timeout_ns = OUTAGE_AFTER_NS.min(limit_ms * 1_000_000 / 2);
+        let is_in_effect = matches!(self.doing.get(), Doing::Effect { .. });
+        if tree.longest_wait_ns(base.now_ns()) >= timeout_ns && !is_in_effect {
+            let why = "as it waited for the log, the state store or a worker";
+            return AttemptLost::Outage(format!("{late}, {why}"));
+        }
+
+        // The function may be the one that holds up the others. Its attempts get fewer neighbours each time,
+        // so it is blamed in the end.
+        let (held_up, invocations) = tree.notes.held_up();
+        let is_held_up =
+            held_up - held_up_before >= HELD_UP_AFTER.min(Duration::from_millis(limit_ms) / 4);
+        if is_held_up && invocations_max != Some(1) {
+            let why = format!("{late}, and others in the same worker may have held it up");
+            let invocations = invocations.min(invocations_max.unwrap_or(usize::MAX));
+            return AttemptLost::SharedWorker { why, invocations };
+        }
+        AttemptLost::Failed(late)
+    }
+
+    /// Notes in the tree if the function itself has failed. `slot` is the place of its journal.
+    pub(super) fn blame(&self, tree: &Tree, slot: Option<Slot>, lost: AttemptLost) -> AttemptLost {
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "no other loss is this function's fault"
+        )]
+        let (error, after_ns) = match lost {
+            AttemptLost::Failed(error) => (error, None),
+            AttemptLost::Retry { error, after_ns } => (error, after_ns),
+            other => return other,
+        };
+
+        let mut limits = self.limits;
+        if let Doing::Effect { end_ns: Some(end_ns), .. } = self.doing.get() {
+            limits = Some(Limits::of_try(end_ns));
+            if let Some(slot) = slot {
+                tree.journals.borrow_mut().note_try_error(slot, error.clone());
+            }
+        }
+        tree.note_blame(Blame::new(error.clone(), after_ns, limits, self.has_progressed()));
+        AttemptLost::Blamed(error)
+    }
+}

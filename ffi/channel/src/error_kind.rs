@@ -1,0 +1,96 @@
+//! What an error means, besides its text.
+//!
+//! The kind is a suffix of the error's bytes. So it is logged and kept wherever the error is, and it passes
+//! through a caller of an earlier release that quotes the error. A plain error usually has no suffix.
+
+/// The kind of an error with which a function or a side effect has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ErrorKind {
+    /// The function has failed.
+    Plain,
+    /// The error is a normal end of the function, so nobody has to look at it.
+    Expected,
+    /// A side effect was given up, and may have happened.
+    InDoubt,
+    /// The function was told of a cancel at a side effect. Its caller is told by this error.
+    Cancelled,
+    /// Both of the last two.
+    CancelledInDoubt,
+}
+
+impl ErrorKind {
+    /// The most bytes that a kind adds to an error.
+    pub const SUFFIX_MAX_BYTES: usize = Self::CancelledInDoubt.suffix().len();
+
+    const ALL: [Self; 5] =
+        [Self::Plain, Self::Expected, Self::InDoubt, Self::Cancelled, Self::CancelledInDoubt];
+
+    const fn suffix(self) -> &'static str {
+        match self {
+            Self::Plain => "\x1f(failed)",
+            Self::Expected => "\x1f(expected)",
+            Self::InDoubt => "\x1f(in doubt)",
+            Self::Cancelled => "\x1f(cancelled)",
+            Self::CancelledInDoubt => "\x1f(cancelled, in doubt)",
+        }
+    }
+
+    /// Whether a side effect may have happened without a result.
+    #[must_use]
+    pub const fn is_in_doubt(self) -> bool {
+        matches!(self, Self::InDoubt | Self::CancelledInDoubt)
+    }
+
+    /// Whether the error tells of a cancel.
+    #[must_use]
+    pub const fn is_cancelled(self) -> bool {
+        matches!(self, Self::Cancelled | Self::CancelledInDoubt)
+    }
+
+    /// Gives an error this kind.
+    #[must_use]
+    pub fn mark(self, mut error: Vec<u8>) -> Vec<u8> {
+        if self != Self::Plain || Self::split(&error).0.len() < error.len() {
+            error.extend_from_slice(self.suffix().as_bytes());
+        }
+        error
+    }
+
+    /// [`Self::mark`] for a text.
+    #[must_use]
+    pub fn mark_text(self, error: &str) -> String {
+        String::from_utf8_lossy(&self.mark(error.into())).into_owned()
+    }
+
+    /// An error as its function has made it, and its kind.
+    #[must_use]
+    pub fn split(marked: &[u8]) -> (&[u8], Self) {
+        let split = |kind: Self| Some((marked.strip_suffix(kind.suffix().as_bytes())?, kind));
+        Self::ALL.into_iter().find_map(split).unwrap_or((marked, Self::Plain))
+    }
+
+    /// [`Self::split`] for a text.
+    #[must_use]
+    pub fn split_text(marked: &str) -> (&str, Self) {
+        let (error, kind) = Self::split(marked.as_bytes());
+        (&marked[..error.len()], kind)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_error_comes_back_as_it_was_even_if_it_looks_marked() {
+        let looking_marked = ErrorKind::ALL.map(|kind| format!("no{}", kind.suffix()));
+        for error in looking_marked.iter().map(String::as_str).chain(["", "sold out"]) {
+            for kind in ErrorKind::ALL {
+                let marked = kind.mark_text(error);
+                assert_eq!(ErrorKind::split_text(&marked), (error, kind));
+                assert!(marked.len() <= error.len() + ErrorKind::SUFFIX_MAX_BYTES);
+            }
+        }
+        assert_eq!(ErrorKind::Plain.mark_text("sold out"), "sold out");
+    }
+}

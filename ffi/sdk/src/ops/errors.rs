@@ -1,0 +1,167 @@
+//! How a function ends without a result: its undo calls, the kind of its error, and its next round.
+
+use std::collections::BTreeSet;
+
+use halfmoon_channel::limits::KEY_MAX_BYTES;
+use halfmoon_channel::wait::digest;
+use halfmoon_channel::{ErrorKind, Level, Operation, Refusal};
+
+use super::{Ops, unexpected};
+use crate::{Error, Limits, Result};
+
+/// A call that makes up for something, if the function fails.
+pub(crate) struct Undo {
+    pub(super) function: String,
+    pub(super) input: Vec<u8>,
+}
+
+/// What a function has learned from the errors of its side effects and callees. It is the same in every
+/// attempt.
+pub(super) struct Met {
+    /// Whether a side effect may have happened without a result.
+    doubt: bool,
+    /// Whether such an error has told of a cancel.
+    cancel: bool,
+    /// The digests of the callees' errors that were expected, as the function would pass them on.
+    expected: BTreeSet<u128>,
+}
+
+impl Met {
+    pub(super) const NOTHING: Self =
+        Self { doubt: false, cancel: false, expected: BTreeSet::new() };
+
+    /// The error for the function, if the engine has refused a side effect with this code and this text.
+    pub(super) fn refusal(&mut self, code: Refusal, text: String) -> Error {
+        let (cause, kind) = ErrorKind::split_text(&text);
+        self.doubt |= kind.is_in_doubt();
+        if code == Refusal::Cancelled {
+            self.cancel = true;
+            Error::Cancelled
+        } else if kind.is_in_doubt() {
+            Error::InDoubt(cause.to_owned())
+        } else {
+            Error::Refused { code, text }
+        }
+    }
+
+    /// The error for the function, if a callee has ended with this one. A child is cancelled by itself, and
+    /// not together with its parent.
+    pub(super) fn of_callee(&mut self, function: &str, marked: &[u8], is_child: bool) -> Error {
+        let (error, kind) = ErrorKind::split(marked);
+        let error = Error::Callee { function: function.to_owned(), error: error.to_vec() };
+        self.doubt |= kind.is_in_doubt();
+        if kind == ErrorKind::Expected {
+            self.expected.insert(digest(Some(error.to_string().as_bytes())));
+        }
+
+        if kind.is_cancelled() && !is_child {
+            self.cancel = true;
+            Error::Cancelled
+        } else if kind.is_in_doubt() {
+            Error::InDoubt(error.to_string())
+        } else {
+            error
+        }
+    }
+
+    /// The function's error, marked with its kind.
+    fn mark(&self, error: Error) -> Vec<u8> {
+        let is_own_expected = matches!(error, Error::Expected(_));
+        let is_in_doubt = self.doubt || matches!(error, Error::InDoubt(_));
+        let error = error.into_bytes();
+        let is_expected =
+            is_own_expected || !is_in_doubt && self.expected.contains(&digest(Some(&error)));
+        let kind = match (self.cancel, is_expected, is_in_doubt) {
+            (true, false, true) => ErrorKind::CancelledInDoubt,
+            (true, ..) => ErrorKind::Cancelled,
+            (false, true, _) => ErrorKind::Expected,
+            (false, false, true) => ErrorKind::InDoubt,
+            (false, false, false) => ErrorKind::Plain,
+        };
+        kind.mark(error)
+    }
+}
+
+impl Ops {
+    /// Ends a function that has returned an error which is a result: joins its children, and makes its undo
+    /// calls or begins its next round. Returns the error that the engine gets.
+    pub(crate) async fn end_with_error(&mut self, error: Error) -> Error {
+        let error = match error {
+            Error::NextRound(input) => self.begin_next_round(input).await,
+            error if self.waits => {
+                self.join_children(Err(error)).await.err().unwrap_or(Error::Cancelled)
+            }
+            error => error,
+        };
+        self.fail(error).await
+    }
+
+    /// Makes the undo calls of a function whose children are joined. Returns the error that the engine gets.
+    pub(crate) async fn fail(&mut self, error: Error) -> Error {
+        if error.is_of_attempt() {
+            return error;
+        }
+        let marked = self.met.mark(error);
+        self.undo_all().await.err().unwrap_or(Error::App(marked))
+    }
+
+    /// Returns why the function goes no further. Usually, that is because its attempt has ended.
+    async fn begin_next_round(&mut self, input: Vec<u8>) -> Error {
+        let asked = async {
+            let input = self.join_children(Ok(input)).await?;
+            self.need_new_engine("rounds")?;
+            let payload = self.link.payload(&input).await?;
+            let id =
+                self.link.send_payload(payload, |input| Operation::NextRound { input }).await?;
+            self.link.answer(id).await
+        };
+        asked.await.map_or_else(|error| error, |answer| unexpected("the next round", &answer))
+    }
+
+    /// Calls the functions of `undo`, the last one first. One that fails does not keep the others from being
+    /// called.
+    async fn undo_all(&mut self) -> Result<()> {
+        if !self.undos.is_empty() && self.link.knows_step_limits() {
+            self.link.request(&Operation::Shield).await?;
+        }
+        self.next_limits = Limits::new();
+
+        let mut refused = Vec::new();
+        while let Some(undo) = self.undos.pop() {
+            match self.call(&undo.function, &undo.input).await {
+                Ok(_) => {}
+                Err(error) if error.is_of_attempt() => return Err(error),
+                // The attempt fails if there is no such function to list. So the other calls come first.
+                Err(error @ Error::Refused { .. }) => refused.push((undo, error)),
+                Err(error) => self.report_not_undone(&undo, &error).await?,
+            }
+        }
+        for (undo, error) in refused {
+            self.report_not_undone(&undo, &error).await?;
+        }
+        Ok(())
+    }
+
+    /// Has an undo call listed as failed. An older engine cannot do that, but makes the same step.
+    async fn report_not_undone(
+        &mut self,
+        Undo { function, input }: &Undo,
+        error: &Error,
+    ) -> Result<()> {
+        self.link.log(Level::Error, &format!("{function} has undone nothing: {error}"))?;
+        let error = error.to_string();
+        let error = &error.as_bytes()[..error.len().min(KEY_MAX_BYTES)];
+
+        let listed = async {
+            if !self.link.knows_step_limits() {
+                return self.fence().await;
+            }
+            let payload = self.link.payload(input).await?;
+            let operation = |input| Operation::NotUndone { function, input, error };
+            let id = self.link.send_payload(payload, operation).await?;
+            self.wait_until_done(id).await
+        };
+        // In a transaction, the caller decides what becomes of this function's work.
+        listed.await.or_else(|error| if error.is_of_attempt() { Err(error) } else { Ok(()) })
+    }
+}
