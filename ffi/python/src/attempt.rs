@@ -6,13 +6,26 @@ use std::time::Duration;
 
 use halfmoon::Error;
 use halfmoon::embed::{self, Begun, Runner};
-use pyo3::prelude::*;
-use pyo3::types::PyBytes;
 use tokio::sync::OwnedMutexGuard;
 
+use crate::app::choose;
 use crate::errors::{ended, misuse};
 use crate::lock;
 use crate::step::Step;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+/// What a function returns, if it ends with these bytes.
+type End = fn(Vec<u8>) -> halfmoon::Result<Vec<u8>>;
+
+/// The ways in which a function ends, by their names.
+const ENDS: [(&str, End); 5] = [
+    ("returned", Ok),
+    ("failed", |error| Err(Error::App(error))),
+    ("expected", |error| Err(Error::Expected(error))),
+    ("in doubt", |error| Err(Error::InDoubt(String::from_utf8_lossy(&error).into_owned()))),
+    ("next round", |input| Err(Error::NextRound(input))),
+];
 
 /// A runner. An operation holds the lock until it is done or dropped.
 pub(crate) type SharedRunner = Arc<tokio::sync::Mutex<Runner>>;
@@ -143,15 +156,14 @@ impl Attempt {
         Ok(())
     }
 
-    /// Tells the engine the function's result, or its error.
-    fn finish(&self, py: Python<'_>, result: &[u8], has_failed: bool) -> PyResult<Step> {
+    /// Tells the engine how the function has ended, and its result, its error or its next input.
+    fn finish(&self, py: Python<'_>, how: &str, bytes: &[u8]) -> PyResult<Step> {
         self.check_process()?;
+        let returned = choose(how, &ENDS)?(bytes.to_vec());
         let progress = std::mem::replace(&mut *lock(&self.progress), Progress::Finished);
         let Progress::Running(latest) = progress else { return Err(ended()) };
         let mut held = self.abandon(py, latest)?;
 
-        let result = result.to_vec();
-        let returned = if has_failed { Err(Error::App(result)) } else { Ok(result) };
         Ok(Step::new(self.blocks, async move { Ok(held.finish(returned).await?) }))
     }
 }

@@ -6,6 +6,7 @@ use pyo3::{PyErr, import_exception};
 import_exception!(halfmoon._errors, Cancelled);
 import_exception!(halfmoon._errors, Ended);
 import_exception!(halfmoon._errors, Fail);
+import_exception!(halfmoon._errors, InDoubt);
 import_exception!(halfmoon._errors, Invalid);
 import_exception!(halfmoon._errors, Misuse);
 import_exception!(halfmoon._errors, Refused);
@@ -20,6 +21,7 @@ pub(crate) fn exception(error: Error) -> PyErr {
             CalleeFailed::new_err((function, String::from_utf8_lossy(&error).into_owned()))
         }
         Error::Cancelled => Cancelled::new_err(text),
+        Error::InDoubt(_) => InDoubt::new_err(text),
         Error::Form { .. } => Invalid::new_err(text),
         _ => Refused::new_err(text),
     }

@@ -2,15 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use halfmoon::{Error, Level, Until, embed};
-use pyo3::prelude::*;
-use pyo3::pybacked::{PyBackedBytes as Bytes, PyBackedStr as Text};
+use halfmoon::{Error, Level, Limits, Until, embed};
 
 use crate::app::choose;
 use crate::attempt::Attempt;
 use crate::buffers::{Copied, Draft, View};
 use crate::errors::exception;
 use crate::step::Step;
+use pyo3::prelude::*;
+use pyo3::pybacked::{PyBackedBytes as Bytes, PyBackedStr as Text};
 
 /// The levels of lines in the log, by their names.
 pub(crate) const LEVELS: [(&str, Level); 4] = [
@@ -151,7 +151,11 @@ impl Operations {
         let calls: Vec<_> = calls.iter().map(|call| embed::duplicate(&call.get().0)).collect();
         self.0.get().begin(async move |mut it| {
             let joined = |result| match result {
-                Err(error) if embed::is_of_attempt(&error) => Err(error),
+                Err(error)
+                    if embed::is_of_attempt(&error) || matches!(error, Error::InDoubt(_)) =>
+                {
+                    Err(error)
+                }
                 result => Ok(Joined(result)),
             };
             let results = it.ctx.join_all(calls).await?;
@@ -185,6 +189,22 @@ impl Operations {
 
     fn uuid(&self) -> PyResult<Step> {
         self.0.get().begin(async |mut it| Ok(it.ctx.uuid().await?.0))
+    }
+
+    fn limit_next(
+        &self,
+        max_attempts: u32,
+        retry_for: Option<Duration>,
+        timeout: Option<Duration>,
+    ) -> PyResult<()> {
+        let limits = Limits::new().max_attempts(max_attempts);
+        let limits = retry_for.map_or(limits, |time| limits.retry_for(time));
+        let limits = timeout.map_or(limits, |time| limits.timeout(time));
+        self.0.get().with_runner(|it| _ = it.ctx.limit_next(limits))
+    }
+
+    fn time_limit_of_next(&self) -> PyResult<Option<Duration>> {
+        self.0.get().with_runner(|it| it.time_limit_of_next())
     }
 
     fn begin_side_effect(&self, name: Bytes) -> PyResult<Step> {

@@ -20,8 +20,8 @@ import_exception!(halfmoon._errors, Parked);
 
 type Job = Box<dyn FnOnce(&mut FakeEngine) + Send>;
 
-/// The result or the error of a call, and whether it is an error.
-type Outcome = (Vec<u8>, bool);
+/// The result or the error of a call, and how the call has ended.
+type Outcome = (Vec<u8>, &'static str);
 
 #[pyclass(frozen, module = "halfmoon._native")]
 pub(crate) struct Engine(mpsc::Sender<Job>);
@@ -42,8 +42,11 @@ impl Engine {
 
 fn outcome(ended: Ended) -> Outcome {
     match ended {
-        Ended::Returned(result) => (result, false),
-        Ended::Failed(error) => (error, true),
+        Ended::Returned(result) => (result, "returned"),
+        Ended::Failed(error) => match embed::ErrorKind::split(&error) {
+            (cause, embed::ErrorKind::InDoubt) => (cause.to_vec(), "in doubt"),
+            _ => (error, "failed"),
+        },
     }
 }
 

@@ -107,6 +107,7 @@ def test_unknown_is_never_reported_as_failed(
 def test_a_final_answer_is_not_asked_for_again(server: Server, call: Callable[..., Any]) -> None:
     for answer, error in [
         (problem(422, "function_failed"), hm.Fail),
+        (problem(422, "in_doubt"), hm.InDoubt),
         (problem(500, "parked"), hm.Parked),
         (problem(404, "unknown_function"), hm.ApiError),
     ]:
@@ -129,7 +130,7 @@ def test_a_call_that_still_runs_gives_a_handle(server: Server) -> None:
         assert isinstance(running, hm.Call)
         assert running.result(timeout=0) is running
         assert running.result() == 4
-    assert server.requests[-1] == ("/v1/invocations/ab?exact=true", None)
+    assert server.requests[-1] == ("/v1/invocations/ab?exact=true&wait_ms=30000", None)
 
 
 def test_a_client_needs_no_native_module(server: Server) -> None:

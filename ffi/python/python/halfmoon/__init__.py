@@ -26,6 +26,7 @@ from halfmoon._errors import (
     Cancelled,
     Ended,
     Fail,
+    InDoubt,
     Invalid,
     Misuse,
     Parked,
@@ -35,6 +36,7 @@ from halfmoon._errors import (
     Unknown,
     Unreadable,
 )
+from halfmoon._exchanges import CallState
 from halfmoon._types import Changed, Function, Page, Pending, Postgres, Secret, Table, Until
 from halfmoon._webhooks import Request, Response, Webhook
 
@@ -46,6 +48,7 @@ __all__ = [
     "AsyncCtx",
     "AsyncTxn",
     "Call",
+    "CallState",
     "CalleeFailed",
     "Cancelled",
     "Changed",
@@ -54,6 +57,7 @@ __all__ = [
     "Ended",
     "Fail",
     "Function",
+    "InDoubt",
     "Invalid",
     "Misuse",
     "Page",

@@ -7,13 +7,13 @@ import inspect
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal, ParamSpec, Self, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, cast, overload
 from uuid import UUID
 
 from halfmoon._attempt import Attempt, Turn
 from halfmoon._codec import is_structure
 from halfmoon._effects import Effect
-from halfmoon._errors import Fail, Misuse, Retry, Unreadable
+from halfmoon._errors import Fail, Misuse, NextRound, Retry, Unreadable
 from halfmoon._types import (
     EPOCH,
     Changed,
@@ -110,6 +110,10 @@ class AsyncCtx(Handle):
     # While a side effect runs, its requests for secrets take this in turn.
     _effect_turn: AbstractAsyncContextManager[object] | None = None
 
+    def __init__(self, attempt: Attempt, function: Function[Any, Any]) -> None:
+        super().__init__(attempt)
+        self._function = function
+
     @property
     def instance(self) -> int:
         """The id of this execution of the function. It is the same in every attempt."""
@@ -122,7 +126,7 @@ class AsyncCtx(Handle):
 
     @property
     def time_limit(self) -> timedelta | None:
-        """The time that this attempt may take in all."""
+        """The time that the function may take, anew after each side effect, wait or call."""
         return self._attempt.native.time_limit
 
     def log(self, text: str, level: Level = "info") -> None:
@@ -301,6 +305,21 @@ class AsyncCtx(Handle):
         self._effect_name = name
         return self
 
+    def limit_next(
+        self,
+        *,
+        max_attempts: int | None = None,
+        retry_for: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Self:
+        """Sets the limits of the next side effect, SQL step or call."""
+        times = [None if it is None else to_timedelta(it) for it in (retry_for, timeout)]
+        if (max_attempts is not None and max_attempts < 1) or timedelta(0) in times:
+            raise ValueError("a limit is above zero; leave it out to have none")
+        with self._turn:
+            self._operations.limit_next(max_attempts or 0, *times)
+        return self
+
     @overload
     async def side_effect(
         self, effect: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
@@ -362,10 +381,11 @@ class AsyncCtx(Handle):
         # Q2
         step = None if only_reads else _sql.Step(await self.uuid(), await self.now_ns() // 10**9)
         address, effect = await self.secret(database.secret), Effect(body)
+        limit = self._operations.time_limit_of_next()
 
         async def run() -> bytes:
             pool = _sql_pool.pool_of(database, address.text(), is_async=is_async)
-            return await _sql.Job(database, pool, step, self.time_limit, effect, body).run()
+            return await _sql.Job(database, pool, step, limit, effect, body).run()
 
         result: T = await self._side_effect(effect, run)
         return result
@@ -410,6 +430,10 @@ class AsyncCtx(Handle):
                 return Changed(index, value)
             deadline_ns = None if deadline is None else to_ns(deadline)
         return None
+
+    def next_round(self, input: object = None) -> NoReturn:
+        """Ends this round of a loop. The function then begins anew with `input`."""
+        raise NextRound(self._function._input.encode(input))
 
     async def promise(self, table: Table[T], key: Key, deadline: datetime | None = None) -> T | None:
         """Waits for a promise. Returns its value, or `None` if the deadline comes first."""

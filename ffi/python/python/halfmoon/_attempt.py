@@ -12,7 +12,7 @@ from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
-from halfmoon._errors import Ended, Fail, Misuse, Retry
+from halfmoon._errors import Ended, Fail, InDoubt, Misuse, NextRound, Retry
 from halfmoon._types import T, to_timedelta
 
 if TYPE_CHECKING:
@@ -124,12 +124,17 @@ class Attempt:
         if self.misuse is not None:
             outcome = self.misuse
         if isinstance(outcome, bytes):
-            step = self.native.finish(outcome, False)
+            step = self.native.finish("returned", outcome)
         elif isinstance(outcome, Fail):
-            step = self.native.finish(_printable(str(outcome)).encode(), True)
+            how = "expected" if outcome._is_expected else "failed"
+            step = self.native.finish(how, _printable(str(outcome)).encode())
+        elif isinstance(outcome, InDoubt):
+            step = self.native.finish("in doubt", _printable(str(outcome)).encode())
+        elif isinstance(outcome, NextRound):
+            step = self.native.finish("next round", outcome.input)
         else:
             self.end_with(outcome)
-            step = self.native.finish(b"", False)
+            step = self.native.finish("returned", b"")
 
         # A task that the function has left behind may still wait for its operation.
         self.wake()

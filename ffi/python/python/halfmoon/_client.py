@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
 from halfmoon import _settings
-from halfmoon._exchanges import Cluster, Exchange, Running
+from halfmoon._exchanges import CallState, Cluster, Exchange, Running
 from halfmoon._http import AsyncConnections, Connections, Request
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
 
@@ -52,7 +52,7 @@ class Handle(Generic[Out]):
         self.id = running.id
         """The id of the call, for `halfmoon invocations show`."""
         self.key = running.key
-        """The idempotency key of the call."""
+        """The idempotency key of the call, unless it was found by its id."""
         self._running = running
         self._function = function
 
@@ -131,6 +131,19 @@ class Client(Settings):
         exchange = self._cluster.start(callee.name, callee._input.encode(input), key, headers)
         return Call(self._run(exchange), callee, self)
 
+    @overload
+    def find(
+        self, function: Function[Any, Out], *, key: str | None = None, id: str | None = None
+    ) -> Call[Out]: ...
+    @overload
+    def find(self, function: str, *, key: str | None = None, id: str | None = None) -> Call[Any]: ...
+    def find(
+        self, function: Function[Any, Any] | str, *, key: str | None = None, id: str | None = None
+    ) -> Call[Any]:
+        """Finds a call by its idempotency key or its id. Raises `ApiError` if there is none."""
+        callee = function_of(function)
+        return Call(self._run(self._cluster.find(callee.name, key, id)), callee, self)
+
     def resolve(self, table: Table[T], key: Key, value: T) -> None:
         """Gives a promise its value. Raises `ApiError` if it has another one."""
         self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
@@ -174,6 +187,14 @@ class Call(Handle[Out]):
         """Waits for the result. If the call still runs after `timeout`, returns this handle."""
         result = self._client._run(self._client._cluster.result(self._running, timeout))
         return self if result is None else self._function._result(result)
+
+    def state(self) -> CallState:
+        """What the call does now, and why."""
+        return self._client._run(self._client._cluster.state(self._running))
+
+    def cancel(self) -> None:
+        """Asks for the call to be cancelled. A function that waits is told, and makes its undo calls."""
+        self._client._run(self._client._cluster.cancel(self._running))
 
 
 class AsyncClient(Settings):
@@ -242,6 +263,21 @@ class AsyncClient(Settings):
         exchange = self._cluster.start(callee.name, callee._input.encode(input), key, headers)
         return AsyncCall(await self._run(exchange), callee, self)
 
+    @overload
+    async def find(
+        self, function: Function[Any, Out], *, key: str | None = None, id: str | None = None
+    ) -> AsyncCall[Out]: ...
+    @overload
+    async def find(
+        self, function: str, *, key: str | None = None, id: str | None = None
+    ) -> AsyncCall[Any]: ...
+    async def find(
+        self, function: Function[Any, Any] | str, *, key: str | None = None, id: str | None = None
+    ) -> AsyncCall[Any]:
+        """Finds a call by its idempotency key or its id. Raises `ApiError` if there is none."""
+        callee = function_of(function)
+        return AsyncCall(await self._run(self._cluster.find(callee.name, key, id)), callee, self)
+
     async def resolve(self, table: Table[T], key: Key, value: T) -> None:
         """Gives a promise its value. Raises `ApiError` if it has another one."""
         await self._run(self._cluster.resolve(table.name, key_bytes(key), table._codec.encode(value)))
@@ -285,3 +321,11 @@ class AsyncCall(Handle[Out]):
         """Waits for the result. If the call still runs after `timeout`, returns this handle."""
         result = await self._client._run(self._client._cluster.result(self._running, timeout))
         return self if result is None else self._function._result(result)
+
+    async def state(self) -> CallState:
+        """What the call does now, and why."""
+        return await self._client._run(self._client._cluster.state(self._running))
+
+    async def cancel(self) -> None:
+        """Asks for the call to be cancelled. A function that waits is told, and makes its undo calls."""
+        await self._client._run(self._client._cluster.cancel(self._running))

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, Self, overload
+from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 from uuid import UUID
 
 from halfmoon._async_ctx import AsyncCtx, AsyncTxn, Level, P
@@ -97,7 +97,7 @@ class Ctx:
 
     @property
     def time_limit(self) -> timedelta | None:
-        """The time that this attempt may take in all. `None` if it has no limit."""
+        """The time that the function may take, anew after each side effect, wait or call."""
         return self._inner.time_limit
 
     def log(self, text: str, level: Level = "info") -> None:
@@ -203,7 +203,10 @@ class Ctx:
         return ready(self._inner.join(call))
 
     def join_all(self, calls: Iterable[Pending[Out]]) -> list[Out | Fail]:
-        """Waits for several calls. Returns the result or the error of each, in their order."""
+        """Waits for several calls. Returns the result or the error of each, in their order.
+
+        `Cancelled` and `InDoubt` are raised.
+        """
         return ready(self._inner.join_all(calls))
 
     @overload
@@ -235,9 +238,10 @@ class Ctx:
     @overload
     def undo(self, function: str, input: object) -> None: ...
     def undo(self, function: Function[Any, Any] | str, input: object) -> None:
-        """Notes a call that makes up for what this function has just done.
+        """Notes a call that makes up for something that this function does.
 
-        If this function raises `Fail`, these calls are made first, the last one first.
+        If this function raises `Fail` or `InDoubt`, these calls are made first, the last one first. No cancel
+        reaches them, and one that fails is listed as a failed call.
         """
         self._inner.undo(function_of(function), input)
 
@@ -274,6 +278,26 @@ class Ctx:
     def name_next_effect(self, name: Key) -> Self:
         """Gives the next side effect another name than that of its function, of 1024 bytes at most."""
         self._inner.name_next_effect(name)
+        return self
+
+    def limit_next(
+        self,
+        *,
+        max_attempts: int | None = None,
+        retry_for: Duration | None = None,
+        timeout: Duration | None = None,
+    ) -> Self:
+        """Sets the limits of the next side effect or SQL step.
+
+        If a call comes first, they are for each side effect below it that has none. At `max_attempts` or
+        `retry_for`, the side effect raises `InDoubt`. With `timeout` alone, the function's own limits apply.
+
+        Args:
+            max_attempts: How often the side effect is sent at most, whatever crashes.
+            retry_for: No try begins later than this (seconds) after the first one.
+            timeout: How long (seconds) one try may take, in place of the function's timeout. Up to 24 hours.
+        """
+        self._inner.limit_next(max_attempts=max_attempts, retry_for=retry_for, timeout=timeout)
         return self
 
     def side_effect(self, effect: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -326,6 +350,14 @@ class Ctx:
     def wait(self, conditions: Sequence[Until], deadline: datetime | None = None) -> Changed | None:
         """Waits until one of up to 16 conditions holds. Returns `None` if the deadline comes first."""
         return ready(self._inner.wait(conditions, deadline))
+
+    def next_round(self, input: object = None) -> NoReturn:
+        """Ends this round of a loop. The function then begins anew with `input`, under the same id.
+
+        It runs the version that is deployed by then, and has no history that grows. As after a result, its
+        children are joined first, and its undo calls are dropped.
+        """
+        self._inner.next_round(input)
 
     def promise(self, table: Table[T], key: Key, deadline: datetime | None = None) -> T | None:
         """Waits until an object of a watched table exists. Returns it, or `None` at the deadline."""

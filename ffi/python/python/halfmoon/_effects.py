@@ -69,8 +69,8 @@ class Effect:
 
         kinds = [kind for kind in type(failure).__mro__ if issubclass(kind, Fail) and kind is not Fail]
         with contextlib.suppress(Exception):
-            if kinds:
-                record = OWN_FAILURE + _describe(failure, kinds)
+            if kinds or failure._is_expected:
+                record = OWN_FAILURE + _describe(failure, kinds or [Fail])
                 if len(record) <= VALUE_MAX_BYTES:
                     return record
         return (FAILURE + str(failure).encode(errors="backslashreplace"))[:VALUE_MAX_BYTES]
@@ -130,12 +130,11 @@ def _rebuild(description: bytes, effect: Callable[..., Any]) -> Fail:
     parts = parse(text)
     # Each call of a function defines its local classes anew, so those that the effect can see count.
     local = [it for it in _hints.enclosed(effect).values() if isinstance(it, type) and issubclass(it, Fail)]
-    known = {
-        _name(kind): kind for kind in [*_subclasses(Fail), *(base for it in local for base in it.__mro__)]
-    }
+    kinds: list[type] = [Fail, *_subclasses(Fail), *(base for it in local for base in it.__mro__)]
+    known = {_name(kind): kind for kind in kinds}
     kind = next((known[name] for name in names.split() if name in known), None)
     if kind is None:
-        return Fail(parts["text"])
+        return Fail(parts["text"], expected="_is_expected" in parts["attributes"])
 
     failure: Fail = Fail.__new__(kind, *parts["arguments"])
     for name, data in parts["attributes"].items():

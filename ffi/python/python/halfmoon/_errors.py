@@ -1,6 +1,6 @@
 """The exceptions of functions, of clients and of tests.
 
-Y3. Only a `Fail` is the result of a call. Any other exception may pass, so it means another attempt.
+Y3. Only a `Fail` or an `InDoubt` ends a call. Any other exception may pass, so it means another attempt.
 """
 
 import re
@@ -16,7 +16,25 @@ WORDS_OF_PYTHON = {
 
 
 class Fail(Exception):
-    """The function's own error. It is recorded as the call's result, and the caller gets its text."""
+    """The function's own error. It is recorded as the call's result, and the caller gets its text.
+
+    An `expected` error is a normal end, such as a hold that has expired. Its call is not listed as failed.
+    """
+
+    _is_expected = False
+
+    def __init__(self, *args: object, expected: bool = False) -> None:
+        super().__init__(*args)
+        if expected:
+            self._is_expected = True
+
+
+class InDoubt(Exception):
+    """A side effect has reached its limits, here or in a callee. It is not sent again, and may have happened.
+
+    So this is no `Fail`. Later operations work as usual. If the function raises this or a `Fail` afterwards,
+    its undo calls are made, and its call ends in doubt, unless the `Fail` is expected.
+    """
 
 
 class CalleeFailed(Fail):
@@ -43,7 +61,10 @@ class Invalid(Fail):
 
 
 class Cancelled(Fail):
-    """Somebody has cancelled the call. A wait raises this once, and later operations work as usual."""
+    """Somebody has cancelled the call. This is raised once, and later operations work as usual.
+
+    A wait, a side effect or a call raises it. A side effect that does so may have happened.
+    """
 
 
 class Retry(Exception):
@@ -67,6 +88,13 @@ class Unreadable(Retry):
 
 class Ended(BaseException):
     """This attempt is over, and what the function returns is ignored. `except Exception` lets this pass."""
+
+
+class NextRound(BaseException):
+    """The function begins anew with this input. `except Exception` lets this pass."""
+
+    def __init__(self, input: bytes) -> None:
+        self.input = input
 
 
 class Misuse(RuntimeError):

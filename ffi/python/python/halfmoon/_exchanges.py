@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
-from halfmoon._errors import ApiError, Cancelled, Fail, Parked, Unavailable, Unknown
+from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavailable, Unknown
 from halfmoon._http import Answer, NoAnswer, Request, Server
 from halfmoon._json import encode_json
 from halfmoon._types import Duration, T, to_timedelta
@@ -30,7 +30,7 @@ PAUSE_MAX_S = 1.0
 # With these codes, an engine says that the request has had no effect, and may be sent again.
 TRANSIENT = ("body_timeout", "overloaded", "unavailable", "gave_up")
 # These codes say how the call has ended, or that it is parked.
-VERDICTS = {"function_failed": Fail, "cancelled": Cancelled, "parked": Parked}
+VERDICTS = {"function_failed": Fail, "in_doubt": InDoubt, "cancelled": Cancelled, "parked": Parked}
 
 
 @dataclass(frozen=True)
@@ -38,7 +38,18 @@ class Running:
     """A call that has not ended."""
 
     id: str
-    key: str
+    # A call that was found by its id has none.
+    key: str | None
+
+
+@dataclass(frozen=True)
+class CallState:
+    """What a call does now."""
+
+    state: str
+    """`running`, `waiting`, `retrying`, `parked` or `finished`."""
+    detail: str | None
+    """What the call waits for, or its last error."""
 
 
 class Cluster:
@@ -91,11 +102,12 @@ class Cluster:
 
     def result(self, call: Running, timeout: Duration | None) -> Exchange[bytes | None]:
         """Asks until a call has ended. Sending it again would repeat it if its key has expired."""
-        path = f"/v1/invocations/{call.id}?exact=true"
         end, pause_s = _end_after(timeout), PAUSE_FIRST_S
         while True:
+            wait_s = min(max(end - time.monotonic(), 0.0), WAIT_MAX_S)
+            path = f"/v1/invocations/{call.id}?exact=true&wait_ms={math.ceil(wait_s * 1000)}"
             try:
-                answer = yield from self._send("GET", path, {}, b"", 0.0, end)
+                answer = yield from self._send("GET", path, {}, b"", wait_s, end)
             except (Unavailable, Unknown) as error:
                 raise Unknown(error.args[0], call.key) from None
 
@@ -104,8 +116,28 @@ class Cluster:
                 return _result_of(status)
             if time.monotonic() >= end:
                 return None
+            # An engine answers early if the call is tried again, and one of an earlier release always does.
             yield min(pause_s, max(end - time.monotonic(), 0.0))
             pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+    def find(self, function: str, key: str | None, id: str | None) -> Exchange[Running]:
+        if key is not None and id is None:
+            path = f"/v1/functions/{self._name(function)}/invocation?key={quote(key, safe='')}"
+        elif id is not None and key is None:
+            path = f"/v1/invocations/{quote(id, safe='')}"
+        else:
+            raise TypeError("find takes either key= or id=")
+        answer = yield from self._send("GET", path, {}, b"", 0.0)
+        return Running(json.loads(answer.body)["id"], key)
+
+    def state(self, call: Running) -> Exchange[CallState]:
+        answer = yield from self._send("GET", f"/v1/invocations/{call.id}", {}, b"", 0.0)
+        status = json.loads(answer.body)
+        detail = status.get("error", {}).get("message") or status.get("trouble") or status.get("what")
+        return CallState(status["state"], detail)
+
+    def cancel(self, call: Running) -> Exchange[None]:
+        yield from self._send("POST", f"/v1/invocations/{call.id}/cancel", {}, b"")
 
     def resolve(self, table: str, key: bytes, value: bytes) -> Exchange[None]:
         path = f"/v1/tables/{self._name(table)}/resolve?key={quote(key, safe='')}"

@@ -72,7 +72,7 @@ class Worker:
 
 
 async def _call(handler: Handler, attempt: Attempt) -> bytes:
-    ctx = AsyncCtx(attempt)
+    ctx = AsyncCtx(attempt, handler.function)
     inputs = [handler.function._input.decode(attempt.native.input)] if handler.takes_input else []
     result = await handler.body(ctx, *inputs) if handler.is_async else handler.body(Ctx(ctx), *inputs)
     return handler.function._output.encode(result)

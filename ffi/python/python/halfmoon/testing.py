@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic
 
 from halfmoon._app import App
-from halfmoon._errors import Ended, Fail, NotDeterministic
+from halfmoon._errors import Ended, Fail, InDoubt, NotDeterministic
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, key_bytes, to_timedelta
 
 if TYPE_CHECKING:
@@ -121,8 +121,8 @@ class Started(Generic[Out]):
         self._engine._native.cancel(self.id)
 
 
-def _decode(function: Function[Any, Out], outcome: tuple[bytes, bool]) -> Out:
-    data, has_failed = outcome
-    if has_failed:
-        raise Fail(data.decode(errors="replace"))
+def _decode(function: Function[Any, Out], outcome: tuple[bytes, str]) -> Out:
+    data, how = outcome
+    if how != "returned":
+        raise (InDoubt if how == "in doubt" else Fail)(data.decode(errors="replace"))
     return function._result(data)
