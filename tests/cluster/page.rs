@@ -95,7 +95,7 @@ fn the_page_shows_text_as_text_and_acts_with_the_rights_of_its_token() {
 
     // A token that may not cancel sees the call, and is refused.
     let call = format!("{page}#call?id={id}");
-    for (token, outcome) in [(&caller, "does not have the right `admin`"), (&admin, "accepted")] {
+    for (token, outcome) in [(&caller, "does not have the right `cancel`"), (&admin, "accepted")] {
         browser.click("header a", "Token");
         browser.until_shown("main:not(:has(.notice))", "forgets the token");
         browser.enter("input[type=password]", token);

@@ -61,7 +61,8 @@ async fn call(client: &Client, cursor: u64) {
     assert_eq!(returned.result, "1");
     assert!(returned.cursor > cursor && returned.appends > 0, "{returned:?}");
 
-    let shown = send(client, Request::invocation(&returned.id)).await.unwrap().progress;
+    let shown =
+        send(client, Request::await_invocation(&returned.id, TIMEOUT)).await.unwrap().progress;
     let Progress::Finished { end, .. } = shown else { panic!("{shown:?}") };
     assert_eq!(end, Ok(Output::Json(json!(1))));
 

@@ -17,6 +17,7 @@ use crate::history::History;
 use crate::http::{self, Call, Reply};
 use crate::invocations::{
     CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
+    ShowQuery,
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
@@ -60,7 +61,7 @@ pub struct Request<T> {
 pub enum Outcome {
     /// The function has returned a result.
     Returned(Returned),
-    /// The call goes on. [`Request::invocation`] asks how it ends.
+    /// The call goes on. [`Request::await_invocation`] asks how it ends.
     Running(Invocation),
 }
 
@@ -180,6 +181,15 @@ impl Request<Invocation> {
     /// Shows an invocation, and its result if it has ended.
     pub fn invocation(id: &str) -> Self {
         Self::new(Method::GET, path::fill(path::INVOCATION, id), json)
+    }
+
+    /// Shows an invocation once it has ended or is parked, or after `within`. An engine waits for a minute at
+    /// most.
+    pub fn await_invocation(id: &str, within: Duration) -> Self {
+        let wait_ms = Some(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
+        let query = ShowQuery { wait_ms, ..ShowQuery::default() };
+        Self::new(Method::GET, with_query(&path::fill(path::INVOCATION, id), &query), json)
+            .timeout(within.saturating_add(ANSWER_WITHIN))
     }
 
     /// Shows the invocation of a function, NAME or NAMESPACE.NAME, that has this idempotency key.

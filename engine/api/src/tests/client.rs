@@ -71,6 +71,11 @@ fn names_and_queries_are_encoded() {
     for ((line, is_for_callers), expected, is_call) in [
         (shown(&Request::start("shop.a b?", "")), "POST /v1/functions/shop.a%20b%3F/start", true),
         (shown(&Request::invocation("7a")), "GET /v1/invocations/7a", true),
+        (
+            shown(&Request::await_invocation("7a", Duration::from_secs(2))),
+            "GET /v1/invocations/7a?wait_ms=2000",
+            true,
+        ),
         (shown(&Request::functions()), "GET /v1/functions", false),
         (shown(&Request::invocations(&ListQuery::default())), "GET /v1/invocations", false),
         (

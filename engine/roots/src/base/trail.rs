@@ -9,6 +9,7 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::{Provenance, Seed};
 use halfmoon_protocol::root::Identity;
+use smallvec::SmallVec;
 
 use crate::base::Ended;
 
@@ -60,7 +61,8 @@ pub(crate) struct Step {
 /// The beginning of a text, which need not be UTF-8.
 #[derive(Default)]
 pub(crate) struct Detail {
-    bytes: Vec<u8>,
+    /// Most are a table and a short key.
+    bytes: SmallVec<[u8; 32]>,
     is_cut: bool,
 }
 
@@ -159,7 +161,7 @@ impl Detail {
         }
     }
 
-    pub(crate) const fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
 

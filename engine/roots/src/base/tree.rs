@@ -1,7 +1,7 @@
 //! A *tree* is a root with all calls below it. This file has the state that all attempts in one tree share on
 //! this engine: what the tree waits for, and which of its effects may still be under way.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -54,7 +54,7 @@ pub(crate) struct Tree {
     pub(crate) callee_ended_ns: Cell<u64>,
     /// A put to an external table has a clone of this until it has looked whether it can be withdrawn. The
     /// attempt is not ended before that, because the outcome of the put would be unknown then.
-    pub(crate) respites: Rc<()>,
+    pub(crate) respites: OnceCell<Rc<()>>,
     /// Whether the root has started a child, in this run or an earlier one.
     pub(crate) has_children: Cell<bool>,
     /// Whether a function has asked to change something, or a callee was not run because it had ended.

@@ -111,7 +111,7 @@ pub(crate) struct Plan {
     /// Whether a person has resumed the root with another version of its function.
     pub(crate) is_version_chosen: bool,
     /// The functions that wait for this one: the root's comes first, and the direct caller last.
-    pub(crate) callers: Rc<Vec<FunctionName>>,
+    pub(crate) callers: Vec<FunctionName>,
     /// The number of the attempt, from 1.
     pub(crate) attempt_number: u32,
     /// How often the root's function has begun anew.

@@ -58,7 +58,8 @@ impl EngineOps {
         let (executor, mut put) = (&self.base.executor, pin!(put));
         let must_leave = || self.tree.pressure.get() == Pressure::Leave;
         // A put that begins later gets no respite, so that one after the other cannot keep the root here.
-        let mut respite = (!must_leave()).then(|| Rc::clone(&self.tree.respites));
+        let mut respite =
+            (!must_leave()).then(|| Rc::clone(self.tree.respites.get_or_init(Rc::default)));
 
         while respite.is_some() {
             let until_ns = executor.now_ns() + LOOK_EVERY_NS;

@@ -457,7 +457,7 @@ async fn run(
         function,
         slot,
         is_version_chosen: root.is_version_chosen.get(),
-        callers: Rc::default(),
+        callers: Vec::new(),
         attempt_number: root.attempts.get(),
         round: attempt.identity().lineage.round,
         positions: root.positions.get(),

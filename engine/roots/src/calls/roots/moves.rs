@@ -54,7 +54,7 @@ pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: b
         if must_move_now(base, tree).await && has_journals && can_move(base, root) {
             return Pressed::Move;
         }
-        let has_respite = Rc::strong_count(&tree.respites) > 1;
+        let has_respite = tree.respites.get().is_some_and(|all| Rc::strong_count(all) > 1);
         if root.is_pressed.take() && tree.pressure.get() == Pressure::Leave && !has_respite {
             return Pressed::Leave;
         }

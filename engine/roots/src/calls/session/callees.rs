@@ -246,7 +246,7 @@ impl Session {
         let earlier_id = slot.and_then(|slot| self.tree.journals.borrow().woken_id(slot));
         envelope.known_as = earlier_id.unwrap_or(envelope.known_as);
 
-        let mut callers = Vec::clone(&self.plan.callers);
+        let mut callers = self.plan.callers.clone();
         callers.push(self.plan.function.name.clone());
         let limits =
             Limits::own(&self.calls.base, &callee.name).filter(|_| !broken!(CalleeLimitsIgnored));
@@ -255,7 +255,7 @@ impl Session {
             function: callee,
             slot,
             is_version_chosen: self.plan.is_version_chosen,
-            callers: Rc::new(callers),
+            callers,
             attempt_number: self.plan.attempt_number,
             round: self.plan.round,
             positions: self.plan.positions,
