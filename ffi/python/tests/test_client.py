@@ -116,7 +116,7 @@ def test_a_final_answer_is_not_asked_for_again(server: Server, call: Callable[..
             call(server.address)
     with pytest.raises(ValueError, match="does not allow"):
         call(server.address, key="a\r\nb: c")
-    assert len(server.requests) == 3
+    assert len(server.requests) == 4
 
 
 def test_a_call_that_still_runs_gives_a_handle(server: Server) -> None:

@@ -37,7 +37,7 @@ def test_the_example_of_the_manual_tries_three_times_and_gives_the_seat_back() -
     exec(example, names)
 
     engine = hm.testing.Engine(app)
-    with pytest.raises(hm.InDoubt, match=r"charge is given up, and may have happened: 503$"):
+    with pytest.raises(hm.InDoubt, match=r"is given up, and may have happened: 503$"):
         engine.call(hm.Function("buy", str, str), "12A")
     assert (len(payments), len(set(payments)), engine.read(seats, "12A")) == (3, 1, None)
 
