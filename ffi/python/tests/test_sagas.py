@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import signal
 import threading
 from collections import Counter
@@ -98,26 +99,33 @@ class Handler(BaseHTTPRequestHandler):
         pass
 
 
-def kill_an_engine(cluster: Cluster, luck: random.Random) -> None:
-    """`halfmoon dev` starts it again."""
+def kill_an_engine(cluster: Cluster) -> None:
+    """Kills always the same one, so the other one keeps its port. `halfmoon dev` starts it again."""
     tasks = Path(f"/proc/{cluster.process.pid}/task").glob("*/children")
     nodes = [node for children in tasks for node in children.read_text().split()]
-    engines = [node for node in nodes if b"engine" in Path(f"/proc/{node}/cmdline").read_bytes().split(b"\0")]
+    commands = {node: Path(f"/proc/{node}/cmdline").read_bytes().split(b"\0") for node in nodes}
+    engines = sorted((command, node) for node, command in commands.items() if b"engine" in command)
     if len(engines) > 1:
-        os.kill(int(luck.choice(engines)), signal.SIGKILL)
+        os.kill(int(engines[-1][1]), signal.SIGKILL)
+
+
+def present_client(cluster: Cluster) -> hm.Client:
+    """A client that asks the youngest engine first."""
+    addresses = re.findall(r"engine started http=(\S+)", cluster.log.read_text())
+    return hm.Client([f"http://{address}" for address in reversed(addresses)], namespace="sagas")
 
 
 def test_each_saga_is_done_or_wholly_undone_under_kills_outages_and_cancels(tmp_path: Path) -> None:
     with Provider() as provider, Cluster(tmp_path / "data") as cluster:
         threading.Thread(target=provider.serve_forever, args=[0.01], daemon=True).start()
-        client = cluster.deploy(APPS / "sagas.py", "sagas")
+        cluster.deploy(APPS / "sagas.py", "sagas")
 
         def run(number: int) -> str:
-            luck, key = random.Random(number), f"order-{number}"
+            client, luck, key = present_client(cluster), random.Random(number), f"order-{number}"
             client.start("buy", {"number": number, "port": provider.server_port}, key=key)
             call = client.find("buy", key=key)
             if number % 100 == 50:
-                kill_an_engine(cluster, luck)
+                kill_an_engine(cluster)
             try:
                 if luck.random() < 0.3 and call.result(timeout=luck.random() / 3) is call:
                     call.cancel()
@@ -136,6 +144,7 @@ def test_each_saga_is_done_or_wholly_undone_under_kills_outages_and_cancels(tmp_
             provider.shutdown()
 
         print(Counter(ends))
+        client = present_client(cluster)
         assert set(ends) == {"done", "the call was cancelled", "in doubt"}
         for number, end in enumerate(ends):
             assert provider.requests["charge", number] <= TRIES, number
