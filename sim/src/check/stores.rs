@@ -3,9 +3,10 @@
 //!
 //! - The *base* of an object, its value where the log begins, is the last write to it among the records that
 //!   the node has folded.
-//! - If a base names a large value, that value is on a quorum.
+//! - If a base names a large value, that value is on a quorum. A node that has folded a later write of the
+//!   object counts for that: it has deleted the value, and answers with its later base.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
@@ -25,16 +26,17 @@ type Bases = BTreeMap<Key, Arc<[u8]>>;
 
 /// Compares the members' embedded databases with the log, while nothing is under way.
 pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Judge, now_ns: u64) {
-    // The large values that bases name, and on how many members each of them is.
-    let mut named: BTreeMap<Key, usize> = BTreeMap::new();
-    let mut values = Vec::new();
+    // The large values that bases name, each with the key and the position of its base.
+    let mut named: BTreeMap<Key, (Key, SeqNum)> = BTreeMap::new();
+    // The large values and the bases of each member.
+    let mut stores = Vec::new();
     for (node, drive) in members {
-        let mut found = Bases::new();
+        let (mut found, mut values) = (Bases::new(), BTreeSet::new());
         let folded = drive.visit_stored(|key, value| {
             if Kind::Base.matches(key) {
                 found.insert(key.clone(), value.clone());
             } else if Kind::Value.matches(key) {
-                values.push(key.clone());
+                values.insert(key.clone());
             }
         });
         // Garbage collection keeps the deployments in this object. No record writes it, so it is left out.
@@ -52,8 +54,8 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
                 let what = format!("node {node}, folded up to {folded}: {key:?} is not {base:?}");
                 judge.report(now_ns, FOLDED, what);
             }
-            if let Some(BaseValue::Large(id)) = base.map(|base| base.value) {
-                named.entry(key::value_of_base(key, id)).or_default();
+            if let Some(Base { seq, value: BaseValue::Large(id) }) = base {
+                named.insert(key::value_of_base(key, id), (key.clone(), seq));
             }
         }
 
@@ -61,13 +63,18 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
             let what = format!("node {node}, folded up to {folded}: no record writes {key:?}");
             judge.report(now_ns, FOLDED, what);
         }
+        stores.push((values, expected));
     }
 
-    for value in values {
-        named.entry(value).and_modify(|count| *count += 1);
-    }
-    if let Some((key, count)) = named.iter().find(|(_, count)| **count <= members.len() / 2) {
-        judge.report(now_ns, VALUE_ON_QUORUM, format!("{key:?} is on {count} members"));
+    for (value, (key, seq)) in named {
+        let is_later = |base: &Arc<[u8]>| Base::parse(base).is_ok_and(|base| base.seq > seq);
+        let counts = |(values, bases): &&(BTreeSet<Key>, Bases)| {
+            values.contains(&value) || bases.get(&key).is_some_and(is_later)
+        };
+        let count = stores.iter().filter(counts).count();
+        if count <= members.len() / 2 {
+            judge.report(now_ns, VALUE_ON_QUORUM, format!("{value:?} is on {count} members"));
+        }
     }
 }
 
