@@ -158,9 +158,14 @@ pub const STORE_REWRITTEN_SHARE: f32 = 0.5;
 pub const STORE_GARBAGE_BYTES: u64 = 4 << 20;
 /// A large store may keep more bytes of deleted values: its size divided by this number.
 pub const STORE_GARBAGE_SHARE: u64 = 8;
-/// The longest pause after a merge. With it, a small store that deletes all the time is not merged all the
-/// time.
+/// The longest pause after a short merge. With it, a small store that deletes all the time is not merged all
+/// the time.
 pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);
+/// The pause after a long merge is this many times as long as the merge. So merges take little of the time of
+/// a busy node.
+pub const STORE_MERGE_REST_FACTOR: u32 = 30;
+/// The longest pause after a long merge.
+pub const STORE_MERGE_REST_MAX: Duration = Duration::from_secs(45);
 /// Table files are not merged to remove deleted values if they have more bytes than this, because that would
 /// take long. They hold only the keys and the short values.
 pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;

@@ -14,7 +14,8 @@ use halfmoon_fold::key::Kind;
 
 use super::embedded::{CHECK_EVERY, Change, Embedded};
 use crate::limits::{
-    STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
+    STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR,
+    STORE_MERGE_REST_MAX, STORE_MERGED_MAX_BYTES,
 };
 use crate::stagger::Stagger;
 
@@ -108,13 +109,15 @@ pub(super) fn run(embedded: &Embedded, requests: Receiver<()>, stagger: Stagger)
             }
         }
 
+        let began = Instant::now();
         for keyspace in [&embedded.cells, &embedded.values] {
             if let Err(error) = merge(embedded, keyspace) {
                 tracing::warn!(store = %embedded.path.display(), %error,
                     "deleted values still take room on the disk");
             }
         }
-        earliest = Instant::now() + own_pause;
+        let rest = (began.elapsed() * STORE_MERGE_REST_FACTOR).min(STORE_MERGE_REST_MAX);
+        earliest = Instant::now() + own_pause.max(rest);
     }
 }
 
@@ -137,8 +140,11 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     let mut last_garbage = u64::MAX;
     loop {
         let garbage = keyspace.fragmented_blob_bytes();
+        if garbage == 0 {
+            break;
+        }
         keyspace.major_compact()?;
-        if garbage == 0 || garbage >= last_garbage {
+        if garbage >= last_garbage {
             break;
         }
         last_garbage = garbage;
