@@ -16,8 +16,8 @@ const SEEDS_MAX: u64 = 2000;
 /// code for wrong arguments.
 const CANNOT_RUN: u8 = 2;
 
-/// The bugs in the protocols that the simulator has to find. The exhaustive tests of the protocols find all
-/// of their bugs, not just these.
+/// The bugs in the protocols that the simulator has to find. The exhaustive tests of the protocols find
+/// the others, and most of these.
 const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::UncheckedReads,
     ProtocolRule::AdoptedNothing,
@@ -41,6 +41,9 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::ScheduleUnconditional,
     ProtocolRule::ScheduleByEngineClock,
     ProtocolRule::NamesFollowRun,
+    ProtocolRule::PiecesLeft,
+    ProtocolRule::RoundsAlike,
+    ProtocolRule::SpawnAsksNoStore,
 ];
 
 /// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
@@ -95,6 +98,7 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,
+    Rule::ViewFoldedFurther,
     Rule::CutBeyondViews,
     Rule::CutBeforeWrites,
     // `engine/roots/src/tests.rs`
@@ -131,6 +135,12 @@ const ELSEWHERE: &[Rule] = &[
     Rule::JournalOfLastAttempt,
     Rule::JournalLacksWrite,
     Rule::JournalHasLostBatch,
+    // `engine/roots/src/base/journal/tests/stops.rs`
+    Rule::StoppedAnywhere,
+    Rule::StoppedAfterSending,
+    Rule::SendingNotCarried,
+    Rule::StopPassed,
+    Rule::StopWithOwnUndos,
     // `engine/roots/src/calls/sleepers/budgets.rs`
     Rule::FailureRewarded,
     // `engine/node/src/tests/suspended.rs`
@@ -147,6 +157,17 @@ const ELSEWHERE: &[Rule] = &[
     Rule::UndoNotShielded,
     Rule::FlightDropped,
     Rule::OnePinIsEnough,
+    Rule::GivenUpIsFailure,
+    Rule::LimitsNotInherited,
+    Rule::ReadIsProgress,
+    Rule::CancelAtAnyEffect,
+    Rule::CancelStopsEveryEffect,
+    Rule::FlightTakesPlace,
+    Rule::MovedWithoutFlight,
+    // `engine/node/src/tests/rounds.rs`, `keys.rs` and `lineages.rs`
+    Rule::RoundForgetsCancel,
+    Rule::KeyNamesCall,
+    Rule::SpawnKeepsDeployment,
 ];
 
 /// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs

@@ -115,26 +115,26 @@ fn a_call_shows_each_step_and_line_once_through_failures_a_wake_and_a_restart() 
 
         let before = history(&dev, 0, &later).await;
         dev.kill_everything();
-        goes_on_without_its_past(&Dev::start(&data), &before).await;
+        goes_on_with_its_past(&Dev::start(&data), &before).await;
     });
 }
 
 /// Checks a call that waited while its cluster was killed. `before` is the history that it had.
-async fn goes_on_without_its_past(dev: &Dev, before: &Value) {
+async fn goes_on_with_its_past(dev: &Dev, before: &Value) {
     let id = before["id"].as_str().unwrap();
     let asleep = history(dev, 0, &id[..8]).await;
     assert_eq!((&asleep["key"], &asleep["input_text"]), (&json!("k2"), &json!("al")));
-    assert!(asleep["started_at_ms"].is_u64() && asleep["steps_missing"].is_string(), "{asleep}");
+    assert!(asleep["started_at_ms"].is_u64() && asleep.get("steps_missing").is_none(), "{asleep}");
+    assert_eq!(steps(&asleep), steps(before));
 
     // What the function only replays is not shown as if it had happened now.
     run(dev, &["table", "resolve", "payments", "al", "paid"]);
     until_state(dev, id, "finished").await;
     let ended = history(dev, 0, id).await;
-    assert_eq!(
-        steps(&ended),
-        ["0 wait for payments/al", "0 read payments/al", "0 delete notes/al", "0 end"]
-    );
-    assert!(ended["steps_missing"].is_string(), "{ended}");
+    let (earlier, all) = (steps(before), steps(&ended));
+    assert_eq!(all[..earlier.len()], earlier);
+    assert_eq!(all[earlier.len()..], ["0 read payments/al", "0 delete notes/al", "0 end"]);
+    assert_eq!(ended["steps"][0]["at_ms"], asleep["steps"][0]["at_ms"]);
     assert_eq!(texts(&document(dev, 0, "/v1/logs?function=charge").await), ["waiting"]);
 }
 

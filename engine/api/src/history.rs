@@ -43,6 +43,9 @@ pub struct History {
     /// The invocation's function, where known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub function: Option<String>,
+    /// The version that the invocation has run last, where known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
     /// The idempotency key, if the request had one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
@@ -88,6 +91,16 @@ pub struct Step {
     pub at_ms: u64,
     /// 0 for the invocation's own function, 1 for one that this calls, and so on.
     pub depth: u32,
+    /// The time from the step's beginning to its answer, in ms, with all failed tries. The end of a function
+    /// that was called has the time of its last attempt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub took_ms: Option<u64>,
+    /// The beginning of the step's result, for people, if that was noted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result: Option<String>,
+    /// The beginning of its error, if it has ended with one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// An engine that has not answered.

@@ -450,6 +450,15 @@ impl Log {
         self.0.view.borrow().tags().seqs(tag).to_vec()
     }
 
+    /// The last `count` of [`Self::tag_positions`] that are at or before `max`.
+    #[must_use]
+    pub fn last_tag_positions(&self, tag: Tag, max: SeqNum, count: usize) -> Vec<SeqNum> {
+        let view = self.0.view.borrow();
+        let all = view.tags().seqs(tag);
+        let end = all.partition_point(|seq| *seq <= max);
+        all[end.saturating_sub(count)..end].to_vec()
+    }
+
     /// The last record of the tag at or before `max`. Waits until `max` is applied.
     ///
     /// # Errors

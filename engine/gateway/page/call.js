@@ -82,14 +82,17 @@ function result({ result, result_text: text }) {
 }
 
 /**
- * The steps as a time line. The bar of a step reaches to the next one, or to the present.
+ * The steps as a time line. The bar of a step reaches to its answer, to the next step, or to the present.
  * @param {Schemas["History"]} history
  * @param {Schemas["Invocation"]} call
  */
 function steps({ steps, started_at_ms: started, steps_missing: missing, unanswered }, call) {
   const begin = Math.min(started ?? Infinity, steps.at(0)?.at_ms ?? 0);
   const end = Math.max(steps.at(-1)?.at_ms ?? 0, call.status === "finished" ? 0 : Date.now());
-  const spans = steps.map((step, index) => ({ ...step, ms: (steps[index + 1]?.at_ms ?? end) - step.at_ms }));
+  const spans = steps.map((step, index) => {
+    const answered = step.kind === "end" ? undefined : step.took_ms;
+    return { ...step, ms: answered ?? (steps[index + 1]?.at_ms ?? end) - step.at_ms };
+  });
 
   const bar = (/** @type {typeof spans[number]} */ step) => {
     const bar = element("span", { className: TONES[step.kind] ?? "busy" });
@@ -101,6 +104,7 @@ function steps({ steps, started_at_ms: started, steps_missing: missing, unanswer
     ["After", (step) => duration(step.at_ms - begin)],
     ["Step", (step) => "↳ ".repeat(step.depth) + step.kind.replace("_", " ")],
     ["About", (step) => preview(step.detail), "long"],
+    ["Result", (step) => preview(step.error ? `error: ${step.error}` : (step.result ?? "")), "long"],
     ["Time line", bar],
   ]);
   return [rows, missing && remark(missing), ...silent(unanswered)];

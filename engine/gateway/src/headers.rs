@@ -6,11 +6,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName};
 use halfmoon_api::header;
 use halfmoon_roots::trace::Caller;
+use halfmoon_wire::limits::IDEMPOTENCY_KEY_MAX_BYTES;
 
 use super::answer::Problem;
-
-/// The longest idempotency key, in bytes.
-const KEY_MAX_BYTES: usize = 256;
 
 /// The key by which a client names a call, so that it can repeat the request safely.
 pub(super) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
@@ -64,9 +62,9 @@ impl Key {
 
 /// Checks the length of an idempotency key. `place` says where the request has it.
 pub(super) fn check_key(place: impl Display, key: Vec<u8>) -> Result<Vec<u8>, Problem> {
-    if key.is_empty() || key.len() > KEY_MAX_BYTES {
+    if key.is_empty() || key.len() > IDEMPOTENCY_KEY_MAX_BYTES {
         return Err(Problem::bad_request(format!(
-            "{place} has {} bytes; 1 to {KEY_MAX_BYTES} are allowed",
+            "{place} has {} bytes; 1 to {IDEMPOTENCY_KEY_MAX_BYTES} are allowed",
             key.len()
         )));
     }

@@ -241,6 +241,19 @@ pub(super) async fn cancel(
     try_cancel(&context, &id, force, &requester).await
 }
 
+/// [`cancel`] at the address for calls, if there is another one for administration.
+pub(super) async fn cancel_without_force(
+    State(context): State<Arc<Context>>,
+    InPath(id): InPath,
+    query: Result<Query<CancelQuery>, QueryRejection>,
+    requester: Requester,
+) -> Result<Response, Problem> {
+    if is_forced(query)? {
+        return Err(crate::routes::only_for_administration().await);
+    }
+    try_cancel(&context, &id, false, &requester).await
+}
+
 fn is_forced(query: Result<Query<CancelQuery>, QueryRejection>) -> Result<bool, Problem> {
     let query = query.map_err(|error| Problem::bad_request(error.body_text()).hint("?force=true"));
     Ok(query?.force)

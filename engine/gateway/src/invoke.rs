@@ -210,7 +210,7 @@ fn named(name: Result<Path<String>, PathRejection>) -> Result<FunctionName, Prob
 
 /// The id of the call with this key, and all ids under which the log may have it.
 fn ids_of(function: &FunctionName, key: &Key) -> (InstanceId, Vec<InstanceId>) {
-    let full_name = [function.namespace(), ".", function.name()].concat();
+    let full_name = function.with_namespace();
     let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
     let id = id_of(&key.text);
     (id, key.forms().iter().map(|form| if *form == key.text { id } else { id_of(form) }).collect())

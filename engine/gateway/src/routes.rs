@@ -116,8 +116,11 @@ pub(super) fn router(
     address: IpAddr,
 ) -> Router {
     let mut router = Router::new();
-    for Route { method, path, required_right, is_call, handler } in ROUTES {
-        if route_set == RouteSet::Calls && !is_call {
+    for Route { method, path, required_right, is_call, mut handler } in ROUTES {
+        // A front end cancels where it calls. Without tokens, everybody could.
+        if route_set == RouteSet::Calls && path == path::CANCEL && context.tokens.is_some() {
+            handler = || post(invocations::cancel_without_force);
+        } else if route_set == RouteSet::Calls && !is_call {
             router = router.route(path, any(only_for_administration));
             continue;
         }
@@ -233,7 +236,7 @@ async fn no_such_path() -> Problem {
         .hint("POST /v1/functions/{name}/invoke runs a function")
 }
 
-async fn only_for_administration() -> Problem {
+pub(super) async fn only_for_administration() -> Problem {
     let why = "this engine takes such requests at its address for administration";
     Problem::new(ErrorCode::NoSuchPath, why)
         .hint("that is its setting `admin`; commands with --meta find it")

@@ -71,7 +71,7 @@ pub(super) async fn run(
     let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
 
     let key = key_of(&spec, &headers, &body.bytes)?;
-    let full_name = format!("{}.{}", function.namespace(), function.name());
+    let full_name = function.with_namespace();
     let id = match &key {
         Some(key) => halfmoon_protocol::ids::root(&full_name, key),
         None => InstanceId(context.random.draw()),

@@ -12,12 +12,14 @@ mod effects;
 mod failing;
 mod flights;
 mod greedy;
+mod histories;
 mod inherited;
 mod kept;
 mod keys;
 mod large_values;
 mod launches;
 mod lineages;
+mod long_journals;
 mod many;
 mod named_effects;
 mod neighbours;
@@ -321,6 +323,7 @@ impl TestEngine {
             versions_kept: 0,
             awake_max: AWAKE_MAX,
             move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
+            piece_bytes: halfmoon_wire::limits::PIECE_BYTES,
             secrets_key: "07".repeat(32).parse().ok(),
             stores: StoreParts {
                 store: Rc::new(memory::Memory::default()),

@@ -156,6 +156,22 @@ pub enum Broken {
     ScheduleUnconditional,
     /// The run of a schedule is started when the engine's clock says so.
     ScheduleByEngineClock,
+    /// The pieces of long journals are written before their Suspend, by a record of their own.
+    PiecesWrittenFirst,
+    /// The Finish of a root leaves the pieces of its journals.
+    PiecesLeft,
+    /// Each round of a loop has the same names and random numbers.
+    RoundsAlike,
+    /// A round has the fingerprint of its own input, so a repeated request counts as another one.
+    RoundHasOwnFingerprint,
+    /// A spawn whose key is taken makes no step.
+    KeyTakenUnlogged,
+    /// A spawn with a key starts its root although another record has begun that since the look.
+    KeyUnchecked,
+    /// A spawn with a key looks only at the log, and not at the results that are kept.
+    SpawnAsksNoStore,
+    /// An attempt gives a side effect up without a step.
+    GivenUpUnlogged,
     /// A stored value is deleted while the record that will name it is still on its way to the log.
     OrphanDeletedAtOnce,
     /// A late write brings a deleted value back, because the tombstone is collected.

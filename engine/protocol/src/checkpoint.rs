@@ -566,6 +566,7 @@ impl<O: Ops> Attempt<O> {
             | Body::Waited(_)
             | Body::Try { .. }
             | Body::GivenUp(_)
+            | Body::KeyTaken { .. }
             | Body::Suspend { .. }
             | Body::Ask
             | Body::Change { .. }

@@ -6,20 +6,25 @@
 //!   still exists. So the end is kept for as long as the parent sleeps.
 //! - H3. A parent deletes the objects of its children just before its own Finish, however it ends. A replay
 //!   still finds them, because it reads at earlier cursors. So no object is left, and none is written later.
+//! - H4. A spawned root may have an idempotency key. It then begins like a client's request, by P1 and P2. If
+//!   a call has the key, the step says so. Without that step, a replay after the key has expired would start
+//!   a second call.
+//! - H5. The seed and the names of such a root follow from the name that it would have without a key. So two
+//!   calls with one key share nothing, and a restored cluster repeats the same call (N1).
 
 use halfmoon_wire::limits::TXN_WRITES_MAX;
 use halfmoon_wire::wait::{self, child};
-use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId, tag};
 
 use crate::call::Ended;
 use crate::change::{self, Writes};
 use crate::ops::Value as _;
-use crate::payload::{Body, Init, Launch, Lineage, Stored};
-use crate::root::Request;
-use crate::step_log::store;
+use crate::payload::{Body, Init, Launch, Lineage, Seed, Stored};
+use crate::root::{self, Request, Requested};
+use crate::step_log::{Logged, store};
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Refused, halfmoon_read, ids,
-    watch,
+    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, Order, ProtocolResult, Refused, fence,
+    halfmoon_read, ids, watch,
 };
 
 impl<O: Ops> Attempt<O> {
@@ -55,10 +60,114 @@ impl<O: Ops> Attempt<O> {
             return Ok(init.root);
         }
 
+        let init = self.init_of_detached(callee, call, request).await?;
+        let step = self.step(async |_, _| Ok(start_of(init.clone()))).await?;
+        if step.body.detached().is_none_or(|init| init.root != callee) {
+            return self.nondeterministic(&step.body, "the start of a detached root");
+        }
+
+        Ok(callee)
+    }
+
+    /// Spawns a root with the id that its idempotency key gives it, unless a call has that key (H4). `now_ns`
+    /// is the time of the sequencer's clock.
+    pub async fn spawn_with_key(
+        &mut self,
+        root: InstanceId,
+        request: Request<O::Value>,
+        now_ns: u64,
+    ) -> ProtocolResult<(), O> {
+        self.end_batch().await?;
+        self.check_may_log()?;
+        self.check_may_have_effects()?;
+        match (self.identity.mode, request.launch) {
+            (Mode::Unlogged, _) => return Err(Refused::KeyUnlogged.into()),
+            (Mode::Boki, Launch::Delayed(_)) => return Err(Refused::CannotWait.into()),
+            (Mode::Halfmoon | Mode::Boki, _) => {}
+        }
+        // The new root reads at a position before its Init, and has to follow this instance's writes.
+        fence::before_read(self, Order::Sequential).await?;
+        self.before_step().await?;
+
+        let call = self.calls;
+        self.calls += 1;
+        let step = loop {
+            if let Some(step) = self.replay().await? {
+                break step;
+            }
+            if self.is_before_checkpoint() {
+                self.pass_checkpoint()?;
+                continue;
+            }
+            // The key may be that of this tree's own root.
+            match root == self.identity.root {
+                true => self.ensure_init().await.map(drop)?,
+                false => self.prepare_init_for_step().await?,
+            }
+            if self.peek()?.is_some() {
+                continue;
+            }
+
+            let (body, is_free) = self.start_with_key(root, call, &request, now_ns).await?;
+            if body == (Body::KeyTaken { is_same: true }) && broken!(KeyTakenUnlogged) {
+                return Ok(());
+            }
+            if let Logged::Step(step) = self.append_step(body, is_free.as_slice()).await? {
+                break step;
+            }
+        };
+
+        if let Body::KeyTaken { is_same } = step.body {
+            return if is_same { Ok(()) } else { Err(Refused::KeyReused.into()) };
+        }
+        match step.body.detached() {
+            Some(init) if init.root == root => Ok(()),
+            Some(_) | None => self.nondeterministic(&step.body, "the start of a detached root"),
+        }
+    }
+
+    /// The step of [`Self::spawn_with_key`], as the log is now, and its condition.
+    async fn start_with_key(
+        &self,
+        root: InstanceId,
+        call: u32,
+        request: &Request<O::Value>,
+        began_ns: u64,
+    ) -> ProtocolResult<(Body, Option<Condition>), O> {
+        let (function, fingerprint) = (request.function.clone(), request.input.fingerprint);
+        if let Some(is_same) =
+            root::is_taken(&self.ops, root, &Requested { function, fingerprint }).await?
+        {
+            return Ok((Body::KeyTaken { is_same }, None));
+        }
+
+        let (name, above) = match halfmoon_wire::broken!(KeyNamesCall) {
+            true => (root, Seed::default()),
+            false => (self.name_of_call(call), self.identity.seed.unwrap_or_default()),
+        };
+        let init = Init {
+            cursor: Some(self.ops.applied().max(self.point.cursor)),
+            seed: Some(Seed { began_ns, has_key: true, ..ids::detached_seed(above, name) }),
+            provenance: request.provenance.clone(),
+            lineage: Lineage { first_run: Some(ids::detached_run(name)), ..request.lineage },
+            ..self.init_of_detached(root, call, request.clone()).await?
+        };
+        let is_free = Condition::Length { tag: tag::step(root), length: 0 };
+        Ok((Body::Detached(init.into()), (!broken!(KeyUnchecked)).then_some(is_free)))
+    }
+
+    /// The Init of the root that this instance starts by its call with this number. A large input is durable
+    /// when this returns.
+    async fn init_of_detached(
+        &self,
+        callee: InstanceId,
+        call: u32,
+        request: Request<O::Value>,
+    ) -> ProtocolResult<Init, O> {
         // Another run may give the same root another input. So the id of the stored input names this run.
         let run = ids::detached_run(ids::callee(self.identity.run, self.identity.instance, call));
         let input = self.keep_input(callee, run, &request.input).await?;
-        let init = Init {
+        Ok(Init {
             root: callee,
             cursor: None,
             function: request.function,
@@ -73,14 +182,7 @@ impl<O: Ops> Attempt<O> {
             launch: request.launch,
             provenance: self.identity.seed.map(|_| request.provenance).unwrap_or_default(),
             lineage: if self.ops.has_lineages() { request.lineage } else { Lineage::default() },
-        };
-
-        let step = self.step(async |_, _| Ok(start_of(init.clone()))).await?;
-        if step.body.detached().is_none_or(|init| init.root != callee) {
-            return self.nondeterministic(&step.body, "the start of a detached root");
-        }
-
-        Ok(callee)
+        })
     }
 
     /// The writes by which the Finish of a child tells its parent (H2). They are based on the log up to `at`.

@@ -24,6 +24,8 @@ pub struct Failure {
     pub error: String,
     /// Whether one of its side effects may have happened without a result.
     pub is_in_doubt: bool,
+    /// What the root has done, for people.
+    pub trail: Vec<u8>,
 }
 
 impl<O: Ops> Attempt<O> {
@@ -88,7 +90,7 @@ impl<O: Ops> Attempt<O> {
         at: SeqNum,
     ) -> ProtocolResult<Writes, O> {
         let (root, horizon) = (init.root, self.identity.horizon);
-        let Failure { engine, attempts, error, .. } = failure.clone();
+        let Failure { engine, attempts, error, trail, .. } = failure.clone();
         let failures = Failures { attempts, error, ..Failures::default() };
         let image = Image {
             init,
@@ -99,7 +101,7 @@ impl<O: Ops> Attempt<O> {
             needs: Vec::new(),
             now_ns: self.ops.timestamp(horizon, at).await.map_err(crate::Stop::Ops)?,
             rest: Rest::Failed,
-            carried: Carried { failures, ..Carried::default() },
+            carried: Carried { failures, trail, ..Carried::default() },
         };
 
         let (object, value) = (wait::failure(root), self.ops.inline(&image.encode()));

@@ -42,6 +42,8 @@ pub struct Finish<O: Ops> {
     is_awaited: bool,
     /// Set if the root is to be listed as failed.
     failure: Option<Box<Failure>>,
+    /// What the root has done, for people. Usually, it is empty.
+    trail: Vec<u8>,
 }
 
 /// Ends an instance.
@@ -94,8 +96,9 @@ pub(crate) async fn finish<O: Ops>(
 
     let (is_awaited, repeats_init) = (attempt.identity.mode == Mode::Boki, attempt.frees_key);
     attempt.keeps_result &= !attempt.frees_key;
+    let (failure, trail) = (None, Vec::new());
     let mut finish =
-        needs_finish.then_some(Finish { attempt, ended, repeats_init, is_awaited, failure: None });
+        needs_finish.then_some(Finish { attempt, ended, repeats_init, is_awaited, failure, trail });
     if is_awaited && let Some(mut finish) = finish.take() {
         Box::pin(finish.append()).await?;
     }
@@ -112,6 +115,20 @@ impl<O: Ops> Finish<O> {
         if self.attempt.is_root() && !self.attempt.keeps_result && !self.attempt.frees_key {
             self.attempt.keeps_result = true;
             self.repeats_init = true;
+        }
+    }
+
+    /// Has what this root has done kept for as long as its result. A root that has left no trace in the log
+    /// gets none for this, unless [`Self::keep_result`] is called, too.
+    ///
+    /// A root that is listed as failed keeps `for_list` until a person takes it off the list.
+    pub fn keep_trail(&mut self, trail: Vec<u8>, for_list: impl FnOnce() -> Vec<u8>) {
+        self.trail = trail;
+        if let Some(failure) = &mut self.failure {
+            failure.trail = for_list();
+        }
+        if self.attempt.known_init().is_some() {
+            self.keep_result();
         }
     }
 
@@ -151,7 +168,7 @@ impl<O: Ops> Finish<O> {
     /// [`Stop::RunLost`]: another run has the Init, so this root has nothing to finish. The other errors are
     /// those of an operation.
     pub async fn append(&mut self) -> ProtocolResult<(), O> {
-        let Self { attempt, ended, repeats_init, is_awaited, failure } = self;
+        let Self { attempt, ended, repeats_init, is_awaited, failure, trail } = self;
         attempt.take_init_answer().await?;
         if attempt.is_root() && matches!(attempt.init, InitState::Unknown) {
             // The root has left no trace in the log.
@@ -170,7 +187,8 @@ impl<O: Ops> Finish<O> {
                 None => {}
             }
 
-            let append = attempt.finish_append(ended, *repeats_init, failure.as_deref()).await?;
+            let append =
+                attempt.finish_append(ended, *repeats_init, failure.as_deref(), trail).await?;
             let appended = match is_awaited {
                 true => attempt.ops.append(append).await,
                 false => attempt.ops.append_later(append).await,
@@ -203,6 +221,7 @@ impl<O: Ops> Attempt<O> {
         ended: &Ended<O::Value>,
         repeats_init: bool,
         failure: Option<&Failure>,
+        trail: &[u8],
     ) -> ProtocolResult<Append, O> {
         let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
         assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
@@ -229,19 +248,27 @@ impl<O: Ops> Attempt<O> {
         ];
 
         let at = self.ops.applied();
-        let writes = match (identity.launch, failure) {
+        let mut writes = match (identity.launch, failure) {
             (Launch::ChildOf(parent), _) => {
                 Box::pin(self.writes_for_parent(parent, ended, at)).await?
             }
             (_, Some(failure)) => Box::pin(self.writes_of_failure(failure, at)).await?,
             (_, None) => Writes::new(),
         };
-        if let Some((object, _)) = writes.first() {
-            conditions.push(change::unchanged(object, at));
+        conditions.extend(writes.first().map(|(object, _)| change::unchanged(object, at)));
+        if !self.carried.pieces.is_empty() && !broken!(PiecesLeft) {
+            writes.extend(self.pieces().map(|object| (object, None)));
+        }
+        if !writes.is_empty() {
             tags.extend(tags_of(&writes));
         }
 
-        let mut entry = self.entry(Body::Finish { status: ended.status, result, point, writes });
+        let trail = match trail {
+            [] => None,
+            _ => Some(Box::pin(self.store_result(&self.ops.inline(trail))).await?),
+        };
+        let mut entry =
+            self.entry(Body::Finish { status: ended.status, result, point, writes, trail });
         if repeats_init {
             entry.init = Some(Box::pin(self.init_for_run(identity.run, identity.horizon)).await?);
         }

@@ -3,10 +3,16 @@
 //! The run is part of the ids of callees and of stored values. So a run that has lost shares none of them
 //! with the winner.
 
+use std::sync::LazyLock;
+
+use blake3::hazmat::{ContextKey, HasherExt as _, hash_derive_key_context};
 use halfmoon_wire::{InstanceId, RunId, SeqNum, ValueId, WriteRank};
 
 use crate::Object;
 use crate::payload::{Body, Entry, Init, Seed};
+
+/// The purpose of the id of a run.
+const RUN: &str = "halfmoon run";
 
 /// Hashes the parts of an id. Ids for different purposes differ, even if they have the same parts.
 struct Hasher {
@@ -42,7 +48,14 @@ impl Hasher {
     }
 
     fn hash(&self) -> [u8; 32] {
-        blake3::derive_key(self.purpose, &self.parts)
+        // Every call needs the id of its run, so that purpose is hashed only once.
+        static OF_RUN: LazyLock<ContextKey> = LazyLock::new(|| hash_derive_key_context(RUN));
+        match self.purpose {
+            RUN => {
+                blake3::Hasher::new_from_context_key(&OF_RUN).update(&self.parts).finalize().into()
+            }
+            other => blake3::derive_key(other, &self.parts),
+        }
     }
 
     fn id(&self) -> u128 {
@@ -71,7 +84,7 @@ pub fn run(
     fingerprint: u128,
     seed: Option<Seed>,
 ) -> RunId {
-    let mut hasher = Hasher::new("halfmoon run");
+    let mut hasher = Hasher::new(RUN);
     hasher.u128(root.0).u64(cursor.0);
     if broken!(RunWithoutInput) {
         return RunId(hasher.id());
@@ -220,4 +233,15 @@ pub(crate) fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8;
         hasher.u128(seed.secret);
     }
     hasher.hash()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_of_a_run_is_derived_like_all_others() {
+        let hasher = Hasher { purpose: RUN, parts: vec![7; 100] };
+        assert_eq!(hasher.hash(), blake3::derive_key("halfmoon run", &[7; 100]));
+    }
 }

@@ -88,6 +88,7 @@ mod many;
 mod marker;
 pub mod ops;
 pub mod outside;
+mod pieces;
 pub mod reservations;
 pub mod root;
 mod rounds;

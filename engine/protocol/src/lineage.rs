@@ -60,9 +60,12 @@ impl Positions {
 
     /// The lineage of a root that this one starts in this way (N2 to N4).
     #[must_use]
-    pub const fn passed_on(self, launch: Launch) -> Lineage {
+    pub fn passed_on(self, launch: Launch) -> Lineage {
         let (declared_at, spawns_at) = match launch {
             Launch::ChildOf(_) => (Some(self.declared_at), Some(self.spawns_at)),
+            Launch::Plain if halfmoon_wire::broken!(SpawnKeepsDeployment) => {
+                (Some(self.declared_at), Some(self.declared_at))
+            }
             Launch::Plain => (Some(self.spawns_at), None),
             Launch::Delayed(_) => (None, None),
         };

@@ -150,7 +150,16 @@ pub trait Ops {
     fn post(&self, append: Append) -> Self::Posted;
 
     /// All records of a sub-stream that the local index shows now, in order.
-    fn stream(&self, tag: Tag) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>>;
+    fn stream(&self, tag: Tag) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>> {
+        self.stream_since(tag, |_| false)
+    }
+
+    /// The same, from the last record on for which `is_first` holds. Earlier ones are not read.
+    fn stream_since(
+        &self,
+        tag: Tag,
+        is_first: fn(&StreamRecord) -> bool,
+    ) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>>;
 
     /// Waits until the local index shows a record of the sub-stream, and returns the first one.
     fn first(&self, tag: Tag) -> impl Future<Output = Result<StreamRecord, Self::Error>>;

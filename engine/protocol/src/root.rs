@@ -151,7 +151,7 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
     let Start { root, cursor, seed, request } = start;
     let is_logged = request.as_ref().is_none_or(|request| request.mode != Mode::Unlogged);
     let steps = match is_logged {
-        true => ops.stream(tag::step(root)).await.map_err(Stop::Ops)?,
+        true => steps_of(&ops, root).await.map_err(Stop::Ops)?,
         false => Vec::new(),
     };
 
@@ -215,7 +215,7 @@ pub async fn reload<O: Ops>(
     root: InstanceId,
     run: Option<RunId>,
 ) -> ProtocolResult<Reload<O::Value>, O> {
-    let steps = ops.stream(tag::step(root)).await.map_err(Stop::Ops)?;
+    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
     let winner = match last_init(root, &steps)? {
         Some(LastInit::Shown(shown)) => shown.run,
         Some(LastInit::Trimmed(run)) => run,
@@ -249,7 +249,7 @@ pub async fn find_end<O: Ops>(
     ops: &O,
     root: InstanceId,
 ) -> ProtocolResult<Option<Ended<O::Value>>, O> {
-    let steps = ops.stream(tag::step(root)).await.map_err(Stop::Ops)?;
+    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
     if !steps.is_empty() {
         return end_in_steps::<O>(ops, root, &steps).await;
     }
@@ -257,6 +257,38 @@ pub async fn find_end<O: Ops>(
         Some(kept) => kept_root::load_end(ops, &kept).await,
         None => Ok(None),
     }
+}
+
+/// What a root has done, for people, if it has ended and its Finish has that.
+pub async fn find_trail<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<O::Value>, O> {
+    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
+    let trail = match steps.last().map(parse).transpose()? {
+        Some(Entry { instance, body: Body::Finish { trail, .. }, .. }) if instance == root => trail,
+        Some(_) => None,
+        None => kept_root::find(ops, root).await?.and_then(|kept| kept.end?.trail),
+    };
+    let Some(trail) = trail else { return Ok(None) };
+    step_log::load(ops, &Object::of_instance(root), &trail).await.map(Some)
+}
+
+/// Whether the id `root` belongs to a call, as P1 and P2 find that out. If so, says whether that call is what
+/// is `requested`. A call whose Init has just expired counts as the same.
+pub(crate) async fn is_taken<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    requested: &Requested,
+) -> ProtocolResult<Option<bool>, O> {
+    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
+    let init = match last_init(root, &steps)? {
+        Some(LastInit::Shown(shown)) => Some(shown.init),
+        None if broken!(SpawnAsksNoStore) => None,
+        Some(LastInit::Trimmed(_)) | None => {
+            kept_root::find(ops, root).await?.map(|kept| kept.init)
+        }
+    };
+    let Requested { function, fingerprint } = requested;
+    let is_same = init.map(|init| !kept_root::is_other_request(&init, function, *fingerprint));
+    Ok(is_same.or((!steps.is_empty()).then_some(true)))
 }
 
 /// The result of a start without a request, if the log has no steps of the root.
@@ -276,7 +308,7 @@ pub fn requested(root: InstanceId, payload: &[u8]) -> Option<Requested> {
 
 /// How a root began. `None`: the log has no Init of the root, and storage nodes keep nothing of it.
 pub async fn beginning<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<Beginning>, O> {
-    let steps = ops.stream(tag::step(root)).await.map_err(Stop::Ops)?;
+    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
     let (init, checkpoint) = match last_init(root, &steps)? {
         Some(LastInit::Shown(shown)) => (shown.init, shown.checkpoint),
         Some(LastInit::Trimmed(_)) | None => match kept_root::find(ops, root).await? {
@@ -510,6 +542,18 @@ struct Checkpoint {
     first_began: Option<SeqNum>,
     chosen_version: Option<SeqNum>,
     history: Stored,
+}
+
+/// The steps of a root from its last checkpoint on. The log may still have those of thousands of earlier
+/// runs.
+pub(crate) fn steps_of<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+) -> impl Future<Output = Result<Vec<StreamRecord>, O::Error>> {
+    ops.stream_since(tag::step(root), |step| {
+        Entry::decode(&step.payload)
+            .is_ok_and(|entry| matches!(entry.body, Body::Checkpoint { .. }))
+    })
 }
 
 /// Looks for the last Init of a root among its steps. `None`: there are no steps.

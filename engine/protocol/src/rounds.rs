@@ -54,13 +54,17 @@ impl<O: Ops> Attempt<O> {
             round: lineage.round + 1,
         };
         self.input.value = input;
+        if broken!(RoundsAlike) {
+            (self.identity.lineage.first_run, self.identity.lineage.round) = (lineage.first_run, 0);
+        }
+        self.input.fingerprint ^= u128::from(broken!(RoundHasOwnFingerprint));
 
         // A request that was told belongs to this round, and so do those that have repeated it.
         let was_told = self.carried.cancellation == Cancellation::Told;
         loop {
             let at = self.ops.applied();
             self.read_inbox().await?;
-            if was_told {
+            if was_told || halfmoon_wire::broken!(RoundForgetsCancel) {
                 self.carried.cancellation = Cancellation::None;
             }
             let at_ns = self.ops.timestamp(horizon, at).await.map_err(Stop::Ops)?;

@@ -75,6 +75,9 @@ impl<O: Ops> Attempt<O> {
         name: Option<&[u8]>,
         why: GivenUp,
     ) -> ProtocolResult<SideEffect<O::Value>, O> {
+        if broken!(GivenUpUnlogged) {
+            return Ok(SideEffect::GivenUp(why));
+        }
         let step = self.step(async |_, _| Ok(Body::GivenUp(why.clone()))).await?;
         self.side_effect_in(step, name).await
     }

@@ -404,6 +404,7 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::SideEffect { .. }
         | Body::Try { .. }
         | Body::GivenUp(_)
+        | Body::KeyTaken { .. }
         | Body::Fence
         | Body::Select { .. }
         | Body::CallIntent { .. }

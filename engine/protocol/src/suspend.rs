@@ -42,8 +42,12 @@ pub struct Suspension {
     pub engine: NodeId,
     /// The positions of the deployments whose binaries the root may run, unless a version is chosen.
     pub needs: Vec<SeqNum>,
-    /// The encoded journals.
-    pub journals: Vec<u8>,
+    /// The encoded journals. `None`: those with which the root was woken.
+    pub journals: Option<Vec<u8>>,
+    /// Longer journals are kept in pieces of this many bytes.
+    pub piece_bytes: usize,
+    /// What the root has done, for people.
+    pub trail: Vec<u8>,
     /// The attempts that have failed.
     pub failures: Failures,
 }
@@ -176,17 +180,28 @@ impl<O: Ops> Attempt<O> {
     pub(crate) async fn suspend(
         &mut self,
         rest: Rest,
-        suspension: Suspension,
+        mut suspension: Suspension,
         at: SeqNum,
         mut conditions: Vec<Condition>,
     ) -> ProtocolResult<(), O> {
-        let image = self.image(rest, suspension, at).await?;
+        let (journals, piece_bytes) = (suspension.journals.take(), suspension.piece_bytes);
+        let mut image = self.image(rest, suspension, at).await?;
+        let mut writes = match journals {
+            Some(journals) => {
+                self.carry_journals(journals, piece_bytes, &mut image.carried).await?
+            }
+            None => Vec::new(),
+        };
+        if broken!(PiecesWrittenFirst) && !writes.is_empty() {
+            let body = Body::Change { writes: std::mem::take(&mut writes) };
+            crate::change::append(&self.ops, body, Vec::new(), self.identity.horizon).await?;
+        }
         let (root, run) = (self.identity.root, self.identity.run);
 
         let (object, value) = (wait::image(root), self.ops.inline(&image.encode()));
         let id = ids::unique_value_id(run, root, self.log.next, self.ops.nonce());
         let stored = store(&self.ops, INPUT_INLINE_MAX_BYTES, &object, id, &value).await?;
-        let mut writes = vec![(object, Some(stored))];
+        writes.insert(0, (object, Some(stored)));
         let empty = || Some(Stored::Inline(Vec::new()));
         writes.extend(image.other_objects().into_iter().map(|object| (object, empty())));
 
@@ -200,14 +215,14 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// The image of this root at the position `at`.
+    /// The image of this root at the position `at`, with the journals that it was woken with.
     async fn image(
         &self,
         rest: Rest,
         suspension: Suspension,
         at: SeqNum,
     ) -> ProtocolResult<Image, O> {
-        let Suspension { engine, mut needs, journals, failures } = suspension;
+        let Suspension { engine, mut needs, trail, failures, .. } = suspension;
         let horizon = self.identity.horizon;
         let now_ns = self.ops.timestamp(horizon, at).await.map_err(Stop::Ops)?;
         let chosen_version = root::chosen_version(self).await?;
@@ -231,7 +246,7 @@ impl<O: Ops> Attempt<O> {
             needs,
             now_ns: now_ns.max(self.earliest_now_ns),
             rest,
-            carried: Carried { journals, cancellation: self.carried.cancellation, failures },
+            carried: Carried { failures, trail, ..self.carried.clone() },
         })
     }
 }

@@ -76,6 +76,9 @@ pub struct FunctionSpec {
     /// Whether the function's writes may return before the log has them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub batched: bool,
+    /// Whether the history of each call is kept.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub history: bool,
     /// Whether the function is in a bundle. The engine sets this, whatever a program says.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interpreted: bool,

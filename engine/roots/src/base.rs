@@ -76,6 +76,8 @@ pub(crate) struct Base {
     pub(crate) clock_ns: Box<dyn Fn() -> u64>,
     /// See [`Parts::move_after_ns`].
     pub(crate) move_after_ns: u64,
+    /// See [`Parts::piece_bytes`].
+    pub(crate) piece_bytes: usize,
     spans: Option<Arc<Spans>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
@@ -100,6 +102,8 @@ pub(crate) struct Base {
     // What operations need besides.
     /// The values that were fetched from storage nodes.
     pub(crate) cache: Cache,
+    /// The memory for long journals.
+    pub(crate) long_journals: Rc<journal::Room>,
     pub(crate) secrets: Keyring,
     /// The stores of external tables.
     pub(crate) stores: Stores,
@@ -139,6 +143,9 @@ pub struct Parts {
     /// A root whose side effects have held the log for this long, in ns, moves to its end even if the log has
     /// room. Usually [`MOVE_AFTER_NS`](crate::MOVE_AFTER_NS).
     pub move_after_ns: u64,
+    /// Journals with more bytes than this are kept in pieces. Usually
+    /// [`PIECE_BYTES`](halfmoon_wire::limits::PIECE_BYTES).
+    pub piece_bytes: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
     /// What external tables need.
@@ -156,6 +163,7 @@ impl Base {
             scratch: parts.scratch,
             clock_ns: parts.clock_ns,
             move_after_ns: parts.move_after_ns,
+            piece_bytes: parts.piece_bytes,
             spans: parts.spans,
             metrics: parts.metrics,
             random: parts.random,
@@ -169,6 +177,7 @@ impl Base {
             horizons: Rc::default(),
             stopping: Cell::new(false),
             cache: Cache::new(parts.cache_bytes),
+            long_journals: Rc::default(),
             secrets: Keyring::new(parts.secrets_key),
             stores: Stores::new(parts.stores),
             meter: Meter::default(),

@@ -74,6 +74,7 @@ impl TestEngine {
             versions_kept: 1,
             awake_max: crate::AWAKE_MAX,
             move_after_ns: crate::MOVE_AFTER_NS,
+            piece_bytes: halfmoon_wire::limits::PIECE_BYTES,
             secrets_key: "07".repeat(32).parse().ok(),
             stores,
         });

@@ -167,6 +167,11 @@ int32_t hm_app_waits(hm_app *app, bool waits);
  * applies to functions that are added after this call. The default is false. */
 int32_t hm_app_batched(hm_app *app, bool batched);
 
+/* Says whether the history of each call is kept for as long as results are. Without this, that is
+ * done only for calls that wait or fail. This applies to functions that are added after this call.
+ * The default is false. */
+int32_t hm_app_history(hm_app *app, bool history);
+
 /* Lets the function that is added next run by itself, at the times of a cron expression such as
  * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
@@ -317,6 +322,11 @@ int32_t hm_join(hm_ctx *ctx, hm_pending *pending, hm_value **out);
  * 16 bytes. `out` may be null. */
 int32_t hm_spawn(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len,
     uint8_t *out);
+
+/* Gives the next spawn an idempotency key of 1 to 256 bytes. If a call of the function has that key
+ * already, the spawn starts nothing, and gets the id of that call. It is refused if that call has
+ * another input. */
+int32_t hm_key_next_spawn(hm_ctx *ctx, const uint8_t *key, size_t key_len);
 
 /* Starts a function as hm_spawn does, but not before the time `at_ns`, in ns since 1970. It runs the
  * version that is deployed then. */

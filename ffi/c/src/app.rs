@@ -58,6 +58,8 @@ pub struct hm_app {
     waits: bool,
     /// Whether the writes of a function are batched. This applies to functions that are added from now on.
     batched: bool,
+    /// Whether the history of each call is kept. This applies to functions that are added from now on.
+    history: bool,
     /// The secret with the address of a store. This applies to tables that are added from now on.
     store: Option<String>,
     /// The cron expression and the time zone for the next function.
@@ -101,6 +103,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         thread_safe: false,
         waits: false,
         batched: false,
+        history: false,
         store: None,
         schedule: None,
         webhook: None,
@@ -195,6 +198,17 @@ pub unsafe extern "C" fn hm_app_batched(app: *mut hm_app, batched: bool) -> i32 
     // SAFETY: as in `hm_app_table`.
     let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
     app.batched = batched;
+    HM_OK
+}
+
+/// Says whether the history of each call is kept for as long as results are. Without this, that is
+/// done only for calls that wait or fail. This applies to functions that are added after this call.
+/// The default is false.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_history(app: *mut hm_app, history: bool) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
+    app.history = history;
     HM_OK
 }
 
@@ -332,6 +346,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if options.concurrency != 0 {
         added = added.concurrency(options.concurrency);
+    }
+    if app.history {
+        added = added.history();
     }
     if app.batched {
         added = added.batched();

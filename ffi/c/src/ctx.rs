@@ -706,6 +706,23 @@ pub unsafe extern "C" fn hm_spawn(
     )
 }
 
+/// Gives the next spawn an idempotency key of 1 to 256 bytes. If a call of the function has that key
+/// already, the spawn starts nothing, and gets the id of that call. It is refused if that call has
+/// another input.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_key_next_spawn(
+    ctx: *mut hm_ctx<'_>,
+    key: *const u8,
+    key_len: usize,
+) -> i32 {
+    let key = parse!(bytes(key, key_len));
+    let give_key = |ctx: &mut Ctx| {
+        ctx.key_next_spawn(key);
+        Ok(())
+    };
+    context!(ctx).run(give_key, |()| HM_OK)
+}
+
 /// Starts a function as hm_spawn does, but not before the time `at_ns`, in ns since 1970. It runs the
 /// version that is deployed then.
 #[unsafe(no_mangle)]

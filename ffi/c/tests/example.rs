@@ -96,6 +96,7 @@ fn a_c_function_sleeps_waits_for_a_promise_and_is_undone() {
     let described = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap();
     let manifest = String::from_utf8(described.stdout).unwrap();
     assert_eq!(manifest.matches("\"waits\":true").count(), 2, "{manifest}");
+    assert_eq!(manifest.matches("\"history\":true").count(), 1, "{manifest}");
     assert_eq!(manifest.matches("Europe/Berlin").count(), 1, "{manifest}");
     assert!(manifest.contains("\"watched\":true"), "{manifest}");
     assert_eq!(manifest.matches("\"store\":\"db\"").count(), 1, "{manifest}");

@@ -45,10 +45,16 @@ static int32_t nightly(hm_ctx *ctx, const uint8_t *input, size_t input_len, void
     hm_page *page = NULL;
 
     int32_t status = hm_after(ctx, DAY_MS + DAY_MS / 2, &at_ns);
-    if (status != HM_OK ||
+    if (status != HM_OK || (status = hm_key_next_spawn(ctx, (const uint8_t *)"k", 1)) != HM_OK ||
         (status = hm_spawn_at(ctx, at_ns, "pay", (const uint8_t *)"paid", 4, NULL)) != HM_OK ||
         (status = hm_call_async(ctx, "order", NULL, 0, &child)) != HM_OK) {
         return status;
+    }
+
+    /* The key belongs to a call with another input. */
+    hm_key_next_spawn(ctx, (const uint8_t *)"k", 1);
+    if (hm_spawn(ctx, "pay", (const uint8_t *)"other", 5, NULL) != HM_REFUSED) {
+        return HM_INVALID;
     }
 
     hm_until ended = {.ended = child};
@@ -88,6 +94,7 @@ int main(void) {
         hm_app_function(app, "pay", pay, NULL, NULL) != HM_OK || hm_app_waits(app, true) != HM_OK ||
         hm_app_function(app, "order", order, NULL, NULL) != HM_OK ||
         hm_app_schedule(app, "30 2 * * *", "Europe/Berlin") != HM_OK ||
+        hm_app_history(app, true) != HM_OK ||
         hm_app_function(app, "nightly", nightly, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;
     }

@@ -1,7 +1,8 @@
 //! Limits of the channel. A worker that exceeds one breaks the channel's rules.
 
 pub use halfmoon_wire::limits::{
-    INPUT_MAX_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TXN_WRITES_MAX, VALUE_MAX_BYTES,
+    IDEMPOTENCY_KEY_MAX_BYTES, INPUT_MAX_BYTES, KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES,
+    TXN_WRITES_MAX, VALUE_MAX_BYTES,
 };
 
 /// The most bytes of a function's name in a message.

@@ -154,6 +154,23 @@ pub enum OperationOf<Name, Key, Value> {
         /// The input of the next round.
         input: Value,
     },
+    /// Gives the spawn that follows an idempotency key. This is not recorded. → `Done`.
+    KeyNextSpawn {
+        /// The key.
+        key: Key,
+    },
+    /// Says that the function has ended outside of a side effect. A worker sends this if the attempt has
+    /// failed or is not the first one, and after `Ended(Cancelled)`. → `Done`, or `Value` with a number of 32
+    /// bits, little-endian. That value says that the call is cancelled: the function's end does not count,
+    /// and that many of its undo calls are to be made.
+    Ending {
+        /// The number of undo calls that the function has noted.
+        undos: u32,
+        /// Whether the attempt has failed.
+        has_failed: bool,
+        /// Whether it has done so by a panic.
+        has_panicked: bool,
+    },
 }
 
 /// The outcome of an operation.
@@ -187,8 +204,8 @@ pub enum OutcomeOf<Value, Text> {
         /// The reason in words, for people.
         text: Text,
     },
-    /// This attempt is over. Every further request of it gets the same answer. The worker unwinds the
-    /// function, and sends `Finish::Unwound`.
+    /// This attempt is over. Every further request of it gets the same answer, except perhaps `Ending`.
+    /// The worker unwinds the function, and sends `Finish::Unwound`.
     Ended(EndReason),
 }
 
@@ -219,6 +236,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::Random
             | Self::Secret { .. }
             | Self::LimitNext(_)
+            | Self::KeyNextSpawn { .. }
+            | Self::Ending { .. }
             | Self::Shield => None,
         }
     }
@@ -276,6 +295,10 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             },
             Self::LimitNext(limits) => OperationOf::LimitNext(limits),
             Self::Shield => OperationOf::Shield,
+            Self::KeyNextSpawn { key } => OperationOf::KeyNextSpawn { key: to_key(key) },
+            Self::Ending { undos, has_failed, has_panicked } => {
+                OperationOf::Ending { undos, has_failed, has_panicked }
+            }
             Self::NotUndone { function, input, error } => OperationOf::NotUndone {
                 function: to_name(function),
                 input: to_value(input),
@@ -331,6 +354,10 @@ impl<'a> Operation<'a> {
                 return to.key(error);
             }
             Self::NextRound { input } => return to.kind(25).data(input),
+            Self::KeyNextSpawn { key } => return to.kind(26).key(key),
+            Self::Ending { undos, has_failed, has_panicked } => {
+                to.0.u8(27).u32(undos).u8(has_failed.into()).u8(has_panicked.into())
+            }
         };
         Ok(())
     }
@@ -382,6 +409,12 @@ impl<'a> Operation<'a> {
                 error: from.key()?,
             },
             25 => Self::NextRound { input: from.data()? },
+            26 => Self::KeyNextSpawn { key: from.key()? },
+            27 => Self::Ending {
+                undos: from.0.u32()?,
+                has_failed: from.0.flag()?,
+                has_panicked: from.0.flag()?,
+            },
             other => return from.invalid_value(other),
         })
     }

@@ -154,6 +154,8 @@ pub struct FakeEngine {
     cancelled: BTreeMap<u128, bool>,
     /// How the instances have ended that were started or spawned.
     results: BTreeMap<u128, Ended>,
+    /// The id and the input of each instance that was spawned with a key, by its function and that key.
+    keys: BTreeMap<(String, Vec<u8>), (u128, Vec<u8>)>,
 }
 
 /// An instance to run.
@@ -180,6 +182,10 @@ struct Attempt<'a> {
     inherited_limits: StepLimits,
     /// The limits that the function has set for its next operation.
     next_limits: StepLimits,
+    /// The key that it has set for its next operation.
+    next_key: Option<Vec<u8>>,
+    /// The root of its tree, unless no cancel may reach this function.
+    cancelled_with: Option<u128>,
     transaction: Option<Transaction>,
     /// Whether the attempt was interrupted.
     is_over: bool,
@@ -228,6 +234,8 @@ struct Caller<'a> {
     transaction: Option<&'a mut Transaction>,
     /// The limits for side effects without any of their own.
     limits: StepLimits,
+    /// The root of the tree, if a cancel may reach the instance.
+    cancelled_with: Option<u128>,
 }
 
 /// How the attempts of an instance have ended.
@@ -285,6 +293,7 @@ impl FakeEngine {
             delayed: Vec::new(),
             cancelled: BTreeMap::new(),
             results: BTreeMap::new(),
+            keys: BTreeMap::new(),
         })
     }
 
@@ -426,6 +435,8 @@ impl FakeEngine {
             early_end: None,
             inherited_limits: caller.limits,
             next_limits: StepLimits::NONE,
+            next_key: None,
+            cancelled_with: caller.cancelled_with,
             transaction,
             is_over: false,
             operations: 0,
@@ -512,6 +523,11 @@ impl FakeEngine {
         id: u64,
         operation: OwnedOperation,
     ) -> Result<OwnedOutcome, FakeError> {
+        // No call fails for long enough to be cancelled.
+        if let OwnedOperation::Ending { .. } = operation {
+            return Ok(OwnedOutcome::Done);
+        }
+
         let index = attempt.operations;
         attempt.operations += 1;
         if attempt.is_over || self.interrupt_at == Some(index) || self.crashes_now() {
@@ -530,7 +546,10 @@ impl FakeEngine {
         // These have no entry. So each attempt gets the present value of a secret.
         if matches!(
             operation,
-            OwnedOperation::Secret { .. } | OwnedOperation::LimitNext(_) | OwnedOperation::Shield
+            OwnedOperation::Secret { .. }
+                | OwnedOperation::LimitNext(_)
+                | OwnedOperation::KeyNextSpawn { .. }
+                | OwnedOperation::Shield
         ) {
             return self.execute(attempt, operation);
         }
@@ -542,7 +561,7 @@ impl FakeEngine {
                 return Err(FakeError::NotDeterministic { index, recorded, now: description });
             }
             let outcome = entry.outcome.clone();
-            attempt.next_limits = StepLimits::NONE;
+            (attempt.next_limits, attempt.next_key) = (StepLimits::NONE, None);
             if let OwnedOperation::Join { call } = operation {
                 attempt.journal.join(call);
             }
@@ -551,7 +570,7 @@ impl FakeEngine {
 
         let kept = Kept::of(&operation, attempt.transaction.is_some());
         let outcome = self.execute(attempt, operation)?;
-        attempt.next_limits = StepLimits::NONE;
+        (attempt.next_limits, attempt.next_key) = (StepLimits::NONE, None);
         if attempt.is_over {
             return Ok(outcome);
         }

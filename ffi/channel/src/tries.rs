@@ -80,7 +80,9 @@ impl Tries {
 #[must_use]
 pub fn given_up(name: Option<&[u8]>, last_error: Option<&str>) -> String {
     let name = String::from_utf8_lossy(name.unwrap_or(b"a side effect"));
-    let name: String = name.chars().take(NAME_MAX_CHARS).collect();
+    // A qualified name has its most useful part at the end.
+    let name: String =
+        name.chars().skip(name.chars().count().saturating_sub(NAME_MAX_CHARS)).collect();
     let beginning = format!("{name} is given up, and may have happened: ");
 
     // A traceback has its cause at the end.
@@ -88,6 +90,13 @@ pub fn given_up(name: Option<&[u8]>, last_error: Option<&str>) -> String {
     let room = TEXT_MAX_BYTES - ErrorKind::SUFFIX_MAX_BYTES - beginning.len();
     let end = (error.len().saturating_sub(room)..=error.len()).find_map(|from| error.get(from..));
     ErrorKind::InDoubt.mark_text(&(beginning + end.unwrap_or_default()))
+}
+
+/// The error of a side effect or a wait whose call is cancelled.
+#[must_use]
+pub fn cancelled(may_be_sent: bool) -> String {
+    let kind = if may_be_sent { ErrorKind::CancelledInDoubt } else { ErrorKind::Plain };
+    kind.mark_text("the call is cancelled")
 }
 
 #[cfg(test)]

@@ -35,6 +35,7 @@ struct FunctionSettings {
     read_only: bool,
     waits: bool,
     batched: bool,
+    history: bool,
     schedule: Option<(String, String)>,
     webhook: Option<WebhookSettings>,
     timeout: Option<Duration>,
@@ -105,6 +106,7 @@ fn function(settings: FunctionSettings) -> Function {
         (settings.read_only, Function::read_only),
         (settings.waits, Function::waits),
         (settings.batched, Function::batched),
+        (settings.history, Function::history),
     ] {
         function = if is_set { set(function) } else { function };
     }

@@ -163,12 +163,17 @@ impl Operations {
         })
     }
 
-    fn spawn(&self, function: Text, input: Bytes) -> PyResult<Step> {
-        self.0.get().begin(async move |mut it| it.ctx.spawn(&function, input).await)
-    }
-
-    fn spawn_at(&self, at_ns: u64, function: Text, input: Bytes) -> PyResult<Step> {
-        self.0.get().begin(async move |mut it| it.ctx.spawn_at(time(at_ns), &function, input).await)
+    /// Spawns a function, at once or at a time.
+    fn spawn(&self, function: Text, input: Bytes, key: Option<Bytes>, at_ns: Option<u64>) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            if let Some(key) = key {
+                it.ctx.key_next_spawn(key);
+            }
+            match at_ns {
+                Some(at_ns) => it.ctx.spawn_at(time(at_ns), &function, input).await,
+                None => it.ctx.spawn(&function, input).await,
+            }
+        })
     }
 
     fn undo(&self, function: &str, input: &[u8]) -> PyResult<()> {

@@ -35,7 +35,8 @@ def nests(ctx: hm.Ctx, callees: int) -> None:
 
 @app.function(waits=True)
 def sleeps(ctx: hm.Ctx, mib: int) -> None:
-    ctx.side_effect(lambda: "x" * mib * 2**20)
+    for _ in range(mib):
+        ctx.side_effect(lambda: "x" * 2**20)
     ctx.sleep(timedelta(hours=1))
 
 
@@ -45,7 +46,7 @@ def sleeps(ctx: hm.Ctx, mib: int) -> None:
         (writes, 0, "a read_only function may not write"),
         (reads, 96, "a transaction may read 96"),
         (nests, 15, "calls are nested more than 16 deep"),
-        (sleeps, 3, "the call cannot wait"),
+        (sleeps, 63, "the call cannot wait"),
     ],
 )
 def test_a_limit_holds(function: hm.Function[int, None], most: int, refusal: str) -> None:

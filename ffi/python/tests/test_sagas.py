@@ -62,6 +62,46 @@ def test_a_loop_begins_anew_and_an_expected_error_stays_so_in_the_record_of_a_si
     assert hm.testing.Engine(app).call_with_crashes(count, 3)
 
 
+def test_a_spawn_with_a_key_starts_one_call() -> None:
+    app = hm.App()
+    sent: list[str] = []
+
+    @app.function
+    def notify(ctx: hm.Ctx, text: str) -> None:
+        ctx.side_effect(sent.append, text)
+
+    @app.function
+    def announce(ctx: hm.Ctx, text: str) -> str:
+        return str(ctx.spawn(notify, text, key="news"))
+
+    engine = hm.testing.Engine(app)
+    assert engine.call(announce, "first") == engine.call(announce, "first")
+    with pytest.raises(hm.Fail, match="has this idempotency key, and another input"):
+        engine.call(announce, "other")
+    assert sent == ["first"]
+
+
+def test_a_cancel_stops_a_function_that_raises_and_its_history_outlasts_the_engines(tmp_path: Path) -> None:
+    with Cluster(tmp_path / "data") as cluster:
+        cluster.deploy(APPS / "sagas.py", "sagas")
+        client = present_client(cluster)
+        client.start("stumble", 7, key="stumble")
+        call = client.find("stumble", key="stumble")
+        until(lambda: "ZeroDivisionError" in str(call.state()))
+        assert client.find("held", key="seat-7").result(timeout=TIMEOUT_S) == 0
+
+        call.cancel()
+        with pytest.raises(hm.Fail, match="cancelled"):
+            call.result(timeout=TIMEOUT_S)
+        assert client.call("held", 7) == 0
+
+    with Cluster(tmp_path / "data") as cluster:
+        shown = cluster.ask("invocations", "show", "--function=sagas.stumble", "--key=stumble")
+        steps = [(step["kind"], step.get("result")) for step in shown["history"]["steps"]]
+        assert ("side_effect", '"drawn"') in steps
+        assert {"failure", "call", "end"} <= {kind for kind, _ in steps}
+
+
 class Provider(ThreadingHTTPServer):
     """Counts its requests. It fails some, before or after it has charged, and lets others hang."""
 

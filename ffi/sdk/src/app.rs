@@ -160,6 +160,7 @@ pub struct Function {
     pub(crate) read_only: bool,
     pub(crate) waits: bool,
     pub(crate) is_batched: bool,
+    pub(crate) keeps_history: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
     pub(crate) webhook: Option<Webhook>,
@@ -197,6 +198,7 @@ impl Function {
             read_only: false,
             waits: false,
             is_batched: false,
+            keeps_history: false,
             schedule: None,
             webhook: None,
             timeout: None,
@@ -238,6 +240,14 @@ impl Function {
     #[must_use]
     pub fn batched(self) -> Self {
         Self { is_batched: true, ..self }
+    }
+
+    /// Keeps the history of each call for as long as results are kept: its steps, with their results and
+    /// durations. Without this, that is done only for calls that wait or fail. It costs up to two records of
+    /// the log for each call, after its answer.
+    #[must_use]
+    pub fn history(self) -> Self {
+        Self { keeps_history: true, ..self }
     }
 
     /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time

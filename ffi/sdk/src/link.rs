@@ -324,6 +324,22 @@ impl Link {
         Error::Retry { text, after }
     }
 
+    /// Whether the attempt has failed, so that another one has to be made.
+    pub(crate) const fn has_failed(&self) -> bool {
+        self.retry.is_some()
+    }
+
+    /// Sends an operation although the attempt may be over, and waits for its answer. If that is a value, the
+    /// attempt goes on. No request may be unanswered.
+    pub(crate) async fn ask_to_go_on(&mut self, operation: &Operation<'_>) -> Result<Answer> {
+        let id = self.ask(operation, None)?;
+        let answer = self.answer(id).await?;
+        if let Answer::Value(_) = answer {
+            (self.end_reason, self.retry) = (None, None);
+        }
+        Ok(answer)
+    }
+
     /// Waits for the answer to a request.
     #[expect(clippy::wildcard_enum_match_arm, reason = "every other answer is a result")]
     pub(crate) async fn answer(&mut self, id: u64) -> Result<Answer> {

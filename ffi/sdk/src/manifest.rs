@@ -51,7 +51,7 @@ fn function(function: &Function) -> String {
     });
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -61,6 +61,7 @@ fn function(function: &Function) -> String {
         text(function.runs_as.name()),
         if function.waits { ",\"waits\":true" } else { "" },
         if function.is_batched { ",\"batched\":true" } else { "" },
+        if function.keeps_history { ",\"history\":true" } else { "" },
         schedule.unwrap_or_default(),
         function.webhook.as_ref().map(webhook).unwrap_or_default(),
     )

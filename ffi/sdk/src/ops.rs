@@ -53,6 +53,10 @@ pub(crate) struct Ops {
     effect_name: Option<Vec<u8>>,
     /// Whether this attempt has begun a side effect.
     has_begun_effect: bool,
+    /// Whether the function has asked for a side effect that has no outcome yet.
+    is_in_effect: bool,
+    /// The idempotency key that the function has given to its next spawn.
+    spawn_key: Option<Vec<u8>>,
     /// The calls to make if the function fails, in the order in which they were noted.
     undos: Vec<errors::Undo>,
     /// The limits that the function has set for its next side effect or call.
@@ -74,6 +78,8 @@ impl Ops {
             children: Vec::new(),
             effect_name: None,
             has_begun_effect: false,
+            is_in_effect: false,
+            spawn_key: None,
             undos: Vec::new(),
             next_limits: Limits::new(),
             met: errors::Met::NOTHING,
@@ -89,6 +95,8 @@ impl Ops {
         self.children.clear();
         self.effect_name = None;
         self.has_begun_effect = false;
+        self.is_in_effect = false;
+        self.spawn_key = None;
         self.undos.clear();
         self.next_limits = Limits::new();
         self.met = errors::Met::NOTHING;

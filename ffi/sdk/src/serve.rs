@@ -219,8 +219,11 @@ pub(crate) type RunOutcome = Result<Result<Vec<u8>>, String>;
 /// Tells the engine how a function has ended. Returns the text of the panic, if there was one.
 pub(crate) async fn conclude(
     ops: &mut Ops,
-    outcome: RunOutcome,
+    mut outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
+    if ops.may_be_stopped(&outcome) && Box::pin(ops.is_stopped(&outcome)).await? {
+        outcome = Ok(Err(Error::Cancelled));
+    }
     settle(ops).await?;
     let returned = match outcome {
         Ok(Ok(result)) if ops.waits => match Box::pin(ops.join_children(Ok(result))).await {

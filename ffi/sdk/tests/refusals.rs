@@ -44,12 +44,13 @@ fn a_crash_changes_neither_a_refusal_nor_what_follows_it() {
 fn only_the_last_run_of_a_transaction_makes_the_journal_longer() {
     for (transactions, conflicts, is_refused) in [(1, 2, false), (2, 0, true)] {
         let app = app_with(move |ctx| {
-            (0..transactions)
-                .try_for_each(|_| ctx.transaction(|txn| txn.read("t", "k").map(drop)))?;
+            (0..transactions).try_for_each(|_| {
+                ctx.transaction(|txn| (0..5).try_for_each(|_| txn.read("t", "k").map(drop)))
+            })?;
             ctx.sleep(HOUR)
         });
         let mut engine = harness(&app).unwrap();
-        engine.set_object("t", b"k", &vec![0; 3 * 1024 * 1024]);
+        engine.set_object("t", b"k", &vec![0; 7 * 1024 * 1024]);
         engine.conflict_next(conflicts);
         assert_eq!(error_of(&mut engine).is_some_and(|it| it.contains("cannot wait")), is_refused);
     }

@@ -78,6 +78,10 @@ pub(super) enum Program {
     Founder { ms: u8, is_parent: bool },
     /// Pays at a provider that fails, with this limit. 0 is none.
     Saga { table: u8, max_attempts: u8, by_callee: bool },
+    /// Fails outside of side effects, and undoes its writes if a cancel stops it.
+    Fragile { table: u8 },
+    /// Spawns a root with this key.
+    Announce { key: u8 },
     /// Runs this many rounds after the first.
     Loop { rounds: u8 },
     /// Writes a counter's value between two other writes, and pauses for this many ms after each part.
@@ -134,7 +138,8 @@ impl Program {
             Self::Copier { .. } => (DEFAULT_NAMESPACE, "copier"),
             Self::Keeper { is_strict: true, .. } => (DEFAULT_NAMESPACE, STRICT),
             Self::Keeper { .. } => (DEFAULT_NAMESPACE, "keeper"),
-            Self::Saga { .. } => (DEFAULT_NAMESPACE, SAGA),
+            Self::Saga { .. } | Self::Fragile { .. } => (DEFAULT_NAMESPACE, SAGA),
+            Self::Announce { .. } => (DEFAULT_NAMESPACE, "announce"),
             Self::Loop { .. } => (DEFAULT_NAMESPACE, "loop"),
             Self::Occupier => (DEFAULT_NAMESPACE, "occupier"),
             Self::Relay => (DEFAULT_NAMESPACE, "relay"),
@@ -166,6 +171,7 @@ impl Program {
             Self::Saga { table, max_attempts, by_callee } => {
                 vec![table, max_attempts, by_callee.into()]
             }
+            Self::Fragile { table: number } | Self::Announce { key: number } => vec![number],
             Self::Loop { rounds } => vec![rounds, 0],
             Self::ReadObject { workflow: key, table } | Self::Put { table, key } => {
                 object_input(key, table)
@@ -237,6 +243,7 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"saga","waits":true},
         {"name":"pay"},
         {"name":"refund"},
+        {"name":"announce"},
         {"name":"loop","waits":true},
         {"name":"copier","batched":true},
         {"name":"later"},
@@ -386,6 +393,8 @@ pub(super) async fn run(
         (SAGA, [table, most, by_callee]) => {
             sagas::saga(&caller, *table, *most, *by_callee == 1).await?
         }
+        (SAGA, [table]) => sagas::fragile(&caller, *table).await?,
+        ("announce", [key]) => sagas::announce(&caller, *key).await?,
         ("pay", [table, key @ ..]) => sagas::paying(&caller, *table, key).await?,
         ("refund", _) => sagas::refund(&caller).await?,
         ("loop", [left, done, last @ ..]) => sagas::looper(&caller, *left, *done, last).await?,

@@ -1,5 +1,5 @@
-//! Programs that meet a provider which fails, hangs and counts, and a loop with rounds. Each fails if it
-//! finds anything wrong.
+//! Programs that meet a provider which fails, hangs and counts, a loop with rounds, and spawns with keys.
+//! Each fails if it finds anything wrong.
 #![expect(clippy::wildcard_enum_match_arm, reason = "any other answer is unexpected")]
 
 use std::cell::RefCell;
@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{ErrorKind, Refusal};
 use halfmoon_host::operation::Operation;
+use halfmoon_protocol::ids;
+use halfmoon_wire::InstanceId;
 use halfmoon_wire::payload::Waited;
 
 use super::caller::{Answer, Caller, Stopped, unexpected};
@@ -17,6 +19,9 @@ use crate::time::MILLI;
 
 /// How long one try may take, in ms.
 const TIMEOUT_MS: u64 = 60;
+
+/// The number of objects that [`fragile`] writes.
+const PARTS: u8 = 3;
 
 type ProgramResult<T> = Result<T, Stopped>;
 
@@ -34,6 +39,17 @@ enum Payment {
 impl Provider {
     fn requests(&self, key: &[u8]) -> u32 {
         self.0.borrow().get(key).copied().unwrap_or(0)
+    }
+
+    /// Takes a request that is no side effect. Some of the first ones with each key fail.
+    fn ask(&self, key: &[u8]) -> ProgramResult<()> {
+        let before = self.requests(key);
+        self.0.borrow_mut().insert(key.to_vec(), before + 1);
+        match key.get(before as usize).map(|byte| byte % 32) {
+            Some(0) => Err(Stopped::Retry("the provider is away".to_owned())),
+            Some(1..10) => Err(Stopped::RetrySoon("the provider refuses".to_owned())),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Takes a request. What becomes of it follows from its key and its number.
@@ -134,6 +150,56 @@ async fn pay(caller: &Caller, key: &[u8]) -> ProgramResult<Payment> {
             }))
         }
         other => Err(unexpected(other)),
+    }
+}
+
+/// Writes objects of its own, and notes an undo call before each. It fails at any line, but never within a
+/// side effect. If a cancel stops it, its undo calls have to leave no object.
+pub(super) async fn fragile(caller: &Caller, table: u8) -> ProgramResult<Reply> {
+    let drawn = caller.draw().await?;
+    let key = |part: u8| [&drawn[..], &[part]].concat();
+    let mut undos = 0;
+    let written = async {
+        for part in 0..PARTS {
+            undos += 1;
+            caller.provider().ask(&drawn)?;
+            caller.write(&own_table(table), &key(part), encode_number(1)).await?;
+            caller.provider().ask(&drawn)?;
+        }
+        Ok(())
+    };
+    let written = written.await;
+
+    let has_failed = matches!(written, Err(Stopped::Retry(_) | Stopped::RetrySoon(_)));
+    let undos =
+        match caller.ask(Operation::Ending { undos, has_failed, has_panicked: false }).await? {
+            Answer::Value(undos) => undos[0],
+            Answer::Done => return written.map(|()| vec![0]),
+            other => return Err(unexpected(other)),
+        };
+    caller.ask_without_result(Operation::Shield).await?;
+    for part in (0..undos).rev() {
+        caller.call(&[("write-object", &[&[0, table][..], &key(part)].concat())]).await?;
+    }
+    for part in 0..PARTS {
+        if caller.read(&own_table(table), &key(part)).await?.is_some() {
+            return Err(Stopped::Failed(format!("{undos} undo calls leave the object {part}")));
+        }
+    }
+    Ok(vec![0])
+}
+
+/// Spawns a root with one of a few keys, now or a little later. The log shows if a key has two calls.
+pub(super) async fn announce(caller: &Caller, key: u8) -> ProgramResult<Reply> {
+    let at_ns = caller.fresh_now().await? + 10 * MILLI;
+    caller.ask_without_result(Operation::KeyNextSpawn { key: vec![key] }).await?;
+    let root = match key % 2 {
+        0 => caller.spawn("probe", &[]).await?,
+        _ => caller.spawn_at(at_ns, "probe", &[]).await?,
+    };
+    match InstanceId(root) == ids::root("default.probe", &[key]) {
+        true => Ok(vec![0]),
+        false => Err(Stopped::Failed(format!("the key {key} names the call {root}"))),
     }
 }
 

@@ -1,5 +1,7 @@
 //! The part of `halfmoon invocations show` that tells what an invocation was asked, and what it has done.
 
+use std::time::Duration;
+
 use halfmoon_api::history::{History, Step};
 use serde_json::Value;
 
@@ -12,6 +14,7 @@ const INPUT_CHARS_MAX: usize = 1000;
 pub(super) fn describe(history: &History) -> Vec<String> {
     let mut lines = Vec::new();
     lines.extend(history.key.as_ref().map(|key| format!("key: {key}")));
+    lines.extend(history.version.as_ref().map(|version| format!("version: {version}")));
     lines.extend(describe_input(history));
     lines.extend(history.started_at_ms.map(|ms| format!("started: {}", time_text(ms))));
     lines.extend(history.caller.as_ref().map(|caller| format!("caller: {caller}")));
@@ -20,16 +23,25 @@ pub(super) fn describe(history: &History) -> Vec<String> {
         Some(why) => format!("steps ({why}):"),
         None => "steps:".to_owned(),
     });
-    for Step { kind, detail, at_ms, depth } in &history.steps {
-        let indent = "  ".repeat(*depth as usize);
-        let kind = kind.as_str().replace('_', " ");
-        lines.push(
-            format!("  {}  {indent}{kind} {detail}", time_text(*at_ms)).trim_end().to_owned(),
-        );
-    }
-
+    lines.extend(history.steps.iter().map(describe_step));
     lines.extend(history.unanswered.iter().map(describe_silent));
     lines
+}
+
+fn describe_step(Step { kind, detail, at_ms, depth, took_ms, result, error }: &Step) -> String {
+    let (indent, kind) = ("  ".repeat(*depth as usize), kind.as_str().replace('_', " "));
+    let mut line =
+        format!("  {}  {indent}{kind} {detail}", time_text(*at_ms)).trim_end().to_owned();
+    if let Some(ms) = took_ms.filter(|ms| *ms > 0) {
+        line += &format!(" ({})", humantime::format_duration(Duration::from_millis(ms)));
+    }
+
+    // The end of the invocation has its error in its detail.
+    let error = error.as_ref().filter(|_| kind != "end" || *depth > 0);
+    let on_one_line = |text: &str| text.replace(char::is_control, " ");
+    line.extend(result.as_ref().map(|result| format!(" -> {}", on_one_line(result))));
+    line.extend(error.map(|error| format!(" -> error: {}", on_one_line(error))));
+    line
 }
 
 fn describe_input(history: &History) -> Option<String> {

@@ -166,9 +166,9 @@ impl Contents {
             self.roots.insert(init.root, root);
         }
 
-        if let Body::Finish { status, result, point, .. } = entry.body {
+        if let Body::Finish { status, result, point, trail, .. } = entry.body {
             let root = self.roots.entry(entry.instance).or_default();
-            root.end = Some(End { status, result, point, kept_until_ns });
+            root.end = Some(End { status, result, point, kept_until_ns, trail });
             root.ended_at = seq;
         }
     }

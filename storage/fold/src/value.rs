@@ -149,8 +149,13 @@ mod tests {
             lineage: Default::default(),
         };
         let result = Stored::Inline(Vec::new());
-        let end =
-            End { status: Status::Returned, result, point: Point::default(), kept_until_ns: 0 };
+        let end = End {
+            status: Status::Returned,
+            result,
+            point: Point::default(),
+            kept_until_ns: 0,
+            trail: None,
+        };
         KeptRoot { init, end: has_ended.then_some(end) }.encode()
     }
 

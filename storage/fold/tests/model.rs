@@ -286,7 +286,7 @@ fn finish(seq: u64, root: u128, result: Stored) -> Vec<u8> {
         seq,
         root,
         None,
-        Body::Finish { status: Status::Returned, result, point, writes: Vec::new() },
+        Body::Finish { status: Status::Returned, result, point, writes: Vec::new(), trail: None },
     )
 }
 
@@ -666,7 +666,13 @@ fn the_result_of_a_root_that_frees_its_key_has_expired_at_once() {
         let (mut store, first) = (Store::default(), init(1, Stored::Inline(vec![])));
         let repeated = Init { keeps_result: !frees_key, ..first.clone() };
         let (result, point) = (Stored::Inline(vec![]), Default::default());
-        let end = Body::Finish { status: Status::Returned, result, point, writes: Vec::new() };
+        let end = Body::Finish {
+            status: Status::Returned,
+            result,
+            point,
+            writes: Vec::new(),
+            trail: None,
+        };
         store.fold(&[entry(1, 1, Some(first), Body::Init)], 1);
 
         let end = entry(2, 1, Some(repeated), end);

@@ -8,9 +8,9 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use halfmoon::webhook::{Request, Response, Webhook};
-use halfmoon::{App, Ctx, Error, Function, Result, Table, Until};
+use halfmoon::{App, Ctx, Error, Function, Limits, Result, Table, Until};
 use halfmoon_postgres::Postgres;
-use halfmoon_programs::orders::{Ask, CENTS, Charge, Part, Step, Straggler};
+use halfmoon_programs::orders::{Ask, CENTS, Charge, Entry, Part, Saga, Step, Straggler, TRIES};
 
 const DATABASE: Postgres = Postgres::new("database").connections(2);
 /// The watched table.
@@ -26,11 +26,13 @@ fn release() -> Result<u64> {
 
 /// Carries out an order, unless another call does. A request whose key has expired is a new call.
 fn order(ctx: &mut Ctx, order: Part) -> Result<()> {
+    if is_first(ctx, &order.name)? { carry_out(ctx, order) } else { Ok(()) }
+}
+
+/// Whether this is the first call with a name.
+fn is_first(ctx: &mut Ctx, name: &str) -> Result<bool> {
     let own = ctx.uuid()?.to_string();
-    if ctx.resolve(ORDERS, &order.name, &own)? != own.as_bytes() {
-        return Ok(());
-    }
-    carry_out(ctx, order)
+    Ok(ctx.resolve(ORDERS, name, &own)? == own.as_bytes())
 }
 
 fn carry_out(ctx: &mut Ctx, Part { order, name, steps, price }: Part) -> Result<()> {
@@ -62,6 +64,39 @@ fn carry_out(ctx: &mut Ctx, Part { order, name, steps, price }: Part) -> Result<
         }
     }
     Ok(())
+}
+
+fn saga(ctx: &mut Ctx, saga: Saga) -> Result<()> {
+    let Saga { name, round, rounds, is_long, is_fragile } = saga.clone();
+    if round == 0 && !is_first(ctx, &name)? {
+        return Ok(());
+    }
+    let entry = |entry| Ask::Enter(name.clone(), entry);
+    ctx.undo("ask", serde_json::to_vec(&entry(Entry::Refund(round)))?);
+    ctx.key_next_spawn(&name).spawn_json("greet", &name)?;
+    for _ in 0..u8::from(is_long) * 3 {
+        ctx.side_effect(|| vec![round; 2 << 20])?;
+    }
+
+    let limits = Limits::new().max_attempts(TRIES).timeout(Duration::from_secs(1));
+    let paid = ctx.limit_next(limits).call_json("pay", &entry(Entry::Payment(round)));
+    match paid.and_then(|()| ctx.sleep(Duration::from_millis(1100))) {
+        Err(Error::InDoubt(_) | Error::Cancelled) => return Err(Error::expected("it is off")),
+        other => other?,
+    }
+
+    if is_fragile && ctx.attempt() < 8 {
+        Err(Error::retry("the saga is fragile"))
+    } else if round + 1 < rounds {
+        Err(Error::next_round(serde_json::to_vec(&Saga { round: round + 1, ..saga })?))
+    } else {
+        ctx.spawn_json("ask", &entry(Entry::Done)).map(drop)
+    }
+}
+
+fn greet(ctx: &mut Ctx, saga: String) -> Result<()> {
+    let greeting = Entry::Greeting(ctx.uuid()?.to_string());
+    ask(ctx, &Ask::Enter(saga, greeting))
 }
 
 /// Sends a request to the provider. If there is no answer, the attempt fails.
@@ -124,6 +159,10 @@ fn main() {
         .function_with(Function::new("order", halfmoon::json(order)).waits())
         .function_with(Function::new("sleeper", halfmoon::json(carry_out)).waits())
         .function("callee", halfmoon::json(carry_out))
+        .function_with(Function::new("saga", halfmoon::json(saga)).waits())
+        .function("greet", halfmoon::json(greet))
+        .function("ask", halfmoon::json(|ctx, request| ask(ctx, &request)))
+        .function_with(Function::new("pay", halfmoon::json(|ctx, it| ask(ctx, &it))).isolated())
         .function_with(Function::webhook("paid", webhook, paid))
         .function("crowd", halfmoon::json(crowd))
         .function_with(Function::new("straggle", halfmoon::json(straggle)).waits().concurrency(8));

@@ -51,6 +51,39 @@ pub enum Ask {
     Charge(Charge),
     /// Does nothing, and takes long while the provider is slow.
     Linger,
+    /// Notes something in the books of the [`Saga`] with this name.
+    Enter(String, Entry),
+}
+
+/// How often a payment of a [`Saga`] may be sent.
+pub const TRIES: u32 = 2;
+
+/// A call that pays in each of its rounds. It refunds the last payment if it is cancelled, or gives that up.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Saga {
+    /// The name, which is also the key of the call that each round spawns.
+    pub name: String,
+    /// The number of this round.
+    pub round: u8,
+    /// The number of rounds.
+    pub rounds: u8,
+    /// Whether each round waits with journals that need pieces.
+    pub is_long: bool,
+    /// Whether each round fails several times outside of a side effect.
+    pub is_fragile: bool,
+}
+
+/// What the provider notes of a [`Saga`].
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub enum Entry {
+    /// The call that the saga has spawned with a key has drawn this UUID.
+    Greeting(String),
+    /// The payment of a round. The provider may refuse it, or hang.
+    Payment(u8),
+    /// The refund of a round.
+    Refund(u8),
+    /// The saga has done all of its rounds.
+    Done,
 }
 
 /// What a [`Step::Charge`] sends.

@@ -305,6 +305,36 @@ rules! {
     FlightDropped,
     /// An heir takes its journals to be whole if the root waits for a pinned callee, whatever the others do.
     OnePinIsEnough,
+    /// The error of a side effect that is given up does not say that it may have happened.
+    GivenUpIsFailure,
+    /// The limits of a call do not hold for the side effects below it.
+    LimitsNotInherited,
+    /// A healthy call is told of a cancel at any side effect.
+    CancelAtAnyEffect,
+    /// A cancel stops a side effect that runs, although it has no time limit of its own.
+    CancelStopsEveryEffect,
+    /// A function is stopped wherever its last attempt has failed, although an earlier one has come further.
+    StoppedAnywhere,
+    /// A function is stopped although an earlier attempt may have sent a side effect at that place.
+    StoppedAfterSending,
+    /// A root is suspended without saying that a side effect may have been sent.
+    SendingNotCarried,
+    /// An attempt that does not fail again goes on where its function is stopped.
+    StopPassed,
+    /// A function that is stopped makes the undo calls that the present attempt has noted.
+    StopWithOwnUndos,
+    /// The replay of a function waits for the place that its own side effect has.
+    FlightTakesPlace,
+    /// A read that is logged counts as progress, so failures count anew.
+    ReadIsProgress,
+    /// A round begins without a request to cancel that was not told.
+    RoundForgetsCancel,
+    /// A spawned root sees the deployment of its spawner, so a loop of them never gets new code.
+    SpawnKeepsDeployment,
+    /// The seed and the names of a spawned root follow from its key.
+    KeyNamesCall,
+    /// A root moves although no side effect of it runs, so a callee that computes for long never ends.
+    MovedWithoutFlight,
     /// A failed root is suspended without the journals of its callees.
     CalleeJournalsForgotten,
     /// A lane comes up with a node of another cluster whose certificate the same authority has signed.
@@ -316,6 +346,8 @@ rules! {
     ViewMissesWrites,
     /// A view of the state also has writes that a storage node has accepted after the view was asked for.
     ViewHasLaterWrites,
+    /// A storage node folds the log further while a view of its state waits for its writes.
+    ViewFoldedFurther,
     /// A backup has more of the log than a storage node had when it took its view.
     CutBeyondViews,
     /// A backup has writes of engines that knew more of the log than the backup has.

@@ -52,7 +52,14 @@ pub const DEPTH_MAX: usize = 16;
 /// for twice as many tasks.
 pub const CALLS_MAX: usize = 32 * 1024;
 /// The most bytes of all journals of a tree of calls.
-pub const JOURNALS_MAX_BYTES: usize = 4 * 1024 * 1024;
+pub const JOURNALS_MAX_BYTES: usize = PIECES_MAX * PIECE_BYTES;
+/// The most bytes of journals that are in the image of a suspended root. Longer ones are kept in *pieces* of
+/// this size.
+pub const PIECE_BYTES: usize = 4 * 1024 * 1024;
+/// The most pieces of one root.
+pub const PIECES_MAX: usize = 16;
+/// The longest idempotency key, in bytes.
+pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 256;
 /// The most callees of one tree whose journals or results are kept.
 pub const CALLEES_MAX: usize = 64 * 1024;
 /// A plain sleep that is shorter than this, in ns, stays in its worker.

@@ -102,6 +102,14 @@ impl PartialOrd for FunctionName {
     }
 }
 
+impl FunctionName {
+    /// The name with its namespace, even if that is the default one. Ids follow from this and a key.
+    #[must_use]
+    pub fn with_namespace(&self) -> String {
+        [self.namespace(), ".", self.name()].concat()
+    }
+}
+
 impl fmt::Display for FunctionName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self)

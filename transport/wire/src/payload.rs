@@ -133,6 +133,7 @@ pub fn kind(payload: &[u8]) -> Option<Kind> {
         | Body::GivenUp(_)
         | Body::Select { .. }
         | Body::Detached(_)
+        | Body::KeyTaken { .. }
         | Body::Start { .. }
         | Body::Page { .. }
         | Body::CallIntent { .. }
@@ -223,12 +224,12 @@ pub struct Trace {
 
 /// What one call has for itself, although an earlier call may have had the same idempotency key, and so the
 /// same id. Since version [`SEEDS`](crate::version::SEEDS).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Seed {
     /// Random bits that no client learns. The random numbers of the root and its callees come from them.
     pub secret: u128,
-    /// The time at which the root began, by the sequencer's clock, in ns since 1970. A detached root has 0
-    /// here, because it begins at a new record.
+    /// The time at which the root began, by the sequencer's clock, in ns since 1970. A detached root without
+    /// a key has 0 here, because it begins at a new record.
     pub began_ns: u64,
     /// Whether the root's id comes from an idempotency key.
     pub has_key: bool,
@@ -281,7 +282,8 @@ pub struct Lineage {
 pub struct Init {
     /// The root's id.
     pub root: InstanceId,
-    /// The initial cursor. `None`: the root is detached, and its cursor is the position of this record.
+    /// The initial cursor. `None`: the root is detached and has no key, and its cursor is the position of
+    /// this record.
     pub cursor: Option<SeqNum>,
     /// Name of the root's function.
     pub function: FunctionName,
@@ -345,6 +347,8 @@ pub struct End {
     /// Until this time, in ns since 1970, the result can be asked for, and a request with the same
     /// idempotency key starts no new root.
     pub kept_until_ns: u64,
+    /// What the root has done, for people.
+    pub trail: Option<Stored>,
 }
 
 /// What a record says. The record is a step, unless this is `Init`, `Finish`, `Cancel`, `Resume`,
@@ -385,6 +389,9 @@ pub enum Body {
     Select { call: u32 },
     /// The Init of a detached root: one that a function has started, and does not wait for.
     Detached(Box<Init>),
+    /// A function has started no root, because a call with its idempotency key exists. `is_same` says whether
+    /// that has the same input. Since version [`LINEAGES`](crate::version::LINEAGES).
+    KeyTaken { is_same: bool },
     /// Under [`Mode::Boki`], the start of a call.
     CallIntent { call: u32 },
     /// Under [`Mode::Boki`], the end of a call.
@@ -392,8 +399,15 @@ pub enum Body {
     /// Under [`Mode::Boki`], the start of a callee.
     Begin,
     /// The end of the instance. A root whose end has to outlive its records writes it into the
-    /// [wait table](crate::wait).
-    Finish { status: Status, result: Stored, point: Point, writes: Vec<(Object, Option<Stored>)> },
+    /// [wait table](crate::wait). `trail` is what a root has done, for people. Only version
+    /// [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
+    Finish {
+        status: Status,
+        result: Stored,
+        point: Point,
+        writes: Vec<(Object, Option<Stored>)>,
+        trail: Option<Stored>,
+    },
     /// A request to cancel the root `instance`.
     Cancel,
     /// A choice of the function version for further attempts of the root `instance`. If `current` is true,
@@ -636,6 +650,8 @@ impl KeptRoot {
         out.option(self.end.as_ref(), |out, end| {
             put_end(out, end.status, &end.result, end.point);
             out.u64(end.kept_until_ns);
+            // Without this part, earlier releases can read the encoding.
+            end.trail.iter().for_each(|trail| trail.encode(out));
         });
         bytes
     }
@@ -646,16 +662,18 @@ impl KeptRoot {
         let init = Init::decode(&mut reader)?;
         let end = reader.option(|reader| {
             let (status, result, point) = take_end(reader)?;
-            Ok(End { status, result, point, kept_until_ns: reader.u64()? })
+            let kept_until_ns = reader.u64()?;
+            let trail = (!reader.rest().is_empty()).then(|| Stored::decode(reader)).transpose()?;
+            Ok(End { status, result, point, kept_until_ns, trail })
         })?;
         reader.finish()?;
         Ok(Self { init, end })
     }
 
-    /// Calls `take` for the input and the result, if they are values of the state store.
+    /// Calls `take` for the input, the result and the trail, if they are values of the state store.
     pub fn stored_values(&self, mut take: impl FnMut(StoredValue)) {
-        let result = self.end.as_ref().map(|end| &end.result);
-        for value in std::iter::once(&self.init.input).chain(result) {
+        let of_end = self.end.iter().flat_map(|end| std::iter::once(&end.result).chain(&end.trail));
+        for value in std::iter::once(&self.init.input).chain(of_end) {
             if let Stored::Large(id) = value {
                 take(StoredValue { object: Object::of_instance(self.init.root), id: *id });
             }
@@ -763,6 +781,9 @@ impl Entry {
         {
             take_large(&own, result);
         }
+        if let Body::Finish { trail: Some(trail), .. } = &self.body {
+            take_large(&own, trail);
+        }
         for (object, value) in self.body.listed_writes() {
             value.iter().for_each(|value| take_large(object, value));
         }
@@ -823,7 +844,7 @@ impl Body {
             Self::SideEffect { .. } | Self::Try { .. } | Self::GivenUp(_) => "a side effect",
             Self::Fence => "a fence",
             Self::Select { .. } => "a wait for the first of several calls",
-            Self::Detached(_) => "the start of a detached root",
+            Self::Detached(_) | Self::KeyTaken { .. } => "the start of a detached root",
             Self::CallIntent { .. } => "the start of a call",
             Self::CallDone { .. } => "the end of a call",
             Self::Begin => "the start of a callee",
@@ -868,11 +889,14 @@ impl Body {
                 put_end(out.u8(12).u32(*call), *status, result, *point);
             }
             Self::Begin => drop(out.u8(13)),
-            Self::Finish { status, result, point, writes } => {
-                put_end(out.u8(if writes.is_empty() { 14 } else { 29 }), *status, result, *point);
-                if !writes.is_empty() {
+            Self::KeyTaken { is_same } => drop(out.u8(33).u8(u8::from(*is_same))),
+            Self::Finish { status, result, point, writes, trail } => {
+                let kind = kind_of_finish(writes, trail.as_ref());
+                put_end(out.u8(kind), *status, result, *point);
+                if kind != 14 {
                     put_writes(out, writes);
                 }
+                trail.iter().for_each(|trail| trail.encode(out));
             }
             Self::Cancel => drop(out.u8(15)),
             Self::Resume { current } => drop(out.u8(16).u8(u8::from(*current))),
@@ -927,14 +951,7 @@ impl Body {
                 Self::CallDone { call, status, result, point }
             }
             13 => Self::Begin,
-            kind @ (14 | 29) => {
-                let (status, result, point) = take_end(reader)?;
-                let writes = if kind == 14 { Vec::new() } else { take_writes(reader)? };
-                if writes.is_empty() != (kind == 14) {
-                    return Err(reader.invalid_value(0));
-                }
-                Self::Finish { status, result, point, writes }
-            }
+            kind @ (14 | 29 | 34) => take_finish(reader, kind)?,
             15 => Self::Cancel,
             16 => Self::Resume { current: reader.flag()? },
             kind @ (17 | 23) => Self::Checkpoint {
@@ -964,6 +981,7 @@ impl Body {
             28 => Self::Start { init: Init::decode(reader)?.into(), writes: take_writes(reader)? },
             31 => Self::Try { at_ns: reader.u64()? },
             32 => Self::GivenUp(GivenUp::decode(reader)?),
+            33 => Self::KeyTaken { is_same: reader.flag()? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
@@ -995,6 +1013,25 @@ impl Waited {
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
+}
+
+/// A Finish has the oldest kind that is enough for it, so that earlier releases can read it.
+const fn kind_of_finish(writes: &[(Object, Option<Stored>)], trail: Option<&Stored>) -> u8 {
+    match (writes, trail) {
+        ([], None) => 14,
+        (_, None) => 29,
+        (_, Some(_)) => 34,
+    }
+}
+
+fn take_finish(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
+    let (status, result, point) = take_end(reader)?;
+    let writes = if kind == 14 { Vec::new() } else { take_writes(reader)? };
+    let trail = if kind == 34 { Some(Stored::decode(reader)?) } else { None };
+    if kind != kind_of_finish(&writes, trail.as_ref()) {
+        return Err(reader.invalid_value(0));
+    }
+    Ok(Body::Finish { status, result, point, writes, trail })
 }
 
 fn put_writes(out: &mut Writer<'_>, writes: &[(Object, Option<Stored>)]) {

@@ -46,4 +46,10 @@ pub enum Refused {
         "only a root can wait, and nothing waits in a namespace that is logged by boki or not at all"
     )]
     CannotWait,
+    /// A function wants to spawn with a key that a call with another input has.
+    #[error("a call of this function has this idempotency key, and another input")]
+    KeyReused,
+    /// A function under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to spawn with a key.
+    #[error("a spawned call cannot have a key in a namespace that logs nothing")]
+    KeyUnlogged,
 }

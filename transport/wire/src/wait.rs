@@ -6,6 +6,7 @@
 //! c | root | child                            a child of the root, and how it has ended
 //! d | state | function | time | root | engine when to wake the root, and which engine has suspended it
 //! f | root                                    the image of a root that has failed unnoticed
+//! j | root | number                           a piece of the root's journals, if those are long
 //! m | object                                  a mark: roots that watch the object may have missed a write
 //! n | position | root                         the root may run what was deployed at this position
 //! r | function | time | root                  the root has missed a write, and waits for room to be woken
@@ -14,7 +15,7 @@
 //! ```
 //!
 //! Functions and objects are hashes of their names. Integers are big-endian, so the keys sort by them. Only
-//! images, children and schedules have values.
+//! images, pieces, children and schedules have values.
 
 pub mod child;
 mod image;
@@ -34,6 +35,8 @@ pub const TABLE: &str = "halfmoon.wait";
 pub const CHILD: u8 = b'c';
 /// The first byte of each key that says when to wake a root.
 pub const DUE: u8 = b'd';
+/// The first byte of the key of each piece of journals.
+pub const PIECE: u8 = b'j';
 /// The first byte of each mark.
 pub const MARK: u8 = b'm';
 /// The first byte of each key that keeps deployed binaries.
@@ -188,6 +191,13 @@ pub fn image(root: InstanceId) -> Object {
 #[must_use]
 pub fn failure(root: InstanceId) -> Object {
     object([&[FAILURE][..], &root.0.to_be_bytes()].concat())
+}
+
+/// The object whose value is a piece of a root's journals. A Wake leaves it, and the root's Finish deletes
+/// it.
+#[must_use]
+pub fn piece(root: InstanceId, number: u8) -> Object {
+    object([&[PIECE][..], &root.0.to_be_bytes(), &[number]].concat())
 }
 
 /// The object that says when the schedule of the function with this full name runs next.

@@ -173,10 +173,10 @@ impl SharedLog {
         let entries = self.entries(tag::step(root));
         for (_, entry) in entries.filter(|(seq, _)| seq.0 > self.forgotten) {
             init = init.or_else(|| entry.init_of(root).cloned());
-            if let payload::Body::Finish { status, result, point, .. } = entry.body {
+            if let payload::Body::Finish { status, result, point, trail, .. } = entry.body {
                 // The Finish may free the root's key.
                 init.take_if(|_| entry.init.is_some_and(|repeated| !repeated.keeps_result));
-                end = Some(payload::End { status, result, point, kept_until_ns: u64::MAX });
+                end = Some(payload::End { status, result, point, kept_until_ns: u64::MAX, trail });
             }
         }
         init.filter(|init| init.keeps_result).map(|init| payload::KeptRoot { init, end })

@@ -99,7 +99,7 @@ pub(crate) async fn by_key(
         .map_err(|_| Problem::bad_request("key: no idempotency key has control characters"))?;
     let forms = Key::of(&HeaderMap::from_iter([(IDEMPOTENCY_KEY, value)]))?.map(|key| key.forms());
 
-    let full_name = format!("{}.{}", function.namespace(), function.name());
+    let full_name = function.with_namespace();
     for form in forms.unwrap_or_default() {
         let id = halfmoon_protocol::ids::root(&full_name, &form).to_string();
         match try_show(&context, &id, ShowQuery::default(), &requester).await {

@@ -238,6 +238,22 @@ fn the_main_address_serves_only_calls_if_there_is_an_address_for_administration(
 }
 
 #[test]
+fn a_front_end_cancels_at_the_address_for_calls_but_nobody_does_so_with_force() {
+    let token_file = TokenFile::new();
+    let rights = [Right::Invoke, Right::Cancel, Right::Admin];
+    let [invoke, cancel, admin] = rights.map(|right| token_file.add(right.name(), right, None));
+    let fixture = Fixture::start(Setup { has_admin_address: true, ..token_file.setup() }, drop);
+    let status = |token: &str, query: &str| {
+        let path = format!("/v1/invocations/{}/cancel{query}", InstanceId(7));
+        fixture.send("POST", &path, token, "").status
+    };
+
+    // The engine of this test answers nothing.
+    assert_eq!([status(&invoke, ""), status(&cancel, "")], [403, 503]);
+    assert_eq!(status(&admin, "?force=true"), 404);
+}
+
+#[test]
 fn an_engine_asks_another_one_with_the_token_of_its_client() {
     let token_file = TokenFile::new();
     let root = token_file.add("root", Right::Admin, None);

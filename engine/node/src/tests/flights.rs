@@ -1,5 +1,7 @@
 //! Side effects that run while the log fills up. They are sent once, and do not hold the log.
 
+use std::time::Duration;
+
 use halfmoon::{App, Function, Limits, Protocol, Table};
 use halfmoon_roots::command::{Ended, RootStatus};
 use halfmoon_wire::broken::Broken;
@@ -160,6 +162,26 @@ fn an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further() {
 }
 
 #[test]
+fn a_callee_that_computes_is_not_ended_while_the_log_has_room() {
+    let gate = Gate::default();
+    let at_gate = gate.clone();
+    let computing = Function::new("pay", move |_, _| {
+        at_gate.pass();
+        Ok(Vec::new())
+    });
+    let app = app_with(calling_pay(Limits::new()));
+    let mut engine =
+        TestEngine::with_waits(app.function_with(computing.timeout(Duration::from_secs(600))));
+    let id = engine.start();
+    engine.until_at_gate(&gate, 1);
+
+    engine.fill_log_to(60);
+    engine.go_on_for(Duration::from_secs(5));
+    gate.open();
+    assert_eq!((engine.end_of(id), gate.arrived()), (Ended::Returned("".into()), 1));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
         (Broken::FlightDropped, a_root_moves_while_the_side_effect_of_its_callee_runs),
@@ -167,5 +189,7 @@ fn each_planted_bug_is_found() {
             Broken::OnePinIsEnough,
             an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further,
         ),
+        (Broken::FlightTakesPlace, a_root_moves_while_the_side_effect_of_its_callee_runs),
+        (Broken::MovedWithoutFlight, a_callee_that_computes_is_not_ended_while_the_log_has_room),
     ]);
 }

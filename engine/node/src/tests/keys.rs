@@ -1,12 +1,14 @@
 //! The answers to requests under an idempotency key.
 
 use halfmoon::App;
+use halfmoon_protocol::ids;
 use halfmoon_registry::manifest::Protocol;
-use halfmoon_roots::command::{Invoke, Invoked};
+use halfmoon_roots::command::{Ended, Invoke, Invoked};
 use halfmoon_wire::SeqNum;
+use halfmoon_wire::broken::Broken;
 
 use super::inherited::{app, foreign_init, heir, invoke_with_wrong_input};
-use super::{Gate, TestEngine, keyed, returned};
+use super::{Gate, TestEngine, assert_found, keyed, returned};
 
 #[test]
 fn a_request_with_the_logged_input_succeeds_even_if_one_with_another_input_came_first() {
@@ -109,4 +111,54 @@ fn an_engine_waits_for_the_log_up_to_the_cursor_of_a_request() {
     engine.world.log.borrow_mut().move_safe_point(0);
     let request = Invoke { cursor: applied.next(), ..keyed("f", "b", b"in") };
     assert_eq!(returned(&engine.call(request)), Some(&b"in"[..]));
+}
+
+/// An engine whose `f` spawns `draw` with its own input, and the key `k`.
+fn spawning() -> TestEngine {
+    let app = App::new()
+        .function("f", |ctx, input| {
+            Ok(ctx.key_next_spawn("k").spawn("draw", input)?.to_string().into())
+        })
+        .function("draw", |ctx, _| Ok(ctx.uuid()?.to_string().into()));
+    TestEngine::with_waits(app)
+}
+
+/// A client's request for the call that `f` spawns.
+fn spawned(input: &[u8]) -> Invoke {
+    Invoke { id: ids::root("default.draw", b"k"), ..keyed("draw", "k", input) }
+}
+
+#[test]
+fn spawns_and_requests_with_one_key_meet_in_one_call() {
+    let (mut engine, id) = (spawning(), spawned(b"").id);
+    assert_eq!(engine.result("f", "1", b"in"), id.0.to_string().as_bytes());
+    let Ended::Returned(drawn) = engine.end_of(id) else { panic!() };
+
+    assert_eq!(engine.result("f", "2", b"in"), id.0.to_string().as_bytes());
+    engine.trim();
+    assert_eq!(engine.result("f", "3", b"in"), id.0.to_string().as_bytes());
+    assert_eq!(returned(&engine.call(spawned(b"in"))), Some(&drawn[..]));
+    assert_eq!(engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count(), 1);
+
+    assert_eq!(engine.call(spawned(b"other")), Invoked::KeyReused);
+    let Invoked::Ended { ended: Ended::Failed(error), .. } = engine.call(keyed("f", "4", b"other"))
+    else {
+        panic!()
+    };
+    assert!(error.contains("another input"), "{error}");
+}
+
+#[test]
+fn two_spawned_calls_with_one_key_share_no_random_numbers() {
+    let [first, second] = ["1", "2"].map(|key| {
+        let mut engine = spawning();
+        engine.result("f", key, b"in");
+        engine.end_of(spawned(b"").id)
+    });
+    assert_ne!(first, second);
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    assert_found(&[(Broken::KeyNamesCall, two_spawned_calls_with_one_key_share_no_random_numbers)]);
 }

@@ -234,5 +234,9 @@ fn each_planted_bug_is_found() {
             Broken::SecretNotKept,
             a_replay_gets_a_removed_secret_where_it_has_read_it_and_nowhere_else,
         ),
+        (
+            Broken::SpawnKeepsDeployment,
+            a_spawned_root_finds_a_function_that_is_removed_unless_its_own_is_removed_too,
+        ),
     ]);
 }

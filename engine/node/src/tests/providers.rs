@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use halfmoon::{Ctx, Error, Function, Limits, Result};
+use halfmoon::{Ctx, Error, Function, Limits, Protocol, Result, Table};
 use halfmoon_client::testing::{ENGINE, INCARNATION};
 use halfmoon_roots::command::{Ended, Invoked, RootStatus};
 use halfmoon_wire::InstanceId;
@@ -89,6 +89,12 @@ impl TestEngine {
         let engine = self.replaced_by(HEIR);
         engine.world.log.borrow_mut().evict((ENGINE, INCARNATION), HEIR);
         engine
+    }
+
+    /// Lets this much time pass, round by round.
+    pub(super) fn go_on_for(&mut self, time: Duration) {
+        let later_ns = self.world.now_ns + u64::try_from(time.as_nanos()).unwrap();
+        self.until("a later time", |engine| engine.world.now_ns > later_ns);
     }
 
     pub(super) fn until_parked(&mut self, id: InstanceId) {
@@ -196,8 +202,7 @@ fn a_caller_outlasts_its_time_limit_while_the_side_effect_of_its_callee_may_run(
     let id = engine.start();
     engine.until_at_gate(&provider.gate, 1);
 
-    let later_ns = engine.world.now_ns + 70_000_000_000;
-    engine.until("a minute", |engine| engine.world.now_ns > later_ns);
+    engine.go_on_for(Duration::from_secs(70));
     provider.gate.open();
     assert_eq!((engine.end_of(id), provider.requests()), (Ended::Returned("receipt".into()), 1));
 }
@@ -228,7 +233,7 @@ fn a_callee_is_attempted_as_often_as_it_declares() {
 
 #[test]
 fn a_failing_callee_does_not_end_the_side_effect_of_another() {
-    let (slow, flaky) = (Provider::slow(), Provider::refusing(1));
+    let (slow, flaky) = (Provider::slow(), Provider { refuses: 1, ..Provider::slow() });
     let both = Function::new("f", |ctx, _| {
         let calls = [ctx.begin_call("flaky", "")?, ctx.begin_call("slow", "")?];
         ctx.join_all(calls)?
@@ -242,10 +247,8 @@ fn a_failing_callee_does_not_end_the_side_effect_of_another() {
 
     let answer = engine.invoke(keyed("f", "key", b"in"));
     engine.until("both requests", |_| slow.requests() > 0 && flaky.requests() > 0);
-    engine.until("the failure", |engine| {
-        engine.counted(|m| &m.workers_busy) < 3 || slow.requests() > 1
-    });
-    engine.rounds(2000);
+    flaky.gate.open();
+    engine.go_on_for(Duration::from_secs(20));
     slow.gate.open();
     assert!(returned(&engine.answer(answer)).is_some());
     assert_eq!((slow.requests(), flaky.requests()), (1, 2));
@@ -294,6 +297,26 @@ fn a_step_with_limits_waits_until_all_nodes_can_count_its_tries() {
 }
 
 #[test]
+fn a_function_that_reads_more_in_each_attempt_is_parked() {
+    let function = Function::new("f", |ctx, _| {
+        (0..ctx.attempt()).try_for_each(|_| ctx.read("cells", "k").map(drop))?;
+        if ctx.attempt() < 5 { Err(Error::retry("not yet")) } else { Ok(Vec::new()) }
+    });
+    let cells = Table::new("cells").protocol(Protocol::HalfmoonWrite);
+    let mut engine = TestEngine::with_waits(app_with(function.max_attempts(2)).table(cells));
+    assert_parked(&engine.call(keyed("f", "key", b"in")));
+}
+
+#[test]
+fn a_callee_gives_up_at_the_limit_of_its_call() {
+    let provider = Provider::refusing(1);
+    let app = app_with(calling_pay(tries(1))).function_with(provider.function("pay"));
+    let mut engine = TestEngine::with_waits(app);
+    let id = engine.start();
+    assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
         (Broken::SentWithoutOwnTry, an_heir_does_not_send_what_the_dead_engine_may_have_sent),
@@ -301,5 +324,11 @@ fn each_planted_bug_is_found() {
         (Broken::CalleeLimitsIgnored, a_callee_is_attempted_as_often_as_it_declares),
         (Broken::CalleesNotAwaited, a_failing_callee_does_not_end_the_side_effect_of_another),
         (Broken::RivalSendsEffect, a_rival_sends_no_side_effect),
+        (
+            Broken::GivenUpIsFailure,
+            a_step_at_its_limit_is_in_doubt_and_is_listed_although_its_client_is_told,
+        ),
+        (Broken::LimitsNotInherited, a_callee_gives_up_at_the_limit_of_its_call),
+        (Broken::ReadIsProgress, a_function_that_reads_more_in_each_attempt_is_parked),
     ]);
 }

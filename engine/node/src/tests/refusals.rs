@@ -7,19 +7,18 @@ use std::time::Duration;
 use halfmoon::testing::{self, FakeEngine, FakeError};
 use halfmoon::{App, Ctx, Error, Function, Limits, Refusal, Result, Table};
 use halfmoon_channel::ErrorKind;
-use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::Refused;
-use halfmoon_wire::limits::{DEPTH_MAX, JOURNALS_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
+use halfmoon_wire::limits::{
+    DEPTH_MAX, JOURNALS_MAX_BYTES, PIECE_BYTES, TXN_READS_MAX, TXN_WRITES_MAX,
+};
 use halfmoon_wire::payload::DELETION;
-use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::wait::child;
-use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
-use super::{BINARY, TestEngine, keyed};
+use super::{TestEngine, keyed};
 use Coverage::{Case, Exception, InOtherWords};
 
 /// How the list covers a refusal.
@@ -73,6 +72,8 @@ fn refused_by_protocols() -> impl IntoIterator<Item = (Refused, Coverage)> {
         NoSuchCall => Case("join_twice"),
         CallsOutstanding => Case("wait_beside_call"),
         CannotWait => Exception(NAMESPACE),
+        KeyReused => Case("key_with_other_input"),
+        KeyUnlogged => Exception(NAMESPACE),
     }
 }
 
@@ -194,6 +195,26 @@ const CALLS: &[Program] = &[
     ("other_namespace", PLAIN, |ctx| call(ctx, "other.nothing"), NO_FUNCTION),
     ("nest_deepest", PLAIN, |ctx| nest(ctx, DEPTH_MAX - 1), PASSES),
     ("nest_too_deep", PLAIN, |ctx| nest(ctx, DEPTH_MAX), "NotAllowed: calls are nested more than"),
+    ("key_again", PLAIN, |ctx| spawn_twice(ctx, "again", ""), PASSES),
+    (
+        "key_with_other_input",
+        PLAIN,
+        |ctx| spawn_twice(ctx, "other", "other"),
+        "NotAllowed: a call of this",
+    ),
+    (
+        "key_empty",
+        PLAIN,
+        |ctx| spawn(ctx.key_next_spawn(""), "nothing"),
+        "NotAllowed: the key of a spawn",
+    ),
+    ("key_longest", PLAIN, |ctx| spawn(ctx.key_next_spawn([b'k'; 256]), "nothing"), PASSES),
+    (
+        "key_too_long",
+        PLAIN,
+        |ctx| spawn(ctx.key_next_spawn([b'k'; 257]), "nothing"),
+        "TooLong: the key of a spawn",
+    ),
     ("join_twice", WAITS, join_twice, "NoSuchCall: "),
 ];
 
@@ -293,6 +314,17 @@ fn spawn(ctx: &mut Ctx, function: &str) -> Result<()> {
     ctx.spawn(function, "").map(drop)
 }
 
+/// Spawns twice with one key. Only the second spawn has an input.
+fn spawn_twice(ctx: &mut Ctx, key: &str, input: &str) -> Result<()> {
+    let first = ctx.key_next_spawn(key).spawn("nothing", "")?;
+    let is_same = ctx.key_next_spawn(key).spawn("nothing", input)? == first;
+    if is_same && ctx.spawn("nothing", "")? != first {
+        Ok(())
+    } else {
+        Err("the ids are wrong".into())
+    }
+}
+
 fn wait(ctx: &mut Ctx) -> Result<()> {
     ctx.promise("promises", NEVER, None).map(drop)
 }
@@ -385,8 +417,8 @@ fn hold_too_much(ctx: &mut Ctx) -> Result<()> {
 
 /// Gets answers of every kind. The journal then has `excess` bytes more than the most that can be kept.
 fn fill_journal(ctx: &mut Ctx, excess: usize) -> Result<()> {
-    /// The bytes of the journal, apart from the result of the side effect.
-    const OTHER_BYTES: usize = 416;
+    /// The bytes of the journal, apart from the results of the side effects.
+    const OTHER_BYTES: usize = 626;
 
     ctx.secret(SECRET.0)?;
     ctx.write("plain", "k", "v")?;
@@ -399,12 +431,17 @@ fn fill_journal(ctx: &mut Ctx, excess: usize) -> Result<()> {
     beside_call(ctx, |ctx| reads(ctx, 1)).unwrap_err();
     spawn(ctx, "nothing")?;
     call(ctx, "child")?;
-    effect(ctx, JOURNALS_MAX_BYTES - OTHER_BYTES + excess)
+    long_effects(ctx, JOURNALS_MAX_BYTES - OTHER_BYTES + excess)
+}
+
+/// Makes side effects whose results have this many bytes together.
+fn long_effects(ctx: &mut Ctx, bytes: usize) -> Result<()> {
+    (0..bytes).step_by(PIECE_BYTES).try_for_each(|done| effect(ctx, PIECE_BYTES.min(bytes - done)))
 }
 
 /// Makes waits for which no call is suspended.
 fn wait_briefly_with_long_journal(ctx: &mut Ctx) -> Result<()> {
-    effect(ctx, JOURNALS_MAX_BYTES)?;
+    long_effects(ctx, JOURNALS_MAX_BYTES)?;
     ctx.write("promises", "kept", "v")?;
     ctx.promise("promises", "kept", None)?;
     ctx.sleep(Duration::from_millis(10))
@@ -438,13 +475,7 @@ fn app() -> App {
 }
 
 fn real_engine() -> TestEngine {
-    let mut world = World::new();
-    world.set_version(LINEAGES);
-    (0..3).for_each(|node| world.node(node).staging_bytes = 2 * JOURNALS_MAX_BYTES);
-    let pool = PoolConfig::for_cores(2);
-    let mut engine = TestEngine::in_world(world, app(), pool, (ENGINE, INCARNATION));
-    engine.catch_up();
-    engine.deploy(&engine.app.manifest(), None, BINARY);
+    let mut engine = TestEngine::with_long_values(app());
 
     let (namespace, name) = (DEFAULT_NAMESPACE.into(), SECRET.0.into());
     let change = Change { namespace, name, value: Some(SECRET.1.into()) };

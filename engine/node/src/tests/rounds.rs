@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use halfmoon::{Error, Function};
 use halfmoon_roots::command::{Choice, Ended, Invoked, RootStatus};
+use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::Body;
 use halfmoon_wire::wait;
 
 use super::suspended::app_with;
-use super::{TestEngine, keyed, returned};
+use super::{TestEngine, assert_found, keyed, returned};
 
 #[test]
 fn each_round_has_its_own_random_numbers_and_children_and_leaves_nothing() {
@@ -54,7 +55,7 @@ fn a_cancel_that_was_not_told_reaches_a_later_round() {
             at_gate.pass();
             return Err(Error::next_round("second"));
         }
-        ctx.sleep(Duration::from_secs(3600)).map(|()| Vec::new())
+        ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
     });
     let mut engine = TestEngine::with_waits(app_with(function.waits()));
     let id = engine.start();
@@ -78,4 +79,9 @@ fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again()
     engine.until("its next wait", |engine| matches!(engine.status(id), RootStatus::Waiting { .. }));
     let has_version = |body: &Body| matches!(body, Body::Checkpoint { resume_seq: Some(_), .. });
     assert!(engine.entries().iter().any(|entry| has_version(&entry.body)));
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    assert_found(&[(Broken::RoundForgetsCancel, a_cancel_that_was_not_told_reaches_a_later_round)]);
 }

@@ -1,10 +1,11 @@
 //! Calls that are cancelled while their provider is away, and their undo calls.
 
+use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use halfmoon::{App, Error, Function};
+use halfmoon::{App, Error, Function, Limits};
 use halfmoon_roots::command::{Command, Ended, Filter, Restarted, RootStatus, State};
 use halfmoon_wire::broken::Broken;
 use tokio::sync::oneshot;
@@ -179,6 +180,111 @@ fn a_function_is_not_told_again_after_a_failure_has_suspended_it() {
 }
 
 #[test]
+fn a_healthy_call_without_limits_does_not_stop_between_two_side_effects() {
+    let (first, second) = (Provider::slow(), Provider::refusing(0));
+    let providers = (first.clone(), second.clone());
+    let function = Function::new("f", move |ctx, _| {
+        providers.0.charge(ctx)?;
+        providers.1.charge(ctx)
+    });
+    let mut engine = TestEngine::with_waits(app_with(function.waits().timeout(HOUR / 6)));
+    let id = engine.start();
+    engine.until_at_gate(&first.gate, 1);
+
+    engine.cancel(id);
+    engine.go_on_for(Duration::from_secs(10));
+    first.gate.open();
+    assert_eq!(engine.end_of(id), Ended::Returned("receipt".into()));
+    assert_eq!((first.requests(), second.requests()), (1, 1));
+}
+
+#[test]
+fn a_cancel_stops_a_side_effect_with_a_time_limit_of_its_own() {
+    let (pay, refund) = (Provider::slow(), Provider::refusing(0));
+    let paying = pay.function_with("pay", Limits::new().timeout(24 * HOUR));
+    let mut engine = TestEngine::with_waits(saga(paying, refund.function("refund")));
+    let id = engine.start();
+    engine.until_at_gate(&pay.gate, 1);
+
+    engine.cancel(id);
+    assert_eq!(engine.end_of(id), cancelled_in_doubt());
+    assert_eq!((pay.requests(), refund.requests()), (1, 1));
+    pay.gate.open();
+}
+
+#[test]
+fn a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work() {
+    let failures: [fn() -> Error; 2] =
+        [|| Error::retry("no luck"), || resume_unwind(Box::new("a bug"))];
+    for (fail, is_trimmed) in failures.into_iter().flat_map(|fail| [(fail, false), (fail, true)]) {
+        let (refund, inner) = (Provider::refusing(1), Provider::refusing(0));
+        let pay = Function::new("pay", move |ctx, _| {
+            ctx.undo("inner", "");
+            Err(fail())
+        });
+        let app = saga(pay.max_attempts(1), refund.function("refund"))
+            .function_with(inner.function("inner"));
+        let mut engine = TestEngine::with_waits(app);
+        let id = engine.start();
+        match is_trimmed {
+            true => engine.trim_once_suspended(),
+            false => engine.until_parked(id),
+        }
+
+        engine.cancel(id);
+        assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+        assert_eq!((inner.requests(), refund.requests(), engine.count_writes()), (1, 2, 1));
+        engine.until_listed(0);
+    }
+}
+
+#[test]
+fn a_function_is_stopped_within_a_batch_or_a_transaction() {
+    for is_batched in [false, true] {
+        let refund = Provider::refusing(0);
+        let function = Function::new("f", move |ctx, _| {
+            ctx.undo("refund", "");
+            ctx.write("t", "k", "v")?;
+            match is_batched {
+                true => Err(Error::retry("no luck")),
+                false => ctx.transaction(|_| resume_unwind(Box::new("a bug"))),
+            }
+        });
+        let function = if is_batched { function.batched() } else { function };
+        let app =
+            app_with(function.waits().max_attempts(1)).function_with(refund.function("refund"));
+        let mut engine = TestEngine::with_waits(app);
+        let id = engine.start();
+        engine.until_parked(id);
+
+        engine.cancel(id);
+        assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+        assert_eq!((refund.requests(), engine.count_writes()), (1, 1), "{is_batched}");
+    }
+}
+
+#[test]
+fn a_function_that_is_stopped_goes_no_further_although_it_would_not_fail_again() {
+    let (runs, refund) = (AtomicU32::new(0), Provider::refusing(0));
+    let function = Function::new("f", move |ctx, _| {
+        ctx.undo("refund", "");
+        if runs.fetch_add(1, Ordering::Relaxed) < 2 {
+            return Err(Error::retry("no luck"));
+        }
+        ctx.undo("refund", "");
+        ctx.write("t", "k", "too far").map(|()| Vec::new())
+    });
+    let app = app_with(function.waits().max_attempts(1)).function_with(refund.function("refund"));
+    let mut engine = TestEngine::with_waits(app);
+    let id = engine.start();
+    engine.trim_once_suspended();
+
+    engine.cancel(id);
+    assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+    assert_eq!((refund.requests(), engine.count_writes()), (1, 0));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
         (
@@ -186,5 +292,13 @@ fn each_planted_bug_is_found() {
             a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again,
         ),
         (Broken::UndoNotShielded, a_cancel_does_not_reach_an_undo_call),
+        (
+            Broken::CancelAtAnyEffect,
+            a_healthy_call_without_limits_does_not_stop_between_two_side_effects,
+        ),
+        (
+            Broken::CancelStopsEveryEffect,
+            a_healthy_call_without_limits_does_not_stop_between_two_side_effects,
+        ),
     ]);
 }

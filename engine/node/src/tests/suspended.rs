@@ -10,6 +10,7 @@ use halfmoon_roots::command::{
     Cancelled, Command, Ended, Invoke, Invoked, Resolve, Resolved, Resumed, RootStatus, Wait,
 };
 use halfmoon_wire::broken::Broken;
+use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
@@ -44,7 +45,17 @@ impl TestEngine {
 
     /// An engine in a cluster in which this lane version is active.
     pub(super) fn with_version(app: App, version: u16) -> Self {
+        Self::deployed_in(World::new(), app, version)
+    }
+
+    /// An engine whose storage nodes take values as long as a piece of journals.
+    pub(super) fn with_long_values(app: App) -> Self {
         let mut world = World::new();
+        (0..3).for_each(|node| world.node(node).staging_bytes = 2 * PIECE_BYTES);
+        Self::deployed_in(world, app, LINEAGES)
+    }
+
+    fn deployed_in(mut world: World, app: App, version: u16) -> Self {
         world.set_version(version);
         let mut engine =
             Self::in_world(world, app, PoolConfig::for_cores(2), (ENGINE, INCARNATION));
@@ -92,12 +103,16 @@ impl TestEngine {
 
     /// Makes the log three quarters full, and more.
     pub(super) fn fill_log(&mut self) {
+        self.fill_log_to(80);
+    }
+
+    pub(super) fn fill_log_to(&mut self, percent: u64) {
         let end = self.end_of_log();
         for number in end..end + 20 {
             self.result("mark", &number.to_string(), b"filler");
         }
         self.world.kill_sequencer();
-        let places = self.inner.log().places().taken * 5 / 4;
+        let places = self.inner.log().places().taken * 100 / percent;
         self.world.log.borrow_mut().places_max = Some(places);
         self.world.start_sequencer();
     }

@@ -242,6 +242,7 @@ fn a_request_to_cancel_does_not_get_into_the_log_after_the_end_of_its_call() {
     engine.commit_up_to(engine.end_of_log());
     let (result, point) = (halfmoon_wire::payload::Stored::Inline(Vec::new()), Default::default());
     let body = Body::Finish {
+        trail: None,
         status: halfmoon_wire::payload::Status::Returned,
         result,
         point,

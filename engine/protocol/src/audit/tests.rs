@@ -53,7 +53,11 @@ fn step(instance: InstanceId, place: u64, body: Body) -> TaggedEntry {
 /// The end of the root.
 fn end(place: u64) -> TaggedEntry {
     let (result, point) = (Stored::Inline(vec![1]), Point::default());
-    step(ROOT, place, Body::Finish { status: Status::Returned, result, point, writes: Vec::new() })
+    step(
+        ROOT,
+        place,
+        Body::Finish { status: Status::Returned, result, point, writes: Vec::new(), trail: None },
+    )
 }
 
 /// The flaws of a log, and its counts.

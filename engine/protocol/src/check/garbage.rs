@@ -97,10 +97,10 @@ impl Garbage {
             self.kept_roots.insert(init.root, KeptRoot { init: init.clone(), end: None });
         }
 
-        if let Body::Finish { status, result, point, .. } = entry.body
+        if let Body::Finish { status, result, point, trail, .. } = entry.body
             && let Some(kept) = self.kept_roots.get_mut(&entry.instance)
         {
-            kept.end = Some(End { status, result, point, kept_until_ns: u64::MAX });
+            kept.end = Some(End { status, result, point, kept_until_ns: u64::MAX, trail });
         }
     }
 }

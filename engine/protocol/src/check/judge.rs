@@ -67,7 +67,10 @@ impl PartialOrder<'_> {
                 Op::Read(object) | Op::ReadMany(object) => self.add_read(place, object, front),
                 Op::Write(object, _) | Op::Delete(object) => self.add_write(place, object, front),
                 Op::Transaction(_) => self.add(place, Ordered::ByStep, front),
-                Op::Call(callee) | Op::CallReadOnly(callee) => self.add_function(callee, front),
+                Op::Call(next)
+                | Op::CallReadOnly(next)
+                | Op::Suspend(next)
+                | Op::NextRound(next) => self.add_function(next, front),
                 Op::CallBoth(one, other) | Op::CallFirstOf(one, other) => {
                     let first = self.add_function(one, front.clone());
                     first.and(self.add_function(other, front))
@@ -76,7 +79,11 @@ impl PartialOrder<'_> {
                     let first = self.add_function(callee, front.clone());
                     first.and(self.add_write(place, object, front))
                 }
-                Op::SideEffect | Op::Fence | Op::Detach(_) => {
+                Op::SideEffect
+                | Op::LimitedEffect
+                | Op::Fence
+                | Op::Detach(_)
+                | Op::SpawnWithKey(..) => {
                     front.after.append(&mut front.late);
                     front
                 }

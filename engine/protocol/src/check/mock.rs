@@ -239,11 +239,16 @@ impl Ops for Mock {
         Posted { mock: self.clone(), index: posts.len() - 1 }
     }
 
-    async fn stream(&self, tag: Tag) -> Result<Vec<StreamRecord>, Never> {
+    async fn stream_since(
+        &self,
+        tag: Tag,
+        is_first: fn(&StreamRecord) -> bool,
+    ) -> Result<Vec<StreamRecord>, Never> {
         self.pause_for_collection().await;
         let applied = self.applied_position();
         let mut shown = self.stage.0.borrow().world.stream(tag);
         shown.retain(|found| found.seq <= applied);
+        shown.drain(..shown.iter().rposition(is_first).unwrap_or(0));
         Ok(self.noted(shown))
     }
 

@@ -31,10 +31,18 @@ pub(crate) enum Op {
     CallAndWrite(u8, u8),
     /// Starts a function as a root of its own, and does not wait for it.
     Detach(u8),
+    /// Spawns a function with the idempotency key of the root with this index.
+    SpawnWithKey(u8, usize),
+    /// Suspends the root with journals that need a piece. After its wake, it goes on with this function.
+    Suspend(u8),
+    /// Ends the round of the root. The next one runs this function.
+    NextRound(u8),
     /// Runs a transaction.
     Transaction(TransactionBody),
     /// Makes a side effect, whose result is never the same twice.
     SideEffect,
+    /// Makes a side effect that has one try. It is given up if another attempt has made that try.
+    LimitedEffect,
     /// Draws a random number.
     Random,
     /// Makes a fence.

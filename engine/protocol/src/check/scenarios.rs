@@ -16,8 +16,8 @@
 //! | `E` | changes from `halfmoon-write` to `halfmoon-read` |
 
 use super::program::Op::{
-    Call, CallAndWrite, CallBoth, CallFirstOf, CallReadOnly, Delete, Detach, Fence, Now, Random,
-    Read, ReadMany, SideEffect, Transaction, Write,
+    Call, CallAndWrite, CallBoth, CallFirstOf, CallReadOnly, Delete, Detach, Fence, LimitedEffect,
+    NextRound, Now, Random, Read, ReadMany, SideEffect, SpawnWithKey, Suspend, Transaction, Write,
 };
 use super::program::TransactionBody::{
     CopyTo, Increment, IncrementAmongMany, ReadBoth, TakeSeat, ThroughCallee, WriteRandom,
@@ -221,7 +221,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     let mut all =
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
-    all.extend([batches(), batches_and_more(), many()].concat());
+    all.extend([batches(), batches_and_more(), many(), long_calls()].concat());
     all.extend(switching());
     all.extend(emptying());
     all
@@ -801,6 +801,45 @@ fn others() -> Vec<Scenario> {
             &[root(0, false, &[When::AtTail, When::Init(root_id(0))]), at_tail(1)],
         )
         .cancelled(0),
+    ]
+}
+
+/// Side effects with limits, long journals, rounds, and spawns with keys.
+fn long_calls() -> Vec<Scenario> {
+    let taken_over = |keyed| root(0, keyed, &[When::AtTail, When::Init(root_id(0))]);
+    let add: &[Op] = &[Read(X), Write(X, 1)];
+    let after = |function, other| root(function, false, &[When::AtTailAfter(other)]);
+    // A client asks for the second root, or an engine finds its Init in the log.
+    let spawned = || root(1, true, &[When::Lagging, When::Init(root_id(1))]);
+    vec![
+        case("side effect: given up by a rival", &[&[LimitedEffect, Write(A, 1)]], &[rivals(0)]),
+        case("long: pieces of rivals", &[&[Write(X, 1), Suspend(1)], add], &[taken_over(false)])
+            .with_finish(),
+        case("long: pieces are collected", &[&[Suspend(1)], &[Suspend(2)], add], &[at_tail(0)])
+            .collected(),
+        case("long: rounds of rivals", &[&[Write(X, 1), NextRound(1)], add], &[rivals(0)])
+            .with_finish(),
+        case("long: rounds are collected", &[&[Random, NextRound(1)], add], &[taken_over(true)])
+            .collected()
+            .interrupted(2),
+        case(
+            "key: a spawn beside a request",
+            &[&[SpawnWithKey(1, 1)], add],
+            &[at_tail(0), spawned()],
+        ),
+        case(
+            "key: a spawn after the end",
+            &[add, &[Write(A, 1)], &[SpawnWithKey(0, 0)]],
+            &[taken_over(true), after(1, 0), after(2, 1)],
+        )
+        .collected()
+        .interrupted(2),
+        case(
+            "key: spawns of rivals",
+            &[&[SpawnWithKey(1, 1), Write(A, 1)], &[Write(B, 1)]],
+            &[rivals(0), spawned()],
+        )
+        .interrupted(2),
     ]
 }
 

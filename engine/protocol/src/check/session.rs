@@ -1,6 +1,8 @@
 //! The sessions of the exhaustive tests: they run the functions of a program, as the sessions of an engine
 //! do.
 
+mod sleep;
+
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -17,7 +19,7 @@ use crate::attempt::{BeginTransaction, Callee};
 use crate::batch::Batching;
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::finish::Finish;
-use crate::payload::Seed;
+use crate::payload::{GivenUp, Seed};
 use crate::root::{self, Reload, Request, Start, Started};
 use crate::side_effect::SideEffect;
 use crate::transaction::Commit;
@@ -122,6 +124,8 @@ enum Next {
     End,
     /// The session makes another attempt.
     AttemptAgain,
+    /// The root is suspended. The session wakes it, and makes another attempt.
+    Wake,
     /// The log no longer has what the attempt needs. The field is the attempt's run, if it had one yet.
     Reload(Option<RunId>),
 }
@@ -143,6 +147,7 @@ pub(crate) async fn root_session(
         match session.attempt(cursor).await {
             Next::End => return,
             Next::AttemptAgain => {}
+            Next::Wake => cursor = session.wake().await,
             Next::Reload(run) => match session.reload(run).await {
                 Some(tail) => cursor = tail,
                 None => return,
@@ -251,6 +256,7 @@ impl RootSession<'_> {
     fn stopped(&self, run: Option<RunId>, stop: Stopped) -> Next {
         match stop {
             Stop::RunLost => Next::AttemptAgain,
+            Stop::Asleep => Next::Wake,
             Stop::Ended(ended) => self.replied(&ended, None),
             Stop::KeyReused if self.scenario.roots[self.index].inputs.len() > 1 => Next::End,
             Stop::RootGone | Stop::SnapshotTooOld if self.scenario.collects => Next::Reload(run),
@@ -258,7 +264,6 @@ impl RootSession<'_> {
             | Stop::RootGone
             | Stop::SnapshotTooOld
             | Stop::Cancelled
-            | Stop::Asleep
             | Stop::Fault(_)
             | Stop::Refused(_)
             | Stop::Ops(_) => {
@@ -391,6 +396,7 @@ impl Session<'_> {
     }
 
     async fn run_operations(&mut self, attempt: &mut Attempt<Mock>) -> Result<(), Stopped> {
+        self.go_on_after_wake(attempt).await?;
         let ops = self.scenario.functions[usize::from(self.function)].clone();
         for (index, op) in ops.into_iter().enumerate() {
             let index = u8::try_from(index).expect("programs are short");
@@ -439,23 +445,14 @@ impl Session<'_> {
             }
             Op::CallFirstOf(one, other) => self.first_of(attempt, at, one, other).await,
             Op::Detach(function) => {
-                let request = Request {
-                    function: name_of(function),
-                    version: [0; 32],
-                    input: Input {
-                        value: TestValue::small(&self.seen.to_le_bytes()),
-                        fingerprint: 0,
-                    },
-                    mode: self.scenario.mode,
-                    keyed: false,
-                    read_only: false,
-                    trace: None,
-                    launch: Default::default(),
-                    provenance: Default::default(),
-                    lineage: Default::default(),
-                };
-                attempt.call_detached(request).await.map(drop)
+                attempt.call_detached(self.request_for(function, self.seen)).await.map(drop)
             }
+            Op::SpawnWithKey(function, root) => {
+                attempt.spawn_with_key(root_id(root), self.request_for(function, 0), 0).await
+            }
+            Op::Suspend(function) => self.suspend(attempt, function).await,
+            Op::NextRound(function) => self.next_round(attempt, function).await,
+            Op::LimitedEffect => self.limited_effect(attempt, at).await,
             Op::Transaction(body) => self.transaction(attempt, at, body).await,
             Op::SideEffect => self.side_effect(attempt, at).await,
             Op::Random => {
@@ -469,6 +466,22 @@ impl Session<'_> {
                 self.note_read(at, NO_OBJECT, u32::try_from(time_ns / 1000).unwrap_or(u32::MAX));
                 Ok(())
             }
+        }
+    }
+
+    /// The request for a root that this function starts.
+    fn request_for(&self, function: u8, input: u32) -> Request<TestValue> {
+        Request {
+            function: name_of(function),
+            version: [0; 32],
+            input: Input { value: TestValue::small(&input.to_le_bytes()), fingerprint: 0 },
+            mode: self.scenario.mode,
+            keyed: false,
+            read_only: false,
+            trace: None,
+            launch: Default::default(),
+            provenance: Default::default(),
+            lineage: Default::default(),
         }
     }
 
@@ -554,13 +567,39 @@ impl Session<'_> {
                 attempt.record_side_effect(Some(&[at]), value).await?.expect("no program gives up")
             }
             SideEffect::GivenUp(_) | SideEffect::Tried { .. } => {
-                unreachable!("no program has limits")
+                unreachable!("this side effect has no limits")
             }
         };
 
         let value = u32::from(value.bytes[0]) << 8 | u32::from(value.bytes[1]);
         self.seen = value;
         self.note_read(at, NO_OBJECT, value);
+        Ok(())
+    }
+
+    async fn limited_effect(&mut self, attempt: &mut Attempt<Mock>, at: u8) -> Result<(), Stopped> {
+        let why = GivenUp { is_cancelled: false, error: String::new() };
+        let (mut found, mut was_tried) = (attempt.begin_side_effect(None).await?, false);
+        let has_result = loop {
+            found = match found {
+                SideEffect::Recorded(_) => break true,
+                SideEffect::GivenUp(_) => break false,
+                SideEffect::Tried { is_own: true, .. } => {
+                    break attempt.record_side_effect(None, TestValue::small(&[])).await?.is_ok();
+                }
+                SideEffect::Tried { .. } => {
+                    was_tried = true;
+                    attempt.begin_side_effect(None).await?
+                }
+                SideEffect::Run if was_tried => {
+                    attempt.give_up_side_effect(None, why.clone()).await?
+                }
+                SideEffect::Run => attempt.try_side_effect(None, 0).await?,
+            };
+        };
+
+        self.seen = u32::from(has_result);
+        self.note_read(at, NO_OBJECT, self.seen);
         Ok(())
     }
 

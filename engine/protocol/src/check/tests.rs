@@ -124,6 +124,16 @@ fn keys_side_effects_first_of_detached_calls_and_cancels_hold_in_every_interleav
 }
 
 #[test]
+fn long_journals_and_rounds_hold_in_every_interleaving() {
+    all_hold("long:");
+}
+
+#[test]
+fn a_key_names_one_call_in_every_interleaving_of_spawns_and_requests() {
+    all_hold("key:");
+}
+
+#[test]
 fn a_takeover_in_the_right_order_leaves_no_root_behind() {
     let explored = takeover::explore(None);
     assert_eq!(explored.violation, None, "after {} states", explored.states);

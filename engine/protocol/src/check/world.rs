@@ -193,7 +193,8 @@ impl World {
                 let winner = self.last(tag, SeqNum::MAX).filter(|last| last.seq > after)?;
                 Some(AppendOutcome::Conflict { condition: index, winner: Some(winner) })
             }
-            Condition::NotBefore { .. } => unreachable!("no program waits"),
+            // No program waits for a time that has yet to come.
+            Condition::NotBefore { .. } => None,
         }
     }
 

@@ -16,9 +16,14 @@
 //! - J5. Beside its entries, a journal keeps the secrets that the function has read, sealed as they are in
 //!   their table. A replay gets one of them only if it was removed since, and only where it had read it.
 //! - J6. It also keeps the tries of the side effect at which the function stands, and their last error.
+//! - J7. If a function fails while its root is cancelled, the root is suspended with a last entry that
+//!   *stops* the function. It has the number of its undo calls. Every later attempt ends there, and makes
+//!   just these calls, whether it fails again or not. The journals are whole, so no attempt has done anything
+//!   beyond that place. A function is not stopped where it may have sent a side effect: it is told there.
 
 mod kept;
 mod recorder;
+mod room;
 #[cfg(test)]
 mod tests;
 
@@ -31,6 +36,7 @@ use halfmoon_wire::{DecodeError, Reader, Writer};
 
 pub(crate) use kept::{CallResult, Journals, Pin, Slot};
 pub(crate) use recorder::{Recorder, Replay};
+pub(crate) use room::{Room, TakenRoom};
 
 /// The room with which a journal begins. It is enough for most functions.
 const JOURNAL_FIRST_BYTES: usize = 512;
@@ -51,6 +57,8 @@ pub(crate) enum Kind {
     Fence,
     Wait,
     Cancel,
+    /// The place at which a cancel stops the function (J7).
+    Stop,
 }
 
 /// An operation, as far as a journal tells it from others.
@@ -89,7 +97,7 @@ struct Journal {
 }
 
 impl Kind {
-    const ALL: [Self; 12] = [
+    const ALL: [Self; 13] = [
         Self::Read,
         Self::Now,
         Self::Write,
@@ -102,6 +110,7 @@ impl Kind {
         Self::Fence,
         Self::Wait,
         Self::Cancel,
+        Self::Stop,
     ];
 
     /// The kind in words, for errors.
@@ -119,6 +128,7 @@ impl Kind {
             Self::Fence => "a fence",
             Self::Wait => "a wait",
             Self::Cancel => "a request to cancel a child",
+            Self::Stop => "the end of a cancelled function",
         }
     }
 
@@ -161,6 +171,8 @@ impl Asked {
             Operation::Random
             | Operation::Secret { .. }
             | Operation::LimitNext(_)
+            | Operation::KeyNextSpawn { .. }
+            | Operation::Ending { .. }
             | Operation::Shield => return None,
         };
         Some(Self { kind, names })
@@ -209,6 +221,12 @@ impl Journal {
             self.bytes.truncate(before);
             self.is_cut = true;
         }
+    }
+
+    /// Adds the entry that stops the function, with the number of its undo calls (J7).
+    fn push_stop(&mut self, undos: u32) {
+        let stop = Asked { kind: Kind::Stop, names: undos.into() };
+        self.push(stop, Some(Recorded::Done), usize::MAX);
     }
 
     /// Parses the entries of a whole journal.

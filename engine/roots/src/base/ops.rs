@@ -43,6 +43,8 @@ use posted::Sent;
 use reservation::EngineReservationIo;
 use room::received;
 
+/// How many positions of a tag are copied from the index at once. A loop may have millions.
+const POSITIONS_AT_ONCE: usize = 64;
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
 const OPERATION_WITHIN_NS: u64 = 10_000_000_000;
 /// A *put* is a write of a cell. This is the most objects of one tree that may have an unacknowledged put. At
@@ -170,7 +172,7 @@ impl EngineOps {
         let log = &self.base.log;
         // The index may know records of the root that are trimmed. The node that answers must have folded
         // these, too.
-        let last = log.tag_positions(tag::step(root)).last().copied();
+        let last = log.last_tag_positions(tag::step(root), SeqNum::MAX, 1).pop();
         let last_trimmed = last.filter(|last| *last <= log.start()).unwrap_or(SeqNum::ZERO);
         let min_folded = log.index_start().max(last_trimmed);
 
@@ -339,16 +341,33 @@ impl Ops for EngineOps {
         Box::pin(self.submit(append, Log::append))
     }
 
-    async fn stream(&self, tag: Tag) -> Result<Vec<StreamRecord>, OpsError> {
-        let mut stream = Vec::new();
-        for seq in self.steps(tag) {
+    async fn stream_since(
+        &self,
+        tag: Tag,
+        is_first: fn(&StreamRecord) -> bool,
+    ) -> Result<Vec<StreamRecord>, OpsError> {
+        // As in `steps`, a tag whose records are all trimmed has none.
+        let (log, mut stream) = (&self.base.log, Vec::new());
+        let mut ahead = match log.tag_len(tag) {
+            0 => return Ok(stream),
+            _ => log.last_tag_positions(tag, SeqNum::MAX, POSITIONS_AT_ONCE),
+        };
+
+        while let Some(seq) = ahead.pop() {
             match self.load(seq, tag).await {
                 Ok(found) => stream.push(found),
                 // This record is trimmed, and so are those before it.
-                Err(error) if error.is_trimmed() => stream.clear(),
+                Err(error) if error.is_trimmed() => break,
                 Err(error) => return Err(error),
             }
+            if stream.last().is_some_and(is_first) {
+                break;
+            }
+            if ahead.is_empty() {
+                ahead = log.last_tag_positions(tag, seq.prev(), POSITIONS_AT_ONCE);
+            }
         }
+        stream.reverse();
         Ok(stream)
     }
 
@@ -471,13 +490,13 @@ impl Ops for EngineOps {
 
     fn kept_root(&self, root: InstanceId) -> KeptResult {
         let own = self.ask_for_kept(root);
-        if self.tree.other_ids.borrow().is_empty() {
+        if !self.tree.known_ids.borrow().contains(&root) {
             return own;
         }
 
         // All questions are on their way before the first answer is awaited.
         let mut others = Vec::new();
-        for id in self.tree.other_ids.borrow().iter() {
+        for id in self.tree.known_ids.borrow().iter().filter(|id| **id != root) {
             others.push(self.ask_for_kept(*id));
         }
         KeptResult::new(&self.base, &self.tree, async move {

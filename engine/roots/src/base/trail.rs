@@ -3,20 +3,33 @@
 //!
 //! Each instance numbers its steps in the same way in every attempt, on every engine. So the trails of
 //! several engines can be merged, and a step that was replayed is shown once.
+//!
+//! The trail of a root that waits or fails outlasts its engine: it goes into records that are appended anyway
+//! (module `kept`).
+
+mod kept;
+
+use std::cell::OnceCell;
 
 use halfmoon_api::history::StepKind;
+use halfmoon_channel::ErrorKind;
 use halfmoon_host::value::Value;
+use halfmoon_protocol::Attempt;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::{Provenance, Seed};
-use halfmoon_protocol::root::Identity;
+use halfmoon_registry::Function;
+use halfmoon_registry::manifest::Version;
 use smallvec::SmallVec;
 
-use crate::base::Ended;
+use crate::base::ops::EngineOps;
+use crate::base::{Base, Ended};
 
 /// The most steps in a trail. A longer one has the first half of them, and the latest.
 pub(crate) const STEPS_MAX: usize = 256;
 /// The most bytes that a step says of its subject.
 const DETAIL_MAX_BYTES: usize = 160;
+/// The most bytes that it keeps of its result or its error.
+const OUTCOME_MAX_BYTES: usize = 256;
 /// The most bytes of an input that are shown.
 pub(crate) const INPUT_SHOWN_MAX_BYTES: usize = 16 * 1024;
 
@@ -33,6 +46,18 @@ pub(crate) struct Trail {
     count: usize,
     /// The number of the first step of the root's own function that was not noted yet.
     pub(crate) next_of_root: u32,
+    /// How often the root's function had begun anew. A trail has only one round.
+    pub(crate) round: u64,
+    /// The version that the root has run last.
+    pub(crate) version: Option<Version>,
+    /// Whether the function has asked to have its trail kept.
+    is_asked_for: bool,
+    /// Whether the root has been suspended, or an attempt has failed.
+    is_eventful: bool,
+    /// Whether the results of reads are noted, too.
+    pub(crate) has_reads: bool,
+    /// When the executor's clock was at 0, in ns since 1970. It is fixed once it is needed.
+    zero_ns: OnceCell<u64>,
 }
 
 /// What a root was asked, and by whom.
@@ -49,13 +74,23 @@ pub(crate) struct Requested {
 pub(crate) struct Step {
     pub(crate) kind: StepKind,
     pub(crate) detail: Detail,
-    /// The time of the executor's clock, in ns.
+    /// The time of the executor's clock, in ns. It wraps around for a step from before that clock began.
     pub(crate) at_ns: u64,
     pub(crate) depth: u32,
     /// The place of the step's instance in its tree.
     pub(crate) instance: u64,
     /// The number of the step in its instance. A failure has that of its attempt, and an end has 0.
     pub(crate) number: u32,
+    /// The time until the step had its answer, in ns.
+    pub(crate) took_ns: Option<u64>,
+    pub(crate) outcome: Option<Box<Outcome>>,
+}
+
+/// What has come of a step.
+pub(crate) struct Outcome {
+    /// The result, or the error.
+    pub(crate) text: Detail,
+    pub(crate) is_error: bool,
 }
 
 /// The beginning of a text, which need not be UTF-8.
@@ -68,14 +103,52 @@ pub(crate) struct Detail {
 
 impl Trail {
     /// Notes that an attempt of the root begins.
-    pub(crate) fn begin_attempt(&mut self, identity: &Identity, input: &Value) {
-        match &mut self.request {
-            Some(request) => request.seed = identity.seed,
-            None => {
-                let provenance = identity.provenance.clone();
-                self.request = Some(Requested::new(identity.seed, provenance, input));
-            }
+    pub(crate) fn begin_attempt(&mut self, base: &Base, attempt: &Attempt<EngineOps>) {
+        let identity = attempt.identity();
+        if let Some(request) = &mut self.request {
+            request.seed = identity.seed;
+            return;
         }
+
+        if !attempt.carried().trail.is_empty() {
+            *self = Self::from_kept(base, &attempt.carried().trail);
+        }
+        self.round = identity.lineage.round;
+        self.request =
+            Some(Requested::new(identity.seed, identity.provenance.clone(), attempt.input()));
+    }
+
+    /// Notes which function the attempt with this number runs. Few calls fail, so the first attempt of a
+    /// short one copies nothing that it reads.
+    pub(crate) fn note_function(&mut self, function: &Function, attempt: u32) {
+        (self.version, self.is_asked_for) = (Some(function.version), function.spec.history);
+        self.has_reads = self.is_asked_for || function.spec.waits || attempt > 1;
+    }
+
+    /// Whether the function has asked to have its trail kept.
+    pub(crate) const fn is_asked_for(&self) -> bool {
+        self.is_asked_for
+    }
+
+    /// Whether the root has been suspended, or an attempt has failed.
+    pub(crate) const fn is_eventful(&self) -> bool {
+        self.is_eventful
+    }
+
+    /// The time of a step, in ns since 1970.
+    pub(crate) fn unix_ns(&self, base: &Base, at_ns: u64) -> u64 {
+        self.zero_ns
+            .get_or_init(|| (base.clock_ns)().saturating_sub(base.now_ns()))
+            .wrapping_add(at_ns)
+    }
+
+    /// The latest step with this number in an instance, unless it was cut out.
+    pub(crate) fn find(&mut self, instance: u64, number: u32) -> Option<&mut Step> {
+        let is_it = |step: &&mut Step| {
+            (step.instance, step.number) == (instance, number)
+                && !matches!(step.kind, StepKind::Failure | StepKind::End)
+        };
+        self.steps.iter_mut().rev().find(is_it)
     }
 
     pub(crate) fn push(&mut self, step: Step) {
@@ -89,7 +162,8 @@ impl Trail {
     /// Notes that an attempt of the root has failed.
     pub(crate) fn note_failure(&mut self, attempt: u32, why: &str, at_ns: u64) {
         let (kind, detail) = (StepKind::Failure, Detail::of(&[why.as_bytes()]));
-        self.push(Step { kind, detail, at_ns, depth: 0, instance: ROOT, number: attempt });
+        self.push(Step { number: attempt, ..Step::of_root(kind, detail, at_ns) });
+        self.is_eventful = true;
     }
 
     /// Notes how the root has ended.
@@ -100,7 +174,12 @@ impl Trail {
             Ended::InDoubt(error) => Detail::of(&[b"in doubt: ", error.as_bytes()]),
             Ended::Cancelled => Detail::of(&[b"cancelled"]),
         };
-        self.push(Step { kind: StepKind::End, detail, at_ns, depth: 0, instance: ROOT, number: 0 });
+        let outcome = match ended {
+            Ended::Returned(result) if self.has_reads => Outcome::result(result),
+            Ended::Failed(error) | Ended::InDoubt(error) => Outcome::error(error.as_bytes()),
+            Ended::Returned(_) | Ended::Cancelled => None,
+        };
+        self.push(Step { outcome, ..Step::of_root(StepKind::End, detail, at_ns) });
     }
 
     /// The steps, the oldest first.
@@ -129,8 +208,42 @@ impl Trail {
             self.request.as_ref().map_or(0, |Requested { provenance, input, .. }| {
                 provenance.key.len() + provenance.caller.len() + input.len()
             });
-        let of_details: usize = self.steps.iter().map(|step| step.detail.bytes.capacity()).sum();
+        let of_outcome = |outcome: &Outcome| size_of::<Outcome>() + outcome.text.bytes.capacity();
+        let of_step = |step: &Step| {
+            step.detail.bytes.capacity() + step.outcome.as_deref().map_or(0, of_outcome)
+        };
+        let of_details: usize = self.steps.iter().map(of_step).sum();
         of_request + of_details + self.steps.capacity() * size_of::<Step>()
+    }
+}
+
+impl Step {
+    /// A step of the root's own function, with the number 0 and without an answer.
+    pub(crate) const fn of_root(kind: StepKind, detail: Detail, at_ns: u64) -> Self {
+        Self {
+            kind,
+            detail,
+            at_ns,
+            depth: 0,
+            instance: ROOT,
+            number: 0,
+            took_ns: None,
+            outcome: None,
+        }
+    }
+}
+
+impl Outcome {
+    /// The beginning of a result, unless it is empty.
+    pub(crate) fn result(bytes: &[u8]) -> Option<Box<Self>> {
+        let text = Detail::cut(bytes, OUTCOME_MAX_BYTES);
+        (!bytes.is_empty()).then(|| Box::new(Self { text, is_error: false }))
+    }
+
+    /// The beginning of an error, without the mark of its kind.
+    pub(crate) fn error(marked: &[u8]) -> Option<Box<Self>> {
+        let text = Detail::cut(ErrorKind::split(marked).0, OUTCOME_MAX_BYTES);
+        Some(Box::new(Self { text, is_error: true }))
     }
 }
 
@@ -148,6 +261,11 @@ impl Detail {
         let mut detail = Self::default();
         detail.add(parts);
         detail
+    }
+
+    /// The first `max_bytes` of a text.
+    fn cut(text: &[u8], max_bytes: usize) -> Self {
+        Self { bytes: text[..text.len().min(max_bytes)].into(), is_cut: text.len() > max_bytes }
     }
 
     pub(crate) fn add(&mut self, parts: &[&[u8]]) {

@@ -16,7 +16,7 @@ use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::base::blame::Blame;
 use crate::base::flights::Flights;
-use crate::base::journal::Journals;
+use crate::base::journal::{Journals, TakenRoom};
 use crate::base::ops::Pending;
 use crate::base::trail::Trail;
 
@@ -31,8 +31,9 @@ pub(crate) struct Tree {
     /// Whether the tree may have effects that are not in the log: a write to a cell, a side effect, or the
     /// start of a detached root.
     has_unlogged_effects: Cell<bool>,
-    /// Other ids under which the state store may have the result of the call with the root's key.
-    pub(crate) other_ids: RefCell<Vec<InstanceId>>,
+    /// The ids under which the state store may have the result of the call with the root's key. One of them
+    /// is the root's own.
+    pub(crate) known_ids: RefCell<Vec<InstanceId>>,
     /// The bytes of large results that wait in memory until their callers join them.
     pub(crate) result_bytes: Cell<usize>,
     /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
@@ -63,6 +64,8 @@ pub(crate) struct Tree {
     pub(crate) has_lost_batch: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
+    /// Set if the root was woken with long journals.
+    pub(crate) room: RefCell<Option<TakenRoom>>,
     /// What the functions have done, for people.
     pub(crate) trail: RefCell<Trail>,
     waits: Rc<Waits>,

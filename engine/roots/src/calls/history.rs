@@ -1,14 +1,16 @@
 //! The history of a root, for people. The log or the state store has its request. Its steps are in the
-//! trails (module `trail`) of the engines that have run it.
+//! trails (module `trail`) of the engines that have run it, and in its last Suspend or its Finish.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_api::history::{History, Step, StepKind};
 use halfmoon_api::invocations::Output;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::recent::Recent;
+use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Stop, root};
+use halfmoon_registry::manifest::Version;
 use halfmoon_wire::InstanceId;
 use serde::{Deserialize, Serialize};
 
@@ -41,7 +43,7 @@ struct LeftRoot {
 pub struct Known {
     /// The root that stands for the invocation.
     pub id: String,
-    /// The request, if the log or the state store has it. It has no steps.
+    /// The request, if the log or the state store has it, and the steps that they have.
     request: Option<Part>,
     parts: Vec<Part>,
     has_ended: bool,
@@ -51,6 +53,9 @@ pub struct Known {
 struct Part {
     /// Tells the root from earlier ones with the same idempotency key.
     call: u64,
+    /// How often the function had begun anew. Only the latest round is shown.
+    #[serde(default)]
+    round: u64,
     request: History,
     /// Each step, with the place of its instance and its number.
     steps: Vec<(u64, u32, Step)>,
@@ -108,7 +113,7 @@ pub(crate) async fn find(calls: &Rc<Calls>, id: InstanceId) -> Result<Known, Str
         return Err(why);
     }
 
-    let request = match durable_request(&calls.base, id).await {
+    let request = match durable_part(&calls.base, id).await {
         // The root was trimmed a moment ago.
         Err(Stop::SnapshotTooOld | Stop::RootGone) => None,
         request => request.map_err(|stop| stop.to_string())?,
@@ -144,38 +149,33 @@ pub(crate) fn here(calls: &Calls, id: InstanceId) -> Known {
     Known { id: id.to_string(), parts: merged, ..Known::default() }
 }
 
-async fn durable_request(base: &Rc<Base>, id: InstanceId) -> Result<Option<Part>, Halt> {
+async fn durable_part(base: &Rc<Base>, id: InstanceId) -> Result<Option<Part>, Halt> {
     let look = Look::new(base);
-    let init = if let Some(asleep) = look.find(id).await? {
-        asleep.image.init
+    let (init, kept) = if let Some(asleep) = look.find(id).await? {
+        (asleep.image.init, asleep.image.carried.trail)
     } else if let Some(beginning) = root::beginning(&look.ops, id).await? {
-        beginning.init
+        let kept = root::find_trail(&look.ops, id).await?;
+        (beginning.init, kept.map(|kept| kept.to_vec()).unwrap_or_default())
     } else if let Some(image) = sleepers::find_failure(base, id).await? {
-        image.init
+        (image.init, image.carried.trail)
     } else {
         return Ok(None);
     };
 
     let input = root::input(&look.ops, &init).await?;
-    let requested = Requested::new(init.seed, init.provenance, &input);
-    Ok(Some(Part::new(&init.function, &requested)))
+    let mut part = Part::new(&init.function, &Requested::new(init.seed, init.provenance, &input));
+    (part.round, part.request.version) =
+        (init.lineage.round, Some(Version(init.version).to_string()));
+    if !kept.is_empty() {
+        part.take_steps(base, &Trail::from_kept(base, &kept));
+    }
+    Ok(Some(part))
 }
 
 fn part_of(base: &Base, function: &str, trail: &Trail, began_ns: u64) -> Option<Part> {
-    let zero_ns = (base.clock_ns)().saturating_sub(base.now_ns());
-    let unix_ms = |at_ns| (zero_ns + at_ns) / 1_000_000;
-
     let mut part = Part::new(function, trail.request.as_ref()?);
-    part.request.started_at_ms.get_or_insert(unix_ms(began_ns));
-    part.is_cut = trail.is_cut();
-    for step in trail.steps() {
-        let (kind, detail, at_ms) = (step.kind.clone(), step.detail.to_text(), unix_ms(step.at_ns));
-        part.steps.push((
-            step.instance,
-            step.number,
-            Step { kind, detail, at_ms, depth: step.depth },
-        ));
-    }
+    part.request.started_at_ms.get_or_insert(trail.unix_ns(base, began_ns) / 1_000_000);
+    part.take_steps(base, trail);
     Some(part)
 }
 
@@ -203,21 +203,64 @@ impl Part {
             Output::Bytes(bytes) => request.input_bytes = Some(bytes),
         }
         let call = seed.map_or(0, |seed| fingerprint(&seed.secret.to_le_bytes()) as u64);
-        Self { call, request, steps: Vec::new(), is_cut: false }
+        Self { call, round: 0, request, steps: Vec::new(), is_cut: false }
     }
 
+    fn take_steps(&mut self, base: &Base, trail: &Trail) {
+        (self.round, self.is_cut) = (trail.round, trail.is_cut());
+        self.request.version =
+            trail.version.map(|version| version.to_string()).or(self.request.version.take());
+        for step in trail.steps() {
+            let outcome = step.outcome.as_deref();
+            let text_if =
+                |is_error| outcome.filter(|it| it.is_error == is_error).map(|it| it.text.to_text());
+            let shown = Step {
+                kind: step.kind.clone(),
+                detail: step.detail.to_text(),
+                at_ms: trail.unix_ns(base, step.at_ns) / 1_000_000,
+                depth: step.depth,
+                took_ms: step.took_ns.map(|ns| ns / 1_000_000),
+                result: text_if(false),
+                error: text_if(true),
+            };
+            self.steps.push((step.instance, step.number, shown));
+        }
+    }
+
+    /// Adds another part of the same call. The part with the later step knows the version.
     fn absorb(&mut self, other: Self) {
+        let latest =
+            |part: &Self| (part.round, part.steps.iter().map(|(.., step)| step.at_ms).max());
+        if latest(&other) >= latest(self) && other.request.version.is_some() {
+            self.request.version = other.request.version;
+        }
+        if other.round > self.round {
+            (self.round, self.steps, self.is_cut) = (other.round, Vec::new(), false);
+        } else if other.round < self.round {
+            return;
+        }
         self.steps.extend(other.steps);
         self.is_cut |= other.is_cut;
     }
 
-    /// Sorts the steps by time, keeps the first of each, and cuts them if they are too many.
+    /// Sorts the steps by time, keeps the first of each with its answer, and cuts them if they are too many.
     fn tidy(&mut self) {
         self.steps.sort_by_key(|(_, _, step)| step.at_ms);
-        let mut seen = BTreeSet::new();
-        self.steps.retain(|(instance, number, step)| {
-            step.kind == StepKind::Failure || seen.insert((*instance, *number, step.kind.clone()))
-        });
+        let mut places = BTreeMap::new();
+        for (instance, number, step) in std::mem::take(&mut self.steps) {
+            // Attempts are counted anew after a wait, so only its time tells a failure from others.
+            let time = (step.kind == StepKind::Failure).then_some(step.at_ms);
+            let place = *places
+                .entry((instance, number, step.kind.clone(), time))
+                .or_insert(self.steps.len());
+            match self.steps.get_mut(place) {
+                None => self.steps.push((instance, number, step)),
+                Some((.., first)) if first.took_ms.is_none() => {
+                    *first = Step { at_ms: first.at_ms, ..step }
+                }
+                Some(_) => {}
+            }
+        }
 
         if self.steps.len() > STEPS_SHOWN_MAX {
             self.steps.drain(STEPS_SHOWN_MAX / 2..self.steps.len() - STEPS_SHOWN_MAX / 2);
@@ -275,7 +318,7 @@ impl Known {
     #[must_use]
     pub fn into_history(self) -> Option<History> {
         let latest = || self.parts.iter().max_by_key(|part| part.request.started_at_ms).cloned();
-        let mut all = Part { steps: Vec::new(), ..self.request.or_else(latest)? };
+        let mut all = self.request.or_else(latest)?;
         let call = all.call;
         self.parts.into_iter().filter(|part| part.call == call).for_each(|part| all.absorb(part));
         all.tidy();

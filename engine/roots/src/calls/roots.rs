@@ -4,6 +4,7 @@
 mod attempts;
 mod dismiss;
 mod ended;
+mod journals;
 mod keep;
 pub(crate) mod life;
 mod moves;

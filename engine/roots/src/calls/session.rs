@@ -31,7 +31,7 @@ use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
 use halfmoon_registry::Function;
-use halfmoon_wire::{FunctionName, InstanceId, Tag};
+use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 use crate::base::Base;
 use crate::base::flights::InFlight;
@@ -151,6 +151,8 @@ struct Session {
     flight: Option<InFlight>,
     /// The limits that the function has set for its next operation.
     next_limits: StepLimits,
+    /// The idempotency key that it has set for its next operation.
+    next_key: Option<Vec<u8>>,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// Whether a batch would be open if all tables were under `halfmoon-read`.
@@ -161,7 +163,6 @@ struct Session {
     checkpoint_wanted_ns: u64,
     /// Whether the function has asked for more than secrets and the time.
     has_operated: bool,
-    steps: Steps,
     /// Whether the function only repeats what it did before its root was suspended.
     is_replaying: bool,
 }
@@ -249,12 +250,12 @@ async fn run_on_worker(
     let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
 
     let recorder = slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
-    let steps = Steps::new(tree, &calls.base.executor, place, plan.callers.len());
+    let steps = Steps::new(tree, &calls.base.executor, place, &plan);
     let session = Session {
         calls: Rc::clone(calls),
         tree: Rc::clone(tree),
         plan,
-        worker: RecordedWorker::new(worker, recorder),
+        worker: RecordedWorker::new(worker, recorder, steps),
         attempt,
         callees: BTreeMap::new(),
         handles: Handles::default(),
@@ -262,12 +263,12 @@ async fn run_on_worker(
         begun_effect: None,
         flight: None,
         next_limits: StepLimits::NONE,
+        next_key: None,
         last_written: None,
         would_batch: false,
         tables_read: crate::base::meter::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
         has_operated: false,
-        steps,
         is_replaying: false,
     };
     let mut driven = std::pin::pin!(session.drive(limit_ms));
@@ -299,7 +300,7 @@ async fn acquire(
     }
 
     // A flight and its replay count once for `concurrency`.
-    request.recursive |= tree.flights.is_left(place);
+    request.recursive |= tree.flights.is_left(place) && !broken!(FlightTakesPlace);
     let mut acquiring = Rc::clone(&base.host).acquire(request);
     let until_ns = base.now_ns() + FLIGHTS_WAIT_NS;
     if let Ok(acquired) = base.executor.timeout_at(until_ns, &mut acquiring).await {
@@ -394,12 +395,19 @@ impl Session {
                 self.flight = None;
             }
             match message {
-                Message::Ask(id, operation @ (Operation::LimitNext(_) | Operation::Shield)) => {
-                    self.take_notice(id, &operation)?;
+                Message::Ask(
+                    id,
+                    operation @ (Operation::LimitNext(_)
+                    | Operation::KeyNextSpawn { .. }
+                    | Operation::Shield),
+                ) => {
+                    self.take_notice(id, operation)?;
                 }
                 Message::Ask(id, operation) => {
-                    self.has_operated |=
-                        !matches!(operation, Operation::Secret { .. } | Operation::Now);
+                    self.has_operated |= !matches!(
+                        operation,
+                        Operation::Secret { .. } | Operation::Now | Operation::Ending { .. }
+                    );
                     self.tree.may_have_changed.update(|may| may || changes_something(&operation));
                     self.want_checkpoint_if_due();
                     let (kind, own_steps) = (Work::of(&operation), self.attempt.own_steps());
@@ -414,10 +422,12 @@ impl Session {
 
     /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
     fn note_answered(&mut self, kind: Work, own_steps: u32) {
-        self.next_limits = StepLimits::NONE;
+        (self.next_limits, self.next_key) = (StepLimits::NONE, None);
         self.note_reached();
         self.note_if_told();
-        if kind == Work::Progress && self.attempt.own_steps() > own_steps {
+        if (kind == Work::Progress || broken!(ReadIsProgress))
+            && self.attempt.own_steps() > own_steps
+        {
             self.plan.watch.note_progress();
         }
         if kind == Work::Effect && self.begun_effect.is_none() && self.tree.flights.are_any_left() {
@@ -469,7 +479,7 @@ impl Session {
             sent = Box::pin(self.admit(&operation)).await;
         }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
-        self.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
+        self.worker.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
         let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
             replayed => replayed.map(drop),
@@ -529,7 +539,7 @@ impl Session {
             Box::pin(self.check_declined(&result)).await?;
         }
         if !self.is_root() {
-            self.steps.note_end_of_callee(&self.plan.function.name, result.is_err());
+            self.worker.steps.note_end_of_callee(&self.plan.function.name, &result);
         }
 
         // The function ends only when all of its calls have ended, including those that it did not join.
@@ -626,6 +636,8 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::NoTransaction
         | Refused::LoggedTable
         | Refused::CannotWait
+        | Refused::KeyReused
+        | Refused::KeyUnlogged
         | Refused::ReservedValue
         | Refused::CallsOutstanding => Refusal::NotAllowed,
         Refused::NotTransactional => Refusal::NotTransactional,

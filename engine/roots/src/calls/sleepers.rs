@@ -22,6 +22,7 @@ use halfmoon_host::sync::Notify;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::wait::{self, Failures};
 use halfmoon_wire::{InstanceId, RecordRef};
@@ -103,7 +104,7 @@ impl Sleepers {
     }
 }
 
-/// What this engine adds to the image of an attempt's root, except for the journals.
+/// What this engine adds to the image of an attempt's root, without journals and trail.
 pub(crate) fn suspension(
     base: &Base,
     attempt: &Attempt<EngineOps>,
@@ -114,5 +115,14 @@ pub(crate) fn suspension(
     let own = registry.deployment_of(&identity.function, Version(identity.version));
     let seen = attempt.deployments().filter_map(|position| registry.deployment_at(position));
     let needs = own.into_iter().chain(seen).collect();
-    Suspension { engine: base.me.engine, needs, journals: Vec::new(), failures }
+    let (engine, piece_bytes) =
+        (base.me.engine, if base.has_lineages() { base.piece_bytes } else { PIECE_BYTES });
+    Suspension {
+        engine,
+        needs,
+        journals: Some(Vec::new()),
+        piece_bytes,
+        trail: Vec::new(),
+        failures,
+    }
 }

@@ -399,6 +399,7 @@ fn the_end_of_a_call_whose_key_has_expired_answers_no_later_call() {
     let id = InstanceId(u128::MAX);
     let (status, point) = (Status::Returned, Point { cursor: SeqNum(1), counter: 0 });
     let body = Body::Finish {
+        trail: None,
         status,
         result: Stored::Inline(b"earlier".to_vec()),
         point,

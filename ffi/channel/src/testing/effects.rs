@@ -27,14 +27,20 @@ impl Effect {
 }
 
 impl FakeEngine {
-    /// Lets a side effect begin, unless it has reached a limit.
+    /// Lets a side effect begin, unless it has reached a limit, or has limits and is cancelled.
     pub(super) fn begin_effect(
-        &self,
+        &mut self,
         attempt: &mut Attempt<'_>,
         name: Option<&[u8]>,
     ) -> OwnedOutcome {
         let (limits, now_ns) = (attempt.next_limits.or(attempt.inherited_limits), self.now_ns());
         let effect = &mut attempt.journal.effect;
+        let was_told = attempt.cancelled_with.and_then(|root| self.cancelled.get_mut(&root));
+        if let Some(was_told @ false) = was_told.filter(|_| limits != StepLimits::NONE) {
+            *was_told = true;
+            let error = tries::cancelled(std::mem::take(effect).tries.count > 0);
+            return OwnedOutcome::Refused(Refusal::Cancelled, error);
+        }
         if now_ns >= limits.end_ns(effect.tries) {
             let error = tries::given_up(name, std::mem::take(effect).error.as_deref());
             return OwnedOutcome::Refused(Refusal::NotAllowed, error);

@@ -1,8 +1,8 @@
 //! Carries out the operations of functions, on the objects in memory.
 
-use halfmoon_wire::scan;
+use halfmoon_wire::{Refused, scan};
 
-use super::refusals::own_name;
+use super::refusals::{Reason, own_name};
 use super::{
     Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run,
     Transaction, Worker,
@@ -144,9 +144,11 @@ impl FakeEngine {
                 OwnedOutcome::Begun(Box::new(self.call(attempt, &function, input)?))
             }
             OwnedOperation::Join { call } => attempt.journal.join(call),
-            OwnedOperation::Spawn { function, input } => self.spawn(&function, input),
+            OwnedOperation::Spawn { function, input } => {
+                self.spawn(attempt, &function, input, None)
+            }
             OwnedOperation::SpawnAt { function, input, at_ns } => {
-                self.spawn_at(&function, input, at_ns)
+                self.spawn(attempt, &function, input, Some(at_ns))
             }
             OwnedOperation::CancelChild { child } => {
                 self.cancelled.entry(child).or_insert(false);
@@ -157,12 +159,17 @@ impl FakeEngine {
             // The journal has the result of a side effect already, and a failed undo call is in the lines.
             OwnedOperation::SideEffectDone { .. }
             | OwnedOperation::Fence
+            | OwnedOperation::Ending { .. }
             | OwnedOperation::NotUndone { .. } => OwnedOutcome::Done,
             OwnedOperation::LimitNext(limits) => {
                 attempt.next_limits = limits;
                 OwnedOutcome::Done
             }
-            OwnedOperation::Shield => self.shield(attempt.instance.id),
+            OwnedOperation::KeyNextSpawn { key } => {
+                attempt.next_key = Some(key);
+                OwnedOutcome::Done
+            }
+            OwnedOperation::Shield => self.shield(attempt),
             OwnedOperation::NextRound { input } => attempt.end_early(AttemptEnd::NextRound(input)),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
@@ -173,10 +180,31 @@ impl FakeEngine {
         })
     }
 
-    pub(super) fn spawn(&mut self, function: &str, input: Vec<u8>) -> OwnedOutcome {
+    /// Starts a root, now or at a time, unless a call has the key that the function has set.
+    fn spawn(
+        &mut self,
+        attempt: &mut Attempt<'_>,
+        function: &str,
+        input: Vec<u8>,
+        at_ns: Option<u64>,
+    ) -> OwnedOutcome {
         let instance = self.new_callee(function, input);
         let id = instance.id;
-        self.spawned.push(instance);
+        if let Some(key) = attempt.next_key.take() {
+            let new = || (id, instance.input.clone());
+            let (first, input) =
+                self.keys.entry((instance.function.clone(), key)).or_insert_with(new);
+            if *input != instance.input {
+                return Reason::from(Refused::KeyReused).into();
+            } else if *first != id {
+                return OwnedOutcome::Instance(*first);
+            }
+        }
+
+        match at_ns {
+            Some(at_ns) => self.delayed.push((at_ns, instance)),
+            None => self.spawned.push(instance),
+        }
         OwnedOutcome::Instance(id)
     }
 
@@ -211,6 +239,7 @@ impl FakeEngine {
             depth: attempt.depth + 1,
             is_read_only: attempt.is_read_only,
             limits: attempt.next_limits.or(attempt.inherited_limits),
+            cancelled_with: attempt.cancelled_with,
             transaction: attempt.transaction.as_mut(),
         };
         Ok(match self.run(&callee, &mut Journal::default(), caller)? {

@@ -50,6 +50,8 @@ impl From<Refused> for Reason {
             | Refused::NoTransaction
             | Refused::LoggedTable
             | Refused::CannotWait
+            | Refused::KeyReused
+            | Refused::KeyUnlogged
             | Refused::ReservedValue
             | Refused::CallsOutstanding => Refusal::NotAllowed,
             Refused::NotTransactional => Refusal::NotTransactional,
@@ -173,6 +175,8 @@ impl FakeEngine {
             | OwnedOperation::Now
             | OwnedOperation::Random
             | OwnedOperation::LimitNext(_)
+            | OwnedOperation::KeyNextSpawn { .. }
+            | OwnedOperation::Ending { .. }
             | OwnedOperation::Shield
             | OwnedOperation::Secret { .. } => Ok(()),
         }

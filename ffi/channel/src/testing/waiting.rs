@@ -11,8 +11,8 @@ use super::{
     Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
     OwnedOutcome, Run, TIME_AT_START_NS,
 };
-use crate::ErrorKind;
 use crate::message::{EndReason, Refusal};
+use crate::{ErrorKind, tries};
 
 /// An instance that waits.
 #[derive(Clone)]
@@ -105,7 +105,10 @@ impl FakeEngine {
                 (None, None) => return Ok(()),
             };
 
-            match self.run(&instance, &mut journal, Caller::default())? {
+            let waits = self.declared.waits(&instance.function) != Some(false);
+            let caller =
+                Caller { cancelled_with: waits.then_some(instance.id), ..Caller::default() };
+            match self.run(&instance, &mut journal, caller)? {
                 Run::Ended(ended) => self.end(instance.id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
                 Run::NextRound(input) => {
@@ -135,17 +138,11 @@ impl FakeEngine {
         self.results.insert(id, ended);
     }
 
-    /// Lets no cancel reach an instance any more.
-    pub(super) fn shield(&mut self, id: u128) -> OwnedOutcome {
-        self.cancelled.insert(id, true);
+    /// Lets no cancel reach an instance or its callees any more.
+    pub(super) fn shield(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
+        attempt.cancelled_with = None;
+        self.cancelled.insert(attempt.instance.id, true);
         OwnedOutcome::Done
-    }
-
-    pub(super) fn spawn_at(&mut self, function: &str, input: Vec<u8>, at_ns: u64) -> OwnedOutcome {
-        let instance = self.new_callee(function, input);
-        let id = instance.id;
-        self.delayed.push((at_ns, instance));
-        OwnedOutcome::Instance(id)
     }
 
     /// Whether a call of this function starts a child.
@@ -191,10 +188,7 @@ impl FakeEngine {
     /// The outcome that the wait of an instance has now, if it has one.
     fn outcome_of(&self, id: u128, request: &[u8]) -> Option<OwnedOutcome> {
         if self.cancelled.get(&id) == Some(&false) {
-            return Some(OwnedOutcome::Refused(
-                Refusal::Cancelled,
-                "the call is cancelled".to_owned(),
-            ));
+            return Some(OwnedOutcome::Refused(Refusal::Cancelled, tries::cancelled(false)));
         }
 
         let Request { conditions, deadline_ns } = Request::decode(request).ok()?;

@@ -29,6 +29,8 @@ class Options(TypedDict, total=False):
     """The function only reads, and calls other such functions. Calls to it cost less."""
     batched: bool
     """Writes return before they are durable, so that many share one flush."""
+    history: bool
+    """The steps of each call are kept, and not only those of calls that wait or fail."""
     isolated: bool
     """Each call gets a process of its own."""
     timeout: Duration
@@ -67,6 +69,7 @@ class Handler:
     waits: bool = False
     read_only: bool = False
     batched: bool = False
+    history: bool = False
     isolated: bool = False
     timeout: timedelta | None = None
     retry_for: timedelta | None = None

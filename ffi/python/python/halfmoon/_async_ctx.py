@@ -249,23 +249,37 @@ class AsyncCtx(Handle):
         return results
 
     @overload
-    async def spawn(self, function: Function[In, Any], input: In) -> int: ...
+    async def spawn(self, function: Function[In, Any], input: In, *, key: str | None = None) -> int: ...
     @overload
-    async def spawn(self, function: str, input: object) -> int: ...
-    async def spawn(self, function: Function[Any, Any] | str, input: object) -> int:
+    async def spawn(self, function: str, input: object, *, key: str | None = None) -> int: ...
+    async def spawn(
+        self, function: Function[Any, Any] | str, input: object, *, key: str | None = None
+    ) -> int:
         """Starts a function exactly once, without waiting for its end."""
-        callee = function_of(function)
-        return await self._do(self._operations.spawn, callee.name, callee._input.encode(input))
+        return await self._spawn(function_of(function), input, key, None)
 
     @overload
-    async def spawn_at(self, time: datetime, function: Function[In, Any], input: In) -> int: ...
+    async def spawn_at(
+        self, time: datetime, function: Function[In, Any], input: In, *, key: str | None = None
+    ) -> int: ...
     @overload
-    async def spawn_at(self, time: datetime, function: str, input: object) -> int: ...
-    async def spawn_at(self, time: datetime, function: Function[Any, Any] | str, input: object) -> int:
+    async def spawn_at(
+        self, time: datetime, function: str, input: object, *, key: str | None = None
+    ) -> int: ...
+    async def spawn_at(
+        self, time: datetime, function: Function[Any, Any] | str, input: object, *, key: str | None = None
+    ) -> int:
         """Starts a function exactly once, but not before `time`."""
-        callee = function_of(function)
+        return await self._spawn(function_of(function), input, key, to_ns(time))
+
+    async def _spawn(
+        self, callee: Function[Any, Any], input: object, key: str | None, at_ns: int | None
+    ) -> int:
+        if not isinstance(key, str | None):
+            raise TypeError(f"the key of a spawn is a str, not {type(key).__name__}")
+        encoded = None if key is None else key.encode()
         return await self._do(
-            self._operations.spawn_at, to_ns(time), callee.name, callee._input.encode(input)
+            self._operations.spawn, callee.name, callee._input.encode(input), encoded, at_ns
         )
 
     @overload

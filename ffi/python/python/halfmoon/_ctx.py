@@ -218,20 +218,29 @@ class Ctx:
         return ready(self._inner.call_all(function_of(function), inputs))
 
     @overload
-    def spawn(self, function: Function[In, Any], input: In) -> int: ...
+    def spawn(self, function: Function[In, Any], input: In, *, key: str | None = None) -> int: ...
     @overload
-    def spawn(self, function: str, input: object) -> int: ...
-    def spawn(self, function: Function[Any, Any] | str, input: object) -> int:
-        """Starts a function exactly once, without waiting for its end. Returns the id of its instance."""
-        return ready(self._inner.spawn(function_of(function), input))
+    def spawn(self, function: str, input: object, *, key: str | None = None) -> int: ...
+    def spawn(self, function: Function[Any, Any] | str, input: object, *, key: str | None = None) -> int:
+        """Starts a function exactly once, without waiting for its end. Returns the id of its instance.
+
+        `key` is an idempotency key, by which a client finds the call. If a call of the function has it
+        already, nothing is started, and the id is that of this call. If that has another input, `Refused` is
+        raised.
+        """
+        return ready(self._inner.spawn(function_of(function), input, key=key))
 
     @overload
-    def spawn_at(self, time: datetime, function: Function[In, Any], input: In) -> int: ...
+    def spawn_at(
+        self, time: datetime, function: Function[In, Any], input: In, *, key: str | None = None
+    ) -> int: ...
     @overload
-    def spawn_at(self, time: datetime, function: str, input: object) -> int: ...
-    def spawn_at(self, time: datetime, function: Function[Any, Any] | str, input: object) -> int:
+    def spawn_at(self, time: datetime, function: str, input: object, *, key: str | None = None) -> int: ...
+    def spawn_at(
+        self, time: datetime, function: Function[Any, Any] | str, input: object, *, key: str | None = None
+    ) -> int:
         """Starts a function as `spawn` does, but not before `time`. It runs the version deployed then."""
-        return ready(self._inner.spawn_at(time, function_of(function), input))
+        return ready(self._inner.spawn_at(time, function_of(function), input, key=key))
 
     @overload
     def undo(self, function: Function[In, Any], input: In) -> None: ...

@@ -54,6 +54,16 @@ def buy(ctx: hm.Ctx, order: Order) -> None:
     ctx.sleep(0.3)
 
 
-@app.function
+@app.function(history=True)
 def held(ctx: hm.Ctx, number: int) -> int:
     return ctx.read_latest(seats, str(number)) or 0
+
+
+@app.function(waits=True, max_attempts=2)
+def stumble(ctx: hm.Ctx, number: int) -> float:
+    """Holds a seat, and then has a bug."""
+    ctx.spawn(held, number + 1, key=f"seat-{number}")
+    ctx.update(seats, str(number), lambda held: (held or 0) + 1)
+    ctx.undo(give_back, Order(number, 0))
+    ctx.side_effect(str, "drawn")
+    return number / 0

@@ -2,8 +2,8 @@
 
 use std::time::SystemTime;
 
-use halfmoon_channel::limits::INPUT_MAX_BYTES;
-use halfmoon_channel::{Answer, Operation, TooLong};
+use halfmoon_channel::limits::{IDEMPOTENCY_KEY_MAX_BYTES, INPUT_MAX_BYTES};
+use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
 
 use super::children::Child;
 use super::waits::time_ns;
@@ -39,14 +39,17 @@ enum CallKind {
 
 impl Ops {
     async fn send_call(&mut self, kind: CallKind, function: &str, input: &[u8]) -> Result<u64> {
+        let key =
+            self.spawn_key.take_if(|_| matches!(kind, CallKind::Spawn | CallKind::SpawnAt(_)));
         if input.len() > INPUT_MAX_BYTES {
             let (what, len) = ("the input", input.len());
             return Err(TooLong { what, len, limit: INPUT_MAX_BYTES }.into());
         }
 
         let payload = self.link.payload(input).await?;
-        if let CallKind::Wait | CallKind::Begin = kind {
-            self.send_limits().await?;
+        match kind {
+            CallKind::Wait | CallKind::Begin => self.send_limits().await?,
+            CallKind::Spawn | CallKind::SpawnAt(_) => self.send_key(key).await?,
         }
         let call = |input| match kind {
             CallKind::Wait => Operation::Call { function, input },
@@ -55,6 +58,24 @@ impl Ops {
             CallKind::SpawnAt(at_ns) => Operation::SpawnAt { function, input, at_ns },
         };
         self.link.send_payload(payload, call).await
+    }
+
+    /// Sends the key of the spawn that follows, if the function has set one.
+    async fn send_key(&mut self, key: Option<Vec<u8>>) -> Result<()> {
+        let Some(key) = key else { return Ok(()) };
+        if key.is_empty() || key.len() > IDEMPOTENCY_KEY_MAX_BYTES {
+            let code = if key.is_empty() { Refusal::NotAllowed } else { Refusal::TooLong };
+            let text = format!(
+                "the key of a spawn has {} bytes; 1 to {IDEMPOTENCY_KEY_MAX_BYTES} are allowed",
+                key.len()
+            );
+            return Err(Error::Refused { code, text });
+        }
+
+        self.need_new_engine("the key of a spawn")?;
+        let id = self.link.send(&Operation::KeyNextSpawn { key: &key }).await?;
+        self.link.forget(id);
+        Ok(())
     }
 
     pub(super) async fn call(&mut self, function: &str, input: &[u8]) -> Result<Value> {
@@ -188,6 +209,14 @@ impl Ctx {
         ready(self.ops.spawn(CallKind::Spawn, function, input.as_ref()))
     }
 
+    /// Gives the next spawn an idempotency key of 1 to 256 bytes, as a client gives one to its request. A
+    /// client finds the call by that key. If a call of the function has the key already, the spawn starts
+    /// nothing, and returns the id of that call. It is refused if that call has another input.
+    pub fn key_next_spawn(&mut self, key: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.spawn_key = Some(key.as_ref().to_vec());
+        self
+    }
+
     /// Starts a function as [`Ctx::spawn`] does, but not before `time`. It runs the version that is deployed
     /// then. Any function may do this.
     pub fn spawn_at(
@@ -229,6 +258,12 @@ impl AsyncCtx {
     /// Starts a function exactly once, without waiting for its end. Returns the id of its instance.
     pub async fn spawn(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<u128> {
         self.ops.spawn(CallKind::Spawn, function, input.as_ref()).await
+    }
+
+    /// Gives the next spawn an idempotency key, like [`Ctx::key_next_spawn`].
+    pub fn key_next_spawn(&mut self, key: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.spawn_key = Some(key.as_ref().to_vec());
+        self
     }
 
     /// Starts a function exactly once, but not before `time`.

@@ -4,9 +4,10 @@ use std::collections::BTreeSet;
 
 use halfmoon_channel::limits::KEY_MAX_BYTES;
 use halfmoon_channel::wait::digest;
-use halfmoon_channel::{ErrorKind, Level, Operation, Refusal};
+use halfmoon_channel::{Answer, EndReason, ErrorKind, Level, Operation, Refusal, WorkerError};
 
 use super::{Ops, unexpected};
+use crate::serve::RunOutcome;
 use crate::{Error, Limits, Result};
 
 /// A call that makes up for something, if the function fails.
@@ -83,6 +84,47 @@ impl Met {
 }
 
 impl Ops {
+    /// Whether a cancel may stop the function where it has ended. That is where it fails, or has failed in an
+    /// earlier attempt.
+    pub(crate) fn may_be_stopped(&self, outcome: &RunOutcome) -> bool {
+        self.attempt > 1 || self.has_failed(outcome) || self.link.end_reason().is_some()
+    }
+
+    fn has_failed(&self, outcome: &RunOutcome) -> bool {
+        let is_of_attempt =
+            |returned: &Result<_>| returned.as_ref().is_err_and(Error::is_of_attempt);
+        self.link.has_failed() || outcome.as_ref().map_or(true, is_of_attempt)
+    }
+
+    /// Asks the engine about that. If the function is stopped, it keeps the undo calls that it had noted
+    /// where it has failed. A side effect that fails is told of a cancel by itself.
+    pub(crate) async fn is_stopped(&mut self, outcome: &RunOutcome) -> Result<bool, WorkerError> {
+        let asked = async {
+            self.link.settle().await?;
+            let may_ask = match self.link.end_reason() {
+                Some(reason) => reason == EndReason::Cancelled,
+                None => !self.is_in_effect,
+            };
+            if !may_ask || !self.link.knows_step_limits() {
+                return Ok(Answer::Done);
+            }
+            let undos = u32::try_from(self.undos.len()).unwrap_or(u32::MAX);
+            let (has_failed, has_panicked) = (self.has_failed(outcome), outcome.is_err());
+            self.link.ask_to_go_on(&Operation::Ending { undos, has_failed, has_panicked }).await
+        };
+
+        let undos = match asked.await {
+            Ok(Answer::Value(number)) => {
+                number.first_chunk().copied().map_or(0, u32::from_le_bytes)
+            }
+            Err(Error::Channel(error)) => return Err(error),
+            Ok(_) | Err(_) => return Ok(false),
+        };
+        self.undos.truncate(undos as usize);
+        (self.met.cancel, self.is_in_effect) = (true, false);
+        Ok(true)
+    }
+
     /// Ends a function that has returned an error which is a result: joins its children, and makes its undo
     /// calls or begins its next round. Returns the error that the engine gets.
     pub(crate) async fn end_with_error(&mut self, error: Error) -> Error {

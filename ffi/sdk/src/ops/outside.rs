@@ -91,6 +91,7 @@ impl Ops {
             );
         }
         self.send_limits().await?;
+        self.is_in_effect = true;
         let begin = match name.as_deref() {
             Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
             Some(_) | None if self.link.is_ahead()? => return Ok(None),
@@ -129,7 +130,9 @@ impl Ops {
 
     /// Waits for an answer about a side effect, which may be given up.
     async fn answer_to_effect(&mut self, request: u64) -> Result<Answer> {
-        match self.link.answer(request).await {
+        let answer = self.link.answer(request).await;
+        self.is_in_effect = matches!(answer, Ok(Answer::Go));
+        match answer {
             Err(Error::Refused { code, text }) => Err(self.met.refusal(code, text)),
             answer => answer,
         }

@@ -19,7 +19,7 @@ const NUDGE_WITHIN_NS: u64 = 40 * MILLI;
 const RELEASE_CHANCE: u64 = 40_000;
 
 /// The chance, in millionths, that a client cancels a saga before it turns to the next order.
-const SAGA_CANCELLED_CHANCE: u64 = 30_000;
+const SAGA_CANCELLED_CHANCE: u64 = 60_000;
 
 const ONE_VALUE: &str = "a promise has the value that was acknowledged";
 
@@ -29,7 +29,7 @@ pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program,
     let mut below = |end: u64| u8::try_from(random.below(end)).unwrap_or(0);
     // A table that is switched, or an external one.
     let table = [0, 0, 1, 1, FIRST_STORED, FIRST_STORED, FIRST_STORED + 1][usize::from(below(7))];
-    match below(if has_lineages { 28 } else { 17 }) {
+    match below(if has_lineages { 34 } else { 17 }) {
         kind @ 0..4 => {
             let (counter, table, ms) = (below(BANK.counters.into()), below(2), 1 + below(250));
             (Program::Sleeper { counter, table, ms, is_flaky: kind < 2 }, Task::Sleeper { counter })
@@ -44,6 +44,8 @@ pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program,
             Program::Saga { table: below(2), max_attempts: below(4), by_callee: below(3) > 0 },
             Task::Saga,
         ),
+        28..31 => (Program::Fragile { table: below(2) }, Task::Saga),
+        31..34 => (Program::Announce { key: below(4) }, Task::ChecksItself),
         27 => (Program::Loop { rounds: 1 + below(3) }, Task::ChecksItself),
         _ => {
             (Program::Founder { ms: 1 + below(120), is_parent: below(2) == 0 }, Task::ChecksItself)

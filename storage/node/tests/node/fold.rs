@@ -471,7 +471,8 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
     };
 
     let (status, value) = (Status::Returned, Stored::Inline(vec![2]));
-    let finish = Body::Finish { status, result: value.clone(), point, writes: Vec::new() };
+    let finish =
+        Body::Finish { status, result: value.clone(), point, writes: Vec::new(), trail: None };
     for (init, body) in [(Some(init), Body::Init), (None, finish)] {
         let entry = Entry { instance, run, init, body };
         sequencer.order(RecordKind::Data, &[tag::intent()], &entry.encode());

@@ -56,6 +56,8 @@ fn bodies() -> Vec<Body> {
     let large = || Stored::Large(ValueId(5));
     let point = Point { cursor: SeqNum(4), counter: 2 };
     let writes = vec![(object(), Some(small())), (object(), None), (object(), Some(large()))];
+    let finish =
+        |status, result, writes, trail| Body::Finish { status, result, point, writes, trail };
     vec![
         Body::Init,
         Body::Write { object: object(), value: Some(large()) },
@@ -74,7 +76,7 @@ fn bodies() -> Vec<Body> {
         Body::CallIntent { call: 1 },
         Body::CallDone { call: 1, status: Status::Failed, result: small(), point },
         Body::Begin,
-        Body::Finish { status: Status::Cancelled, result: large(), point, writes: Vec::new() },
+        finish(Status::Cancelled, large(), Vec::new(), None),
         Body::Cancel,
         Body::Resume { current: true },
         Body::Checkpoint {
@@ -100,6 +102,8 @@ fn bodies() -> Vec<Body> {
         Body::Change { writes: writes.clone() },
         Body::Rival,
         Body::Try { at_ns: 5 },
+        Body::KeyTaken { is_same: true },
+        finish(Status::Failed, small(), Vec::new(), Some(large())),
         Body::GivenUp(super::GivenUp { is_cancelled: true, error: "away".to_owned() }),
         Body::Page { asked: 6, page: large() },
         Body::Detached(Init { launch: Launch::Delayed(7), ..init(2) }.into()),
@@ -107,7 +111,7 @@ fn bodies() -> Vec<Body> {
             init: Box::new(Init { launch: Launch::ChildOf(InstanceId(1)), ..init(2) }),
             writes: writes.clone(),
         },
-        Body::Finish { status: Status::Failed, result: small(), point, writes },
+        finish(Status::Failed, small(), writes, None),
     ]
 }
 
@@ -129,7 +133,7 @@ fn an_entry_is_decoded_as_it_was_encoded() {
 fn a_kept_root_is_decoded_as_it_was_encoded_and_names_its_stored_values() {
     let point = Point { cursor: SeqNum(4), counter: 2 };
     let result = Stored::Large(ValueId(9));
-    let end = End { status: Status::Failed, result, point, kept_until_ns: 77 };
+    let end = End { status: Status::Failed, result, point, kept_until_ns: 77, trail: None };
     for kept in [KeptRoot { init: init(1), end: None }, KeptRoot { init: init(2), end: Some(end) }]
     {
         let whole = kept.encode();
@@ -187,7 +191,8 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
 
     let point = Point::default();
     let result = Stored::Inline(vec![]);
-    let finish = Body::Finish { status: Status::Returned, result, point, writes: Vec::new() };
+    let finish =
+        Body::Finish { status: Status::Returned, result, point, writes: Vec::new(), trail: None };
     assert_eq!(read(entry(None, finish)), Intent::Finish(InstanceId(1)));
 
     let history = Stored::Inline(vec![]);
@@ -226,7 +231,7 @@ fn other_payloads() -> Vec<Vec<u8>> {
     registry::add(&mut folded, SeqNum(2), &transition.encode());
 
     let (result, point) = (Stored::Large(ValueId(9)), Point::default());
-    let end = Some(End { status: Status::Failed, result, point, kept_until_ns: 77 });
+    let end = Some(End { status: Status::Failed, result, point, kept_until_ns: 77, trail: None });
     vec![
         Open { members: vec![NodeId(1), NodeId(2)] }.to_bytes(),
         Evict { engine: NodeId(1), incarnation: Incarnation(2), heirs: vec![engine; 2] }.to_bytes(),

@@ -1,7 +1,7 @@
 //! The *image* of a suspended root: all that is needed to go on with it once its records are trimmed.
 
 use super::{CONDITIONS_MAX, Due, Queue, State};
-use crate::limits::VALUE_MAX_BYTES;
+use crate::limits::{PIECES_MAX, VALUE_MAX_BYTES};
 use crate::payload::{Init, Object, put_object, take_object};
 use crate::{DecodeError, NodeId, Reader, RunId, SeqNum, Writer};
 
@@ -69,8 +69,14 @@ pub enum Rest {
 /// What a root carries from one run to the next, besides the history of a checkpoint.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Carried {
-    /// The journals that the root had when it was last suspended, encoded. Empty if it never was.
+    /// The journals that the root had when it was last suspended, encoded. Empty if it never was. Of long
+    /// journals, this is only the beginning.
     pub journals: Vec<u8>,
+    /// The [digests](super::digest) of the [pieces](super::piece) that have the rest of long journals. Since
+    /// version [`LINEAGES`](crate::version::LINEAGES).
+    pub pieces: Vec<u128>,
+    /// What the root had done by then, for people. No replay reads it. Since the same version.
+    pub trail: Vec<u8>,
     /// How far a request to cancel the root at a wait has come.
     pub cancellation: Cancellation,
     /// The attempts that had failed when the root was last suspended.
@@ -223,11 +229,19 @@ impl Carried {
         let Failures { attempts, count, first_ns, error } = &self.failures;
         out.bytes(&self.journals).u8(self.cancellation as u8);
         out.u32(*attempts).u32(*count).u64(*first_ns).text(error);
+
+        // Without this part, earlier releases can read the encoding.
+        if !self.pieces.is_empty() || !self.trail.is_empty() {
+            out.bytes(&self.trail).u32(self::count(&self.pieces));
+            for digest in &self.pieces {
+                out.u128(*digest);
+            }
+        }
     }
 
-    /// Takes an encoding from the front of `reader`.
+    /// Parses the rest of `reader`.
     pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self {
+        let mut carried = Self {
             journals: reader.bytes(VALUE_MAX_BYTES)?.to_vec(),
             cancellation: match reader.u8()? {
                 0 => Cancellation::None,
@@ -241,7 +255,18 @@ impl Carried {
                 first_ns: reader.u64()?,
                 error: reader.text(VALUE_MAX_BYTES)?.to_owned(),
             },
-        })
+            ..Self::default()
+        };
+
+        if !reader.rest().is_empty() {
+            carried.trail = reader.bytes(VALUE_MAX_BYTES)?.to_vec();
+            let digests = (0..reader.count(PIECES_MAX)?).map(|_| reader.u128());
+            carried.pieces = digests.collect::<Result<_, _>>()?;
+            if carried.pieces.is_empty() && carried.trail.is_empty() {
+                return Err(reader.invalid_value(0));
+            }
+        }
+        Ok(carried)
     }
 }
 

@@ -33,7 +33,12 @@ fn image_of(rest: Rest) -> Image {
         needs: vec![SeqNum(1), SeqNum(8), SeqNum(1)],
         now_ns: 10,
         rest,
-        carried: Carried { journals: vec![1, 2], cancellation: Cancellation::Asked, failures },
+        carried: Carried {
+            journals: vec![1, 2],
+            cancellation: Cancellation::Asked,
+            failures,
+            ..Carried::default()
+        },
     }
 }
 

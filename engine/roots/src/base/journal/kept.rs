@@ -6,8 +6,10 @@
 //!            slot u128 | 1 or 2 | result            a callee that has returned, or has failed
 //!            slot u128 | 3 | name | entries u32 | sealed   a secret of the instance before (J5)
 //!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
+//!            slot u128 | 5                          the instance before may have sent a side effect (J7)
 //! ```
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -16,7 +18,7 @@ use halfmoon_host::value::Value;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
-use halfmoon_wire::limits::CALLEES_MAX;
+use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, Writer, broken};
 
@@ -49,6 +51,10 @@ pub(super) struct Unended {
     /// The tries of the side effect that follows the last entry.
     pub(super) tries: Tries,
     pub(super) pin: Option<Pin>,
+    /// Whether a side effect may have been sent after the last entry.
+    pub(super) may_have_sent: bool,
+    /// Set if the function has failed after the last entry, and is cancelled: the number of its undo calls.
+    pub(super) undos: Option<u32>,
 }
 
 /// What keeps every attempt of an instance from going further (A3 in the protocols).
@@ -93,6 +99,8 @@ pub(crate) struct Journals {
     result_bytes: usize,
     /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
     pub(super) max_bytes: usize,
+    /// Whether all nodes can read what lane version 8 has added to journals.
+    has_lineages: bool,
     /// The number of functions that run, and whose journals are not here yet.
     pub(super) running: usize,
     /// Whether two attempts have done different things, so that neither journal has all that was done.
@@ -118,20 +126,42 @@ impl Slot {
 }
 
 impl Journals {
-    /// Prepares for an attempt of this run. `woken` are the encoded journals that the run has carried over.
-    pub(crate) fn begin_attempt(
-        &mut self,
-        run: RunId,
-        woken: &[u8],
-        max_bytes: usize,
-    ) -> Result<(), DecodeError> {
-        // No attempt gets past the beginning of another run. So what was seen before it is of no use.
-        if self.run != Some(run) {
-            let (run, (woken, errors), running) = (Some(run), decode(woken)?, self.running);
-            *self = Self { run, woken, errors, running, ..Self::default() };
-        }
-        self.max_bytes = max_bytes;
+    /// Whether no attempt was prepared here.
+    pub(crate) const fn are_new(&self) -> bool {
+        self.run.is_none()
+    }
+
+    /// Whether these are the journals of this run.
+    pub(crate) fn are_of(&self, run: RunId) -> bool {
+        self.run == Some(run)
+    }
+
+    /// Prepares for another run, which has carried these encoded journals over. No attempt gets past the
+    /// beginning of that run. So what was seen before it is of no use.
+    pub(crate) fn begin_run(&mut self, run: RunId, woken: &[u8]) -> Result<(), DecodeError> {
+        let (run, (woken, errors), running) = (Some(run), decode(woken)?, self.running);
+        *self = Self { run, woken, errors, running, ..Self::default() };
         Ok(())
+    }
+
+    /// Prepares for an attempt whose journals may have this many bytes. Before lane version 8, they have to
+    /// fit into an image.
+    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, has_lineages: bool) {
+        self.has_lineages = has_lineages;
+        self.max_bytes = max_bytes.min(self.encoded_max_bytes());
+    }
+
+    const fn encoded_max_bytes(&self) -> usize {
+        if self.has_lineages { JOURNALS_MAX_BYTES } else { PIECE_BYTES }
+    }
+
+    /// Whether a function is to be stopped (J7).
+    pub(crate) fn have_stop(&self) -> bool {
+        let callees = self.callees.values().filter_map(|kept| match kept {
+            Kept::Unended(unended) => Some(unended),
+            Kept::Ended(_) | Kept::LongResult => None,
+        });
+        self.root.iter().chain(callees).any(|unended| unended.stop().is_some())
     }
 
     /// Whether an attempt of the run was prepared here, and no function of it has begun.
@@ -259,7 +289,7 @@ impl Journals {
     pub(super) fn encode(&self, root: &Unended) -> Option<Vec<u8>> {
         let mut bytes = Vec::new();
         self.encode_unended(Slot::ROOT, root, &mut Writer(&mut bytes))?;
-        (bytes.len() <= JOURNALS_MAX_BYTES && !self.is_full).then_some(bytes)
+        (bytes.len() <= self.encoded_max_bytes() && !self.is_full).then_some(bytes)
     }
 
     fn encode_unended(&self, slot: Slot, unended: &Unended, out: &mut Writer<'_>) -> Option<()> {
@@ -267,7 +297,14 @@ impl Journals {
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
             return None;
         }
-        out.u128(slot.0).u8(0).u128(known_as.0).bytes(&journal.bytes);
+        let mut entries = Cow::Borrowed(journal);
+        if let Some(undos) = unended.stop() {
+            entries.to_mut().push_stop(undos);
+        }
+        out.u128(slot.0).u8(0).u128(known_as.0).bytes(&entries.bytes);
+        if unended.may_have_sent && self.has_lineages && !broken!(SendingNotCarried) {
+            out.u128(slot.0).u8(5);
+        }
         for (name, ReadSecret { entries, sealed }) in secrets {
             out.u128(slot.0).u8(3).text(name).u32(*entries).bytes(sealed);
         }
@@ -293,12 +330,34 @@ impl Journals {
 }
 
 impl Unended {
+    /// An instance that has no more than these entries.
+    pub(super) fn new(known_as: InstanceId, journal: Journal) -> Self {
+        Self {
+            known_as,
+            journal,
+            secrets: BTreeMap::new(),
+            lacks_effect: false,
+            reached: None,
+            tries: Tries::default(),
+            pin: None,
+            may_have_sent: false,
+            undos: None,
+        }
+    }
+
+    /// The number of the function's undo calls, if it is stopped after its last entry (J7).
+    fn stop(&self) -> Option<u32> {
+        self.undos.filter(|_| !self.may_have_sent || broken!(StoppedAfterSending))
+    }
+
     /// Takes over what a later attempt has done. Returns false if the two journals contradict each other.
     fn merge(&mut self, later: Self) -> bool {
         let (old, new) = (&self.journal, &later.journal);
         let do_agree = old.bytes.starts_with(&new.bytes) || new.bytes.starts_with(&old.bytes);
 
-        if new.len > old.len || broken!(JournalOfLastAttempt) {
+        let is_last_taken =
+            broken!(JournalOfLastAttempt) || broken!(StoppedAnywhere) && later.undos.is_some();
+        if new.len > old.len || is_last_taken {
             *self = later;
         } else if new.len == old.len {
             let lacks_effect = self.lacks_effect || later.lacks_effect;
@@ -308,7 +367,9 @@ impl Unended {
             };
             let reached = self.reached.filter(is_further).or(later.reached);
             let tries = if self.tries.count > later.tries.count { self.tries } else { later.tries };
-            *self = Self { lacks_effect, reached, tries, pin: later.pin.or(self.pin), ..later };
+            let (pin, undos) = (later.pin.or(self.pin), later.undos.or(self.undos));
+            let may_have_sent = self.may_have_sent || later.may_have_sent;
+            *self = Self { lacks_effect, reached, tries, pin, may_have_sent, undos, ..later };
         }
         do_agree
     }
@@ -323,15 +384,13 @@ fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
     while !reader.rest().is_empty() {
         let slot = Slot(reader.u128()?);
         let kept = match reader.u8()? {
-            0 => Kept::Unended(Unended {
-                known_as: reader.instance()?,
-                journal: Journal::decode(reader.bytes(JOURNALS_MAX_BYTES)?)?,
-                secrets: BTreeMap::new(),
-                lacks_effect: false,
-                reached: None,
-                tries: Tries::default(),
-                pin: None,
-            }),
+            0 => {
+                let known_as = reader.instance()?;
+                Kept::Unended(Unended::new(
+                    known_as,
+                    Journal::decode(reader.bytes(JOURNALS_MAX_BYTES)?)?,
+                ))
+            }
             3 => {
                 let (name, entries) = (reader.text(JOURNALS_MAX_BYTES)?.to_owned(), reader.u32()?);
                 let sealed = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
@@ -349,6 +408,13 @@ fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
                 let error =
                     Some(reader.text(JOURNALS_MAX_BYTES)?).filter(|error| !error.is_empty());
                 errors.extend(error.map(|error| (slot, error.to_owned())));
+                continue;
+            }
+            5 => {
+                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
+                    return Err(reader.invalid_value(5));
+                };
+                unended.may_have_sent = true;
                 continue;
             }
             kind @ (1 | 2) => {

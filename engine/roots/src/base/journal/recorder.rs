@@ -40,6 +40,8 @@ pub(crate) enum Replay {
     New,
     /// The operation was done before. [`Recorder::answer_in`] finds its answer in this entry.
     Entry(Bytes),
+    /// A cancel stops the function before the operation (J7).
+    Stop,
     /// The function did something else at this place.
     Differs { number: u32, recorded: Kind },
 }
@@ -56,15 +58,7 @@ impl Recorder {
         Self {
             all: Rc::clone(all),
             slot,
-            own: Unended {
-                known_as,
-                journal: Journal::default(),
-                secrets,
-                lacks_effect: false,
-                reached: None,
-                tries,
-                pin: None,
-            },
+            own: Unended { secrets, tries, ..Unended::new(known_as, Journal::default()) },
             max_bytes: journals.max_bytes.min(own_max),
             ahead: ahead.unwrap_or_default(),
             asked: None,
@@ -77,7 +71,9 @@ impl Recorder {
     /// Notes that the function asks for an operation. `is_other_version` says whether a person has chosen
     /// another version of the function. That one may read other objects than the journal has.
     pub(crate) fn ask(&mut self, asked: Option<Asked>, is_other_version: bool) -> Replay {
-        self.own.pin.take_if(|_| asked.is_some());
+        if asked.is_some() {
+            (self.own.pin, self.own.may_have_sent) = (None, false);
+        }
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
@@ -89,7 +85,12 @@ impl Recorder {
                 self.ahead_after = Some(rest);
                 return Replay::Entry(entries);
             }
-            if is_other_version && recorded.kind.only_looks() {
+            if recorded.kind == Kind::Stop && broken!(StopPassed) {
+                self.ahead = Bytes::new();
+                return Replay::New;
+            } else if recorded.kind == Kind::Stop {
+                return Replay::Stop;
+            } else if is_other_version && recorded.kind.only_looks() {
                 entries = rest;
             } else if is_other_version && asked.kind.only_looks() {
                 return Replay::New;
@@ -102,6 +103,32 @@ impl Recorder {
             self.ahead = Bytes::new();
         }
         Replay::New
+    }
+
+    /// Notes that the function has ended outside of a side effect, and has noted this many undo calls.
+    /// Returns how many of them it has to make, if its journal stops it here (J7).
+    pub(crate) fn end(&mut self, undos: u32, is_other_version: bool) -> Option<u32> {
+        self.own.may_have_sent = false;
+        let mut next = first_entry(&self.ahead).ok()?;
+        while is_other_version && next.0.kind.only_looks() {
+            next = first_entry(next.2).ok()?;
+        }
+
+        let (Asked { kind: Kind::Stop, names }, _, rest) = next else { return None };
+        let recorded = u32::try_from(names).ok().filter(|recorded| *recorded <= undos)?;
+        self.ahead = self.ahead.slice_ref(rest);
+        self.own.journal.push_stop(recorded);
+        Some(if broken!(StopWithOwnUndos) { undos } else { recorded })
+    }
+
+    /// Asks to have the function stopped where it has just failed, with this many undo calls (J7).
+    pub(crate) fn want_stop(&mut self, undos: u32) {
+        self.own.undos = self.ahead.is_empty().then_some(undos);
+    }
+
+    /// Notes that the function may send a side effect from now on.
+    pub(crate) const fn note_sending(&mut self) {
+        self.own.may_have_sent = true;
     }
 
     /// Whether entries are still to be replayed, after the operation that was asked for.
@@ -260,6 +287,8 @@ impl Drop for Recorder {
             Some(woken) => woken.journal.clone(),
             None => std::mem::take(&mut self.own.journal),
         };
+        let woken = all.woken(self.slot).filter(|woken| woken.journal.len == journal.len);
+        self.own.may_have_sent |= woken.is_some_and(|woken| woken.may_have_sent);
         let secrets = std::mem::take(&mut self.own.secrets);
         all.keep(self.slot, Unended { journal, secrets, ..self.own });
     }

@@ -31,8 +31,7 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, note_init, surplus};
-use crate::base::journal::{JOURNALS_MAX_BYTES, Slot};
+use super::{Acceptance, Origin, Root, journals, note_init, surplus};
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::tree::Pressure;
@@ -47,9 +46,6 @@ const SETTLE_WITHIN_NS: u64 = 2_000_000_000;
 
 /// How often the end of the log is asked for before a request is refused, while further callers join it.
 const LOOKS_AT_KEY_MAX: usize = 4;
-
-/// The most bytes of a journal in the first attempt of a function that does not wait.
-const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
 
 /// What follows for a root when one of its attempts is over.
 pub(super) enum Next {
@@ -204,7 +200,11 @@ async fn after_loss(
         Some(blame) => AttemptLost::Retry { error: blame.error.clone(), after_ns: blame.after_ns },
         None => lost,
     };
+    let must_stop = blame.is_some() && root.tree.journals.borrow().have_stop();
     root.blame.replace(blame);
+    if must_stop && moves::move_to_stop(&calls.base, root).await {
+        return Next::After(Setback::StartOver);
+    }
 
     match lost {
         AttemptLost::Stop(stop) => after_stop(calls, root, stop).await,
@@ -288,7 +288,7 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
             *root.function.borrow_mut() = Some(attempt.identity().function.clone());
             carry_over_failures(calls, root, &attempt.carried().failures);
             let identity = attempt.identity();
-            root.tree.trail.borrow_mut().begin_attempt(identity, attempt.input());
+            root.tree.trail.borrow_mut().begin_attempt(&calls.base, &attempt);
             root.horizon.set(identity.horizon);
             root.run.set(Some(identity.run));
             root.has_key.set(identity.seed.map_or(root.is_keyed, |seed| seed.has_key));
@@ -365,6 +365,7 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
     if outcome.ended.status == Status::Failed {
         list_failure(calls, root, &outcome.ended.result, is_answered, &mut finish);
     }
+    keep_trail(&calls.base, root, &outcome.ended, &mut finish);
     if !is_answered {
         finish.keep_result();
     }
@@ -374,6 +375,25 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
         root.tree.has_children.set(true);
     }
     log_end(calls, root, finish, is_answered).await
+}
+
+/// Has the Finish keep the trail of a root, if people may want to look at it. A short success writes nothing
+/// more.
+fn keep_trail(
+    base: &Base,
+    root: &Root,
+    ended: &call::Ended<Value>,
+    finish: &mut Finish<EngineOps>,
+) {
+    let mut trail = root.tree.trail.borrow_mut();
+    let is_unexpected = ended.status == Status::Failed
+        && ErrorKind::split(&ended.result.bytes()).1 != ErrorKind::Expected;
+    if (trail.is_asked_for() || trail.is_eventful() || is_unexpected) && base.has_lineages() {
+        finish.keep_trail(trail.keep(base), || trail.keep_without_reads(base));
+    }
+    if trail.is_asked_for() {
+        finish.keep_result();
+    }
 }
 
 /// Logs and lists the error of a function whose caller does not wait, because nobody else learns of it. An
@@ -396,7 +416,8 @@ fn list_failure(
     let (function, attempts) = (root.function_name(), root.attempts.get());
     let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
     let engine = calls.base.me.engine;
-    let failure = Failure { engine, attempts, error: kind.mark_text(&error), is_in_doubt };
+    let failure =
+        Failure { engine, attempts, error: kind.mark_text(&error), is_in_doubt, trail: Vec::new() };
     if finish.list_as(failure, sleepers::can_be_listed(&calls.base)) {
         let how = if is_in_doubt { "is in doubt" } else { "has failed, and nobody waits for it" };
         tracing::warn!(root = %root.id, %function, ?error, "a call {how}");
@@ -443,11 +464,19 @@ async fn run(
         return Err(start_over(Box::pin(attempt.delay(at_ns, suspension)).await));
     }
 
-    let slot =
-        begin_journals(&calls.base, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
-    if root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(&calls.base, root) {
+    let waits_for_room = journals::wait_for_room(&calls.base, root, &attempt);
+    let slot = match waits_for_room {
+        true => None,
+        false => journals::begin(&calls.base, root, &attempt, &function)
+            .await
+            .map_err(AttemptLost::Stop)?,
+    };
+    if waits_for_room
+        || root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(&calls.base, root)
+    {
         return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt)).await));
     }
+    root.tree.trail.borrow_mut().note_function(&function, root.attempts.get());
 
     let cancel = match function.spec.waits {
         true => Box::pin(find_cancel(&calls.base, root, &mut attempt)).await?,
@@ -516,34 +545,6 @@ fn is_inherited(base: &Base, root: &Root) -> bool {
 /// over.
 fn start_over(suspended: Result<(), Halt>) -> AttemptLost {
     AttemptLost::Stop(suspended.err().unwrap_or(Stop::RunLost))
-}
-
-/// Prepares the journals of a root's tree for an attempt. Returns the root's slot, unless the root can never
-/// be suspended with journals.
-async fn begin_journals(
-    base: &Base,
-    root: &Root,
-    attempt: &Attempt<EngineOps>,
-    function: &Function,
-) -> Result<Option<Slot>, Halt> {
-    let (identity, woken) = (attempt.identity(), &attempt.carried().journals);
-    if identity.mode != Mode::Halfmoon || (identity.seed.is_none() && !function.spec.waits) {
-        return Ok(None);
-    }
-
-    let owner = base.intents.borrow().find(root.id).map(|unfinished| unfinished.owner);
-    let is_rival = owner.is_some_and(|owner| owner != base.me) && !broken!(RivalUnannounced);
-    if is_rival && base.log.tag_len(tag::rivals(identity.run)) == 0 {
-        Box::pin(attempt.announce_rival()).await?;
-    }
-
-    // Few roots fail. So the first attempt copies no long values, unless it is the only one.
-    let is_first = root.attempts.get() <= 1 && woken.is_empty() && function.spec.max_attempts != 1;
-    let max_bytes =
-        if is_first && !function.spec.waits { FIRST_JOURNAL_MAX_BYTES } else { JOURNALS_MAX_BYTES };
-    let begun = root.tree.journals.borrow_mut().begin_attempt(identity.run, woken, max_bytes);
-    begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
-    Ok(Some(Slot::ROOT))
 }
 
 /// Chooses the version of the function that a root runs, and the positions in the log as of which the root

@@ -3,17 +3,22 @@
 //! A root without callees makes a checkpoint there, and its attempt goes on. Any other root *moves*: its
 //! attempt is ended, and it is suspended and woken at once. Its [flights](crate::base::flights) run on, and
 //! the next attempt takes them over. So a move costs one replay, and needs whole journals.
+//!
+//! A root also moves if one of its functions fails while it is cancelled. That function is then stopped in
+//! all attempts alike (J7 in the journals).
 
 use std::rc::Rc;
 
 use halfmoon_host::sync::give_way;
 use halfmoon_protocol::{HOLD_MAX_NS, Stop};
+use halfmoon_wire::broken;
 use halfmoon_wire::wait::{Failures, Rest};
 
 use super::Root;
 use super::attempts::settle;
 use super::suspension::{Journals, suspend_for};
 use crate::base::Base;
+use crate::base::ops::Halt;
 use crate::base::tree::{Pressure, Tree};
 use crate::calls::sleepers;
 
@@ -62,7 +67,7 @@ pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: b
 }
 
 fn has_flights(tree: &Tree) -> bool {
-    tree.flights.are_any_live() || tree.flights.are_any_left()
+    tree.flights.are_any_live() || tree.flights.are_any_left() || broken!(MovedWithoutFlight)
 }
 
 /// Whether a tree has flights, and has held the log for this long, in ns, or holds one that fills up.
@@ -96,11 +101,29 @@ fn can_move(base: &Base, root: &Root) -> bool {
 /// Moves a root whose attempt was ended for that. Its next attempt finds out what has come of it.
 pub(super) async fn move_to_end(base: &Rc<Base>, root: &Root) {
     root.tree.failed_moves.update(|failed| failed + 1);
+    if let Err(stop) = try_move(base, root).await {
+        tracing::info!(root = %root.id, %stop, "an invocation whose side effects run holds the log back");
+    }
+}
+
+/// Moves a root that has a function to be stopped. Returns whether it has moved. Its undo calls then have all
+/// of their attempts.
+pub(super) async fn move_to_stop(base: &Rc<Base>, root: &Root) -> bool {
+    let has_moved = try_move(base, root).await.unwrap_or(false);
+    if has_moved {
+        root.life.borrow_mut().note_progress();
+        root.tree.parked_for.take();
+    }
+    has_moved
+}
+
+/// Returns whether the root has moved.
+async fn try_move(base: &Rc<Base>, root: &Root) -> Result<bool, Halt> {
     root.tree.prune();
     if !root.tree.is_settled() {
         settle(base, root).await;
     }
-    let Some(now_ns) = base.log.sequencer_time_ns() else { return };
+    let Some(now_ns) = base.log.sequencer_time_ns() else { return Ok(false) };
 
     let (count, for_ns) = root.life.borrow().failures(base.now_ns());
     let error = root.life.borrow().trouble().filter(|_| count > 0).unwrap_or_default().to_owned();
@@ -108,11 +131,8 @@ pub(super) async fn move_to_end(base: &Rc<Base>, root: &Root) {
     let rest = Rest::Queued { since_ns: now_ns + WAKE_WITHIN_NS };
     let failures = Failures { attempts, count, first_ns, error };
 
-    let moved = match suspend_for(base, root, rest, failures, Journals::Whole).await {
-        Err(Stop::Asleep) => sleepers::wake_moved(base, root.id).await,
-        not_suspended => not_suspended,
-    };
-    if let Err(stop) = moved {
-        tracing::info!(root = %root.id, %stop, "an invocation whose side effects run holds the log back");
+    match suspend_for(base, root, rest, failures, Journals::Whole).await {
+        Err(Stop::Asleep) => sleepers::wake_moved(base, root.id).await.map(|()| true),
+        not_suspended => not_suspended.map(|()| false),
     }
 }

@@ -171,7 +171,9 @@ impl Root {
         if let Origin::Client { invoke, .. } = &origin {
             // The state store may have the result of this call under another id.
             let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
-            tree.other_ids.replace(others.collect());
+            if others.clone().next().is_some() {
+                tree.known_ids.replace(others.chain([id]).collect());
+            }
         }
 
         let positions = Positions::all(horizon.get());

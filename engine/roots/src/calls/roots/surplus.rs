@@ -8,7 +8,7 @@ use std::rc::Rc;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
-use halfmoon_wire::wait::Rest;
+use halfmoon_wire::wait::{Carried, Rest};
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::attempts::has_effects;
@@ -67,7 +67,7 @@ impl Surplus {
 }
 
 /// Whether no other engine may have attempted the present run of a root, unless it has announced that.
-fn knows_all_attempts(base: &Base, root: InstanceId) -> bool {
+pub(super) fn knows_all_attempts(base: &Base, root: InstanceId) -> bool {
     let intents = base.intents.borrow();
     intents.find(root).is_none_or(|root| root.owner == base.me && !root.has_unseen_attempts)
 }
@@ -98,11 +98,9 @@ pub(super) async fn give_way(
         return Ok(());
     };
 
-    let carried = attempt.carried().clone();
-    let suspension = Suspension {
-        journals: carried.journals,
-        ..sleepers::suspension(base, &attempt, carried.failures)
-    };
+    let Carried { failures, trail, .. } = attempt.carried().clone();
+    let suspension =
+        Suspension { journals: None, trail, ..sleepers::suspension(base, &attempt, failures) };
     let result = attempt.suspend_idle(Rest::Queued { since_ns }, suspension, Some(reached)).await;
     if let Err(Halt::Asleep) = result {
         count(&base.metrics.suspensions_total);

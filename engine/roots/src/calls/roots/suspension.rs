@@ -194,7 +194,12 @@ pub(super) async fn suspend_for(
     if has_failed && (is_newly_asked(base, root) || !root.life.borrow().is_resting()) {
         return Ok(());
     }
-    let suspension = Suspension { journals, ..sleepers::suspension(base, &attempt, failures) };
+    let trail = root.tree.trail.borrow_mut().keep(base);
+    let suspension = Suspension {
+        journals: Some(journals),
+        trail,
+        ..sleepers::suspension(base, &attempt, failures)
+    };
     Box::pin(attempt.suspend_idle(rest, suspension, reached)).await
 }
 

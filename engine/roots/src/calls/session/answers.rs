@@ -5,7 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::ops::Deref;
 use std::rc::Rc;
 
-use halfmoon_channel::{ErrorKind, Outcome as Answer, Refusal};
+use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
@@ -13,6 +13,7 @@ use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Fault, Stop};
 use halfmoon_wire::broken;
 
+use super::steps::Steps;
 use super::{Session, Unanswered};
 use crate::base::journal::{Asked, Kind, Recorded, Recorder, Replay};
 
@@ -21,6 +22,7 @@ pub(super) struct RecordedWorker {
     worker: Rc<dyn Worker>,
     /// `None` if the instance needs no journal.
     recorder: RefCell<Option<Recorder>>,
+    pub(super) steps: Steps,
     /// Set by an answer that tells the function of a cancel.
     pub(super) has_told: Cell<bool>,
 }
@@ -34,8 +36,12 @@ impl Deref for RecordedWorker {
 }
 
 impl RecordedWorker {
-    pub(super) const fn new(worker: Rc<dyn Worker>, recorder: Option<Recorder>) -> Self {
-        Self { worker, recorder: RefCell::new(recorder), has_told: Cell::new(false) }
+    pub(super) const fn new(
+        worker: Rc<dyn Worker>,
+        recorder: Option<Recorder>,
+        steps: Steps,
+    ) -> Self {
+        Self { worker, recorder: RefCell::new(recorder), steps, has_told: Cell::new(false) }
     }
 
     /// The worker itself. Its answers are not recorded.
@@ -53,17 +59,26 @@ impl RecordedWorker {
         self.recorder.borrow_mut().as_mut().map(with)
     }
 
+    /// Records the answer to the operation that was asked for, if that has an entry. So no secret gets into
+    /// the trail. `None`: the answer is too long.
+    pub(super) fn record(&self, recorder: &mut Recorder, answer: Option<Recorded<'_>>) {
+        if recorder.asked().is_some() {
+            self.steps.note_answer(answer);
+        }
+        recorder.record(answer);
+    }
+
     /// Answers an operation.
     pub(super) fn reply(&self, id: u64, answer: &Answer<'_>) -> Result<(), WorkerLost> {
         #[expect(clippy::wildcard_enum_match_arm, reason = "no other answer has an entry")]
         self.journal(|recorder| match *answer {
-            Answer::Done => recorder.record(Some(Recorded::Done)),
-            Answer::Absent => recorder.record(Some(Recorded::Absent)),
-            Answer::Committed => recorder.record(Some(Recorded::Committed)),
-            Answer::Time(time_ns) => recorder.record(Some(Recorded::Time(time_ns))),
-            Answer::Instance(id) => recorder.record(Some(Recorded::Instance(id))),
+            Answer::Done => self.record(recorder, Some(Recorded::Done)),
+            Answer::Absent => self.record(recorder, Some(Recorded::Absent)),
+            Answer::Committed => self.record(recorder, Some(Recorded::Committed)),
+            Answer::Time(time_ns) => self.record(recorder, Some(Recorded::Time(time_ns))),
+            Answer::Instance(id) => self.record(recorder, Some(Recorded::Instance(id))),
             Answer::Refused { code, text } if code != Refusal::ArenaFull => {
-                recorder.record(Some(Recorded::Refused(code, text)));
+                self.record(recorder, Some(Recorded::Refused(code, text)));
             }
             Answer::Conflict => recorder.forget_transaction(),
             _ => {}
@@ -94,10 +109,13 @@ impl RecordedWorker {
         let bytes = recorder.has_room_for(value.len_bytes()).then(|| value.bytes());
         let has_room = self.worker.reply_value(id, value, kind);
         if has_room != Ok(false) || recorder.asked() != Some(Kind::Read) {
-            recorder.record(bytes.as_deref().map(|bytes| match kind {
-                ValueAnswer::Value => Recorded::Value(bytes),
-                ValueAnswer::CalleeFailed => Recorded::CalleeFailed(bytes),
-            }));
+            self.record(
+                recorder,
+                bytes.as_deref().map(|bytes| match kind {
+                    ValueAnswer::Value => Recorded::Value(bytes),
+                    ValueAnswer::CalleeFailed => Recorded::CalleeFailed(bytes),
+                }),
+            );
         }
         has_room
     }
@@ -146,6 +164,10 @@ impl Session {
                     self.note_replayed_call();
                 }
                 Ok(is_answered)
+            }
+            Some((Replay::Stop, _)) => {
+                self.worker.reply(id, &Answer::Ended(EndReason::Cancelled))?;
+                Ok(true)
             }
             Some((Replay::Differs { number, recorded }, Some(asked))) => {
                 let now = match asked.kind == recorded {
@@ -236,6 +258,8 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::Fence
         | Operation::NotUndone { .. }
         | Operation::LimitNext(_)
+        | Operation::KeyNextSpawn { .. }
+        | Operation::Ending { .. }
         | Operation::Shield
         | Operation::Now
         | Operation::Random

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_client::{JoinHandle, TooManyTasks};
 use halfmoon_host::metrics::count;
@@ -262,7 +263,11 @@ impl Session {
             invocations_max: None,
             is_last: false,
             trace: self.plan.trace,
-            step_limits: self.next_limits.or(self.plan.step_limits),
+            step_limits: if broken!(LimitsNotInherited) {
+                StepLimits::NONE
+            } else {
+                self.next_limits.or(self.plan.step_limits)
+            },
             cancel: self.cancel_of_callee(),
             is_repeat: self.plan.is_repeat,
             watch: Rc::clone(&watch),

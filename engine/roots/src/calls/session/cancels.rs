@@ -3,11 +3,14 @@
 //! A function is told at a wait, or at a side effect. That is one with limits, or one that an earlier attempt
 //! may have sent. Any other side effect is made, so a healthy call does not stop between two of them. A
 //! callee that is told passes that on to its caller with its error.
+//!
+//! A function that fails anywhere else cannot be told. It is stopped, and only its undo calls are made (J7 in
+//! the journals).
 
-use halfmoon_channel::{ErrorKind, Outcome as Answer};
-use halfmoon_host::WorkerLost;
+use halfmoon_channel::{Outcome as Answer, tries};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
+use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::payload::{GivenUp, Launch, Lineage};
 use halfmoon_wire::broken;
@@ -40,23 +43,47 @@ impl Cancel {
 
 /// What a function gets at a side effect if its root is cancelled.
 pub(super) fn cancelled(may_be_sent: bool) -> GivenUp {
-    let error = match may_be_sent {
-        true => ErrorKind::CancelledInDoubt.mark_text("the call is cancelled"),
-        false => "the call is cancelled".to_owned(),
-    };
-    GivenUp { is_cancelled: true, error }
+    GivenUp { is_cancelled: true, error: tries::cancelled(may_be_sent) }
 }
 
 impl Session {
     /// Takes note of what the function says about its next operations. Nothing of that is recorded.
-    pub(super) fn take_notice(&mut self, id: u64, notice: &Operation) -> Result<(), WorkerLost> {
+    pub(super) fn take_notice(&mut self, id: u64, notice: Operation) -> Result<(), WorkerLost> {
         if let Operation::LimitNext(limits) = notice {
-            self.next_limits = *limits;
+            self.next_limits = limits;
+        } else if let Operation::KeyNextSpawn { key } = notice {
+            self.next_key = Some(key);
         } else if !broken!(UndoNotShielded) {
             self.plan.cancel = Cancel::Ignored;
             self.attempt.shield();
         }
         self.worker.shared().reply(id, &Answer::Done)
+    }
+
+    /// Answers a function that has ended outside of a side effect, and has noted this many undo calls.
+    pub(super) async fn take_ending(
+        &mut self,
+        id: u64,
+        undos: u32,
+        has_failed: bool,
+        has_panicked: bool,
+    ) -> Result<(), Unanswered> {
+        let is_other_version = self.plan.is_version_chosen;
+        let stop = self.worker.journal(|recorder| recorder.end(undos, is_other_version));
+        if let Some(undos) = stop.flatten() {
+            if has_panicked {
+                self.worker.mark_panicked();
+            }
+            self.worker.has_told.set(true);
+            self.worker.steps.note_stopped();
+            let undos = undos.to_le_bytes().to_vec().into();
+            return Ok(self.worker.reply_value(id, &undos, ValueAnswer::Value).map(drop)?);
+        }
+
+        if has_failed && self.calls.base.has_lineages() && self.is_to_be_told().await? {
+            self.worker.journal(|recorder| recorder.want_stop(undos));
+        }
+        Ok(self.worker.reply(id, &Answer::Done)?)
     }
 
     /// Notes if the last answer has told the function of a cancel.
@@ -102,7 +129,7 @@ impl Session {
         call.provenance.caller.insert_str(0, "undo in ");
         let (engine, error) =
             (self.calls.base.me.engine, String::from_utf8_lossy(error).into_owned());
-        let failure = Failure { engine, attempts: 1, error, is_in_doubt: false };
+        let failure = Failure { engine, attempts: 1, error, is_in_doubt: false, trail: Vec::new() };
         self.attempt.list_not_undone(call, &failure).await?;
         Ok(self.worker.reply(id, &Answer::Done)?)
     }

@@ -95,6 +95,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::Wait { .. }
         | Operation::Fence
         | Operation::LimitNext(_)
+        | Operation::KeyNextSpawn { .. }
+        | Operation::Ending { .. }
         | Operation::Shield
         | Operation::Now
         | Operation::Random

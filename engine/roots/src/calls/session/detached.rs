@@ -4,11 +4,11 @@ use halfmoon_channel::tries::{self, StepLimits};
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::value::Value;
-use halfmoon_protocol::Mode;
 use halfmoon_protocol::call::Input;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
 use halfmoon_protocol::root::Request;
+use halfmoon_protocol::{Mode, ids};
 use halfmoon_registry::Function;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
@@ -90,14 +90,30 @@ impl Session {
         }
 
         let request = self.request_for(callee, &input, launch, lineage);
-        let root = self.attempt.call_detached(request.clone()).await?;
-        self.steps.note_started(&callee.name, root);
+        let root = match self.next_key.take().filter(|_| !matches!(launch, Launch::ChildOf(_))) {
+            Some(key) => Box::pin(self.spawn_with_key(key, request.clone())).await?,
+            None => self.attempt.call_detached(request.clone()).await?,
+        };
+        self.worker.steps.note_started(&callee.name, root);
         if request.mode == Mode::Unlogged {
             // Nothing is in the log, so no other engine starts the root.
             self.tree.note_effect();
             self.calls.start_unlogged(root, request);
         }
         Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
+    }
+
+    /// Spawns a root as a client's request with this key would, unless a call has the key. Returns its id.
+    async fn spawn_with_key(
+        &mut self,
+        key: Vec<u8>,
+        mut request: Request<Value>,
+    ) -> Result<InstanceId, Unanswered> {
+        let now_ns = self.time_for_new_records("spawned calls have keys")?;
+        let root = ids::root(&request.function.with_namespace(), &key);
+        request.provenance.key = key;
+        self.attempt.spawn_with_key(root, request, now_ns).await?;
+        Ok(root)
     }
 
     /// The request for a root that this function starts.

@@ -3,7 +3,7 @@
 
 use halfmoon_channel::limits::STEP_TIMEOUT_MAX_MS;
 use halfmoon_channel::tries::{self, StepLimits, Tries};
-use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
+use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::Message;
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
@@ -11,9 +11,9 @@ use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::payload::GivenUp;
 use halfmoon_protocol::side_effect::SideEffect;
 use halfmoon_protocol::{HOLD_MAX_NS, Mode, Stop};
-use halfmoon_wire::broken;
+use halfmoon_wire::{broken, tag};
 
-use super::cancels::cancelled;
+use super::cancels::{Cancel, cancelled};
 use super::watch::Doing;
 use super::{AttemptLost, Session, Unanswered, next_message_of, place_in_tree, unwind};
 use crate::base::flights::{Flight, InFlight, Position};
@@ -111,7 +111,9 @@ impl Session {
     ) -> Result<Decision, Unanswered> {
         let is_unsure = self.plan.is_repeat && !self.plan.watch.has_progressed();
         let may_be_sent = if limits.can_give_up() { tries.count > 0 } else { is_unsure };
-        let can_be_told = limits != StepLimits::NONE || may_be_sent && !broken!(CancelSendsAgain);
+        let can_be_told = limits != StepLimits::NONE
+            || may_be_sent && !broken!(CancelSendsAgain)
+            || broken!(CancelAtAnyEffect);
         if can_be_told && self.calls.base.has_lineages() && self.is_to_be_told().await? {
             return Ok(Decision::GiveUp(cancelled(may_be_sent)));
         }
@@ -127,10 +129,11 @@ impl Session {
         let error =
             self.plan.slot.and_then(|slot| self.tree.journals.borrow_mut().take_try_error(slot));
         Ok(if now_ns >= limits.end_ns(tries) {
-            Decision::GiveUp(GivenUp {
-                is_cancelled: false,
-                error: tries::given_up(name, error.as_deref()),
-            })
+            let mut error = tries::given_up(name, error.as_deref());
+            if broken!(GivenUpIsFailure) {
+                error.truncate(ErrorKind::split_text(&error).0.len());
+            }
+            Decision::GiveUp(GivenUp { is_cancelled: false, error })
         } else if limits.counts_next(tries) {
             Decision::Try(now_ns)
         } else {
@@ -156,7 +159,7 @@ impl Session {
     fn note_effect_runs(&mut self, name: Option<Vec<u8>>, limits: StepLimits, tries: Tries) {
         self.tree.note_effect();
         self.begun_effect = Some(BegunEffect { name });
-        self.steps.note_effect_runs();
+        self.worker.steps.note_effect_runs();
         self.worker.journal(|recorder| recorder.pin(Pin::Effect));
 
         // Tries have the time of the sequencer's clock, and pauses that of the engine's.
@@ -166,7 +169,10 @@ impl Session {
             now_ns.saturating_add(limits.end_ns(tries).saturating_sub(there_ns))
         });
         let timeout_ms = limits.timeout_ms.min(STEP_TIMEOUT_MAX_MS);
-        self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns });
+        let is_stopped_by_cancel = timeout_ms > 0 || broken!(CancelStopsEveryEffect);
+        let cancelled_by = (is_stopped_by_cancel && self.plan.cancel != Cancel::Ignored)
+            .then(|| tag::inbox(self.attempt.identity().root));
+        self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns, cancelled_by });
     }
 
     /// Records the result that the function has sent.
@@ -203,7 +209,7 @@ impl Session {
         if !is_own || self.plan.step_limits != StepLimits::NONE {
             return Ok(self.reply_outcome(id, recorded)?);
         }
-        self.worker.journal(|recorder| recorder.record(Some(Recorded::Value(&own))));
+        self.worker.journal(|recorder| self.worker.record(recorder, Some(Recorded::Value(&own))));
         self.worker.reply(id, &Answer::Done)?;
         self.note_flight(false);
         Ok(())
@@ -247,6 +253,7 @@ impl Session {
 
     /// Lets the tree know that the worker may run a side effect from now on.
     fn note_flight(&mut self, has_asked: bool) {
+        self.worker.journal(Recorder::note_sending);
         let (instance, position) = self.position(has_asked);
         let (worker, calls) = (self.worker.shared(), self.callees.keys().copied().collect());
         let flight = Flight { worker, position, calls, deadline_ns: self.plan.watch.deadline_ns() };

@@ -66,7 +66,12 @@ impl Session {
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
-            Operation::LimitNext(_) | Operation::Shield => Ok(self.take_notice(id, &operation)?),
+            Operation::LimitNext(_) | Operation::KeyNextSpawn { .. } | Operation::Shield => {
+                Ok(self.take_notice(id, operation)?)
+            }
+            Operation::Ending { undos, has_failed, has_panicked } => {
+                Box::pin(self.take_ending(id, undos, has_failed, has_panicked)).await
+            }
             Operation::NotUndone { function, input, error } => {
                 Box::pin(self.list_not_undone(id, &function, &input, &error)).await
             }
@@ -325,7 +330,7 @@ impl Session {
 
     /// Tells the function how its transaction has ended.
     fn reply_commit(&self, id: u64, commit: Commit) -> Result<(), WorkerLost> {
-        self.steps.note_transaction(matches!(commit, Commit::Again));
+        self.worker.steps.note_transaction(matches!(commit, Commit::Again));
         match commit {
             Commit::Committed => self.worker.reply(id, &Answer::Committed)?,
             Commit::Again => self.worker.reply(id, &Answer::Conflict)?,

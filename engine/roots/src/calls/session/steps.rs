@@ -6,12 +6,19 @@ use std::rc::Rc;
 use halfmoon_api::history::StepKind;
 use halfmoon_client::Executor;
 use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::wait::Wait;
 use halfmoon_wire::wait::{self, child};
 use halfmoon_wire::{FunctionName, InstanceId};
 
-use crate::base::trail::{Detail, ROOT, Step};
+use super::Plan;
+use crate::base::journal::Recorded;
+use crate::base::trail::{Detail, Outcome, ROOT, Step};
 use crate::base::tree::Tree;
+
+/// The longest result of a callee whose beginning is noted, in bytes.
+const COPIED_MAX_BYTES: usize = 64 * 1024;
 
 /// The steps of one attempt.
 pub(super) struct Steps {
@@ -30,20 +37,47 @@ pub(super) struct Steps {
     is_rerun: Cell<bool>,
     /// Whether the function has begun a side effect, and has not sent its result.
     is_in_effect: Cell<bool>,
+    /// When the attempt began, in ns.
+    began_ns: u64,
+    /// When the function has begun the step that was counted last, in ns.
+    counted_ns: Cell<u64>,
+    /// What is noted of the answer to that step.
+    wanted: Cell<Wanted>,
+    /// Whether an earlier attempt may have noted the same steps.
+    is_repeat: bool,
+    /// Whether the first byte of a side effect's record says what follows, as in Python.
+    has_marked_results: bool,
+}
+
+/// What is noted of the answer to a step, besides an error.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    /// Nothing. The step has had its answer, or it is a call, whose callee notes its own end.
+    Nothing,
+    Duration,
+    /// The duration, and the value that was read.
+    Value,
+    /// The duration, and the result of a side effect.
+    Result,
 }
 
 impl Steps {
-    pub(super) fn new(tree: &Rc<Tree>, executor: &Executor, instance: u64, depth: usize) -> Self {
+    pub(super) fn new(tree: &Rc<Tree>, executor: &Executor, instance: u64, plan: &Plan) -> Self {
         Self {
             tree: Rc::clone(tree),
             executor: executor.clone(),
             instance,
-            depth: u32::try_from(depth).unwrap_or(u32::MAX),
+            depth: u32::try_from(plan.callers.len()).unwrap_or(u32::MAX),
             count: Cell::new(0),
             first_new: if instance == ROOT { tree.trail.borrow().next_of_root } else { 0 },
             transaction: RefCell::default(),
             is_rerun: Cell::new(false),
             is_in_effect: Cell::new(false),
+            began_ns: executor.now_ns(),
+            counted_ns: Cell::new(0),
+            wanted: Cell::new(Wanted::Nothing),
+            is_repeat: tree.trail.borrow().is_eventful(),
+            has_marked_results: plan.function.spec.interpreted,
         }
     }
 
@@ -57,6 +91,9 @@ impl Steps {
         }
 
         let is_in_effect = self.is_in_effect.take();
+        if !is_in_effect {
+            self.wanted.set(Wanted::Nothing);
+        }
         let object = |table: &String, key: &[u8]| Detail::of(&[table.as_bytes(), b"/", key]);
         let step = match operation {
             Operation::Read { table, .. } if table == child::TABLE => return,
@@ -88,6 +125,8 @@ impl Steps {
             | Operation::CancelChild { .. }
             | Operation::Fence
             | Operation::LimitNext(_)
+            | Operation::KeyNextSpawn { .. }
+            | Operation::Ending { .. }
             | Operation::Shield
             | Operation::NotUndone { .. }
             | Operation::NextRound { .. }
@@ -97,9 +136,44 @@ impl Steps {
         };
 
         self.count.update(|count| count.saturating_add(1));
+        self.counted_ns.set(self.executor.now_ns());
         if let Some((kind, detail)) = step.filter(|_| !is_replayed) {
             self.note(kind, detail);
+            if matches!(operation, Operation::Read { .. }) && self.tree.trail.borrow().has_reads {
+                self.wanted.set(Wanted::Value);
+            }
         }
+    }
+
+    /// Notes the answer to the step that was noted last, unless an earlier attempt has had it. `None`: the
+    /// answer is a value that is too long for the journal.
+    pub(super) fn note_answer(&self, answer: Option<Recorded<'_>>) {
+        let wanted = self.wanted.replace(Wanted::Nothing);
+        if wanted == Wanted::Nothing {
+            return;
+        }
+        let mut trail = self.tree.trail.borrow_mut();
+        let step = trail.find(self.instance, self.count.get() - 1);
+        let Some(step) = step.filter(|step| step.took_ns.is_none()) else { return };
+
+        // A step from before a wake has the time of another machine, which may be ahead.
+        let took_ns = self.executor.now_ns().wrapping_sub(step.at_ns).cast_signed().max(0);
+        step.took_ns = Some(took_ns.cast_unsigned());
+        let is_marked = wanted == Wanted::Result && self.has_marked_results;
+        step.outcome = match answer {
+            Some(Recorded::Refused(_, error)) => Outcome::error(error.as_bytes()),
+            Some(Recorded::Value([b'-', error @ ..])) if is_marked => Outcome::error(error),
+            Some(Recorded::Value([b'+' | b'#', result @ ..])) if is_marked => {
+                Outcome::result(result)
+            }
+            Some(Recorded::Value(result)) if wanted != Wanted::Duration => Outcome::result(result),
+            Some(_) | None => None,
+        };
+    }
+
+    /// Notes that a cancel has stopped the function, which has failed.
+    pub(super) fn note_stopped(&self) {
+        self.transaction.take();
     }
 
     /// Follows the transaction that an operation begins, or belongs to. Returns whether one was open.
@@ -166,26 +240,52 @@ impl Steps {
     }
 
     /// Notes that the function of a callee has ended.
-    pub(super) fn note_end_of_callee(&self, function: &FunctionName, has_failed: bool) {
-        let how: &[u8] = if has_failed { b" failed" } else { b"" };
-        self.push(StepKind::End, Detail::of(&[function.name().as_bytes(), how]), 0);
+    pub(super) fn note_end_of_callee(
+        &self,
+        function: &FunctionName,
+        result: &Result<Value, Value>,
+    ) {
+        // A long value may lie in the worker's memory, and would be copied whole.
+        let short = |value: &Value| (value.len_bytes() <= COPIED_MAX_BYTES).then(|| value.bytes());
+        let (how, outcome): (&[u8], _) = match result {
+            Ok(result) => (b"", short(result).and_then(|result| Outcome::result(&result))),
+            Err(error) => (b" failed", short(error).and_then(|error| Outcome::error(&error))),
+        };
+
+        let (now_ns, detail) =
+            (self.executor.now_ns(), Detail::of(&[function.name().as_bytes(), how]));
+        let step = Step {
+            took_ns: Some(now_ns - self.began_ns),
+            outcome,
+            ..self.step(StepKind::End, detail, now_ns)
+        };
+        self.tree.trail.borrow_mut().push(step);
     }
 
     /// Notes the step that was counted last.
     fn note(&self, kind: StepKind, detail: Detail) {
-        let count = self.count.get();
-        if count <= self.first_new {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other step has a result to show")]
+        self.wanted.set(match &kind {
+            StepKind::Call => Wanted::Nothing,
+            StepKind::SideEffect => Wanted::Result,
+            _ => Wanted::Duration,
+        });
+
+        let (mut trail, count) = (self.tree.trail.borrow_mut(), self.count.get());
+        let is_known = match self.instance {
+            ROOT => count <= self.first_new,
+            callee => self.is_repeat && trail.find(callee, count - 1).is_some(),
+        };
+        if is_known {
             return;
         }
         if self.instance == ROOT {
-            self.tree.trail.borrow_mut().next_of_root = count;
+            trail.next_of_root = count;
         }
-        self.push(kind, detail, count - 1);
+        trail.push(Step { number: count - 1, ..self.step(kind, detail, self.counted_ns.get()) });
     }
 
-    fn push(&self, kind: StepKind, detail: Detail, number: u32) {
-        let Self { instance, depth, .. } = *self;
-        let at_ns = self.executor.now_ns();
-        self.tree.trail.borrow_mut().push(Step { kind, detail, at_ns, depth, instance, number });
+    fn step(&self, kind: StepKind, detail: Detail, at_ns: u64) -> Step {
+        Step { depth: self.depth, instance: self.instance, ..Step::of_root(kind, detail, at_ns) }
     }
 }

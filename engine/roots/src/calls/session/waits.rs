@@ -24,7 +24,7 @@ impl Session {
     pub(super) async fn wait(&mut self, id: u64, request: &Value) -> Result<(), Unanswered> {
         let Some(wait) = self.parse_wait(id, request)? else { return Ok(()) };
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
-        self.steps.note_wait(&wait);
+        self.worker.steps.note_wait(&wait);
 
         let until_ns = wait.deadline_ns.filter(|_| wait.conditions.is_empty());
         let left_ns = until_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);
@@ -39,7 +39,8 @@ impl Session {
         let rest = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
         let suspension = || {
             let journals = self.worker.journal(|recorder| recorder.encode_at_wait()).flatten()?;
-            Some(Suspension { journals, ..rest.clone() })
+            let trail = self.tree.trail.borrow_mut().keep(&self.calls.base);
+            Some(Suspension { journals: Some(journals), trail, ..rest.clone() })
         };
 
         let waited = self.attempt.wait(&wait, now_ns, suspension).await;

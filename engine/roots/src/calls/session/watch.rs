@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use halfmoon_host::operation::Operation;
-use halfmoon_wire::FunctionName;
+use halfmoon_wire::{FunctionName, Tag};
 
 use super::AttemptLost;
 use crate::base::Base;
@@ -31,6 +31,11 @@ const HELD_UP_AFTER: Duration = Duration::from_secs(1);
 /// attempt waits for reservations.
 const CHECK_AGAIN_NS: u64 = 10_000_000;
 
+/// How long a side effect with a time limit of its own may go on once its root is cancelled, in ms.
+const AFTER_CANCEL_MS: u64 = 5000;
+/// The time between two looks for such a cancel, in ns.
+const LOOK_EVERY_NS: u64 = 500_000_000;
+
 /// What a session shares with those that wait for it.
 #[derive(Default)]
 pub(crate) struct Watch {
@@ -39,7 +44,7 @@ pub(crate) struct Watch {
     /// The function's time limit, in ms.
     limit_ms: Cell<u64>,
     deadline_ns: Cell<u64>,
-    /// Whether the deadline was brought forward since its timer was set.
+    /// Whether the deadline has to be checked earlier than its timer is set for.
     is_earlier: Cell<bool>,
     doing: Cell<Doing>,
     /// Whether the function has come further than any earlier attempt. It has if it, a callee that it has
@@ -60,6 +65,8 @@ pub(super) enum Doing {
         timeout_ms: u64,
         /// If the side effect can be given up: from when on, in ns.
         end_ns: Option<u64>,
+        /// If a cancel stops the side effect: the tag of such a request.
+        cancelled_by: Option<Tag>,
     },
 }
 
@@ -109,6 +116,7 @@ impl Watch {
     pub(super) fn restart(&self, now_ns: u64, doing: Doing) {
         self.doing.set(doing);
         self.set_deadline(now_ns + self.present_limit_ms() * 1_000_000);
+        self.is_earlier.update(|is_earlier| is_earlier || self.cancelled_by().is_some());
     }
 
     pub(super) fn set_deadline(&self, deadline_ns: u64) {
@@ -131,6 +139,24 @@ impl Watch {
     /// Notes that the function is attempted again.
     pub(super) fn forget_progress(&self) {
         self.has_progressed.set(false);
+    }
+
+    const fn cancelled_by(&self) -> Option<Tag> {
+        if let Doing::Effect { cancelled_by, .. } = self.doing.get() { cancelled_by } else { None }
+    }
+
+    /// Cuts the time of a side effect short if its root is cancelled. Returns when to look again, in ns.
+    fn look_for_cancel(&self, base: &Base, now_ns: u64) -> u64 {
+        let Doing::Effect { end_ns, cancelled_by: Some(tag), .. } = self.doing.get() else {
+            return u64::MAX;
+        };
+        if base.log.tag_len(tag) > 0 && self.deadline_ns() > now_ns + AFTER_CANCEL_MS * 1_000_000 {
+            self.restart(
+                now_ns,
+                Doing::Effect { timeout_ms: AFTER_CANCEL_MS, end_ns, cancelled_by: None },
+            );
+        }
+        now_ns + LOOK_EVERY_NS
     }
 
     fn present_limit_ms(&self) -> u64 {
@@ -167,12 +193,13 @@ impl Watch {
                 self.restart(now_ns, Doing::Joining);
                 held_up_before = tree.notes.held_up().0;
             }
+            let look_ns = self.look_for_cancel(base, now_ns);
             let reserving_ns = tree.reservation_waits_ns(now_ns) - reserving_before_ns;
             let moved_deadline_ns = self.deadline_ns.get() + reserving_ns;
             if moved_deadline_ns <= now_ns {
                 return None;
             }
-            check_ns = moved_deadline_ns.max(now_ns + CHECK_AGAIN_NS);
+            check_ns = moved_deadline_ns.min(look_ns).max(now_ns + CHECK_AGAIN_NS);
         }
     }
 

@@ -148,7 +148,8 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
 /// How many more roots of a function may be woken now.
 fn room_for(calls: &Calls, function: &FunctionName) -> usize {
     let awake = calls.seats.of(function) + calls.queued(function);
-    if calls.seats.has_room_for(function) { calls.awake_max.saturating_sub(awake) } else { 0 }
+    let has_room = calls.seats.has_room_for(function) && calls.base.long_journals.admits(function);
+    if has_room { calls.awake_max.saturating_sub(awake) } else { 0 }
 }
 
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {

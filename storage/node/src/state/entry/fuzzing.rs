@@ -50,7 +50,7 @@ fn kept_root() -> Vec<u8> {
         lineage: Default::default(),
     };
     let (result, point) = (Stored::Large(ValueId(4)), Point::default());
-    let end = Some(End { status: Status::Returned, result, point, kept_until_ns: 5 });
+    let end = Some(End { status: Status::Returned, result, point, kept_until_ns: 5, trail: None });
     KeptRoot { init, end }.encode()
 }
 

@@ -9,6 +9,7 @@ use halfmoon_api::invocations::{Invocation, Progress};
 use halfmoon_api::{Error, ErrorCode, ErrorReply, Outcome, Request, Returned};
 use halfmoon_cluster::returned;
 use halfmoon_programs::{Action, End, Op, Program, Report};
+use halfmoon_wire::limits::PIECES_MAX;
 
 use super::draw::{self, Dice};
 use super::{Account, KEEP_RESULTS, Programs};
@@ -16,7 +17,8 @@ use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::ANSWER_WITHIN;
 
-/// A program that reads more gets no wait, because a call with over 4 MiB of answers cannot wait.
+/// A program that reads more gets no wait. Before lane version 8, a call with over 4 MiB of answers cannot
+/// wait.
 const READ_WITH_WAIT_MAX_BYTES: usize = 3 << 20;
 /// Pause between two programs.
 const PAUSE: Duration = Duration::from_millis(60);
@@ -74,8 +76,9 @@ impl<'a> Client<'a> {
                 if self.programs.has_waits(self.account.namespace) {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);
+                    let times = if self.programs.begins_with.is_current() { PIECES_MAX } else { 1 };
                     if lock(&self.account.ledger).bytes_read_by(&with_wait)
-                        <= READ_WITH_WAIT_MAX_BYTES
+                        <= times * READ_WITH_WAIT_MAX_BYTES
                     {
                         ops = with_wait;
                     }

@@ -9,6 +9,7 @@ mod order;
 #[path = "../../../../../ffi/postgres/src/tests/server.rs"]
 mod postgres;
 mod provider;
+mod sagas;
 mod sender;
 mod shop;
 
@@ -34,6 +35,7 @@ use crate::run::must_run;
 use calendar::Calendar;
 use order::{Effect, Order};
 use provider::Provider;
+use sagas::Sagas;
 use shop::Shop;
 
 /// Pause between two releases of the shop in Rust.
@@ -52,6 +54,7 @@ pub(super) struct Outside {
     calendar: Calendar,
     /// The shop in Rust, which also has the schedules, and the one in Python, if there is a bundle.
     shops: Vec<Shop>,
+    sagas: Sagas,
 }
 
 /// The names of the orders that were paid at some moment.
@@ -93,7 +96,13 @@ impl Outside {
         if let Some(bundle) = bundle {
             shops.push(Shop::new("python", bundle, None, PYTHON_RELEASE_EVERY)?);
         }
-        Ok(Self { provider: Provider::start()?, database, calendar, shops })
+        Ok(Self {
+            provider: Provider::start()?,
+            database,
+            calendar,
+            shops,
+            sagas: Sagas::default(),
+        })
     }
 
     /// Sets the secrets, and deploys the shops.
@@ -117,6 +126,10 @@ impl Outside {
     /// Places and pays orders, and makes releases, until the faults are over.
     pub(super) fn run(&self, programs: &Programs, stage: &Stage) {
         std::thread::scope(|scope| {
+            if programs.begins_with.is_current() {
+                let dice = Dice(Random(programs.seed.rotate_left(32)));
+                scope.spawn(|| stage.note(self.sagas.run(programs, stage, dice)));
+            }
             for (index, shop) in (1..).zip(&self.shops) {
                 let dice = Dice(Random(programs.seed ^ (index << 40)));
                 scope.spawn(move || stage.note(shop.trade(programs, stage, dice)));
@@ -218,6 +231,7 @@ impl Outside {
         let rows = rows.map(|(name, cents)| (name, cents.parse().unwrap_or(0)));
         check_once(stage, "SQL steps", names(Step::Book), rows);
         stage.print(&format!("{} orders with {} effects are audited", orders.len(), effects.len()));
+        self.sagas.audit(stage, &self.provider);
     }
 }
 

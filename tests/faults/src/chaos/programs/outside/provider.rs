@@ -1,19 +1,22 @@
 //! A provider of payments. It notes each request, and leaves some without an answer, so that they come again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use halfmoon_programs::orders::{Ask, Charge};
+use halfmoon_programs::orders::{Ask, Charge, Entry};
 
+use crate::chaos::net;
 use crate::chaos::stage::lock;
 
 /// Of this many charges, one gets no answer.
 const UNANSWERED_EVERY: u64 = 12;
 /// How long a request lingers while the provider is slow. The time of an attempt is longer.
 const LINGER: Duration = Duration::from_secs(20);
+/// How long a payment hangs. The time of its try is shorter.
+const HANG: Duration = Duration::from_secs(3);
 
 pub(super) struct Provider {
     pub(super) port: u16,
@@ -34,7 +37,14 @@ struct Books {
     /// What these requests have said.
     charges: BTreeSet<Charge>,
     is_slow: bool,
+    /// What is noted of each saga.
+    sagas: BTreeMap<String, SagaBook>,
+    /// The number of requests for the payments of sagas.
+    payments: u64,
 }
+
+/// The entries of a saga, each with the time at which it came first, and the number of its requests.
+pub(super) type SagaBook = BTreeMap<Entry, (Instant, u32)>;
 
 impl Provider {
     /// Listens at all addresses of the run's network, until the run ends.
@@ -61,6 +71,10 @@ impl Provider {
         lock(&self.shared.books).charges.clone()
     }
 
+    pub(super) fn book_of(&self, saga: &str) -> SagaBook {
+        lock(&self.shared.books).sagas.get(saga).cloned().unwrap_or_default()
+    }
+
     /// Lets requests linger for as long as `meanwhile` takes. Charges stay quick.
     pub(super) fn be_slow<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         lock(&self.shared.books).is_slow = true;
@@ -83,6 +97,26 @@ impl Shared {
                 books.requests += 1;
                 if books.requests.is_multiple_of(UNANSWERED_EVERY) {
                     return Ok(());
+                }
+            }
+            // A restored cluster runs on the host. It has forgotten what sagas have done since its backup.
+            Ask::Enter(..) if stream.peer_addr()?.ip() == net::HOST => {}
+            Ask::Enter(saga, entry) => {
+                let is_payment = matches!(entry, Entry::Payment(_));
+                books
+                    .sagas
+                    .entry(saga)
+                    .or_default()
+                    .entry(entry)
+                    .or_insert((Instant::now(), 0))
+                    .1 += 1;
+                books.payments += u64::from(is_payment);
+                let turn = is_payment.then_some(books.payments % 11);
+                drop(books);
+                match turn {
+                    Some(0 | 4 | 5) => return Ok(()),
+                    Some(8) => std::thread::sleep(HANG),
+                    Some(_) | None => {}
                 }
             }
             Ask::Linger => drop(self.is_quick.wait_timeout_while(books, LINGER, |it| it.is_slow)),

@@ -1,0 +1,76 @@
+//! Long journals. An image has only their beginning, and the rest is in *pieces*: objects of the
+//! [wait table](wait).
+//!
+//! - L1. The Suspend itself writes the pieces that have changed. If records of their own did that, an attempt
+//!   whose Suspend loses its place would have overwritten those of the winner.
+//! - L2. A Wake and a checkpoint leave the pieces. Each attempt reads them at its initial cursor.
+//! - L3. The root's Finish deletes them, however the root ends.
+
+use halfmoon_wire::ValueId;
+use halfmoon_wire::limits::PIECES_MAX;
+use halfmoon_wire::wait::{self, Carried, digest};
+
+use crate::change::Writes;
+use crate::ops::Value as _;
+use crate::step_log::store;
+use crate::{Attempt, Fault, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, halfmoon_read};
+
+/// The bytes of long journals that stay in the image. They have the length of the root's own journal, so the
+/// first piece does not change when that grows.
+const BEGINNING_BYTES: usize = 64;
+
+impl<O: Ops> Attempt<O> {
+    /// The encoded journals with which this root was woken (L2).
+    pub async fn woken_journals(&self) -> ProtocolResult<Vec<u8>, O> {
+        let mut journals = self.carried.journals.clone();
+        for (object, wanted) in self.pieces().zip(&self.carried.pieces) {
+            let piece = halfmoon_read::read_at(self, &object, self.identity.horizon).await?;
+            let piece = piece.map(|piece| piece.to_vec()).unwrap_or_default();
+            if digest(Some(&piece)) != *wanted {
+                return Err(Fault::SnapshotLost { root: self.identity.root }.into());
+            }
+            journals.extend(piece);
+        }
+        Ok(journals)
+    }
+
+    /// Puts journals into what a Suspend carries. If they have more than `piece_bytes`, they are cut into
+    /// pieces. Returns the writes for that (L1). Their values are durable.
+    pub(crate) async fn carry_journals(
+        &self,
+        mut journals: Vec<u8>,
+        piece_bytes: usize,
+        carried: &mut Carried,
+    ) -> ProtocolResult<Writes, O> {
+        let is_long = journals.len() > piece_bytes.max(BEGINNING_BYTES);
+        let rest = if is_long { &journals[BEGINNING_BYTES..] } else { &[] };
+        let pieces = rest.chunks(piece_bytes.max(rest.len().div_ceil(PIECES_MAX)));
+        carried.pieces = pieces.clone().map(|piece| digest(Some(piece))).collect();
+
+        let mut writes = Writes::new();
+        for (number, piece) in (0..).zip(pieces) {
+            let index = usize::from(number);
+            if self.carried.pieces.get(index) != carried.pieces.get(index) {
+                let (object, id) =
+                    (wait::piece(self.identity.root, number), ValueId(self.ops.nonce()));
+                let stored =
+                    store(&self.ops, INLINE_MAX_BYTES, &object, id, &self.ops.inline(piece))
+                        .await?;
+                writes.push((object, Some(stored)));
+            }
+        }
+        writes.extend(self.pieces().skip(carried.pieces.len()).map(|object| (object, None)));
+
+        if is_long {
+            journals = journals[..BEGINNING_BYTES].to_vec();
+        }
+        carried.journals = journals;
+        Ok(writes)
+    }
+
+    /// The objects of this root's pieces.
+    pub(crate) fn pieces(&self) -> impl Iterator<Item = Object> + use<O> {
+        let root = self.identity.root;
+        (0..).take(self.carried.pieces.len()).map(move |number| wait::piece(root, number))
+    }
+}
