@@ -64,7 +64,10 @@ impl<F: Clone> State<F> {
     /// Whether the database can do a task of garbage collection now.
     pub(crate) fn can_run_task(&self) -> bool {
         // Before the first batch of this start is durable, the next start could get the same stamp.
-        self.has_begun() && !self.garbage.is_busy && self.last_applied >= self.garbage.last_copied
+        self.has_begun()
+            && !self.garbage.is_busy
+            && !self.is_view_waiting()
+            && self.last_applied >= self.garbage.last_copied
     }
 
     /// The stamp for the next task.

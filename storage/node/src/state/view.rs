@@ -5,6 +5,8 @@
 //!   gets the next writes.
 //! - V2. With the view, the backup learns a position of the log. No node that has made a write in the view
 //!   knew more of the log than that.
+//! - V3. No garbage is collected while a view waits for its writes. Otherwise, a slow node would fold or
+//!   delete what calls still need that are unfinished in the backup's log.
 
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{SeqNum, StateReply, StateRequest, StateView, WriteRank, broken};
@@ -91,6 +93,12 @@ impl<F: Clone> State<F> {
     /// (V2).
     pub(crate) const fn latest_known(&self) -> SeqNum {
         self.views.latest_known
+    }
+
+    /// Whether a view was taken that the database was not told to keep yet (V3).
+    pub(super) fn is_view_waiting(&self) -> bool {
+        let is_waiting = |view: &View| view.stage == Stage::WaitsForWrites;
+        self.views.view.as_ref().is_some_and(is_waiting) && !broken!(ViewFoldedFurther)
     }
 
     /// Whether this lane cannot have a view now, because another lane has one, or one is being taken.

@@ -46,7 +46,7 @@ pub struct DiskControl {
 #[derive(Clone, Default)]
 pub struct TestDisk {
     pub control: Rc<RefCell<DiskControl>>,
-    done: Rc<RefCell<VecDeque<DiskDone>>>,
+    pub done: Rc<RefCell<VecDeque<DiskDone>>>,
 }
 
 impl Disk for TestDisk {

@@ -117,6 +117,45 @@ fn a_view_has_what_was_accepted_before_it_and_nothing_later() {
 }
 
 #[test]
+fn a_view_that_waits_for_a_write_is_not_folded_beyond_its_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::open(dir.path(), 1);
+    let mut sequencer = Sequencer::open(1, &mut node);
+    sequencer.stream(9);
+    sequencer.wait_until_durable(&mut node);
+    let mut engine = Peer::dial(WireRole::Engine, 200, &mut node);
+    let mut backup = Peer::dial(WireRole::Observer, OBSERVER, &mut node);
+    send_put(&mut engine, 1, 3, sequencer.end);
+    wait_for_answer(&mut engine, &mut node);
+
+    // The flush of this write takes long, and those of the log do not.
+    node.disk.control.borrow_mut().holds_completions = true;
+    send_put(&mut engine, 1, 4, sequencer.end);
+    run_until(&mut [&mut node], &mut [&mut engine], |nodes, _| {
+        !nodes[0].disk.done.borrow().is_empty()
+    });
+    backup.send_request(StateRequest::View { from: SeqNum(sequencer.end) });
+    run_until(&mut [&mut node], &mut [&mut backup], |nodes, _| {
+        nodes[0].role.metrics().snapshot().views == 1
+    });
+    let slow = node.disk.done.take();
+    node.disk.control.borrow_mut().holds_completions = false;
+
+    for _ in 0..3 {
+        sequencer.stream(1);
+        sequencer.report_progress(Progress::default());
+        sequencer.wait_until_durable(&mut node);
+    }
+    node.disk.done.borrow_mut().extend(slow);
+    let view = backup.expect(&mut [&mut node], |message| match message {
+        Message::StateAnswer { reply: StateReply::View(view), .. } => Some(*view),
+        _ => None,
+    });
+    assert!(view.folded <= view.end, "{view:?}");
+    sequencer.fold_all(&mut node);
+}
+
+#[test]
 fn a_view_waits_for_its_position_and_names_the_latest_position_that_a_writer_knew() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
@@ -179,5 +218,9 @@ fn a_tombstone_that_is_repeated_counts_with_its_cursor() {
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::Broken;
     let test = a_view_has_what_was_accepted_before_it_and_nothing_later;
-    assert_bugs_are_found(&[(Broken::ViewMissesWrites, test), (Broken::ViewHasLaterWrites, test)]);
+    assert_bugs_are_found(&[
+        (Broken::ViewMissesWrites, test),
+        (Broken::ViewHasLaterWrites, test),
+        (Broken::ViewFoldedFurther, a_view_that_waits_for_a_write_is_not_folded_beyond_its_log),
+    ]);
 }
