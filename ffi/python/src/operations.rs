@@ -164,7 +164,13 @@ impl Operations {
     }
 
     /// Spawns a function, at once or at a time.
-    fn spawn(&self, function: Text, input: Bytes, key: Option<Bytes>, at_ns: Option<u64>) -> PyResult<Step> {
+    fn spawn(
+        &self,
+        function: Text,
+        input: Bytes,
+        key: Option<Bytes>,
+        at_ns: Option<u64>,
+    ) -> PyResult<Step> {
         self.0.get().begin(async move |mut it| {
             if let Some(key) = key {
                 it.ctx.key_next_spawn(key);
