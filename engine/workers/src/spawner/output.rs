@@ -280,21 +280,23 @@ impl Output {
     fn log(&self, text: &str, lines: &Lines) {
         let level = self.level.clone();
         let running = match &self.source {
-            Source::Unknown => String::new(),
+            Source::Unknown => None,
             Source::Function(author) => {
                 lines.add_of_function(&author.function, level, text);
-                author.function.to_string()
+                Some(author.function.to_string())
             }
             Source::Invocation(author) => {
                 lines.add(author, self.is_replayed, level, text);
-                format!("{} {}", author.function, author.id)
+                Some(format!("{} {}", author.function, author.id))
             }
         };
 
-        if self.level == LineLevel::Stderr {
-            tracing::warn!(target: "worker", running, "{text}");
-        } else {
-            tracing::info!(target: "worker", running, "{text}");
+        // A filter can tell the lines that are not kept by their lack of the field.
+        match (running, self.level == LineLevel::Stderr) {
+            (Some(running), true) => tracing::warn!(target: "worker", running, "{text}"),
+            (Some(running), false) => tracing::info!(target: "worker", running, "{text}"),
+            (None, true) => tracing::warn!(target: "worker", "{text}"),
+            (None, false) => tracing::info!(target: "worker", "{text}"),
         }
     }
 }
