@@ -1,6 +1,7 @@
 """Finds the files of an application, and where its dependencies are named. No hidden file is among them."""
 
 import ast
+import contextlib
 import os
 import re
 import sys
@@ -57,6 +58,38 @@ def read_program(source: Path) -> Program:
     if top in sys.stdlib_module_names or top == "halfmoon":
         raise PackError(f"the application has the name of the module {top}; rename it")
     return program
+
+
+def inputs_of(source: Path) -> set[Path]:
+    """The files that decide a bundle, and the directories in which a new name may. Some may not exist."""
+    home = source if source.is_dir() else source.parent
+    inputs = {source, home}
+    if source.is_dir():
+        inputs |= {home / name for name in ("pyproject.toml", "uv.lock", "poetry.lock")}
+        inputs |= {*home.glob("requirements*.txt"), *home.glob("requirements/*.txt")}
+    else:
+        inputs.add(source.with_suffix(".py.lock"))
+
+    # Packing reports these errors.
+    with contextlib.suppress(PackError, OSError):
+        program = read_program(source)
+        folders = {path.parent for path in program.files.values()}
+        inputs |= {*program.files.values(), *folders}
+        if isinstance(program.dependencies, UvLock):
+            inputs.add(program.dependencies.lock)
+        if program.package:
+            beside = (path for folder in folders - {home} for path in _files_in(folder))
+            inputs |= {path for path in beside if not NOT_DATA.search(str(path.relative_to(home)))}
+        # A new package is empty at first.
+        inputs |= {path for folder in folders for path in folder.iterdir() if _is_empty_directory(path)}
+    return inputs
+
+
+def _is_empty_directory(path: Path) -> bool:
+    try:
+        return next(path.iterdir(), None) is None
+    except OSError:
+        return False
 
 
 def _read_script(script: Path) -> Program:

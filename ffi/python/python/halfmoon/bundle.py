@@ -33,7 +33,7 @@ from halfmoon._dependencies import (
     sdk_version,
 )
 from halfmoon._kept import kept
-from halfmoon._sources import Program, read_program
+from halfmoon._sources import Program, inputs_of, read_program
 
 __all__ = ["PackError", "pack"]
 
@@ -174,9 +174,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m halfmoon.bundle", description="Packs a bundle.")
     parser.add_argument("source", type=Path, help="a file of Python, or a directory with pyproject.toml")
     parser.add_argument("bundle", help="the zip to write; - is the standard output")
+    # `halfmoon dev` watches the paths that this file gets.
+    parser.add_argument("--inputs", type=Path, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
 
     try:
+        if arguments.inputs:
+            arguments.inputs.write_bytes(b"\0".join(map(os.fsencode, inputs_of(arguments.source))))
         bundle = pack(arguments.source)
         with open(os.dup(1) if arguments.bundle == "-" else arguments.bundle, "wb") as output:
             output.write(bundle)
