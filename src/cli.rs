@@ -35,8 +35,8 @@ pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 
 /// Exactly-once stateful functions at the speed of the network and the disk.
 ///
-/// Start with `halfmoon demo`, which kills parts of a cluster and shows that nothing is lost. Or run
-/// `halfmoon dev`, then `halfmoon deploy ./your-binary` and `halfmoon invoke NAME '{…}'`.
+/// Start with `halfmoon demo`, which kills parts of a cluster and shows that nothing is lost. Or make a
+/// project with `halfmoon new`, run it with `halfmoon dev PROJECT`, and call it with `halfmoon invoke`.
 #[derive(Debug, Parser)]
 #[command(name = "halfmoon", version, long_version = long_version(), max_term_width = 100)]
 pub(crate) struct Cli {
@@ -59,6 +59,9 @@ pub(crate) enum Command {
     /// audit every effect.
     Demo(demo::Arguments),
     /// Run a whole cluster on this machine until Ctrl-C: two sequencers, three storage nodes, two engines.
+    ///
+    /// With a program, the command also builds and deploys it, and does so again at each saved change. It
+    /// then shows the lines and errors of functions, and only the warnings of nodes.
     Dev(Dev),
     /// Found a cluster whose nodes will run on several machines. (`dev` founds its own.)
     ///
@@ -158,6 +161,15 @@ impl Command {
     /// Whether the command logs at the level `info` by default.
     pub(crate) const fn logs_info_by_default(&self) -> bool {
         matches!(self, Self::Run(_) | Self::Dev(_))
+    }
+
+    /// The log filter of the command and its nodes, unless the user chooses one.
+    ///
+    /// `dev` prints the lines of its program itself, once for all attempts. Engines then log only the lines
+    /// that they cannot give to a function, because they do not keep those.
+    pub(crate) fn default_log(&self) -> Option<&'static str> {
+        let has_program = matches!(self, Self::Dev(dev) if dev.program.is_some());
+        has_program.then_some("warn,function=off,worker=info,worker[{running}]=off")
     }
 
     /// Whether the command may connect to nodes or to the metadata store, and so needs the certificates in
@@ -271,6 +283,15 @@ pub(crate) struct Verify {
 
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
+    /// The program to keep deployed: a file of Python, a directory with pyproject.toml or Cargo.toml, or an
+    /// executable or a bundle that you build yourself.
+    #[arg(value_name = "FILE_OR_PROJECT", value_parser = paths::path())]
+    pub(crate) program: Option<PathBuf>,
+
+    /// An environment variable for the workers of the program; may be repeated.
+    #[arg(long, value_name = "NAME=VALUE", requires = "program")]
+    pub(crate) env: Vec<String>,
+
     #[command(flatten)]
     pub(crate) cluster: LocalCluster,
 
@@ -281,6 +302,9 @@ pub(crate) struct Dev {
     /// Run all nodes as threads of this process, for debuggers and small machines.
     #[arg(long)]
     pub(crate) in_process: bool,
+
+    #[command(flatten)]
+    pub(crate) trust: Trust,
 }
 
 #[derive(Debug, Args)]

@@ -109,6 +109,9 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
     let names_server = values.contains_key("server") || Source::in_environment("server").is_some();
     let origins = Origins { path, file_exists, names_server, settings, sources };
     drop_overruled(&mut cli, &origins);
+    if cli.common.verbose == 0 && cli.common.log.is_none() {
+        cli.common.log = cli.command.default_log().map(str::to_owned);
+    }
     Ok((cli, origins))
 }
 

@@ -140,7 +140,7 @@ pub(crate) fn versions(target: &Target) -> anyhow::Result<ExitCode> {
 }
 
 /// Describes what has become of each function.
-fn describe(deployment: &Deployment) -> Vec<String> {
+pub(super) fn describe(deployment: &Deployment) -> Vec<String> {
     let Deployment { namespace, version, functions, new, changed, left_behind, removed, .. } =
         deployment;
     let line = |name: &String, note: &str| {

@@ -1,7 +1,13 @@
-//! `halfmoon dev`: runs a whole cluster on this machine.
+//! `halfmoon dev`: runs a whole cluster on this machine, and keeps a program deployed in it.
+
+mod cargo;
+mod follow;
+mod reload;
+mod watch;
 
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use halfmoon_cluster::output::quorum_text;
@@ -12,7 +18,8 @@ use halfmoon_cluster::{
 };
 use halfmoon_meta::cluster;
 
-use crate::cli::{Common, Dev};
+use self::reload::Program;
+use crate::cli::{Common, Dev, Target};
 use crate::commands::{print, python};
 use crate::config::{Origin, Origins};
 
@@ -22,6 +29,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) fn run(options: &Dev, common: Common, origins: &Origins) -> anyhow::Result<ExitCode> {
     let begin = Instant::now();
     let layout = Layout::new(options.cluster.data_dir.clone())?;
+    let find = |path| Program::find(path, &options.env, layout.root());
+    let program = options.program.as_deref().map(find).transpose()?;
     let meta = own_meta(options, &layout, origins)?;
     let opened = layout.open_or_create(options.cluster.durability.into(), meta)?;
     let ports = EnginePorts::new(options.port, options.cluster.engines)?;
@@ -47,11 +56,11 @@ pub(crate) fn run(options: &Dev, common: Common, origins: &Origins) -> anyhow::R
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     if options.in_process {
         let roles = InProcess::start(&layout, opened, &nodes)?;
-        runtime.block_on(serve(begin, roles.cluster(), &layout, options))?;
+        runtime.block_on(serve(begin, roles.cluster(), &layout, options, program))?;
         roles.stop()?;
     } else {
         let supervisor = Supervisor::start(layout.clone(), opened, nodes)?;
-        runtime.block_on(serve(begin, supervisor.cluster(), &layout, options))?;
+        runtime.block_on(serve(begin, supervisor.cluster(), &layout, options, program))?;
         supervisor.stop();
     }
 
@@ -112,6 +121,7 @@ async fn serve(
     cluster: Arc<dyn Cluster>,
     layout: &Layout,
     options: &Dev,
+    program: Option<Program>,
 ) -> anyhow::Result<()> {
     let gateways = Gateways::new(cluster);
     tokio::select! {
@@ -155,9 +165,26 @@ async fn serve(
     };
 
     print(&format!("  state: {} ({durability})", layout.root().display()));
-    print("next: halfmoon deploy ./your-binary, then halfmoon invoke NAME '{…}'; Ctrl-C stops");
+    match program {
+        Some(program) => develop(program, layout, options)?,
+        None => {
+            print("next: halfmoon deploy PROGRAM, then halfmoon invoke NAME '{…}'; Ctrl-C stops")
+        }
+    }
     notify::ready();
     stop::wait_for_sigterm_sigint_or_sighup().await;
     notify::stopping();
+    Ok(())
+}
+
+/// Starts the threads that keep a program deployed, and show what its functions do.
+fn develop(program: Program, layout: &Layout, options: &Dev) -> anyhow::Result<()> {
+    print("next: halfmoon invoke NAME '{…}'; each saved change is deployed; Ctrl-C stops");
+    let (meta, trust) = (Some(layout.meta()?), options.trust.clone());
+    let target = Target { server: None, meta, data_dir: None, trust, json: false };
+
+    let (followed, thread) = (target.clone(), |name: &str| Builder::new().name(name.to_owned()));
+    thread("follow").spawn(move || follow::run(&followed))?;
+    thread("reload").spawn(move || program.keep_deployed(&target))?;
     Ok(())
 }

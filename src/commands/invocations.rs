@@ -15,7 +15,7 @@ use halfmoon_cluster::output::with_causes;
 use serde_json::{Value, from_value};
 
 use super::print;
-use super::text::printable;
+use super::text::{gist, printable};
 use crate::cli::{
     Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target, VersionName,
 };
@@ -94,7 +94,7 @@ fn describe_list(list: &api::Invocations) -> Vec<String> {
             Some(ms) => format!("in {}", duration_text(ms)),
             None => String::new(),
         };
-        let error = invocation.error.as_deref().unwrap_or_default().replace('\n', " ");
+        let error = gist(invocation.error.as_deref().unwrap_or_default());
         lines.push(table_row([
             invocation.id.clone(),
             invocation.state.to_string(),
@@ -200,18 +200,22 @@ pub(super) fn check_id(id: &str) -> anyhow::Result<()> {
 fn describe(invocation: &Invocation) -> Vec<String> {
     let function_line =
         |function: &String, attempts| format!("function: {function}, attempts: {attempts}");
-    let error_line = |error: &String| format!("error: {error}");
+    // Only the first line of a traceback begins at the margin, so an error cannot pass for another key.
+    let error_lines = |error: &String| -> Vec<String> {
+        let indented = format!("error: {}", error.replace('\n', "\n  "));
+        indented.split('\n').map(str::to_owned).collect()
+    };
 
     let mut lines = Vec::new();
     let state = match &invocation.progress {
         Progress::Running { function, attempts, trouble, .. } => {
             lines.extend(function.as_ref().map(|function| function_line(function, attempts)));
-            lines.extend(trouble.as_ref().map(error_line));
+            lines.extend(trouble.iter().flat_map(error_lines));
             "running"
         }
         Progress::Retrying { function, attempts, trouble, next_in_ms, ends_in_ms } => {
             lines.extend(function.as_ref().map(|function| function_line(function, attempts)));
-            lines.push(error_line(trouble));
+            lines.extend(error_lines(trouble));
             for (what, ms) in
                 [("next attempt", next_in_ms), ("parked if it keeps failing", ends_in_ms)]
             {
@@ -225,7 +229,8 @@ fn describe(invocation: &Invocation) -> Vec<String> {
             "waiting"
         }
         Progress::Parked { function, attempts, error, .. } => {
-            lines.extend([function_line(function, attempts), error_line(&error.message)]);
+            lines.push(function_line(function, attempts));
+            lines.extend(error_lines(&error.message));
             "parked"
         }
         Progress::Finished { end, .. } => {
@@ -235,7 +240,7 @@ fn describe(invocation: &Invocation) -> Vec<String> {
                 }
                 Ok(Output::Json(json)) => format!("result: {json}"),
                 Ok(Output::Bytes(bytes)) => format!("result: {}", Value::from(&bytes[..])),
-                Err(error) => error_line(&error.message),
+                Err(error) => format!("error: {}", error.message),
             });
             "finished"
         }
@@ -312,11 +317,12 @@ mod tests {
     #[test]
     fn an_invocation_is_shown_with_its_next_attempt() {
         let answer = json!({ "id": "7a", "status": "running", "state": "retrying", "function": "pay",
-            "attempts": 9, "trouble": "away", "next_in_ms": 0, "ends_in_ms": 3_000_000 });
+            "attempts": 9, "trouble": "away\nfor long", "next_in_ms": 0, "ends_in_ms": 3_000_000 });
         let expected = [
             "7a retrying",
             "function: pay, attempts: 9",
             "error: away",
+            "  for long",
             "next attempt: in 0 s",
             "parked if it keeps failing: in 50 min",
         ];

@@ -66,13 +66,18 @@ pub(crate) fn run(options: &Logs) -> anyhow::Result<ExitCode> {
 }
 
 /// Whether the same request may succeed later.
-fn may_pass(error: &anyhow::Error) -> bool {
+pub(super) fn may_pass(error: &anyhow::Error) -> bool {
     let code = error.downcast_ref().and_then(Error::code);
     matches!(code, None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
 }
 
-fn describe(Line { at_ms, invocation, function, level, text }: &Line) -> String {
-    let id = invocation.as_deref().map_or("-", |id| id.get(..ID_DIGITS).unwrap_or(id));
+/// The first digits of a call's id.
+pub(super) fn short(id: &str) -> &str {
+    id.get(..ID_DIGITS).unwrap_or(id)
+}
+
+pub(super) fn describe(Line { at_ms, invocation, function, level, text }: &Line) -> String {
+    let id = invocation.as_deref().map_or("-", short);
     printable(&format!("{} {id:<ID_DIGITS$} {function} {level:<6} {text}", time_text(*at_ms)))
 }
 

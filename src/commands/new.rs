@@ -89,10 +89,11 @@ Functions for Halfmoon. They are in `app.py`, and their dependencies in `require
 
 ```sh
 pip install pytest; pytest         # run them in memory
-halfmoon dev &                     # start a cluster on this machine
-halfmoon deploy .
-halfmoon invoke count '{{"page": "home"}}'
+halfmoon dev .                     # start a cluster on this machine, and deploy each saved change
+halfmoon invoke count '{{"page": "home"}}'    # in another terminal
 ```
+
+For another cluster, run `halfmoon deploy .`.
 
 `help(halfmoon.Ctx)` describes what a function can do.
 "#
@@ -135,11 +136,11 @@ Functions for Halfmoon. They are in `src/main.rs`.
 
 ```sh
 cargo test                         # run them in memory
-halfmoon dev &                     # start a cluster on this machine
-cargo build --release
-halfmoon deploy target/release/{name}
-halfmoon invoke count '{{"page": "home"}}'
+halfmoon dev .                     # start a cluster on this machine, and deploy each saved change
+halfmoon invoke count '{{"page": "home"}}'    # in another terminal
 ```
+
+For another cluster, run `cargo build --release` and `halfmoon deploy target/release/{name}`.
 
 `cargo doc -p halfmoon --open` describes what a function can do.
 "#

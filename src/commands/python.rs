@@ -1,7 +1,8 @@
 //! The user's Python: it packs bundles for `halfmoon deploy`, and runs them in `halfmoon dev`.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt as _;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -48,9 +49,31 @@ pub(crate) fn runtime_of(python: Option<&Path>) -> Option<PathBuf> {
 
 /// Packs a file or a project with its dependencies. Python prints why that fails.
 pub(crate) fn pack(source: &Path, python: Option<&Path>) -> anyhow::Result<Vec<u8>> {
-    let python = python.map_or_else(active, Path::to_owned);
-    let mut command = Command::new(&python);
-    command.args(["-c", PACK, "--"]).arg(source).arg("-").stderr(Stdio::inherit());
+    run_packer(source, &python.map_or_else(active, Path::to_owned), &[])
+}
+
+/// Packs with the active interpreter, and adds the paths that decide the bundle to `inputs`.
+pub(crate) fn pack_and_name_inputs(
+    source: &Path,
+    inputs: &mut BTreeSet<PathBuf>,
+) -> anyhow::Result<Vec<u8>> {
+    let list = tempfile::NamedTempFile::new().context("cannot make a temporary file")?;
+    let bundle = run_packer(source, &active(), &["--inputs".as_ref(), list.path().as_ref()]);
+    let list = std::fs::read(&list).context("cannot read a temporary file")?;
+    let paths = list.split(|byte| *byte == 0).filter(|path| !path.is_empty());
+    inputs.extend(paths.map(|path| PathBuf::from(OsStr::from_bytes(path))));
+    bundle
+}
+
+fn run_packer(source: &Path, python: &Path, options: &[&OsStr]) -> anyhow::Result<Vec<u8>> {
+    let mut command = Command::new(python);
+    command
+        .args(["-c", PACK])
+        .args(options)
+        .arg("--")
+        .arg(source)
+        .arg("-")
+        .stderr(Stdio::inherit());
     let output = command.output().with_context(|| format!("cannot run {}", python.display()))?;
     ensure!(output.status.success(), "{} is not deployed", source.display());
     Ok(output.stdout)

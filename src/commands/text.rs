@@ -20,8 +20,31 @@ pub(crate) fn printable(text: &str) -> String {
     shown
 }
 
+/// An error on one line. Of a traceback of Python, that is the exception at its end.
+pub(crate) fn gist(error: &str) -> String {
+    let frames_end = error.rfind("\n  File \"").map_or(0, |at| at + 1);
+    let lines = error[frames_end..].lines();
+    let rest: Vec<&str> =
+        lines.skip_while(|line| frames_end > 0 && line.starts_with(' ')).collect();
+    rest.join(" ")
+}
+
 /// A time in ms since 1970, as a date in UTC.
 pub(crate) fn time_text(ms: u64) -> String {
     humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms.min(DATE_MAX_MS)))
         .to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gist_of_a_traceback_is_its_exception() {
+        let frame = "  File \"shop.py\", line 3, in pay\n    cards[name]\n";
+        let traceback =
+            format!("Traceback (most recent call last):\n{frame}{frame}Bad: two\n lines");
+        assert_eq!(gist(&traceback), "Bad: two  lines");
+        assert_eq!(gist(" the provider\nis away"), " the provider is away");
+    }
 }

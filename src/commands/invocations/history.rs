@@ -6,7 +6,7 @@ use halfmoon_api::history::{History, Step};
 use serde_json::Value;
 
 use crate::commands::logs::describe_silent;
-use crate::commands::text::time_text;
+use crate::commands::text::{gist, time_text};
 
 /// How many characters of an input are shown without `--json`.
 const INPUT_CHARS_MAX: usize = 1000;
@@ -30,6 +30,7 @@ pub(super) fn describe(history: &History) -> Vec<String> {
 
 fn describe_step(Step { kind, detail, at_ms, depth, took_ms, result, error }: &Step) -> String {
     let (indent, kind) = ("  ".repeat(*depth as usize), kind.as_str().replace('_', " "));
+    let detail = if kind == "failure" { gist(detail) } else { detail.clone() };
     let mut line =
         format!("  {}  {indent}{kind} {detail}", time_text(*at_ms)).trim_end().to_owned();
     if let Some(ms) = took_ms.filter(|ms| *ms > 0) {
@@ -40,7 +41,7 @@ fn describe_step(Step { kind, detail, at_ms, depth, took_ms, result, error }: &S
     let error = error.as_ref().filter(|_| kind != "end" || *depth > 0);
     let on_one_line = |text: &str| text.replace(char::is_control, " ");
     line.extend(result.as_ref().map(|result| format!(" -> {}", on_one_line(result))));
-    line.extend(error.map(|error| format!(" -> error: {}", on_one_line(error))));
+    line.extend(error.map(|error| format!(" -> error: {}", on_one_line(&gist(error)))));
     line
 }
 
