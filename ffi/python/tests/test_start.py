@@ -6,7 +6,7 @@ import sys
 import tomllib
 from pathlib import Path
 
-from conftest import ROOT, Cluster, halfmoon
+from conftest import ROOT, Cluster, halfmoon, until
 
 
 def examples(page: str) -> list[str]:
@@ -18,14 +18,16 @@ def run(directory: Path, *arguments: str) -> None:
 
 
 def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> None:
-    (tmp_path / "visits.py").write_text(examples("README.md")[0])
-    data = tmp_path / "data"
+    (tmp_path / "shop.py").write_text(examples("README.md")[0])
+    data, order = tmp_path / "data", ["invoke", "order", '"12A"', "--key=o1"]
     # The data directory is relative to one that functions see, as with an interpreter in a home directory.
     with Cluster(data, f"--sandbox-read={tmp_path}") as cluster:
-        cluster.ask("deploy", tmp_path / "visits.py")
-        assert cluster.run("invoke", "visit", '"home"').stdout == "1\n"
+        cluster.ask("deploy", tmp_path / "shop.py")
+        cluster.ask(*order, "--async")
+        until(lambda: cluster.run("table", "get", "seats", "12A").stdout == '"held"\n')
     with Cluster(data) as cluster:
-        assert cluster.run("invoke", "visit", '"home"').stdout == "2\n"
+        cluster.ask("table", "resolve", "payments", "12A", "9000")
+        assert cluster.run(*order).stdout == '"sold"\n'
 
 
 def test_the_example_of_the_manual_passes_its_test_and_mypy(tmp_path: Path) -> None:

@@ -14,6 +14,9 @@ const README_COMMANDS: &[&str] = &["cargo run --release -- demo", "cargo xtask t
 /// The page that lists all dependencies.
 const DEPENDENCIES: &str = "docs/design/dependencies.md";
 
+/// The page that links to all pages below `docs`. The site takes its navigation from it.
+const INDEX: &str = "docs/README.md";
+
 /// The file whose doctests compile the examples of the pages.
 const DOCTESTS: &str = "ffi/sdk/src/lib.rs";
 /// The same for the examples that use other packages than the SDK.
@@ -46,6 +49,8 @@ pub(super) fn check(metadata: &Value, files: &[TextFile]) -> anyhow::Result<Vec<
     if let Some(page) = find(DEPENDENCIES) {
         violations.extend(check_dependencies(metadata, page)?);
     }
+
+    violations.extend(check_index(find(INDEX).map_or("", |index| &index.text), files));
 
     for file in files.iter().filter(|file| file.path.ends_with(".md")) {
         violations.extend(check_links(file));
@@ -87,6 +92,16 @@ fn check_dependencies(metadata: &Value, page: &TextFile) -> anyhow::Result<Vec<V
     let missing = used.difference(&listed).map(|name| format!("dependency `{name}` is not in it"));
     let unused = listed.difference(&used).map(|name| format!("no package depends on `{name}`"));
     Ok(missing.chain(unused).map(|message| Violation::new(DEPENDENCIES, 0, message)).collect())
+}
+
+/// Finds pages to which the index has no link. A link to a section does not count.
+fn check_index(index: &str, files: &[TextFile]) -> Vec<Violation> {
+    let pages = files.iter().filter(|file| file.path.ends_with(".md") && file.path != INDEX);
+    pages
+        .filter_map(|page| page.path.strip_prefix("docs/"))
+        .filter(|page| !index.contains(&format!("]({page})")))
+        .map(|page| Violation::new(INDEX, 0, format!("the page {page} is not in it")))
+        .collect()
 }
 
 /// Finds links to files that do not exist.
@@ -247,6 +262,15 @@ mod tests {
         assert_eq!(lines("| a | b |\n|---|---|\n\nText. The end of a row |\n"), [4]);
         assert_eq!(lines("1. A list\n\n   | a | b |\n   c | d |\n"), [4]);
         assert_eq!(lines("```text\nsize | kind |\n```\ntext |\n"), [4]);
+    }
+
+    #[test]
+    fn each_page_has_to_be_in_the_index() {
+        let paths = [INDEX, "docs/a.md", "docs/design/a.md", "docs/b.md", "docs/c.svg", "d.md"];
+        let files = paths.map(|path| TextFile { path: path.into(), text: String::new() });
+        let violations = check_index("[A](a.md), [a part of B](b.md#part)", &files);
+        let messages: Vec<_> = violations.iter().map(|violation| &*violation.message).collect();
+        assert_eq!(messages, ["the page design/a.md is not in it", "the page b.md is not in it"]);
     }
 
     #[test]

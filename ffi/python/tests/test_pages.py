@@ -1,0 +1,152 @@
+"""Runs the blocks of Python in the pages. The tutorial has a test of its own.
+
+The blocks of a page run one after the other, as one module. They may use `hm`, `app` and what is `GIVEN`.
+Then a test of that page calls their functions.
+"""
+
+import hmac
+import re
+import sys
+import types
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import numpy
+import psycopg
+import pytest
+
+import halfmoon as hm
+from conftest import ROOT, Cluster
+from test_sql import query, run_server
+
+GIVEN = {"hmac": hmac, "datetime": datetime, "timedelta": timedelta, "psycopg": psycopg, "Any": Any}
+# These have parts of a function or of a client, which need more than that.
+TESTED_APART = ["docs/python.md", "docs/tutorial.md"]
+Load = Callable[..., Any]
+
+
+def blocks_of(page: str) -> list[str]:
+    return re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
+
+
+def pages() -> list[str]:
+    paths = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*/README.md")]
+    names = sorted(str(path.relative_to(ROOT)) for path in paths)
+    return [name for name in names if blocks_of(name) and name not in TESTED_APART]
+
+
+@pytest.fixture
+def load(monkeypatch: pytest.MonkeyPatch) -> Load:
+    def load(*blocks: str, **names: object) -> Any:
+        module = types.ModuleType("page")
+        monkeypatch.setitem(sys.modules, "page", module)
+        vars(module).update({"hm": hm, "app": hm.App()} | GIVEN | names)
+        exec("\n".join(blocks), vars(module))
+        return module
+
+    return load
+
+
+@pytest.mark.parametrize("name", pages())
+def test_the_declarations_of_a_page_are_valid(load: Load, name: str) -> None:
+    page = load(*blocks_of(name))
+    page.app.function(name="one_at_least")(lambda ctx: None)
+    hm.testing.Engine(page.app)
+
+
+def test_python(load: Load, cluster: Cluster, tmp_path: Path) -> None:
+    program, view, test, calls = blocks_of("docs/python.md")
+    page = load(program, test)
+    page.test_reserve()
+
+    models = page.app.table("models", bytes)
+
+    @page.app.function  # type: ignore[untyped-decorator]
+    def total(ctx: hm.Ctx) -> float:
+        return float(load(view, ctx=ctx, models=models, numpy=numpy).total)
+
+    engine = hm.testing.Engine(page.app)
+    engine.write(models, "weights", numpy.ones(3, numpy.float32).tobytes())
+    assert engine.call(total, None) == 3
+
+    (tmp_path / "shop.py").write_text(program)
+    cluster.deploy(tmp_path / "shop.py", "manual")
+    calls = re.sub('"http://.*?"', f"{cluster.engines}, namespace='manual'", calls)
+    page = load(program, "orders = [Order('LH2', '4242')] * 2", calls)
+    assert len({page.receipt, *page.receipts}) == 3
+
+
+def test_writing_functions(load: Load) -> None:
+    page = load(*blocks_of("docs/writing-functions.md"))
+    engine = hm.testing.Engine(page.app)
+    engine.write(page.seats, "LH1", 1)
+    assert [engine.call_with_crashes(page.reserve, "LH1") for _ in range(2)] == [True, False]
+
+    for number in range(1000):
+        engine.write(page.reservations, f"LH1/{number}", "LH1")
+    assert len(engine.call(page.list_reservations, "LH1")) == 1001
+
+
+def test_waiting(load: Load) -> None:
+    page = load(*blocks_of("docs/waiting.md"))
+    engine = hm.testing.Engine(page.app)
+    paid, cancelled = engine.start(page.order, "1A"), engine.start(page.order, "1B")
+    engine.advance(timedelta(days=4))
+    assert engine.read(page.reminders, "1A") == "please pay"
+    engine.resolve(page.payments, "1A", "paid")
+    cancelled.cancel()
+    assert (paid.result(), engine.read(page.seats, "1B")) == ("sold", None)
+
+    engine.call(page.close_books, datetime(2027, 3, 29, tzinfo=UTC))
+    assert engine.read(page.books, "2027-03-29") == "closed"
+
+
+def test_secrets(load: Load) -> None:
+    page = load(*blocks_of("docs/secrets.md"), post=lambda key, order: f"{order} by {len(key)}")
+    engine = hm.testing.Engine(page.app)
+    engine.set_secret("provider_key", "sesame")
+    assert engine.call_with_crashes(page.charge, "a1") == "a1 by 6"
+
+
+def test_webhooks(load: Load) -> None:
+    page, booked = load(*blocks_of("docs/webhooks.md")), []
+    page.app.function(name="book_payment")(lambda ctx, event: booked.append(event))
+    engine = hm.testing.Engine(page.app)
+    engine.set_secret("signing_key", "swordfish")
+
+    signature = hmac.new(b"swordfish", b"17", "sha256").hexdigest()
+    requests = [hm.Request(headers=[("x-signature", it)], body=b"17") for it in ("fälsch", signature)]
+    assert [engine.start(page.paid, request).result().status for request in requests] == [401, 200]
+    assert booked == [17]
+
+
+def test_recipes(load: Load) -> None:
+    page, called = load(*blocks_of("docs/recipes.md")), []
+
+    def declare(name: str) -> None:
+        def step(ctx: hm.Ctx, trip: str) -> None:
+            called.append(name)
+            if name == "charge":
+                raise hm.Fail("declined")
+
+        setattr(page, name, page.app.function(name=name)(step))
+
+    steps = ["book_flight", "book_hotel", "charge", "cancel_hotel", "cancel_flight"]
+    for name in steps:
+        declare(name)
+    with pytest.raises(hm.Fail, match="declined"):
+        hm.testing.Engine(page.app).call(page.book_trip, "Rome")
+    assert called == steps
+
+
+def test_sql(load: Load) -> None:
+    page = load(*blocks_of("docs/sql.md"))
+    engine = hm.testing.Engine(page.app)
+    with run_server() as address:
+        query(address, "create table stock as select 'tea' as item, 1 as n")
+        engine.set_secret("shop_db", address)
+        assert engine.call(page.take, "tea") == 0
+        with pytest.raises(hm.Fail, match="sold out"):
+            engine.call(page.take, "tea")
