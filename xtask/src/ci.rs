@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::run::{self, Tally, cargo, side_by_side, succeeds};
-use crate::{build, cost, hosts, page, python, sim, test, tidy};
+use crate::{build, cost, hosts, page, python, sim, site, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
@@ -64,6 +64,7 @@ fn in_idle_time() -> anyhow::Result<Tally> {
         lint("clippy", &["--all-targets", "--", "-D", "warnings"])
     })?;
     tally.stage("in idle time: documentation", || lint("doc", &["--no-deps"]))?;
+    tally.stage("in idle time: the pages of the site", site::check)?;
     tally.stage("in idle time: ansible-lint", hosts::lint)?;
     tally.stage("in idle time: eslint and tsc", page::lint)?;
     tally.check("in idle time: sim", sim::short)?;

@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `python`, `deb`, `wheels`.
+//! `monitoring`, `hosts`, `python`, `docs`, `deb`, `wheels`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -16,6 +16,7 @@ mod page;
 pub mod python;
 pub mod run;
 mod sim;
+mod site;
 pub mod test;
 mod tidy;
 
@@ -59,6 +60,8 @@ enum Command {
     Hosts(faults::Arguments),
     /// Build, lint and test the Python SDK
     Python,
+    /// Make a site of the documentation, with search and the references of the SDKs
+    Docs,
     /// Make packages for Debian, and an archive for other systems
     Deb(deb::Arguments),
     /// Make the wheels of the Python SDK and of the command
@@ -86,6 +89,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
             tally.print_details();
             tally
         }
+        Command::Docs => return site::command(),
         Command::Mutants => return ci::mutants(),
         Command::Sim(arguments) => return sim::run(&arguments),
         Command::Chaos(arguments) => return faults::command("chaos", &arguments),

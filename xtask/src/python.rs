@@ -12,6 +12,8 @@ use crate::build::{self, PROGRAM_UNDER_TEST};
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
 
 const NAME: &str = "the Python SDK";
+/// The code in Python that is outside of the SDK's folder, as seen from there.
+const OUTSIDE: [&str; 2] = ["../../examples/tickets", "../../xtask/site"];
 /// The linker of Zig links against an older C library than that of this machine.
 const ZIG: &str = "ziglang==0.17.1";
 /// With these, a wheel runs from glibc 2.28 on, as in Debian 10 and RHEL 8.
@@ -82,15 +84,20 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 pub(crate) fn lint() -> anyhow::Result<Tally> {
     with_sdk(|| {
         let mut tally = Tally::default();
+        let everywhere = [&["--config=pyproject.toml", "."], &OUTSIDE[..]].concat();
         for (name, command) in [
             ("cargo fmt in ffi/python", in_package("cargo").args(["fmt", "--check"])),
             (
                 "clippy in ffi/python",
                 in_package("cargo").args(["clippy", "-q", "--", "-Dwarnings"]),
             ),
-            ("ruff format", tool("ruff").args(["format", "--check"])),
-            ("ruff check", tool("ruff").arg("check")),
+            ("ruff format", tool("ruff").args(["format", "--check"]).args(&everywhere)),
+            ("ruff check", tool("ruff").arg("check").args(&everywhere)),
             ("mypy", &mut tool("mypy")),
+            (
+                "mypy outside of the SDK",
+                tool("mypy").args(OUTSIDE).env("MYPYPATH", OUTSIDE.join(":")),
+            ),
         ] {
             announce(command);
             tally.add(Tally::judged(name, must_run(command)));
@@ -122,17 +129,20 @@ pub fn orders() -> anyhow::Result<Option<PathBuf>> {
 fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Tally> {
     static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
 
-    let probe = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))";
-    if must_run(Command::new("python3").args(["-c", probe])).is_err() {
-        return Ok(Tally::skip(
-            NAME,
-            "no Python 3.11 or later with venv here; install python3-venv",
-        ));
+    if let Some(why) = why_unavailable() {
+        return Ok(Tally::skip(NAME, why));
     }
     match INSTALLED.get_or_init(|| install().map_err(|error| format!("{error:#}"))) {
         Ok(()) => checks(),
         Err(why) => Ok(Tally::judged(NAME, Err(why))),
     }
+}
+
+/// Why this machine cannot make a virtual environment.
+pub(crate) fn why_unavailable() -> Option<&'static str> {
+    let probe = "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))";
+    let is_missing = must_run(Command::new("python3").args(["-c", probe])).is_err();
+    is_missing.then_some("no Python 3.11 or later with venv here; install python3-venv")
 }
 
 fn install() -> anyhow::Result<()> {
@@ -142,11 +152,18 @@ fn install() -> anyhow::Result<()> {
 }
 
 fn install_tools() -> anyhow::Result<()> {
-    if !folder().join("venv/bin/pip").exists() {
-        must_run(Command::new("python3").args(["-m", "venv"]).arg(folder().join("venv")))?;
+    let files = ["ffi/python/requirements-dev.txt", "examples/tickets/requirements.txt"];
+    make_environment(&folder().join("venv"), &files)
+}
+
+/// Makes a virtual environment, unless it exists, and installs what these files of the repository name.
+pub(crate) fn make_environment(environment: &Path, requirements: &[&str]) -> anyhow::Result<()> {
+    let pip = environment.join("bin/pip");
+    if !pip.exists() {
+        must_run(Command::new("python3").args(["-m", "venv"]).arg(environment))?;
     }
-    must_run(tool("pip").args(["install", "--quiet", "--requirement", "requirements-dev.txt"]))?;
-    Ok(())
+    let options = requirements.iter().map(|file| format!("--requirement={file}"));
+    must_run(Command::new(pip).args(["install", "--quiet"]).args(options).current_dir(root()))
 }
 
 /// The folder of the virtual environment and of the builds.
