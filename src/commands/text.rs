@@ -26,7 +26,8 @@ pub(crate) fn gist(error: &str) -> String {
     let lines = error[frames_end..].lines();
     let rest: Vec<&str> =
         lines.skip_while(|line| frames_end > 0 && line.starts_with(' ')).collect();
-    rest.join(" ")
+    // The exception is missing if the text was cut short.
+    if rest.is_empty() { error.replace('\n', " ") } else { rest.join(" ") }
 }
 
 /// A time in ms since 1970, as a date in UTC.
@@ -45,6 +46,7 @@ mod tests {
         let traceback =
             format!("Traceback (most recent call last):\n{frame}{frame}Bad: two\n lines");
         assert_eq!(gist(&traceback), "Bad: two  lines");
+        assert_eq!(gist("Traceback:\n  File \"sh"), "Traceback:   File \"sh");
         assert_eq!(gist(" the provider\nis away"), " the provider is away");
     }
 }
