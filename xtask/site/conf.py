@@ -27,6 +27,7 @@ suppress_warnings = ["misc.highlighting_failure"]
 highlight_language = "text"
 
 default_role = "code"
+autoclass_content = "both"
 autodoc_member_order = "bysource"
 python_maximum_signature_line_length = 90
 toc_object_entries_show_parents = "hide"
