@@ -24,7 +24,7 @@ def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> N
     with Cluster(data, f"--sandbox-read={tmp_path}") as cluster:
         cluster.ask("deploy", tmp_path / "shop.py")
         cluster.ask(*order, "--async")
-        until(lambda: cluster.run("table", "get", "seats", "12A").stdout == '"held"\n')
+        until(lambda: cluster.run("table", "get", "seats", "12A").stdout == '"held"')
     with Cluster(data) as cluster:
         cluster.ask("table", "resolve", "payments", "12A", "9000")
         assert cluster.run(*order).stdout == '"sold"\n'
