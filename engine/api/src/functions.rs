@@ -27,6 +27,16 @@ pub struct DeployQuery {
     pub prune: bool,
 }
 
+/// The part of a deployment's query that is only for people.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct ProgramQuery {
+    /// The name of the program, such as that of its file: 255 bytes at most.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub program: Option<String>,
+}
+
 /// The query of a rollback.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -119,6 +129,15 @@ pub struct KeptVersion {
     pub replaces: Option<String>,
     /// The functions that have this version now, by their names within the namespace.
     pub current_for: Vec<String>,
+    /// The name of the program, if its deployment has given one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub program: Option<String>,
+    /// All functions of the binary, by their names within the namespace.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub functions: Vec<String>,
+    /// Whether the binary has a public webhook. A rollback to it then needs the right `publish`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_public_webhook: bool,
 }
 
 /// A function, as its binary declares it.
@@ -194,6 +213,9 @@ pub struct Function {
     /// The namespaces and functions that the function may call, unless it may call all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
+    /// Whether the function is a webhook, whose input is an HTTP request.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_webhook: bool,
 }
 
 /// The schedules that the caller may see.

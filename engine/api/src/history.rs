@@ -18,7 +18,7 @@ words! {
         Scan = "scan",
         /// A transaction has ended. Its reads and writes are not steps of their own.
         Transaction = "transaction",
-        /// The function has called another one.
+        /// The function has called another one. The detail of an undo call ends with ` (undo)`.
         Call = "call",
         /// The function has started another invocation.
         Spawn = "spawn",
@@ -30,6 +30,22 @@ words! {
         Failure = "failure",
         /// The function has ended.
         End = "end",
+    }
+}
+
+words! {
+    /// Something that a person can do with an invocation.
+    Act {
+        /// Make its next attempt now.
+        Resume = "resume",
+        /// Cancel it.
+        Cancel = "cancel",
+        /// Cancel it with force. A cancel without force only tells its function.
+        ForceCancel = "force_cancel",
+        /// Run it again.
+        Retry = "retry",
+        /// Take it off the list of calls that have failed unnoticed. The request to cancel it does that.
+        Dismiss = "dismiss",
     }
 }
 
@@ -64,8 +80,8 @@ pub struct History {
     /// When the invocation was requested, in ms since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub started_at_ms: Option<u64>,
-    /// Who has started the invocation: `client`, `token NAME`, `schedule`, `call ID of FUNCTION`, or
-    /// `retry of ID`.
+    /// Who has started the invocation: `client`, `token NAME`, `schedule`, `call ID of FUNCTION`,
+    /// `undo in call ID of FUNCTION`, or `retry of ID`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caller: Option<String>,
     /// The steps, the oldest first. A step that several attempts have made is here once.
@@ -76,6 +92,23 @@ pub struct History {
     /// The engines that may have further steps.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unanswered: Vec<SilentEngine>,
+    /// What can be done with the invocation now.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub acts: Vec<Act>,
+    /// The objects that the invocation waits for. Those whose keys are not UTF-8 are left out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub waits_for: Vec<Awaited>,
+}
+
+/// An object that an invocation waits for, such as a promise.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Awaited {
+    /// The object's table, as NAMESPACE/NAME.
+    pub table: String,
+    /// The object's key.
+    pub key: String,
 }
 
 /// Something that a function has done.

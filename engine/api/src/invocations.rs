@@ -201,6 +201,23 @@ pub struct ListQuery {
     pub limit: Option<usize>,
 }
 
+/// The part of a list's query that is about time. A search for a period looks at 10,000 suspended invocations
+/// at most, and one for the newest at 1000. If it has left some out, the answer says `more`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct TimeQuery {
+    /// Only invocations that began at this time or later, in ms since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub since_ms: Option<u64>,
+    /// Only invocations that began at this time or earlier, in ms since 1970.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until_ms: Option<u64>,
+    /// Lists the newest invocations, and not the oldest.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub newest_first: bool,
+}
+
 /// The query of a request for the invocation with an idempotency key.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -254,9 +271,9 @@ pub struct HandledInvocation {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Invocations {
-    /// The invocations, the oldest first.
+    /// The invocations, the oldest first, unless the request asks for the newest.
     pub invocations: Vec<ListedInvocation>,
-    /// Whether there are more invocations than the limit.
+    /// Whether there are more invocations than the limit, or than a search looks at.
     pub more: bool,
     /// The engines whose invocations are missing from the list.
     pub unanswered: Vec<UnansweredEngine>,
@@ -286,6 +303,12 @@ pub struct ListedInvocation {
     pub ends_in_ms: Option<u64>,
     /// The engine that has the invocation, or had it last.
     pub engine: u32,
+    /// The idempotency key, if the request had one, and where known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// Whether the invocation has failed unnoticed. It stays listed until it is retried or cancelled.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unnoticed: bool,
 }
 
 /// An engine that has not given its list.

@@ -21,6 +21,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod access;
 #[cfg(feature = "client")]
 mod client;
 pub mod functions;

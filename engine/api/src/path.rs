@@ -70,6 +70,8 @@ pub const ADOPT: &str = "/v1/tables/{name}/adopt";
 pub const STATUS: &str = "/v1/status";
 /// `GET`: lists the nodes of the cluster.
 pub const NODES: &str = "/v1/nodes";
+/// `GET`: shows what the token of the request allows.
+pub const ACCESS: &str = "/v1/access";
 /// `GET`: the description of this API.
 pub const OPENAPI: &str = "/v1/openapi.json";
 /// `GET`: counters for Prometheus.

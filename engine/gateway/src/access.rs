@@ -13,6 +13,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::ErrorCode;
+use halfmoon_api::access::Access;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_registry::walls::Reach;
 use halfmoon_wire::FunctionName;
@@ -32,6 +33,8 @@ const LOGGED_PATH_MAX_BYTES: usize = 200;
 pub(super) enum RequiredRight {
     /// Nothing. Load balancers have no token.
     Nothing,
+    /// A token, whatever it allows.
+    Any,
     /// A right in the namespace that the request is about. Only the handler knows the namespace, so it calls
     /// [`Caller::check_namespace`].
     InNamespace(Right),
@@ -218,6 +221,19 @@ impl Caller {
         self.check_right(Right::Admin).is_ok()
     }
 
+    /// What the caller may do.
+    pub(super) fn access(&self) -> Access {
+        let has = |right: &Right| match *right == Right::Metrics {
+            true => self.check_right_everywhere(*right).is_ok(),
+            false => self.check_right(*right).is_ok(),
+        };
+        Access {
+            name: self.grant.as_ref().map(|grant| grant.name.clone()),
+            rights: Right::ALL.into_iter().filter(has).map(|it| it.name().to_owned()).collect(),
+            namespaces: self.namespaces().map(<[_]>::to_vec),
+        }
+    }
+
     /// The name of the caller in the audit log.
     fn name(&self) -> &str {
         self.grant.as_ref().map_or("anybody", |grant| &grant.name)
@@ -265,6 +281,7 @@ impl Guard {
         };
         match self.required_right {
             RequiredRight::Nothing | RequiredRight::UnlessPublic => Ok(Caller::WITHOUT_TOKEN),
+            RequiredRight::Any => authenticate(),
             RequiredRight::InNamespace(right) => {
                 let caller = authenticate()?;
                 caller.check_right(right)?;

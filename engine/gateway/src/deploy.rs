@@ -11,7 +11,7 @@ use axum::extract::{Query, Request, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
-use halfmoon_api::functions::DeployQuery;
+use halfmoon_api::functions::{DeployQuery, ProgramQuery};
 use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_registry::variables;
@@ -33,6 +33,8 @@ pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
 /// The hint for a client whose upload is not a function binary. Most often, it has sent the wrong file.
 const HINT: &str = "a function binary is an executable whose main ends with halfmoon::serve(app), \
     or in C with hm_serve(app)";
+/// The longest name of a program, in bytes. No name of a file is longer.
+const PROGRAM_MAX_BYTES: usize = 255;
 /// How long the whole deployment may take.
 pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 
@@ -44,13 +46,15 @@ pub(super) async fn deploy(
     Extension(body_memory): Extension<BodyMemory>,
     Extension(caller): Extension<Caller>,
     query: Result<Query<DeployQuery>, QueryRejection>,
+    program: Result<Query<ProgramQuery>, QueryRejection>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let Query(query) = query.map_err(|_rejected| {
+    let wrong = |_rejected| {
         let usage =
             "POST /v1/deploy?namespace=NAME&protocol=NAME&without_transactions=true&prune=true";
         Problem::bad_request("the query does not parse").hint(usage)
-    })?;
+    };
+    let (Query(query), Query(program)) = (query.map_err(wrong)?, program.map_err(wrong)?);
     let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     caller.check_namespace(&namespace)?;
 
@@ -68,6 +72,7 @@ pub(super) async fn deploy(
 
     names::check(&namespace).map_err(Problem::bad_request)?;
     let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
+    let program = check_program(program)?;
     let env = parameters.iter().filter(|(name, _)| name == "env").map(|(_, value)| value.as_str());
     bytes.extend(variables::trailer(env).map_err(Problem::bad_request)?);
 
@@ -81,6 +86,7 @@ pub(super) async fn deploy(
     };
 
     let mut manifest = parse_manifest(&printed)?;
+    manifest.program = program;
     manifest.functions.iter_mut().for_each(|spec| spec.interpreted = unpacked.is_some());
     if manifest.public_webhook().is_some() {
         caller.check_right(Right::Publish)?;
@@ -114,6 +120,16 @@ pub(super) fn answer_with(released: Released) -> Response {
 
 pub(super) fn not_deployed(why: NotDone) -> Problem {
     Problem::not_done(why, ErrorCode::DeployRefused)
+}
+
+fn check_program(ProgramQuery { program }: ProgramQuery) -> Result<Option<String>, Problem> {
+    match program.as_ref().map_or(0, String::len) {
+        0 => Ok(None),
+        1..=PROGRAM_MAX_BYTES => Ok(program),
+        len => Err(Problem::bad_request(format!(
+            "program: the name has {len} bytes; at most {PROGRAM_MAX_BYTES} are allowed"
+        ))),
+    }
 }
 
 fn parse_protocol(name: &str) -> Result<Protocol, Problem> {

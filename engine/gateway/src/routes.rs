@@ -16,7 +16,7 @@ use halfmoon_api::{ErrorCode, OPENAPI, header, path};
 use halfmoon_roots::command::Command;
 use halfmoon_wire::Versions;
 
-use super::access::RequiredRight::{self, Everywhere, InNamespace, Nothing, UnlessPublic};
+use super::access::RequiredRight::{self, Any, Everywhere, InNamespace, Nothing, UnlessPublic};
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
 use super::ask::ask_for_list;
@@ -58,7 +58,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 39] = [
+pub(super) const ROUTES: [Route; 40] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -95,6 +95,7 @@ pub(super) const ROUTES: [Route; 39] = [
     route(GET, path::STATUS, Everywhere(Right::Admin), || get(health::status)),
     route(GET, path::NODES, Everywhere(Right::Admin), || get(nodes::list)),
     route(GET, path::METRICS, Everywhere(Right::Metrics), || get(metrics)),
+    route(GET, path::ACCESS, Any, || get(own_access)),
     route(GET, path::OPENAPI, Nothing, || get(openapi)),
     route(GET, path::HEALTH, Nothing, || get(readiness)),
     route(GET, path::READY, Nothing, || get(readiness)),
@@ -211,6 +212,10 @@ async fn all_tables(
         caller.check_namespace(table.name.split('/').next().unwrap_or_default()).is_ok()
     });
     Ok(answer::document(StatusCode::OK, &list))
+}
+
+async fn own_access(Extension(caller): Extension<Caller>) -> Response {
+    answer::document(StatusCode::OK, &caller.access())
 }
 
 async fn metrics(State(context): State<Arc<Context>>) -> Response {

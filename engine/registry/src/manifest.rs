@@ -154,6 +154,9 @@ pub struct Manifest {
     /// The binary's tables.
     #[serde(default)]
     pub tables: Vec<TableDecl>,
+    /// The name of the program, for people. The engine sets this, whatever a program says.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub program: Option<String>,
 }
 
 /// The payload of a registry record: a binary has become the current version of its functions.

@@ -16,11 +16,12 @@ use crate::base::secrets;
 pub use crate::base::tree::Appends;
 pub use crate::base::{Ended, NotDone};
 use crate::calls::history::{self, Known};
+pub use crate::calls::listing::Search;
 pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
     Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait,
 };
-use crate::calls::{listing, requests, roots, schedules, sleepers, webhooks};
+use crate::calls::{Calls, listing, requests, roots, schedules, sleepers, webhooks};
 use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
@@ -64,6 +65,8 @@ pub enum Command {
     Restart(InstanceId, oneshot::Sender<Restarted>),
     /// List roots.
     List(Box<Filter>, oneshot::Sender<Listing>),
+    /// List the roots of a period, or the newest.
+    Search(Box<(Filter, Search)>, oneshot::Sender<Listing>),
     /// Decide how the table with this full name is logged.
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), NotDone>>),
     /// Make this cluster the owner of the external table with this full name. The answer is its era.
@@ -149,12 +152,8 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::Restart(id, reply) => {
             answer_later(engine, reply, async move { roots::restart(&calls, id).await });
         }
-        Command::List(filter, reply) if filter.with_suspended => {
-            answer_later(engine, reply, async move { listing::list(&calls, &filter).await });
-        }
-        Command::List(filter, reply) => {
-            reply.send(listing::list_with(&calls, &filter, Vec::new())).ok();
-        }
+        Command::List(filter, reply) => list(engine, calls, (*filter, Search::default()), reply),
+        Command::Search(wanted, reply) => list(engine, calls, *wanted, reply),
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&base, &table, policy).await });
         }
@@ -197,6 +196,19 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             complete(&mut status);
             reply.send(status).ok();
         }
+    }
+}
+
+fn list(
+    engine: &Engine,
+    calls: Rc<Calls>,
+    (filter, search): (Filter, Search),
+    reply: oneshot::Sender<Listing>,
+) {
+    if filter.with_suspended {
+        answer_later(engine, reply, async move { listing::list(&calls, &filter, &search).await });
+    } else {
+        reply.send(listing::list_with(&calls, &filter, &search, Vec::new())).ok();
     }
 }
 

@@ -53,7 +53,6 @@ mod tests;
 pub use base::scratch::Scratch;
 pub use base::tail_lease::{TAIL_LEASE_NS, TailLease};
 pub use base::{Parts, secrets, stores, trace};
-pub use calls::listing::order;
 pub use calls::{AWAKE_MAX, MOVE_AFTER_NS, history, webhooks};
 pub use command::carry_out;
 pub use engine::Engine;

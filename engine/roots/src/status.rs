@@ -96,6 +96,9 @@ pub(crate) fn versions(base: &Base) -> Versions {
                 .map(|spec| spec.name.clone())
                 .filter(has_version)
                 .collect(),
+            program: manifest.program.clone(),
+            functions: manifest.functions.iter().map(|spec| spec.name.clone()).collect(),
+            has_public_webhook: manifest.public_webhook().is_some(),
         }
     };
 
@@ -117,6 +120,7 @@ pub(crate) fn functions(base: &Base) -> Functions {
         concurrency: function.spec.concurrency,
         runs_as: function.spec.runs_as.name().to_owned(),
         reach: registry.reach(function, SeqNum::MAX).map(|reach| reach.0.clone()),
+        is_webhook: function.spec.webhook.is_some(),
     });
     Functions { functions: functions.collect() }
 }

@@ -10,14 +10,16 @@ use serde::de::DeserializeOwned;
 
 use super::release::{OF_0_3, OF_0_4};
 use super::{Error, NotSent};
+use crate::access::Access;
 use crate::functions::{
-    DeployQuery, Deployment, Functions, RollbackQuery, Runtimes, Schedules, Undeployed, Versions,
+    DeployQuery, Deployment, Functions, ProgramQuery, RollbackQuery, Runtimes, Schedules,
+    Undeployed, Versions,
 };
 use crate::history::History;
 use crate::http::{self, Call, Reply};
 use crate::invocations::{
     CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
-    ShowQuery,
+    ShowQuery, TimeQuery,
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
@@ -253,6 +255,11 @@ impl Request<Invocations> {
         Self::new(Method::GET, with_query(path::INVOCATIONS, query), json)
             .needs_lane_version(if query.id.is_some() { OF_0_3 } else { 0 })
     }
+
+    /// Limits a list to a period, or turns its order around.
+    pub fn by_time(self, query: &TimeQuery) -> Self {
+        Self { path: with_query(&self.path, query), ..self }.needs_lane_version(OF_0_4)
+    }
 }
 
 impl Request<Deployment> {
@@ -271,6 +278,12 @@ impl Request<Deployment> {
         self.needs_lane_version(OF_0_3)
     }
 
+    /// Names the program of a new deployment, for people. Engines before 0.4.0 do not keep the name.
+    pub fn program(self, name: &str) -> Self {
+        let query = ProgramQuery { program: Some(name.to_owned()) };
+        Self { path: with_query(&self.path, &query), ..self }
+    }
+
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
     pub fn rollback(query: &RollbackQuery) -> Self {
         Self::new(Method::POST, with_query(path::ROLLBACK, query), json).timeout(DEPLOY_WITHIN)
@@ -281,6 +294,13 @@ impl Request<Undeployed> {
     /// Removes a function, NAME or NAMESPACE.NAME. Its calls that have begun go on.
     pub fn undeploy(function: &str) -> Self {
         Self::new(Method::POST, path::fill(path::UNDEPLOY, function), json).timeout(DEPLOY_WITHIN)
+    }
+}
+
+impl Request<Access> {
+    /// Asks what the client's token allows.
+    pub fn access() -> Self {
+        Self::new(Method::GET, path::ACCESS.to_owned(), json)
     }
 }
 

@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use crate::functions::DeployQuery;
-use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State};
+use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State, TimeQuery};
 use crate::tables::{Prefer, Protocol, SetTableQuery};
 use crate::{Client, Credentials, Error, ErrorCode, NotSent, Outcome, Request, Token};
 
@@ -62,6 +62,7 @@ fn names_and_queries_are_encoded() {
     let list = ListQuery { states, function, limit: Some(5), id: None };
     let (namespace, protocol) = (Some("shop".to_owned()), Some(Protocol::Boki));
     let deploy = DeployQuery { namespace, protocol, without_transactions: true, prune: false };
+    let time = TimeQuery { since_ms: Some(3), until_ms: None, newest_first: true };
     let set = SetTableQuery { protocol: Protocol::Auto, prefer: Some(Prefer::Space) };
     let resume = ResumeQuery { version: Some(ResumeVersion::Recorded) };
 
@@ -77,6 +78,12 @@ fn names_and_queries_are_encoded() {
             true,
         ),
         (shown(&Request::functions()), "GET /v1/functions", false),
+        (shown(&Request::access()), "GET /v1/access", false),
+        (
+            shown(&Request::invocations(&ListQuery::default()).by_time(&time)),
+            "GET /v1/invocations?since_ms=3&newest_first=true",
+            false,
+        ),
         (shown(&Request::invocations(&ListQuery::default())), "GET /v1/invocations", false),
         (
             shown(&Request::invocations(&list)),
@@ -89,8 +96,8 @@ fn names_and_queries_are_encoded() {
             false,
         ),
         (
-            shown(&Request::deploy("", &deploy)),
-            "POST /v1/deploy?namespace=shop&protocol=boki&without_transactions=true",
+            shown(&Request::deploy("", &deploy).program("a&b.py")),
+            "POST /v1/deploy?namespace=shop&protocol=boki&without_transactions=true&program=a%26b.py",
             false,
         ),
         (

@@ -391,6 +391,7 @@ fn add_invocations(document: &mut Document) {
     document
         .request(("get", path::INVOCATIONS), "invocations", "admin", "List invocations")
         .query::<ListQuery>()
+        .query::<crate::invocations::TimeQuery>()
         .answer::<Invocations>(200, "The invocations of all engines.")
         .add();
     document
@@ -457,6 +458,7 @@ fn add_deployments(document: &mut Document) {
     document
         .request(("post", path::DEPLOY), "deploy", "deploy", "Deploy the functions of a binary")
         .query::<DeployQuery>()
+        .query::<crate::functions::ProgramQuery>()
         .variables()
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<Deployment>(200, "The deployment is durable.")
@@ -556,6 +558,11 @@ fn add_engine(document: &mut Document) {
         .request(("get", path::NODES), "nodes", "admin", "List the nodes of the cluster")
         .answer::<Nodes>(200, "The nodes.")
         .errors(&[Overloaded])
+        .add();
+
+    document
+        .request(("get", path::ACCESS), "access", "any", "Show what the request's token allows")
+        .answer::<crate::access::Access>(200, "The rights of the token.")
         .add();
 
     let metrics = json!({ "description": "The metrics.", "content": any_content(&["text/plain"]) });

@@ -2,16 +2,16 @@
 
 use std::fmt::Display;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use halfmoon_api::invocations::{Invocations, ListQuery, UnansweredEngine};
+use halfmoon_api::invocations::{Invocations, ListQuery, TimeQuery, UnansweredEngine};
 use halfmoon_api::path;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_roots::command::{Command, Filter, Listing, State as RootState};
-use halfmoon_roots::order;
+use halfmoon_roots::command::{Command, Filter, Listing, Search, State as RootState};
 use halfmoon_wire::FunctionName;
 
 use super::Requester;
@@ -40,22 +40,25 @@ const STATES: [RootState; 7] = [
 pub(crate) async fn list(
     State(context): State<Arc<Context>>,
     query: Result<Query<ListQuery>, QueryRejection>,
+    time: Result<Query<TimeQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
-    let Query(query) = query.map_err(|error| {
+    let wrong = |error: QueryRejection| {
         Problem::bad_request(error.body_text())
             .hint("GET /v1/invocations?state=parked,retrying&function=NAME&limit=100")
-    })?;
-    Ok(answer::document(StatusCode::OK, &gather(&context, &query, &requester).await?))
+    };
+    let (Query(query), Query(time)) = (query.map_err(wrong)?, time.map_err(wrong)?);
+    Ok(answer::document(StatusCode::OK, &gather(&context, &query, time, &requester).await?))
 }
 
 /// Lists the invocations of all engines that a caller may see. Another engine gets only those of this one.
 pub(super) async fn gather(
     context: &Context,
     query: &ListQuery,
+    time: TimeQuery,
     requester: &Requester,
 ) -> Result<Invocations, Problem> {
-    let mut filter = parse_filter(query)?;
+    let (mut filter, search) = (parse_filter(query)?, search_for(time));
     filter.namespaces = requester.caller.namespaces().map(<[_]>::to_vec);
 
     let is_from_peer =
@@ -63,8 +66,11 @@ pub(super) async fn gather(
     // Suspended invocations belong to no engine, so the one that the client has asked lists them.
     filter.with_suspended = !is_from_peer;
 
-    let own_list =
-        ask_for_list(context, |reply| Command::List(filter.clone().into(), reply)).await?;
+    let command = |reply| match search == Search::default() {
+        true => Command::List(filter.clone().into(), reply),
+        false => Command::Search((filter.clone(), search.clone()).into(), reply),
+    };
+    let own_list = ask_for_list(context, command).await?;
     let Listing { mut listed, mut more, mut unfinished, trouble } = own_list;
     if let Some(why) = trouble {
         return Err(Problem::unavailable(format!(
@@ -82,7 +88,7 @@ pub(super) async fn gather(
     if filter.states.is_empty() {
         return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
     }
-    let answers = context.peers.ask_all(&path_of(&filter, query), &requester.headers).await;
+    let answers = context.peers.ask_all(&path_of(&filter, query, time), &requester.headers).await;
     let mut unanswered = Vec::new();
     for PeerAnswer { peer, reply } in answers.map_err(Problem::unavailable)? {
         let engine = peer.engine.0;
@@ -101,14 +107,21 @@ pub(super) async fn gather(
         unanswered.push(unanswered_engine(engine, &PeerError::NotRunning, unfinished_there));
     }
 
-    listed.sort_by(order);
-    more |= listed.len() > filter.limit;
-    listed.truncate(filter.limit);
+    // An engine of an earlier release lists calls of any time.
+    more |= search.choose(&mut listed, filter.limit);
     Ok(Invocations { invocations: listed, more, unanswered })
 }
 
 fn unanswered_engine(engine: u32, why: &dyn Display, unfinished: u64) -> UnansweredEngine {
     UnansweredEngine { engine, why: why.to_string(), unfinished }
+}
+
+/// The ages that calls of a period have now.
+fn search_for(TimeQuery { since_ms, until_ms, newest_first }: TimeQuery) -> Search {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let age_of = |ms| u64::try_from(now.as_millis()).unwrap_or(u64::MAX).saturating_sub(ms);
+    let ages_ms = until_ms.map_or(0, age_of)..=since_ms.map_or(u64::MAX, age_of);
+    Search { ages_ms: since_ms.or(until_ms).map(|_| ages_ms), newest_first }
 }
 
 fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
@@ -147,7 +160,7 @@ fn check_state(state: &RootState) -> Result<(), Problem> {
 }
 
 /// The path by which another engine is asked for the same list.
-fn path_of(filter: &Filter, query: &ListQuery) -> String {
+fn path_of(filter: &Filter, query: &ListQuery, time: TimeQuery) -> String {
     let wanted = STATES.into_iter().filter(|state| filter.states.contains(state));
     let states = wanted.map(|state| state.to_string()).collect::<Vec<_>>().join(",");
     let mut path = format!("{}?limit={}&state={states}", path::INVOCATIONS, filter.limit);
@@ -157,5 +170,8 @@ fn path_of(filter: &Filter, query: &ListQuery) -> String {
     if let Some(digits) = &query.id {
         path.extend(["&id=", digits]);
     }
+    path.extend(time.since_ms.map(|ms| format!("&since_ms={ms}")));
+    path.extend(time.until_ms.map(|ms| format!("&until_ms={ms}")));
+    path.extend(time.newest_first.then_some("&newest_first=true"));
     path
 }

@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use halfmoon_api::invocations::{
     CancelQuery, Handled, HandledInvocation, Invocation, Invocations, ListQuery, Progress,
-    ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState,
+    ResumeQuery, ResumeVersion, Selection, ShowQuery, State as RootState, TimeQuery,
 };
 use halfmoon_api::{ErrorAnswer, ErrorCode};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
@@ -93,7 +93,8 @@ async fn handle_all(
     requester: &Requester,
 ) -> Result<Response, Problem> {
     let began = Instant::now();
-    let Invocations { invocations, more, unanswered } = gather(context, query, requester).await?;
+    let Invocations { invocations, more, unanswered } =
+        gather(context, query, TimeQuery::default(), requester).await?;
 
     let mut handled = Handled { invocations: Vec::new(), more, unanswered };
     for (round, some) in invocations.chunks(AT_ONCE_MAX).enumerate() {

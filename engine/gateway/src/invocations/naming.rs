@@ -9,7 +9,7 @@ use axum::extract::{Query, State};
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
-use halfmoon_api::invocations::{KeyQuery, ListQuery};
+use halfmoon_api::invocations::{KeyQuery, ListQuery, TimeQuery};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_wire::{FunctionName, InstanceId};
 
@@ -45,7 +45,10 @@ pub(super) async fn whole_id(
     }
 
     let query = ListQuery { id: Some(text.to_owned()), ..ListQuery::default() };
-    let (wanted, found) = (ids_beginning_with(text)?, gather(context, &query, requester).await?);
+    let (wanted, found) = (
+        ids_beginning_with(text)?,
+        gather(context, &query, TimeQuery::default(), requester).await?,
+    );
     let ids = found.invocations.iter().filter_map(|found| found.id.parse::<InstanceId>().ok());
     let ids: BTreeSet<_> = ids.filter(|id| wanted.contains(&id.0)).collect();
     match (ids.first(), ids.len(), found.unanswered.first()) {

@@ -62,9 +62,15 @@ fn find_no_webhook(command: Command) {
     reply.send(halfmoon_roots::webhooks::Found::Nothing).unwrap();
 }
 
+/// The right of a request, as the docs name it.
+fn name_of_right(route: &Route) -> &'static str {
+    let without_right = if route.required_right == RequiredRight::Any { "any" } else { "none" };
+    right(route).map_or(without_right, Right::name)
+}
+
 const fn right(route: &Route) -> Option<Right> {
     match route.required_right {
-        RequiredRight::Nothing => None,
+        RequiredRight::Nothing | RequiredRight::Any => None,
         RequiredRight::UnlessPublic => Some(Right::Invoke),
         RequiredRight::InNamespace(right) | RequiredRight::Everywhere(right) => Some(right),
     }
@@ -82,7 +88,7 @@ fn only_health_checks_and_the_description_of_the_api_need_no_valid_token() {
     for route in &ROUTES {
         for headers in ["", &removed, &twice, basic, "authorization: Bearer\r\n"] {
             let answer = send(&fixture, route, headers);
-            if right(route).is_none() {
+            if name_of_right(route) == "none" {
                 assert_eq!(answer.status, 200, "{}", route.path);
                 continue;
             }
@@ -92,8 +98,11 @@ fn only_health_checks_and_the_description_of_the_api_need_no_valid_token() {
         }
     }
 
-    let open: Vec<&str> =
-        ROUTES.iter().filter(|route| right(route).is_none()).map(|route| route.path).collect();
+    let open: Vec<&str> = ROUTES
+        .iter()
+        .filter(|route| name_of_right(route) == "none")
+        .map(|route| route.path)
+        .collect();
     assert_eq!(open, ["/v1/openapi.json", "/healthz", "/readyz"]);
 }
 
@@ -116,6 +125,21 @@ fn a_token_without_the_required_right_is_refused() {
             }
         }
     }
+}
+
+#[test]
+fn a_token_learns_what_it_allows() {
+    let token_file = TokenFile::new();
+    let front = token_file.add("front", Right::Cancel, None);
+    let root = token_file.add("root", Right::Admin, Some("shop"));
+    let access = |fixture: &Fixture, headers| fixture.send("GET", "/v1/access", headers, "").json();
+
+    let fixture = Fixture::start(token_file.setup(), drop);
+    assert_eq!(access(&fixture, &front), json!({"name": "front", "rights": ["cancel"]}));
+    let rights = ["invoke", "resolve", "cancel", "deploy", "publish", "admin"];
+    let of_root = json!({"name": "root", "namespaces": ["shop"], "rights": rights});
+    assert_eq!(access(&fixture, &root), of_root);
+    assert_eq!(access(&Fixture::new(drop), ""), json!({"rights": Right::ALL.map(Right::name)}));
 }
 
 fn function(name: &str) -> Function {
@@ -160,7 +184,7 @@ fn a_token_of_another_namespace_is_refused_and_sees_nothing() {
     for route in &ROUTES {
         let answer = send(&fixture, route, &headers);
         match route.required_right {
-            RequiredRight::Nothing => assert_eq!(answer.status, 200),
+            RequiredRight::Nothing | RequiredRight::Any => assert_eq!(answer.status, 200),
             RequiredRight::Everywhere(_) => assert_eq!(answer.status, 403, "{}", route.path),
             RequiredRight::InNamespace(_) if answer.status == 200 => {
                 assert!(!answer.body.contains("shop"), "{}: {}", route.path, answer.body);
@@ -226,7 +250,7 @@ fn the_main_address_serves_only_calls_if_there_is_an_address_for_administration(
     let fixture = Fixture::start(setup, drop);
     let admin = fixture.addresses().admin.unwrap();
     for route in &ROUTES {
-        let is_call = matches!(right(route), None | Some(Right::Invoke | Right::Resolve));
+        let is_call = matches!(name_of_right(route), "none" | "invoke" | "resolve");
         let answer = send(&fixture, route, "");
         let is_refused = answer.status == 404 && answer.body.contains("address for administration");
         assert_eq!(is_refused, !is_call, "{}: {}", route.path, answer.body);
@@ -311,7 +335,7 @@ fn the_docs_name_the_right_for_each_request() {
         let row = row.unwrap_or_else(|| panic!("{request}` is in no row"));
 
         let last_cell = row.trim_end_matches([' ', '|']).rsplit('|').next().unwrap_or_default();
-        let required = right(route).map_or("none", Right::name);
+        let required = name_of_right(route);
         assert_eq!(last_cell.trim().trim_matches('`'), required, "{row}");
     }
 }
@@ -328,9 +352,8 @@ fn the_served_openapi_document_has_exactly_the_routes_and_their_rights() {
         }
     }
 
-    let describe = |route: Route| {
-        format!("{} {} {}", route.method, route.path, right(&route).map_or("none", Right::name))
-    };
+    let describe =
+        |route: Route| format!("{} {} {}", route.method, route.path, name_of_right(&route));
     let mut routes = ROUTES.map(describe);
     routes.sort();
     documented.sort();
@@ -348,7 +371,9 @@ fn without_tokens_a_page_of_another_site_reaches_only_webhooks_and_health_checks
         let expected = match route.required_right {
             RequiredRight::Nothing => "",
             RequiredRight::UnlessPublic => "unknown_function",
-            RequiredRight::InNamespace(_) | RequiredRight::Everywhere(_) => "forbidden",
+            RequiredRight::Any | RequiredRight::InNamespace(_) | RequiredRight::Everywhere(_) => {
+                "forbidden"
+            }
         };
         assert_eq!(send(&fixture, route, foreign).code(), expected, "{}", route.path);
     }

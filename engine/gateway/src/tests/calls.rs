@@ -211,6 +211,11 @@ fn a_binary_is_deployed_with_its_manifest() {
 
     let refused = fixture.send("POST", "/v1/deploy?namespace=full", "", "\x7fELF code");
     assert_eq!((refused.status, refused.code().as_str()), (409, "deploy_refused"));
+
+    for (len, status) in [(255, 200), (256, 400)] {
+        let path = format!("/v1/deploy?program={}", "p".repeat(len));
+        assert_eq!(fixture.send("POST", &path, "", "\x7fELF code").status, status);
+    }
 }
 
 #[test]

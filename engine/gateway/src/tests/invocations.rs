@@ -196,6 +196,7 @@ fn listed(id: u128, age_ms: u64, engine: u32) -> ListedRoot {
         next_in_ms: None,
         ends_in_ms: None,
         engine,
+        ..ListedRoot::default()
     }
 }
 

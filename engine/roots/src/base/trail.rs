@@ -161,7 +161,7 @@ impl Trail {
 
     /// Notes that an attempt of the root has failed.
     pub(crate) fn note_failure(&mut self, attempt: u32, why: &str, at_ns: u64) {
-        let (kind, detail) = (StepKind::Failure, Detail::of(&[why.as_bytes()]));
+        let (kind, detail) = (StepKind::Failure, Detail::of_failure(why));
         self.push(Step { number: attempt, ..Step::of_root(kind, detail, at_ns) });
         self.is_eventful = true;
     }
@@ -253,6 +253,21 @@ impl Requested {
         let input = whole[..input_len.min(INPUT_SHOWN_MAX_BYTES)].to_vec();
         Self { seed, provenance, input, input_len }
     }
+
+    /// When the root was requested, in ns since 1970, where known.
+    pub(crate) fn started_ns(&self) -> Option<u64> {
+        self.seed.map(|seed| seed.began_ns.max(self.provenance.at_ns)).filter(|ns| *ns > 0)
+    }
+
+    /// The root's idempotency key, if it has one.
+    pub(crate) fn key(&self) -> Option<String> {
+        key_text(&self.provenance)
+    }
+}
+
+/// An idempotency key for people, if there is one.
+pub(crate) fn key_text(Provenance { key, .. }: &Provenance) -> Option<String> {
+    (!key.is_empty()).then(|| String::from_utf8_lossy(key).into_owned())
 }
 
 impl Detail {
@@ -261,6 +276,19 @@ impl Detail {
         let mut detail = Self::default();
         detail.add(parts);
         detail
+    }
+
+    /// Why an attempt has failed. A traceback of Python ends with what matters, so this has its exception
+    /// and then its last frame.
+    fn of_failure(why: &str) -> Self {
+        const FRAME: &str = "  File \"";
+        let last_frame = why.rsplit_once(FRAME).filter(|(before, _)| before.ends_with('\n'));
+        let gist = last_frame.and_then(|(_, rest)| {
+            let mut lines = rest.lines();
+            let (place, exception) = (lines.next()?, lines.find(|line| !line.starts_with(' '))?);
+            Some(Self::of(&[exception, "\n", FRAME, place].map(str::as_bytes)))
+        });
+        gist.unwrap_or_else(|| Self::of(&[why.as_bytes()]))
     }
 
     /// The first `max_bytes` of a text.
@@ -291,6 +319,17 @@ impl Detail {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_has_the_exception_of_a_traceback_and_the_beginning_of_any_other_error() {
+        let frame = "  File \"shop.py\", line 7, in buy\n    price = prices[seat]\n";
+        let traceback = format!("Traceback:\n{}KeyError: '12A'\na note", frame.repeat(9));
+        let gist = "KeyError: '12A'\n  File \"shop.py\", line 7, in buy";
+        assert_eq!(Detail::of_failure(&traceback).to_text(), gist);
+        for other in ["away\n  caused by 503", "no  File \"a\"\nhere", "cut\n  File \"a\""] {
+            assert_eq!(Detail::of_failure(other).to_text(), other);
+        }
+    }
 
     #[test]
     fn a_long_trail_has_its_first_steps_and_its_latest_in_order() {

@@ -1,6 +1,8 @@
 //! The history of a root, for people. The log or the state store has its request. Its steps are in the
 //! trails (module `trail`) of the engines that have run it, and in its last Suspend or its Finish.
 
+mod acts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -8,15 +10,19 @@ use halfmoon_api::history::{History, Step, StepKind};
 use halfmoon_api::invocations::Output;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::recent::Recent;
+use halfmoon_protocol::Stop;
 use halfmoon_protocol::ops::Value as _;
-use halfmoon_protocol::{Stop, root};
+use halfmoon_protocol::payload::Init;
+use halfmoon_protocol::root::{self, Beginning};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::InstanceId;
+use halfmoon_wire::wait::{Cancellation, Image, Rest};
 use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
-use crate::base::trail::{ROOT, Requested, Trail};
+use crate::base::trail::{ROOT, Requested, Trail, key_text};
 use crate::base::{Base, Look};
+use crate::calls::listing::{Search, age_ms};
 use crate::calls::messages::{Filter, ListedRoot, RootStatus, State};
 use crate::calls::roots::{self, Newest, Root};
 use crate::calls::{Calls, sleepers};
@@ -49,6 +55,17 @@ pub struct Known {
     has_ended: bool,
 }
 
+/// What the log or the state store has of a root.
+struct Durable {
+    init: Init,
+    /// The encoded trail, which may be empty.
+    trail: Vec<u8>,
+    /// Why the root is suspended, if it is.
+    rest: Option<Rest>,
+    /// What a suspended root knows of a request to cancel it.
+    cancellation: Cancellation,
+}
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Part {
     /// Tells the root from earlier ones with the same idempotency key.
@@ -79,8 +96,16 @@ impl Trails {
         }
     }
 
-    /// The roots that have returned a result here, and pass a filter.
-    pub(crate) fn succeeded(&self, filter: &Filter, engine: u32, now_ns: u64) -> Vec<ListedRoot> {
+    /// The latest roots that have returned a result here, and pass a filter and a search.
+    pub(crate) fn succeeded(
+        &self,
+        base: &Base,
+        filter: &Filter,
+        search: &Search,
+    ) -> Vec<ListedRoot> {
+        let age_of = |root: &LeftRoot| {
+            age_ms(base, root.began_ns, root.trail.request.as_ref().and_then(Requested::started_ns))
+        };
         let mut listed = Vec::new();
         for (function, roots) in self.0.iter() {
             if !filter.includes(function) {
@@ -90,14 +115,16 @@ impl Trails {
             let mut seen = BTreeSet::new();
             let roots =
                 roots.rev().filter(|root| filter.includes_id(root.id) && seen.insert(root.id));
-            let roots = roots.filter(|root| root.trail.has_succeeded());
+            let roots =
+                roots.filter(|root| root.trail.has_succeeded() && search.includes(age_of(root)));
             listed.extend(roots.take(filter.limit + 1).map(|root| ListedRoot {
                 id: root.id.to_string(),
                 state: State::Succeeded,
                 function: Some(function.to_string()),
-                age_ms: now_ns.saturating_sub(root.began_ns) / 1_000_000,
+                age_ms: age_of(root),
                 attempts: root.attempts,
-                engine,
+                engine: base.me.engine.0,
+                key: root.trail.request.as_ref().and_then(Requested::key),
                 ..ListedRoot::default()
             }));
         }
@@ -108,18 +135,27 @@ impl Trails {
 /// What this engine, the log and the state store know of an invocation. The error says why the engine cannot
 /// tell now.
 pub(crate) async fn find(calls: &Rc<Calls>, id: InstanceId) -> Result<Known, String> {
-    let Newest { id, status, .. } = roots::newest_root(calls, id).await;
-    if let RootStatus::Unavailable(why) = status {
+    let newest = roots::newest_root(calls, id).await;
+    if let RootStatus::Unavailable(why) = newest.status {
         return Err(why);
     }
 
-    let request = match durable_part(&calls.base, id).await {
+    let request = match durable_part(&calls.base, &newest).await {
         // The root was trimmed a moment ago.
         Err(Stop::SnapshotTooOld | Stop::RootGone) => None,
         request => request.map_err(|stop| stop.to_string())?,
     };
-    let has_ended = matches!(status, RootStatus::Ended { .. });
-    Ok(Known { request, has_ended, ..here(calls, id) })
+    let has_ended = matches!(newest.status, RootStatus::Ended { .. });
+    Ok(Known { request, has_ended, ..here(calls, newest.id) })
+}
+
+/// The idempotency key of a root that is suspended, or is listed as failed.
+pub(crate) async fn find_key(base: &Rc<Base>, id: InstanceId, state: &State) -> Option<String> {
+    let image = match *state == State::Failed {
+        true => sleepers::find_failure(base, id).await.ok()??,
+        false => Look::new(base).find(id).await.ok()??.image,
+    };
+    key_text(&image.init.provenance)
 }
 
 /// The trails that this engine has of a root.
@@ -133,8 +169,11 @@ pub(crate) fn here(calls: &Calls, id: InstanceId) -> Known {
     }
     if let Some(root) = calls.roots.borrow().get(&id)
         && let Some(function) = &*root.function.borrow()
+        && let Some(mut part) =
+            part_of(&calls.base, function, &root.tree.trail.borrow(), root.began_ns)
     {
-        parts.extend(part_of(&calls.base, function, &root.tree.trail.borrow(), root.began_ns));
+        part.request.acts = acts::of_root_here(&calls.base, root);
+        parts.push(part);
     }
 
     // A root that wakes often has many parts. They become one for each call, so that the answer is short.
@@ -149,27 +188,37 @@ pub(crate) fn here(calls: &Calls, id: InstanceId) -> Known {
     Known { id: id.to_string(), parts: merged, ..Known::default() }
 }
 
-async fn durable_part(base: &Rc<Base>, id: InstanceId) -> Result<Option<Part>, Halt> {
-    let look = Look::new(base);
-    let (init, kept) = if let Some(asleep) = look.find(id).await? {
-        (asleep.image.init, asleep.image.carried.trail)
-    } else if let Some(beginning) = root::beginning(&look.ops, id).await? {
+async fn durable_part(base: &Rc<Base>, newest: &Newest) -> Result<Option<Part>, Halt> {
+    let (look, id) = (Look::new(base), newest.id);
+    let durable = if let Some(asleep) = look.find(id).await? {
+        Durable::from(asleep.image)
+    } else if let Some(Beginning { init, .. }) = root::beginning(&look.ops, id).await? {
         let kept = root::find_trail(&look.ops, id).await?;
-        (beginning.init, kept.map(|kept| kept.to_vec()).unwrap_or_default())
+        let trail = kept.map(|kept| kept.to_vec()).unwrap_or_default();
+        Durable { init, trail, rest: None, cancellation: Cancellation::None }
     } else if let Some(image) = sleepers::find_failure(base, id).await? {
-        (image.init, image.carried.trail)
+        Durable::from(image)
     } else {
         return Ok(None);
     };
 
+    let acts = acts::of_durable(base, newest, &durable).await?;
+    let Durable { init, trail, rest, .. } = durable;
     let input = root::input(&look.ops, &init).await?;
     let mut part = Part::new(&init.function, &Requested::new(init.seed, init.provenance, &input));
     (part.round, part.request.version) =
         (init.lineage.round, Some(Version(init.version).to_string()));
-    if !kept.is_empty() {
-        part.take_steps(base, &Trail::from_kept(base, &kept));
+    (part.request.acts, part.request.waits_for) = (acts, acts::awaited(rest.as_ref()));
+    if !trail.is_empty() {
+        part.take_steps(base, &Trail::from_kept(base, &trail));
     }
     Ok(Some(part))
+}
+
+impl From<Image> for Durable {
+    fn from(Image { init, rest, carried, .. }: Image) -> Self {
+        Self { init, trail: carried.trail, rest: Some(rest), cancellation: carried.cancellation }
+    }
 }
 
 fn part_of(base: &Base, function: &str, trail: &Trail, began_ns: u64) -> Option<Part> {
@@ -180,16 +229,15 @@ fn part_of(base: &Base, function: &str, trail: &Trail, began_ns: u64) -> Option<
 }
 
 impl Part {
-    fn new(function: &str, Requested { seed, provenance, input, input_len }: &Requested) -> Self {
-        let started_ns = seed.map(|seed| seed.began_ns.max(provenance.at_ns)).filter(|ns| *ns > 0);
-        let key = String::from_utf8_lossy(&provenance.key).into_owned();
+    fn new(function: &str, requested: &Requested) -> Self {
+        let Requested { seed, provenance, input, input_len } = requested;
         // A root that began before the log had provenances has none, whoever has started it.
         let is_of_client = seed.is_some_and(|seed| seed.began_ns > 0);
         let mut request = History {
             function: Some(function.to_owned()),
-            key: Some(key).filter(|key| !key.is_empty()),
+            key: requested.key(),
             input_len: (input.len() < *input_len).then_some(*input_len as u64),
-            started_at_ms: started_ns.map(|ns| ns / 1_000_000),
+            started_at_ms: requested.started_ns().map(|ns| ns / 1_000_000),
             caller: match &*provenance.caller {
                 "" => is_of_client.then(|| "client".to_owned()),
                 caller => Some(caller.to_owned()),
@@ -234,6 +282,10 @@ impl Part {
         if latest(&other) >= latest(self) && other.request.version.is_some() {
             self.request.version = other.request.version;
         }
+        self.request.acts.extend(other.request.acts);
+        self.request.acts.sort();
+        self.request.acts.dedup();
+
         if other.round > self.round {
             (self.round, self.steps, self.is_cut) = (other.round, Vec::new(), false);
         } else if other.round < self.round {

@@ -2,27 +2,91 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 
+use futures_util::future::join_all;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::base::Base;
+use crate::base::trail::Requested;
 use crate::calls::messages::{Filter, ListedRoot, Listing, State};
 use crate::calls::roots::Root;
-use crate::calls::{Calls, sleepers};
+use crate::calls::{Calls, history, sleepers};
 
-/// The roots of this engine and the suspended ones that pass a filter, the oldest first.
-pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Listing {
-    match sleepers::list(calls, filter).await {
-        Ok(suspended) => list_with(calls, filter, suspended),
-        Err(stop) => {
-            Listing { trouble: Some(stop.to_string()), ..list_with(calls, filter, Vec::new()) }
+/// The most suspended roots that a search for a period looks at. They have no index by time, so each is read.
+const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
+/// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
+const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
+/// The most roots whose keys are read at once. The image of each may have some MiB.
+const KEYS_AT_ONCE: usize = 16;
+
+/// How the roots of a list are chosen by their age. The default is the oldest.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Search {
+    /// Only roots of these ages, in ms.
+    pub ages_ms: Option<RangeInclusive<u64>>,
+    /// Whether the newest roots come first.
+    pub newest_first: bool,
+}
+
+impl Search {
+    pub(crate) fn includes(&self, age_ms: u64) -> bool {
+        self.ages_ms.as_ref().is_none_or(|ages| ages.contains(&age_ms))
+    }
+
+    /// Keeps the first `limit` roots that are wanted, in their order. Returns whether there were more.
+    pub fn choose(&self, roots: &mut Vec<ListedRoot>, limit: usize) -> bool {
+        roots.retain(|root| self.includes(root.age_ms));
+        roots.sort_by(|a, b| (Reverse(a.age_ms), &a.id).cmp(&(Reverse(b.age_ms), &b.id)));
+        if self.newest_first {
+            roots.reverse();
         }
+        let more = roots.len() > limit;
+        roots.truncate(limit);
+        more
     }
 }
 
-/// The roots of this engine that pass a filter, together with these suspended ones.
-pub(crate) fn list_with(calls: &Calls, filter: &Filter, mut suspended: Vec<ListedRoot>) -> Listing {
+/// The roots of this engine and the suspended ones that pass a filter and a search.
+pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) -> Listing {
+    let limit = filter.limit.max(match search {
+        Search { ages_ms: Some(_), .. } => SEARCHED_FOR_PERIOD_MAX,
+        Search { newest_first: true, .. } => SEARCHED_FOR_NEWEST_MAX,
+        Search { .. } => 0,
+    });
+    let mut suspended = match sleepers::list(calls, &Filter { limit, ..filter.clone() }).await {
+        Ok(suspended) => suspended,
+        Err(stop) => {
+            let trouble = Some(stop.to_string());
+            return Listing { trouble, ..list_with(calls, filter, search, Vec::new()) };
+        }
+    };
+
+    let has_left_some_out = suspended.len() > limit;
+    let more = search.choose(&mut suspended, filter.limit) || has_left_some_out;
+    for some in suspended.chunks_mut(KEYS_AT_ONCE) {
+        join_all(some.iter_mut().map(|root| complete(&calls.base, root))).await;
+    }
+    let listing = list_with(calls, filter, search, suspended);
+    Listing { more: more || listing.more, ..listing }
+}
+
+/// Adds what a list says of a suspended root, besides its state.
+async fn complete(base: &Rc<Base>, root: &mut ListedRoot) {
+    root.unnoticed = root.state == State::Failed;
+    if let Ok(id) = root.id.parse() {
+        root.key = history::find_key(base, id, &root.state).await;
+    }
+}
+
+/// The roots of this engine that pass a filter and a search, together with these suspended ones.
+pub(crate) fn list_with(
+    calls: &Calls,
+    filter: &Filter,
+    search: &Search,
+    mut suspended: Vec<ListedRoot>,
+) -> Listing {
     let now_ns = calls.base.now_ns();
     let roots = calls.roots.borrow();
     let unsuccessful = calls.unsuccessful.borrow();
@@ -37,21 +101,19 @@ pub(crate) fn list_with(calls: &Calls, filter: &Filter, mut suspended: Vec<Liste
     let queued = intents.of(calls.base.me).filter(|(id, _)| !roots.contains_key(id));
     let queued = queued.map(|(id, _)| describe_queued(calls, id));
 
-    let ended = unsuccessful.listed(calls.base.me.engine.0, now_ns);
+    let ended = unsuccessful.listed(&calls.base);
     // A root may have been woken while the list was made.
     let is_awake = |root: &ListedRoot| root.id.parse().is_ok_and(|id| intents.find(id).is_some());
     suspended.retain(|root| root.state == State::Failed || !is_awake(root));
 
     let succeeded = match filter.states.contains(&State::Succeeded) {
-        true => calls.trails.borrow().succeeded(filter, calls.base.me.engine.0, now_ns),
+        true => calls.trails.borrow().succeeded(&calls.base, filter, search),
         false => Vec::new(),
     };
 
     let all = here.chain(queued).chain(ended).chain(suspended).chain(succeeded);
     let mut listed: Vec<ListedRoot> = all.filter(|root| passes(filter, root)).collect();
-    listed.sort_by(order);
-    let more = listed.len() > filter.limit;
-    listed.truncate(filter.limit);
+    let more = search.choose(&mut listed, filter.limit);
 
     let mut unfinished: BTreeMap<u32, u64> = BTreeMap::new();
     for owner in intents.owners() {
@@ -60,10 +122,11 @@ pub(crate) fn list_with(calls: &Calls, filter: &Filter, mut suspended: Vec<Liste
     Listing { listed, more, unfinished, trouble: None }
 }
 
-/// The order of a list: the oldest first.
-#[must_use]
-pub fn order(a: &ListedRoot, b: &ListedRoot) -> std::cmp::Ordering {
-    (Reverse(a.age_ms), &a.id).cmp(&(Reverse(b.age_ms), &b.id))
+/// The age of a root that began here at `began_ns`. One that has waited was requested long before that, at
+/// `started_ns` since 1970.
+pub(crate) fn age_ms(base: &Base, began_ns: u64, started_ns: Option<u64>) -> u64 {
+    let since_start_ns = started_ns.map_or(0, |ns| (base.clock_ns)().saturating_sub(ns));
+    base.now_ns().saturating_sub(began_ns).max(since_start_ns) / 1_000_000
 }
 
 /// Whether a root is among those that are wanted.
@@ -90,7 +153,9 @@ fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
     } else {
         State::Running
     };
-    let age_here_ms = now_ns.saturating_sub(root.began_ns) / 1_000_000;
+    let trail = root.tree.trail.borrow();
+    let request = trail.request.as_ref();
+    let age_here_ms = age_ms(base, root.began_ns, request.and_then(Requested::started_ns));
     ListedRoot {
         id: root.id.to_string(),
         state,
@@ -103,6 +168,8 @@ fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
         next_in_ms: retry.as_ref().and_then(|retry| retry.next_in_ms),
         ends_in_ms: retry.as_ref().and_then(|retry| retry.ends_in_ms),
         engine: base.me.engine.0,
+        key: request.and_then(Requested::key),
+        ..ListedRoot::default()
     }
 }
 
@@ -118,9 +185,8 @@ fn describe_queued(calls: &Calls, id: InstanceId) -> ListedRoot {
             true => "waits for `halfmoon wake on`".to_owned(),
             false => "waits until others have ended".to_owned(),
         }),
-        next_in_ms: None,
-        ends_in_ms: None,
         engine: calls.base.me.engine.0,
+        ..ListedRoot::default()
     }
 }
 

@@ -36,6 +36,14 @@ pub(crate) struct Newest {
     restarts: usize,
 }
 
+impl Newest {
+    /// Whether the invocation has ended without a result, and was not started again too often.
+    pub(crate) const fn may_be_restarted(&self) -> bool {
+        let RootStatus::Ended { ended, .. } = &self.status else { return false };
+        !matches!(ended, Ended::Returned(_)) && self.restarts < RESTARTS_MAX
+    }
+}
+
 /// Finds the root that stands for the invocation `id`. This is `id` itself, if it was never started again.
 pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest {
     let mut restarts = 0;

@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, VecDeque};
 use halfmoon_wire::InstanceId;
 
 use super::Root;
-use crate::base::Ended;
+use crate::base::trail::Requested;
+use crate::base::{Base, Ended};
+use crate::calls::listing::age_ms;
 use crate::calls::messages::{ListedRoot, State};
 
 /// How many roots each engine remembers. These are enough to notice a bad release, and the log has all
@@ -21,7 +23,11 @@ struct UnsuccessfulRoot {
     function: Option<String>,
     attempts: u32,
     error: Option<String>,
+    key: Option<String>,
+    /// When the root began on this engine, in ns.
     began_ns: u64,
+    /// When it was requested, in ns since 1970, where known.
+    started_ns: Option<u64>,
 }
 
 /// The latest roots that failed or were cancelled.
@@ -45,6 +51,7 @@ impl Unsuccessful {
             }
             Ended::Cancelled => (State::Cancelled, None),
         };
+        let trail = root.tree.trail.borrow();
         self.ids.insert(root.id);
         self.latest.push_back(UnsuccessfulRoot {
             id: root.id,
@@ -52,7 +59,9 @@ impl Unsuccessful {
             function: root.function_text(),
             attempts: root.attempts.get(),
             error,
+            key: trail.request.as_ref().and_then(Requested::key),
             began_ns: root.began_ns,
+            started_ns: trail.request.as_ref().and_then(Requested::started_ns),
         });
         if self.latest.len() > REMEMBERED_MAX
             && let Some(oldest) = self.latest.pop_front()
@@ -69,17 +78,17 @@ impl Unsuccessful {
     }
 
     /// All remembered roots, for a list.
-    pub(crate) fn listed(&self, engine: u32, now_ns: u64) -> impl Iterator<Item = ListedRoot> {
+    pub(crate) fn listed(&self, base: &Base) -> impl Iterator<Item = ListedRoot> {
         self.latest.iter().map(move |root| ListedRoot {
             id: root.id.to_string(),
             state: root.state.clone(),
             function: root.function.clone(),
-            age_ms: now_ns.saturating_sub(root.began_ns) / 1_000_000,
+            age_ms: age_ms(base, root.began_ns, root.started_ns),
             attempts: root.attempts,
             error: root.error.clone(),
-            next_in_ms: None,
-            ends_in_ms: None,
-            engine,
+            engine: base.me.engine.0,
+            key: root.key.clone(),
+            ..ListedRoot::default()
         })
     }
 }

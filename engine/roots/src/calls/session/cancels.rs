@@ -54,6 +54,7 @@ impl Session {
         } else if let Operation::KeyNextSpawn { key } = notice {
             self.next_key = Some(key);
         } else if !broken!(UndoNotShielded) {
+            self.worker.steps.note_undoing();
             self.plan.cancel = Cancel::Ignored;
             self.attempt.shield();
         }

@@ -37,6 +37,8 @@ pub(super) struct Steps {
     is_rerun: Cell<bool>,
     /// Whether the function has begun a side effect, and has not sent its result.
     is_in_effect: Cell<bool>,
+    /// Whether the function has ended, so that its further calls are undo calls.
+    is_undoing: Cell<bool>,
     /// When the attempt began, in ns.
     began_ns: u64,
     /// When the function has begun the step that was counted last, in ns.
@@ -73,6 +75,7 @@ impl Steps {
             transaction: RefCell::default(),
             is_rerun: Cell::new(false),
             is_in_effect: Cell::new(false),
+            is_undoing: Cell::new(false),
             began_ns: executor.now_ns(),
             counted_ns: Cell::new(0),
             wanted: Cell::new(Wanted::Nothing),
@@ -105,7 +108,8 @@ impl Steps {
             }
             Operation::Scan { table, prefix, .. } => Some((StepKind::Scan, object(table, prefix))),
             Operation::Call { function, .. } | Operation::CallBegin { function, .. } => {
-                Some((StepKind::Call, Detail::of(&[function.as_bytes()])))
+                let mark: &[u8] = if self.is_undoing.get() { b" (undo)" } else { b"" };
+                Some((StepKind::Call, Detail::of(&[function.as_bytes(), mark])))
             }
             Operation::SideEffectDone { .. } if is_in_effect => return,
             Operation::SideEffectBegin | Operation::SideEffectDone { .. } => {
@@ -169,6 +173,11 @@ impl Steps {
             Some(Recorded::Value(result)) if wanted != Wanted::Duration => Outcome::result(result),
             Some(_) | None => None,
         };
+    }
+
+    /// Notes that the function begins its undo calls.
+    pub(super) fn note_undoing(&self) {
+        self.is_undoing.set(true);
     }
 
     /// Notes that a cancel has stopped the function, which has failed.
