@@ -5,6 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use rustix::process::{Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 
@@ -53,7 +54,9 @@ impl Browser {
         Some(browser)
     }
 
+    /// Loads a page anew, so that nothing of the last view is left.
     pub fn open(&self, url: &str) {
+        self.command("/url", &json!({"url": "about:blank"}));
         self.command("/url", &json!({"url": url}));
     }
 
@@ -66,23 +69,48 @@ impl Browser {
         found
     }
 
-    /// Clicks on an element with a text, and says yes if the page asks a question.
+    /// Clicks on an element with a text.
     pub fn click(&self, selector: &str, text: &str) {
         self.until_shown(selector, text);
         // The page may have been drawn again meanwhile, so the element is looked for again.
-        let script = "window.confirm = () => true;
-            const all = [...document.querySelectorAll(arguments[0])];
+        let script = "const all = [...document.querySelectorAll(arguments[0])];
             all.find((element) => element.textContent.includes(arguments[1])).click();";
         self.evaluate(script, &json!([selector, text]));
     }
 
-    /// Types a text into an empty field, and presses Enter.
+    /// Types a text into a field, and presses Enter.
     pub fn enter(&self, selector: &str, text: &str) {
         self.until_shown(selector, "");
         let script = "const field = document.querySelector(arguments[0]);
             field.value = arguments[1];
             field.form.requestSubmit();";
         self.evaluate(script, &json!([selector, text]));
+    }
+
+    /// Fills in some fields of a form by their names, and presses its button. A text ticks a checkbox.
+    pub fn submit(&self, form: &str, fields: &[(&str, &str)]) {
+        self.until_shown(form, "");
+        let script = "const form = document.querySelector(arguments[0]);
+            for (const [name, value] of arguments[1]) {
+                Object.assign(form.elements[name], { value, checked: true });
+            }
+            form.querySelector('button:not([type])').click();";
+        self.evaluate(script, &json!([form, fields]));
+    }
+
+    /// The texts of all elements that fit a selector.
+    pub fn texts(&self, selector: &str) -> Vec<String> {
+        let script =
+            "return [...document.querySelectorAll(arguments[0])].map((it) => it.textContent);";
+        serde_json::from_value(self.evaluate(script, &json!([selector]))).unwrap()
+    }
+
+    /// What the window shows, as a PNG.
+    pub fn screenshot(&self) -> Vec<u8> {
+        let command = json!({"cmd": "Page.captureScreenshot", "params": {}});
+        BASE64_STANDARD
+            .decode(self.command("/goog/cdp/execute", &command)["data"].as_str().unwrap())
+            .unwrap()
     }
 
     pub fn resize(&self, width: u32, height: u32) {

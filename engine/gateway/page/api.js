@@ -4,9 +4,16 @@ import { queryOf } from "./dom.js";
 
 /** @typedef {import("./openapi.js").components["schemas"]} Schemas */
 /** @typedef {Record<string, string | null | undefined>} Query */
+/** @typedef {{body: string, headers: Record<string, string>}} Content */
 
 /** How long the page waits for an answer. */
 const TIMEOUT_MS = 35_000;
+
+/** The most requests of one act or search at once. A browser has six connections, and views need some. */
+const AT_ONCE_MAX = 4;
+
+/** The errors that tell what has become of a call which was begun. */
+const ENDS = ["function_failed", "in_doubt", "cancelled", "parked"];
 
 /** The token is kept until the browser's tab is closed, and no other tab sees it. */
 export const token = {
@@ -19,11 +26,40 @@ export class Refusal extends Error {
   /**
    * @param {number | null} status the HTTP status, if there is an answer
    * @param {string} message
+   * @param {string} [code] the code of the error, if the engine has given one
    */
-  constructor(status, message) {
+  constructor(status, message, code) {
     super(message);
     this.status = status;
+    this.code = code;
   }
+}
+
+/**
+ * Sends a request. Returns its answer, whatever the status is.
+ * @param {"GET" | "POST"} method
+ * @param {string} path
+ * @param {Query} query
+ * @param {Content} [content]
+ */
+async function exchange(method, path, query, content) {
+  const headers = { ...content?.headers, ...(token.get() && { authorization: `Bearer ${token.get()}` }) };
+  const [body, signal] = [content?.body, AbortSignal.timeout(TIMEOUT_MS)];
+  let answer, text;
+  try {
+    answer = await fetch(`${path}?${queryOf(query)}`, { method, headers, body, signal, cache: "no-store" });
+    text = await answer.text();
+  } catch {
+    const unknown = method === "POST" ? " It may have done what you asked for." : "";
+    throw new Refusal(null, `The engine does not answer.${unknown}`);
+  }
+
+  // An error of a proxy is not JSON.
+  const isJson = answer.headers.get("content-type") === "application/json";
+  const error = !answer.ok && isJson ? JSON.parse(text).error : undefined;
+  const why = error?.message ?? `The answer has the status ${answer.status}.`;
+  const refusal = answer.ok ? null : new Refusal(answer.status, why, error?.code);
+  return { text, refusal, call: answer.headers.get("halfmoon-instance") };
 }
 
 /**
@@ -31,24 +67,59 @@ export class Refusal extends Error {
  * @param {"GET" | "POST"} method
  * @param {string} path
  * @param {Query} query
+ * @param {Content} [content]
  */
-export async function send(method, path, query = {}) {
-  const headers = token.get() ? { authorization: `Bearer ${token.get()}` } : undefined;
-  const signal = AbortSignal.timeout(TIMEOUT_MS);
-  let answer, text;
-  try {
-    answer = await fetch(`${path}?${queryOf(query)}`, { method, headers, signal, cache: "no-store" });
-    text = await answer.text();
-  } catch {
-    const unknown = method === "POST" ? " It may have done what you asked for." : "";
-    throw new Refusal(null, `The engine does not answer.${unknown}`);
-  }
+export async function send(method, path, query = {}, content) {
+  const { text, refusal } = await exchange(method, path, query, content);
+  if (refusal) throw refusal;
+  return text;
+}
 
-  if (answer.ok) return text;
-  // An error of a proxy is not JSON.
-  const isJson = answer.headers.get("content-type") === "application/json";
-  const why = isJson ? JSON.parse(text).error?.message : undefined;
-  throw new Refusal(answer.status, why ?? `The answer has the status ${answer.status}.`);
+/**
+ * Sends a request that begins a call. Returns the call's id, even if the call has failed already.
+ * @param {string} path
+ * @param {Content} [content]
+ */
+export async function begin(path, content) {
+  const { refusal, call } = await exchange("POST", path, {}, content);
+  if (refusal && !ENDS.includes(refusal.code ?? "")) throw refusal;
+  return call;
+}
+
+/** The rights of the token. A view offers only the acts that they allow. */
+export async function rights() {
+  return (await get("Access", "v1/access")).rights;
+}
+
+/**
+ * The path of a table.
+ * @param {string} name NAMESPACE/NAME
+ */
+export const tablePath = (name) => `v1/tables/${encodeURIComponent(name.replace("/", "."))}`;
+
+/**
+ * Sends requests for many items, a few at once. Returns what has come of each item, in their order.
+ * @template Item, Answer
+ * @param {Item[]} items
+ * @param {(item: Item) => Promise<Answer>} request
+ * @returns {Promise<(Answer | Refusal)[]>}
+ */
+export async function forEach(items, request) {
+  /** @type {(Answer | Refusal)[]} */
+  const answers = [];
+  const remaining = items.entries();
+  const work = async () => {
+    for (const [index, item] of remaining) {
+      try {
+        answers[index] = await request(item);
+      } catch (error) {
+        if (!(error instanceof Refusal)) throw error;
+        answers[index] = error;
+      }
+    }
+  };
+  await Promise.all(Array.from({ length: AT_ONCE_MAX }, work));
+  return answers;
 }
 
 /**
@@ -89,3 +160,10 @@ export async function optional(part) {
     throw error;
   }
 }
+
+/**
+ * A part of a view, unless the engine has refused it.
+ * @template Part
+ * @param {Part | Refusal} part
+ */
+export const unlessRefused = (part) => (part instanceof Refusal ? undefined : part);

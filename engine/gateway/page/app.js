@@ -1,12 +1,13 @@
 // Shows the view that the address names after its `#`, and keeps it up to date.
 
 import { tell } from "./acts.js";
-import { Refusal, token } from "./api.js";
+import { Refusal, get, token } from "./api.js";
 import { call } from "./call.js";
 import { calls } from "./calls.js";
-import { element, heading, nodes, notice, remark, section } from "./dom.js";
+import { element, facts, heading, nodes, notice, remark, section } from "./dom.js";
 import { functions, schedules } from "./functions.js";
 import { overview } from "./overview.js";
+import { isQuick } from "./search.js";
 import { objects, tables } from "./tables.js";
 
 /** The pause between two drawings of a live view. */
@@ -16,19 +17,20 @@ const REFRESH_MS = 2000;
  * @typedef {object} View
  * @property {(parameters: URLSearchParams) => Promise<import("./dom.js").Child[]>} draw
  * @property {string} [tab] the tab that the view belongs to
- * @property {boolean} isLive whether the view is drawn again and again. Those that read tables are not
+ * @property {boolean | ((parameters: URLSearchParams) => boolean)} isLive whether the view is drawn again
+ *   and again. Those that read tables are not
  */
 
 /** @type {Map<string, View>} */
 const VIEWS = new Map([
   ["overview", { draw: overview, tab: "overview", isLive: true }],
-  ["calls", { draw: calls, tab: "calls", isLive: true }],
+  ["calls", { draw: calls, tab: "calls", isLive: isQuick }],
   ["call", { draw: call, tab: "calls", isLive: true }],
   ["functions", { draw: functions, tab: "functions", isLive: true }],
   ["tables", { draw: tables, tab: "tables", isLive: false }],
   ["table", { draw: objects, tab: "tables", isLive: false }],
   ["schedules", { draw: schedules, tab: "schedules", isLive: true }],
-  ["token", { draw: async () => tokenForm(), isLive: false }],
+  ["token", { draw: async () => [...tokenForm(), await ownToken()], isLive: false }],
 ]);
 
 const main = /** @type {HTMLElement} */ (document.querySelector("main"));
@@ -49,7 +51,7 @@ async function show() {
       const parts = nodes(await draw(view, searchParams));
       if (own === latest && (isFirst || !isInUse())) replaceChanged(parts, isFirst);
     }
-    if (!view.isLive) return;
+    if (!(view.isLive instanceof Function ? view.isLive(searchParams) : view.isLive)) return;
     await new Promise((resolve) => setTimeout(resolve, REFRESH_MS));
   }
 }
@@ -65,8 +67,10 @@ async function draw(view, parameters) {
   }
 }
 
-/** Whether the user has selected some text of the view. A new drawing would undo that. */
+/** Whether the user has selected some text or some rows of the view. A new drawing would undo that. */
 function isInUse() {
+  if (main.querySelector("input:checked")) return true;
+
   const selection = getSelection();
   return selection !== null && !selection.isCollapsed && main.contains(selection.anchorNode);
 }
@@ -98,7 +102,17 @@ function tokenForm() {
   return [heading("Token"), section(null, form, remark(`${about} An empty one removes it now.`))];
 }
 
+/** What the token in use allows, if the engine knows it. */
+async function ownToken() {
+  const own = await get("Access", "v1/access").catch(() => undefined);
+  if (!own?.name) return own && section(null, remark("This cluster has no tokens, and allows everything."));
+
+  const [rights, namespaces] = [own.rights.join(", "), own.namespaces?.join(", ") ?? "all"];
+  return section("In use", facts({ Name: own.name, Rights: rights, Namespaces: namespaces }));
+}
+
 addEventListener("hashchange", () => {
+  document.querySelector("dialog")?.close();
   tell(null);
   show();
 });

@@ -1,73 +1,123 @@
 // The view of one call: its state, its steps and its log.
 
-import { act } from "./acts.js";
-import { Refusal, get, optional } from "./api.js";
-import { stateBadge } from "./calls.js";
-import { address, code, columns, element, facts, heading, link, remark, section, table } from "./dom.js";
-import { data, duration, preview, size, time } from "./format.js";
+import { Refusal, get, optional, rights, unlessRefused } from "./api.js";
+import { callButtons, openPromises, resolveButton } from "./call-acts.js";
+import { address, buttons, code, columns, element, heading, link, nodes } from "./dom.js";
+import { remark, row, section } from "./dom.js";
+import { clock, data, duration, size, time } from "./format.js";
+import { versionName } from "./functions.js";
+import { TONES, UNFINISHED, functionLink, stateBadge, stateOf, withLinks } from "./states.js";
+import { steps, took } from "./steps.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
+/** Lines that a function prints within this time are shown as one text. */
+const TOGETHER_MS = 250;
+
 /** @type {Record<string, import("./dom.js").Tone>} */
-const TONES = { wait: "quiet", side_effect: "warn", failure: "bad", end: "good" };
+const LEVEL_TONES = { error: "bad", warn: "warn" };
 
 /** @param {URLSearchParams} parameters */
 export async function call(parameters) {
-  const wanted = encodeURIComponent(parameters.get("id")?.trim() ?? "");
-  const call = await get("Invocation", `v1/invocations/${wanted}`);
-  const path = `v1/invocations/${call.id}`;
-  const [history, logs] = await Promise.all([
+  const path = `v1/invocations/${encodeURIComponent(parameters.get("id")?.trim() ?? "")}`;
+  const [shown, history, versions, may] = await Promise.all([
+    optional(get("Invocation", path)),
     optional(get("History", `${path}/history`)),
-    optional(get("Logs", "v1/logs", { invocation: call.id })),
+    optional(get("Versions", "v1/versions")),
+    rights(),
   ]);
+  const [call, known] = [unlessRefused(shown), unlessRefused(history)];
+  // Engines may have the steps of a call for longer than its result.
+  const id = shown instanceof Refusal ? shown.code === "unknown_invocation" && known?.id : shown.id;
+  if (!id) throw shown;
 
-  const known = history instanceof Refusal ? undefined : history;
-  const name = call.function ?? known?.function;
-  const state = stateOf(call);
+  const [logs, promises] = await Promise.all([
+    known && optional(get("Logs", "v1/logs", { invocation: id })),
+    known ? openPromises(known) : [],
+  ]);
+  const [name, state] = [call?.function ?? known?.function, call ? stateOf(call) : "ended"];
+  const acts = known ? (known.acts ?? []) : UNFINISHED.includes(state) ? ["cancel"] : [];
+  const key = known?.key && element("span", { className: "subtitle" }, known.key);
+
   return [
-    heading(name ?? "Call", stateBadge(state), ...acts(state, path)),
-    section(null, summary(call, name, known)),
-    columns(known && input(known), state === "finished" && result(call)),
-    section("Steps", ...(history instanceof Refusal ? [remark(history.message)] : steps(history, call))),
-    section("Log", ...(logs instanceof Refusal ? [remark(logs.message)] : lines(logs))),
+    heading(name ?? "Call", key, stateBadge(state), buttons(...callButtons([{ id, acts }], may))),
+    summary({
+      Id: code(id),
+      Function: name && known && functionLink(name),
+      Version: known?.version && versionName(known.version, unlessRefused(versions)?.versions ?? []),
+      Caller: known?.caller && element("span", {}, ...withLinks(known.caller)),
+      Started: known?.started_at_ms && time(known.started_at_ms),
+      Took: known && length(known),
+      Attempts: (call?.attempts ?? 0) > 1 && call?.attempts,
+    }),
+    call && explanation(call, acts, promises),
+    sideBySide(known && input(known), call && state === "succeeded" && result(call)),
+    section("Steps", ...(history instanceof Refusal ? [remark(history.message)] : allSteps(history, state))),
+    logs && section("Log", ...(logs instanceof Refusal ? [remark(logs.message)] : lines(logs))),
   ];
 }
 
-/** @param {Schemas["Invocation"]} call */
-function stateOf({ state, status, error }) {
-  if (status !== "finished" || !error) return state ?? status;
-  return error.code === "cancelled" ? "cancelled" : "failed";
-}
-
-/** @type {(state: string, path: string) => import("./dom.js").Child[]} */
-function acts(state, path) {
-  const hasEnded = ["finished", "failed", "cancelled"].includes(state);
-  const again = "Run the call again? What it has done stays done, and it does that again.";
-  return [
-    ["parked", "retrying"].includes(state) && act("Resume", "Attempt the call now?", `${path}/resume`),
-    !hasEnded && act("Cancel", "Cancel the call? What it has done stays done.", `${path}/cancel`),
-    hasEnded && state !== "finished" && act("Retry", again, `${path}/retry`),
-  ];
+/** @param {Record<string, import("./dom.js").Child>} values */
+function summary(values) {
+  const given = Object.entries(values).filter(([, value]) => nodes([value]).length > 0);
+  const items = given.map(([name, value]) =>
+    element("div", {}, element("dt", {}, name), element("dd", {}, value)),
+  );
+  return element("section", { className: "summary" }, element("dl", {}, ...items));
 }
 
 /**
- * @param {Schemas["Invocation"]} call
- * @param {string | null | undefined} name
- * @param {Schemas["History"] | undefined} history
+ * How long a call has taken, if it has ended.
+ * @param {Schemas["History"]} history
  */
-function summary(call, name, history) {
-  return facts({
-    Id: code(call.id),
-    Function: name && link(address("calls", { function: name }), name),
-    Key: history?.key,
-    Started: history?.started_at_ms && time(history.started_at_ms),
-    Caller: history?.caller,
-    Attempts: call.attempts,
-    Why: call.trouble,
-    Error: call.error?.message,
-    "Goes on": typeof call.next_in_ms === "number" && `in ${duration(call.next_in_ms)} at the latest`,
-  });
+function length({ steps, started_at_ms: started }) {
+  const end = steps.find((step) => step.kind === "end" && step.depth === 0);
+  return end && started && took(end.at_ms - started);
 }
+
+/**
+ * Says why a call has no result, and what happens next.
+ * @param {Schemas["Invocation"]} call
+ * @param {string[]} acts
+ * @param {Schemas["Awaited"][]} promises
+ */
+function explanation(call, acts, promises) {
+  const { error, trouble, next_in_ms: next, ends_in_ms: ends } = call;
+  const [state, why] = [stateOf(call), error?.message ?? trouble];
+  if (!why) return null;
+
+  const titles = /** @type {Record<string, string>} */ ({
+    retrying: "The last attempt has failed",
+    parked: "The call is parked, until somebody resumes or cancels it",
+    failed: error?.code === "in_doubt" ? "A side effect may have happened" : "The call has failed",
+  });
+  const isError = state in titles;
+  const sentence = state === "waiting" ? `The call ${why}` : why.charAt(0).toUpperCase() + why.slice(1);
+  const notes = [
+    typeof next === "number" && `It goes on in ${duration(next)} at the latest.`,
+    typeof ends === "number" && `If it keeps failing, it is parked in ${duration(ends)}.`,
+    acts.includes("dismiss") && "It is listed as failed until somebody retries or dismisses it.",
+    acts.includes("force_cancel") && !acts.includes("cancel") && "Somebody has cancelled it, and it goes on.",
+  ].filter(Boolean);
+
+  return element(
+    "section",
+    { className: `state ${TONES[state] ?? "quiet"}` },
+    element("h2", {}, ...(isError ? [titles[state]] : withLinks(sentence))),
+    isError && element("pre", {}, why),
+    notes.length > 0 && remark(notes.join(" ")),
+    ...promises.map(promise),
+  );
+}
+
+/** @param {Schemas["Awaited"]} open */
+function promise(open) {
+  const place = link(address("table", { name: open.table }), open.table);
+  return row(resolveButton(open), element("span", {}, code(open.key), " in ", place));
+}
+
+/** @type {(...parts: import("./dom.js").Child[]) => import("./dom.js").Child} */
+const sideBySide = (...parts) => nodes(parts).length > 0 && columns(...parts);
 
 /** @param {Schemas["History"]} history */
 function input({ input, input_text: text, input_bytes: bytes, input_len: length }) {
@@ -78,46 +128,37 @@ function input({ input, input_text: text, input_bytes: bytes, input_len: length 
 
 /** @param {Schemas["Invocation"]} call */
 function result({ result, result_text: text }) {
-  return section("Result", element("pre", {}, data(result, text, 2)));
+  return section("Result", text === "" ? remark("It is empty.") : element("pre", {}, data(result, text, 2)));
+}
+
+/** @type {(history: Schemas["History"], state: string) => import("./dom.js").Child[]} */
+function allSteps(history, state) {
+  const { steps_missing: missing, unanswered } = history;
+  return [steps(history, state), missing && remark(`Note: ${missing}.`), ...silent(unanswered)];
 }
 
 /**
- * The steps as a time line. The bar of a step reaches to its answer, to the next step, or to the present.
- * @param {Schemas["History"]} history
- * @param {Schemas["Invocation"]} call
+ * Lines that were printed together stay together, as those of a traceback.
+ * @param {Schemas["Logs"]} logs
  */
-function steps({ steps, started_at_ms: started, steps_missing: missing, unanswered }, call) {
-  const begin = Math.min(started ?? Infinity, steps.at(0)?.at_ms ?? 0);
-  const end = Math.max(steps.at(-1)?.at_ms ?? 0, call.status === "finished" ? 0 : Date.now());
-  const spans = steps.map((step, index) => {
-    const answered = step.kind === "end" ? undefined : step.took_ms;
-    return { ...step, ms: answered ?? (steps[index + 1]?.at_ms ?? end) - step.at_ms };
-  });
-
-  const bar = (/** @type {typeof spans[number]} */ step) => {
-    const bar = element("span", { className: TONES[step.kind] ?? "busy" });
-    bar.style.left = `${(100 * (step.at_ms - begin)) / (end - begin || 1)}%`;
-    bar.style.width = `${(100 * step.ms) / (end - begin || 1)}%`;
-    return element("span", { className: "track", title: duration(step.ms) }, bar);
-  };
-  const rows = table(spans, "No step is known.", [
-    ["After", (step) => duration(step.at_ms - begin)],
-    ["Step", (step) => "↳ ".repeat(step.depth) + step.kind.replace("_", " ")],
-    ["About", (step) => preview(step.detail), "long"],
-    ["Result", (step) => preview(step.error ? `error: ${step.error}` : (step.result ?? "")), "long"],
-    ["Time line", bar],
-  ]);
-  return [rows, missing && remark(missing), ...silent(unanswered)];
-}
-
-/** @param {Schemas["Logs"]} logs */
 function lines({ lines, more, unanswered }) {
-  const rows = table(lines, "The call has written no line, or its lines are no longer kept.", [
-    ["Time", (line) => time(line.at_ms)],
-    ["Level", (line) => line.level],
-    ["Text", (line) => line.text, "long"],
+  /** @type {Schemas["Line"][]} */
+  const blocks = [];
+  for (const line of lines) {
+    const last = blocks.at(-1);
+    const isAlike = last?.level === line.level && last.function === line.function;
+    const isPrinted = line.level === "stdout" || line.level === "stderr";
+    if (isAlike && isPrinted && line.at_ms - last.at_ms < TOGETHER_MS) last.text += `\n${line.text}`;
+    else blocks.push({ ...line });
+  }
+
+  const parts = blocks.flatMap(({ at_ms: at, function: name, level, text }) => [
+    element("span", { title: time(at) }, [clock(at, lines[0].at_ms), name, level].join(" · ")),
+    element("pre", { className: LEVEL_TONES[level] ?? "" }, text),
   ]);
-  return [rows, more && remark("There are more lines. `halfmoon logs` shows all."), ...silent(unanswered)];
+  const none = "The call has written no line, or its lines are no longer kept.";
+  const shown = parts.length > 0 ? element("div", { className: "log" }, ...parts) : remark(none);
+  return [shown, more && remark("There are more lines. `halfmoon logs` shows all."), ...silent(unanswered)];
 }
 
 /** @param {Schemas["SilentEngine"][] | undefined} engines */

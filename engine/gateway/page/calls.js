@@ -1,50 +1,128 @@
-// The list of calls.
+// The list of calls, with its search, and the acts for the calls that are selected.
 
-import { get } from "./api.js";
-import { address, badge, code, element, field, form, heading } from "./dom.js";
-import { link, notice, remark, section, table } from "./dom.js";
-import { duration, preview } from "./format.js";
+import { button } from "./acts.js";
+import { get, rights } from "./api.js";
+import { callButtons, resolveAllButton } from "./call-acts.js";
+import { address, buttons, choice, element, field, form, heading, labelled } from "./dom.js";
+import { link, nodes, notice, remark, section, table } from "./dom.js";
+import { counted, duration, headline, preview, time } from "./format.js";
+import { GROUPS, LISTED_MAX, search } from "./search.js";
+import { start } from "./start.js";
+import { TONES, UNFINISHED, callLink, stateBadge, withLinks } from "./states.js";
 
-/** @type {Record<string, import("./dom.js").Tone>} */
-const TONES = {
-  running: "busy",
-  waiting: "busy",
-  retrying: "warn",
-  parked: "bad",
-  failed: "bad",
-  cancelled: "quiet",
-};
-
-/** @type {(state: string) => HTMLElement} */
-export const stateBadge = (state) => badge(TONES[state] ?? "good", state);
-
-/** @type {(id: string) => HTMLElement} */
-export const callLink = (id) => link(address("call", { id }), code(id.slice(0, 12)));
+/** @typedef {import("./search.js").Listed} Listed */
 
 /** @param {URLSearchParams} parameters */
 export async function calls(parameters) {
-  const query = { state: parameters.get("state"), function: parameters.get("function") };
-  const list = await get("Invocations", "v1/invocations", query);
+  const may = await rights();
+  const { functions } = may.includes("deploy") ? await get("Functions", "v1/functions") : { functions: null };
+  const names = functions?.map(({ name }) => name) ?? [];
 
-  const options = ["", ...Object.keys(TONES)].map((value) =>
-    element("option", { value, defaultSelected: value === query.state }, value || "unfinished"),
+  const startable = functions?.filter((of) => !of.is_webhook).map(({ name }) => name);
+  const canStart = may.includes("invoke") && startable?.length !== 0;
+  const starter = button("Start a call", () => start(parameters.get("function"), startable), "main");
+  const byId = form("call", "Open", field("id", "Id of a call", null));
+  const top = heading("Calls", buttons(may.includes("invoke") && byId, canStart && starter));
+  // A part that looks the same is not drawn again. So the functions that its button offers are in it.
+  top.dataset.functions = String(startable);
+  if (!may.includes("admin")) return [top, notice("quiet", "A list of calls needs the right `admin`.")];
+
+  const { calls, more, troubles } = await search(parameters, names);
+  const trouble = troubles.length > 0 && notice("warn", ...troubles);
+  return [top, searchForm(parameters, names), list(calls, may, trouble, more && rest(parameters))];
+}
+
+/** @type {(parameters: URLSearchParams, functions: string[]) => HTMLElement} */
+function searchForm(parameters, functions) {
+  /** @type {(name: string, properties: Partial<HTMLInputElement>) => HTMLElement} */
+  const input = (name, properties) =>
+    element("input", { name, defaultValue: parameters.get(name) ?? "", ...properties });
+  const name = input("function", { placeholder: "any" });
+  name.setAttribute("list", "function-names");
+  const options = functions.map((value) => element("option", { value }));
+
+  const made = form(
+    "calls",
+    "Search",
+    labelled("Key", input("key", { placeholder: "any" })),
+    labelled("Function", name, element("datalist", { id: "function-names" }, ...options)),
+    labelled("State", choice("state", Object.keys({ ...GROUPS, ...TONES }), parameters.get("state"))),
+    labelled("Started from", input("from", { type: "datetime-local" })),
+    labelled("Started until", input("to", { type: "datetime-local" })),
   );
-  const states = element("select", { name: "state", ariaLabel: "State" }, ...options);
-  const rows = table(list.invocations, "There is no such call.", [
-    ["Call", (call) => callLink(call.id)],
-    ["State", (call) => stateBadge(call.state)],
-    ["Function", (call) => call.function],
-    ["Age", (call) => duration(call.age_ms)],
-    ["Attempts", (call) => call.attempts || null],
-    ["Next", (call) => call.next_in_ms !== null && `in ${duration(call.next_in_ms)}`],
-    ["Why", (call) => call.error && preview(call.error), "long"],
-  ]);
+  made.classList.add("search");
+  return made;
+}
 
-  return [
-    heading("Calls"),
-    form("calls", "List", states, field("function", "Function", query.function)),
-    form("call", "Open", field("id", "Id, or its first digits", null)),
-    ...list.unanswered.map(({ engine, why }) => notice("warn", `Engine ${engine} gives no list: ${why}`)),
-    section(null, rows, list.more && remark("These are the oldest calls. There are more.")),
-  ];
+/**
+ * The table of calls, below the buttons for those that are selected.
+ * @param {Listed[]} calls
+ * @param {string[]} may the rights of the token
+ * @param {import("./dom.js").Child} above
+ * @param {import("./dom.js").Child} below
+ */
+function list(calls, may, above, below) {
+  const checkbox = (/** @type {string} */ ariaLabel) => element("input", { type: "checkbox", ariaLabel });
+  const boxes = new Map(calls.map((call) => [call, checkbox(`Select ${call.id}`)]));
+  const [all, sum, offered] = [checkbox("Select all"), element("span", {}), buttons()];
+  const update = () => {
+    const selected = calls.filter((call) => boxes.get(call)?.checked);
+    const targets = selected.map((call) => ({ id: call.id, acts: actsOf(call) }));
+    all.checked = selected.length > 0 && selected.length === calls.length;
+    all.indeterminate = selected.length > 0 && !all.checked;
+    sum.textContent = (selected.length > 0 ? `${selected.length} of ` : "") + counted(calls.length, "call");
+    offered.replaceChildren(...nodes([resolveAllButton(targets, may), ...callButtons(targets, may)]));
+  };
+  all.onchange = () => boxes.forEach((box) => (box.checked = all.checked));
+  update();
+
+  const rows = table(calls, "There is no such call.", [
+    ["Call", (call) => element("span", {}, boxes.get(call), callLink(call.id))],
+    ["Function", (call) => call.function, "long"],
+    ["Key", (call) => call.key && preview(call.key), "long"],
+    ["State", (call) => stateBadge(call.state)],
+    ["Started", (call) => !Number.isNaN(call.age_ms) && time(Date.now() - call.age_ms)],
+    ["Why", why, "long"],
+  ]);
+  const bar = element("div", { className: "row selection" }, element("label", {}, all, sum), offered);
+  const made = section(null, above, calls.length > 0 && bar, rows, below);
+  made.onchange = update;
+  return made;
+}
+
+/**
+ * The acts that can work on a call, as far as a list tells. Only a call that has failed unnoticed is sure
+ * to have its input.
+ * @param {Listed} call
+ */
+function actsOf({ state, unnoticed, error }) {
+  if (!UNFINISHED.includes(state)) return unnoticed ? ["retry", "dismiss"] : [];
+  const resume = ["retrying", "parked"].includes(state) ? ["resume"] : [];
+  const resolve = state === "waiting" && error?.startsWith('waits for "') ? ["resolve"] : [];
+  return [...resume, ...resolve, "cancel", "force_cancel"];
+}
+
+/** @param {Listed} call */
+function why({ state, error, attempts, next_in_ms: next, unnoticed }) {
+  const notes = [
+    unnoticed && "unnoticed",
+    attempts > 1 && counted(attempts, "attempt"),
+    typeof next === "number" && `${state === "waiting" ? "deadline" : "next"} in ${duration(next)}`,
+  ].filter(Boolean);
+  const note = notes.length > 0 && element("span", { className: "faint" }, ` (${notes.join(", ")})`);
+  return (error || note) && element("span", {}, ...withLinks(preview(headline(error ?? ""))), note);
+}
+
+/**
+ * Says that the list lacks some calls, and how to find them.
+ * @param {URLSearchParams} parameters
+ */
+function rest(parameters) {
+  if (parameters.get("key")) {
+    return remark("A part of a key finds only the latest calls. The whole key also finds older ones.");
+  }
+  const longer = address("calls", { ...Object.fromEntries(parameters), limit: String(LISTED_MAX) });
+  const made = remark("There may be more calls. A narrower search finds them. ");
+  if (!parameters.get("limit")) made.append(link(longer, `Show up to ${LISTED_MAX}`));
+  return made;
 }

@@ -1,7 +1,7 @@
 // The parts that all views are made of. A string always becomes a text node, so users' text stays text.
 
 /** @typedef {Node | string | number | false | null | undefined} Child */
-/** @typedef {"good" | "warn" | "bad" | "busy" | "quiet"} Tone */
+/** @typedef {"good" | "warn" | "bad" | "busy" | "undo" | "quiet"} Tone */
 
 /**
  * A column of a table: its heading, its cell for a row, and whether the cell's text may wrap.
@@ -64,6 +64,13 @@ export const columns = (...children) => element("div", { className: "columns" },
 /** @type {(title: string, ...children: Child[]) => HTMLElement} */
 export const heading = (title, ...children) => row(element("h1", {}, title), ...children);
 
+/** @type {(...children: Child[]) => HTMLElement} */
+export const buttons = (...children) => element("div", { className: "row buttons" }, ...children);
+
+/** @type {(name: string, ...children: Child[]) => HTMLElement} */
+export const labelled = (name, ...children) =>
+  element("label", { className: "field" }, element("span", {}, name), ...children);
+
 /** @type {(title: string | null, ...children: Child[]) => HTMLElement} */
 export const section = (title, ...children) =>
   element("section", {}, title && element("h2", {}, title), ...children);
@@ -116,6 +123,17 @@ export function field(name, label, value) {
 }
 
 /**
+ * A field of a form with a choice of words.
+ * @param {string} name
+ * @param {string[]} words
+ * @param {string | null | undefined} [chosen]
+ */
+export function choice(name, words, chosen) {
+  const options = words.map((word) => element("option", { defaultSelected: word === chosen }, word));
+  return element("select", { name }, ...options);
+}
+
+/**
  * A form that opens a view, with the values of its fields as parameters.
  * @param {string} view
  * @param {string} verb
@@ -126,7 +144,9 @@ export function form(view, verb, ...fields) {
   made.onsubmit = (event) => {
     event.preventDefault();
     const values = [...new FormData(made)].map(([name, value]) => [name, String(value)]);
-    location.hash = address(view, Object.fromEntries(values));
+    const wanted = address(view, Object.fromEntries(values));
+    if (location.hash === wanted) dispatchEvent(new Event("acted"));
+    else location.hash = wanted;
   };
   return made;
 }

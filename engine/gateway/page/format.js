@@ -35,6 +35,35 @@ export function time(moment) {
   return new Date(moment).toLocaleString("sv-SE");
 }
 
+/**
+ * The time of day, with its ms. It has its date if an earlier time was on another day.
+ * @param {number} ms Unix time
+ * @param {number} earlierMs
+ */
+export function clock(ms, earlierMs) {
+  const [day, ofDay] = time(ms).split(" ");
+  const date = time(earlierMs).startsWith(day) ? "" : `${day} `;
+  return `${date}${ofDay}.${String(ms % 1000).padStart(3, "0")}`;
+}
+
+/** @type {(number: number, thing: string) => string} */
+export const counted = (number, thing) => `${count(number)} ${thing}${number === 1 ? "" : "s"}`;
+
+/**
+ * The first digits of an id or a version.
+ * @param {string} digits
+ */
+export const short = (digits) => digits.slice(0, 12);
+
+/**
+ * The line of an error that says most. That is the first, or the exception at the end of a traceback.
+ * @param {string} error
+ */
+export function headline(error) {
+  const [first, ...frames] = error.split(/\n(?= {2}File ")/);
+  return frames.at(-1)?.match(/^\S.*/m)?.[0] ?? first.split("\n")[0];
+}
+
 /** @param {string} text */
 export function preview(text) {
   return text.length > PREVIEW_MAX_CHARACTERS ? `${text.slice(0, PREVIEW_MAX_CHARACTERS)}…` : text;

@@ -1,53 +1,83 @@
 // The views of what is deployed: functions, their versions, and their schedules.
 
-import { act } from "./acts.js";
-import { get } from "./api.js";
-import { callLink } from "./calls.js";
-import { address, badge, code, heading, link, section, table } from "./dom.js";
-import { duration, size, time } from "./format.js";
+import { accepted, button } from "./acts.js";
+import { get, rights, send } from "./api.js";
+import { badge, code, element, heading, section, table } from "./dom.js";
+import { counted, duration, short, size, time } from "./format.js";
+import { start } from "./start.js";
+import { callLink, functionLink } from "./states.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
-/** @type {(version: string) => string} */
-const short = (version) => version.slice(0, 12);
-
-/** @type {(name: string) => HTMLElement} */
-const functionLink = (name) => link(address("calls", { function: name }), name);
+/** The most functions that stand for the name of a program. */
+const NAMING_MAX = 3;
 
 export async function functions() {
-  const [{ functions }, { versions }] = await Promise.all([
+  const [{ functions }, { versions }, may] = await Promise.all([
     get("Functions", "v1/functions"),
     get("Versions", "v1/versions"),
+    rights(),
   ]);
 
   const deployed = table(functions, "Nothing is deployed. `halfmoon deploy PROGRAM` does that.", [
     ["Function", (of) => functionLink(of.name)],
-    ["Version", (of) => code(short(of.version))],
+    ["Version", (of) => versionName(of.version, versions), "long"],
     ["Time limit", (of) => duration(of.timeout_ms)],
     ["Retries", retries],
     ["At once", (of) => of.concurrency || "a fair share"],
     ["Runs as", (of) => of.runs_as + (of.read_only ? ", read-only" : ""), "long"],
+    ["", (of) => (of.is_webhook ? badge("quiet", "webhook") : may.includes("invoke") && starter(of.name))],
   ]);
   const kept = table(versions, "There is no version.", [
+    ["Program", programOf, "long"],
     ["Version", (of) => code(short(of.version))],
     ["Namespace", (of) => of.namespace],
     ["Deployed", (of) => of.deployed && time(of.deployed)],
     ["Size", (of) => size(of.bytes)],
     ["Current for", (of) => of.current_for.join(", "), "long"],
-    ["", (of) => (of.current_for.length > 0 ? badge("good", "in use") : rollback(of))],
+    ["", (of) => rollback(of, may)],
   ]);
   return [heading("Functions"), section(null, deployed), section("Versions", kept)];
 }
 
-/** @param {Schemas["Function"]} of */
-function retries({ retry_for_ms: ms, max_attempts: attempts }) {
-  return [ms && `for ${duration(ms)}`, attempts && `${attempts} attempts`].filter(Boolean).join(", ");
+/** @type {(name: string) => HTMLElement} */
+const starter = (name) => button("Start", () => start(name));
+
+/**
+ * The name of a version's program. If its deployment has given none, its first functions stand for it.
+ * @param {Schemas["KeptVersion"]} kept
+ */
+function programOf({ program, functions = [] }) {
+  const rest = functions.length > NAMING_MAX ? ", …" : "";
+  return program ?? functions.slice(0, NAMING_MAX).join(", ") + rest;
 }
 
-/** @param {Schemas["KeptVersion"]} kept */
-function rollback({ namespace, version }) {
-  const question = `Go back to ${short(version)} in ${namespace}? Functions that it lacks are removed.`;
-  return act("Roll back", question, "v1/rollback", { namespace, version });
+/**
+ * A version, with the name of its program if that is known.
+ * @param {string} version
+ * @param {Schemas["KeptVersion"][]} versions
+ */
+export function versionName(version, versions) {
+  const program = versions.find((kept) => kept.version === version)?.program;
+  return element("span", { title: version }, program && `${program} `, code(short(version)));
+}
+
+/** @param {Schemas["Function"]} of */
+function retries({ retry_for_ms: ms, max_attempts: attempts }) {
+  return [ms && `for ${duration(ms)}`, attempts && counted(attempts, "attempt")].filter(Boolean).join(", ");
+}
+
+/** @type {(kept: Schemas["KeptVersion"], may: string[]) => import("./dom.js").Child} */
+function rollback(kept, may) {
+  const { namespace, version, functions = [], current_for: current } = kept;
+  if (current.length === functions.length) return badge("good", "in use");
+  if (kept.has_public_webhook && !may.includes("publish")) return null;
+
+  return button("Roll back", () => ({
+    question: `Go back to version ${short(version)} of ${programOf(kept)}?`,
+    about: `Functions of this program in ${namespace} that the version lacks are removed.`,
+    run: () => send("POST", "v1/rollback", { namespace, version }).then(() => accepted("Roll back")),
+  }));
 }
 
 export async function schedules() {

@@ -3,8 +3,8 @@
 import { Refusal, get, optional } from "./api.js";
 import { address, badge, columns, element, facts, link, notice, remark, section, table } from "./dom.js";
 import { count, duration, size } from "./format.js";
-import { callLink } from "./calls.js";
 import { plots } from "./plots.js";
+import { callLink } from "./states.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
@@ -42,7 +42,7 @@ function figures({ unfinished_roots_of_cluster: unfinished, suspended }) {
   return element(
     "div",
     { className: "figures" },
-    figure("unfinished", "", unfinished),
+    figure("unfinished", "unfinished", unfinished),
     figure("waiting", "waiting", suspended?.waiting),
     figure("retrying", "retrying", suspended?.retrying, "warn"),
     figure("parked", "parked", suspended?.parked, "bad"),

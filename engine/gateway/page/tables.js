@@ -1,6 +1,6 @@
 // The views of tables: all of them, and the objects of one.
 
-import { Refusal, get, optional, send } from "./api.js";
+import { Refusal, get, optional, send, tablePath } from "./api.js";
 import { address, badge, code, element, facts, field, form, heading } from "./dom.js";
 import { link, remark, section, table } from "./dom.js";
 import { count, data, duration, preview, size } from "./format.js";
@@ -12,9 +12,6 @@ const PAGE_OBJECTS = 50;
 
 /** The most characters of a value that are shown. */
 const VALUE_MAX_CHARACTERS = 100_000;
-
-/** @type {(name: string) => string} */
-const pathOf = (name) => `v1/tables/${encodeURIComponent(name.replace("/", "."))}`;
 
 export async function tables() {
   const { tables } = await get("Tables", "v1/tables");
@@ -40,7 +37,7 @@ export async function tables() {
 /** @param {string} name */
 async function sizeOf(name) {
   try {
-    const { objects, bytes, next } = await get("Size", `${pathOf(name)}/size`);
+    const { objects, bytes, next } = await get("Size", `${tablePath(name)}/size`);
     return `${next ? "over " : ""}${count(objects)} ${objects === 1 ? "object" : "objects"}, ${size(bytes)}`;
   } catch (error) {
     if (error instanceof Refusal) return "unknown";
@@ -59,8 +56,8 @@ export async function objects(parameters) {
   const place = { prefix: parameters.get("prefix"), after: parameters.get("after") };
   const [all, page, value] = await Promise.all([
     optional(get("Tables", "v1/tables")),
-    get("Page", `${pathOf(name)}/scan`, { ...place, limit: String(PAGE_OBJECTS) }),
-    key === null ? null : optional(send("GET", `${pathOf(name)}/get`, { key })),
+    get("Page", `${tablePath(name)}/scan`, { ...place, limit: String(PAGE_OBJECTS) }),
+    key === null ? null : optional(send("GET", `${tablePath(name)}/get`, { key })),
   ]);
 
   const declared = all instanceof Refusal ? undefined : all.tables.find((of) => of.name === name);

@@ -26,12 +26,17 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/api.js", SCRIPT, include_str!("../page/api.js")),
     ("/app.js", SCRIPT, include_str!("../page/app.js")),
     ("/call.js", SCRIPT, include_str!("../page/call.js")),
+    ("/call-acts.js", SCRIPT, include_str!("../page/call-acts.js")),
     ("/calls.js", SCRIPT, include_str!("../page/calls.js")),
     ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
     ("/format.js", SCRIPT, include_str!("../page/format.js")),
     ("/functions.js", SCRIPT, include_str!("../page/functions.js")),
     ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
     ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
+    ("/search.js", SCRIPT, include_str!("../page/search.js")),
+    ("/start.js", SCRIPT, include_str!("../page/start.js")),
+    ("/states.js", SCRIPT, include_str!("../page/states.js")),
+    ("/steps.js", SCRIPT, include_str!("../page/steps.js")),
     ("/tables.js", SCRIPT, include_str!("../page/tables.js")),
 ];
 
