@@ -33,6 +33,7 @@ mod layout;
 pub mod limits;
 pub mod message;
 mod operation;
+pub mod queues;
 mod ring;
 mod sys;
 #[cfg(feature = "testing")]

@@ -62,6 +62,8 @@ pub const PIECES_MAX: usize = 16;
 pub const IDEMPOTENCY_KEY_MAX_BYTES: usize = 256;
 /// The most callees of one tree whose journals or results are kept.
 pub const CALLEES_MAX: usize = 64 * 1024;
+/// The most calls above a child that are in queues.
+pub const QUEUES_ABOVE_MAX: usize = 16;
 /// A plain sleep that is shorter than this, in ns, stays in its worker.
 pub const SHORT_SLEEP_NS: u64 = 100_000_000;
 
