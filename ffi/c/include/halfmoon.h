@@ -120,7 +120,7 @@ typedef struct hm_until {
     size_t key_len;
     /* The value that the function has seen. Null: there was no such object, as for a promise. */
     const hm_value *seen;
-    /* If not null: the condition is instead that this call, whose function is declared to wait, has ended. */
+    /* If not null: the condition is instead that this call has ended. Its function waits, or has a queue. */
     const hm_pending *ended;
 } hm_until;
 
@@ -175,6 +175,14 @@ int32_t hm_app_history(hm_app *app, bool history);
 /* Lets the function that is added next run by itself, at the times of a cron expression such as
  * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
+
+/* Puts the function that is added next into a queue, whose limits hold for the whole cluster. `by` is
+ * a JSON pointer to the key in the input, such as "/account". Null: all calls have the same key. For
+ * each key, `at_once` calls run at once, from 1 to 1024, and at most `rate_calls` attempts begin in
+ * `rate_period_ms`. If both are zero, there is no rate. Functions that name the same queue share it,
+ * and declare the same limits. hm_serve refuses a wrong declaration, with an error that says why. */
+int32_t hm_app_queue(hm_app *app, const char *name, const char *by, uint32_t at_once,
+    uint32_t rate_calls, uint64_t rate_period_ms);
 
 /* Makes the function that is added next a webhook. Its input is the body of a request. `headers` has
  * the names of the headers that it gets, separated by commas. `key_header` names the header with the
@@ -307,7 +315,8 @@ int32_t hm_txn_write(hm_txn *txn, const char *table, const uint8_t *key, size_t 
 /* Deletes an object when the transaction commits. */
 int32_t hm_txn_delete(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len);
 
-/* Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED. */
+/* Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED. A function that
+ * waits or is in a queue becomes a child, so only a function that waits can call it. */
 int32_t hm_call(hm_ctx *ctx, const char *function, const uint8_t *input, size_t input_len,
     hm_value **out);
 

@@ -66,6 +66,16 @@ pub struct hm_app {
     schedule: Option<(String, String)>,
     /// What makes the next function a webhook.
     webhook: Option<Webhook>,
+    /// The queue of the next function.
+    queue: Option<QueueParts>,
+}
+
+/// The arguments of `hm_app_queue`.
+struct QueueParts {
+    name: String,
+    by: Option<String>,
+    at_once: u32,
+    rate: Option<(u32, Duration)>,
 }
 
 /// The settings of a function. Zero lets the engine choose.
@@ -107,6 +117,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         store: None,
         schedule: None,
         webhook: None,
+        queue: None,
     }))
 }
 
@@ -226,6 +237,35 @@ pub unsafe extern "C" fn hm_app_schedule(
         return HM_INVALID;
     };
     app.schedule = Some((cron.to_owned(), zone.to_owned()));
+    HM_OK
+}
+
+/// Puts the function that is added next into a queue, whose limits hold for the whole cluster. `by` is
+/// a JSON pointer to the key in the input, such as "/account". Null: all calls have the same key. For
+/// each key, `at_once` calls run at once, from 1 to 1024, and at most `rate_calls` attempts begin in
+/// `rate_period_ms`. If both are zero, there is no rate. Functions that name the same queue share it,
+/// and declare the same limits. hm_serve refuses a wrong declaration, with an error that says why.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_queue(
+    app: *mut hm_app,
+    name: *const c_char,
+    by: *const c_char,
+    at_once: u32,
+    rate_calls: u32,
+    rate_period_ms: u64,
+) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let (Some(app), Some(name), pointer) = (unsafe { (app.as_mut(), text(name), text(by)) }) else {
+        return HM_INVALID;
+    };
+    if pointer.is_none() && !by.is_null() {
+        return HM_INVALID;
+    }
+
+    let has_rate = rate_calls != 0 || rate_period_ms != 0;
+    let rate = has_rate.then(|| (rate_calls, Duration::from_millis(rate_period_ms)));
+    let (name, by) = (name.to_owned(), pointer.map(str::to_owned));
+    app.queue = Some(QueueParts { name, by, at_once, rate });
     HM_OK
 }
 
@@ -358,6 +398,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if let Some((cron, zone)) = app.schedule.take() {
         added = added.schedule(&cron, &zone);
+    }
+    if let Some(QueueParts { name, by, at_once, rate }) = app.queue.take() {
+        added = added.queue_from_parts(&name, by.as_deref(), at_once, rate);
     }
     if options.read_only {
         added = added.read_only();

@@ -71,7 +71,7 @@ pub struct hm_until {
     pub key_len: usize,
     /// The value that the function has seen. Null: there was no such object, as for a promise.
     pub seen: *const hm_value,
-    /// If not null: the condition is instead that this call, whose function is declared to wait, has ended.
+    /// If not null: the condition is instead that this call has ended. Its function waits, or has a queue.
     pub ended: *const hm_pending,
 }
 
@@ -631,7 +631,8 @@ pub unsafe extern "C" fn hm_txn_delete(
     txn.finish(deleted, |()| HM_OK)
 }
 
-/// Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED.
+/// Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED. A function that
+/// waits or is in a queue becomes a child, so only a function that waits can call it.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_call(
     ctx: *mut hm_ctx<'_>,

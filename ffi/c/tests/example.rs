@@ -124,6 +124,36 @@ fn a_c_function_starts_another_later_waits_for_a_child_and_scans() {
 }
 
 #[test]
+fn the_calls_of_c_functions_keep_to_their_queues() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/queues.c", folder.path());
+
+    let described = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap();
+    let manifest = String::from_utf8(described.stdout).unwrap();
+    assert_eq!(manifest.matches("\"queue\"").count(), 2, "{manifest}");
+    for queue in [
+        r#"{"name":"provider","at_once":10,"rate":{"calls":6,"period_ms":3600000}}"#,
+        r#"{"name":"accounts","by":"/account","at_once":1}"#,
+    ] {
+        assert!(manifest.contains(queue), "{manifest}");
+    }
+
+    let wrong = Command::new(&program).arg("wrong").env("HALFMOON_DESCRIBE", "1").output().unwrap();
+    let error = String::from_utf8(wrong.stderr).unwrap();
+    assert!(!wrong.status.success() && error.contains("a rate needs"), "{error}");
+
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+    let inputs = [r#"{"account":1}"#, r#"{"account":1}"#, r#"{"account":2}"#];
+    let calls = inputs.map(|input| engine.start("deposit", input.as_bytes()).unwrap());
+    for (minutes, ended) in [(65, [true, false, false]), (10, [true, false, true]), (50, [true; 3])]
+    {
+        engine.advance(Duration::from_secs(minutes * 60)).unwrap();
+        assert_eq!(calls.map(|call| engine.result(call).is_some()), ended);
+    }
+    assert_eq!(engine.result(calls[2]), Some(&returned(inputs[2])));
+}
+
+#[test]
 fn the_engine_for_tests_refuses_what_a_c_program_has_not_declared() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/refused.c", folder.path());

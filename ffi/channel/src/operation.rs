@@ -50,8 +50,8 @@ pub enum OperationOf<Name, Key, Value> {
     TxnCommit,
     /// Drops the transaction's writes. → `Committed`, if what the body has read was valid, or `Conflict`.
     TxnAbort,
-    /// Calls a function and waits. → `Value` or `CalleeFailed`. A function that is declared to wait becomes a
-    /// [child](halfmoon_wire::wait::child) instead. → `Instance`.
+    /// Calls a function and waits. → `Value` or `CalleeFailed`. A function that is declared to wait, or is
+    /// in a queue, becomes a [child](halfmoon_wire::wait::child) instead. → `Instance`.
     Call {
         /// The function's name.
         function: Name,

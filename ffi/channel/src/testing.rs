@@ -11,6 +11,7 @@ mod effects;
 mod journal;
 mod launch;
 mod operations;
+mod queues;
 mod refusals;
 mod waiting;
 
@@ -25,6 +26,7 @@ use self::crashes::Trial;
 use self::declarations::Declarations;
 use self::journal::{Entry, Kept};
 use self::operations::{OwnedOperation, copy_operation, describe, send};
+use self::queues::{Line, LineId};
 use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
 use crate::message::{Data, EndReason, Finish, Invoke, Level, Operation, Request};
@@ -86,6 +88,10 @@ pub enum FakeError {
     /// The function waits for something that no time and no other function brings about.
     #[error("the function waits without a deadline; use `start` and `resolve` for it")]
     Waits,
+    /// The call is refused, as a cluster refuses it with 400 `bad_request`. Its function is in a queue, and
+    /// its input has no key.
+    #[error("{0}")]
+    BadRequest(String),
     /// The attempt took too long.
     #[error("no answer from the worker in {ATTEMPT_TIMEOUT:?}")]
     TimedOut,
@@ -150,6 +156,8 @@ pub struct FakeEngine {
     sleepers: Vec<Sleeper>,
     /// The instances whose start is delayed, each with its time, in ns since 1970.
     delayed: Vec<(u64, Instance)>,
+    /// The calls that are in queues.
+    queues: BTreeMap<LineId, Line>,
     /// The instances that are cancelled, each with whether its function was told.
     cancelled: BTreeMap<u128, bool>,
     /// How the instances have ended that were started or spawned.
@@ -166,6 +174,42 @@ struct Instance {
     input: Vec<u8>,
     /// How often the function has begun anew.
     round: u64,
+    /// The line of its call. A callee has that of its caller.
+    line: Option<LineId>,
+    /// Whether a parent joins the instance.
+    is_child: bool,
+    /// Those of a child's ancestors that are in queues: their functions, and their lines.
+    above: Vec<(String, LineId)>,
+}
+
+impl Instance {
+    /// Whether the function of this root is told of a cancel.
+    fn hears_cancel(&self, declared: &Declarations) -> bool {
+        self.is_child || declared.waits(&self.function) != Some(false)
+    }
+}
+
+/// A root, with all that its next attempt needs.
+#[derive(Clone)]
+struct Ready {
+    instance: Instance,
+    journal: Journal,
+    attempts: Attempts,
+}
+
+impl From<Instance> for Ready {
+    fn from(instance: Instance) -> Self {
+        Self { instance, journal: Journal::default(), attempts: Attempts::default() }
+    }
+}
+
+/// The attempts of an instance since its beginning, or since its last wait.
+#[derive(Clone, Default)]
+struct Attempts {
+    made: u32,
+    /// How many of them count against [`ATTEMPTS_MAX`].
+    counted: u32,
+    last_failure: String,
 }
 
 /// One attempt under way.
@@ -245,6 +289,8 @@ enum Run {
     Waits(Vec<u8>),
     /// The function begins anew with this input.
     NextRound(Vec<u8>),
+    /// The next attempt waits for the rate of a queue.
+    Retries(Attempts),
 }
 
 /// How an attempt has ended.
@@ -291,6 +337,7 @@ impl FakeEngine {
             passed_ns: 0,
             sleepers: Vec::new(),
             delayed: Vec::new(),
+            queues: BTreeMap::new(),
             cancelled: BTreeMap::new(),
             results: BTreeMap::new(),
             keys: BTreeMap::new(),
@@ -337,7 +384,7 @@ impl FakeEngine {
     }
 
     /// Runs a function to its end, and everything that it starts until that has ended or waits. If the
-    /// function waits, the virtual clock moves on from deadline to deadline.
+    /// function waits, or a queue holds it back, the virtual clock moves on from deadline to deadline.
     pub fn invoke(&mut self, function: &str, input: &[u8]) -> Result<Ended, FakeError> {
         let id = self.start(function, input)?;
         loop {
@@ -348,10 +395,11 @@ impl FakeEngine {
         }
     }
 
-    /// The id for a new instance.
-    const fn next_instance(&mut self) -> u128 {
+    /// A new instance without a parent.
+    fn new_instance(&mut self, function: &str, input: Vec<u8>, line: Option<LineId>) -> Instance {
         self.last_instance += 1;
-        self.last_instance
+        let (id, function) = (self.last_instance, function.to_owned());
+        Instance { id, function, input, round: 0, line, is_child: false, above: Vec::new() }
     }
 
     /// Attempts an instance until it has a result, or waits.
@@ -360,12 +408,12 @@ impl FakeEngine {
         instance: &Instance,
         journal: &mut Journal,
         mut caller: Caller<'_>,
+        mut attempts: Attempts,
     ) -> Result<Run, FakeError> {
-        let (mut number, mut counted, mut last_failure) = (0, 0, String::new());
-        while counted < ATTEMPTS_MAX {
-            (number, self.attempts) = (number + 1, self.attempts + 1);
+        while attempts.counted < ATTEMPTS_MAX {
+            (attempts.made, self.attempts) = (attempts.made + 1, self.attempts + 1);
             let mut worker = self.worker()?;
-            let end = self.attempt(&mut worker, instance, number, journal, &mut caller)?;
+            let end = self.attempt(&mut worker, instance, attempts.made, journal, &mut caller)?;
             if !matches!(end, AttemptEnd::Failed(_)) {
                 self.idle.push(worker);
             }
@@ -374,18 +422,23 @@ impl FakeEngine {
                 AttemptEnd::Ended(ended) => return Ok(Run::Ended(ended)),
                 AttemptEnd::Waits(request) => return Ok(Run::Waits(request)),
                 AttemptEnd::NextRound(input) => return Ok(Run::NextRound(input)),
+                // No rate counts the next attempt, so that a planned crash changes no time.
                 AttemptEnd::Unwound => {
                     journal.effect.forget_try();
-                    counted += 1;
+                    attempts.counted += 1;
                     continue;
                 }
                 AttemptEnd::Retry { why, after_ms } => (why, after_ms),
                 AttemptEnd::Failed(why) => (why, 0),
             };
-            counted += u32::from(!self.pause_after_try(&mut journal.effect, &why, after_ms));
-            last_failure = why;
+            let has_limits = self.pause_after_try(&mut journal.effect, &why, after_ms);
+            attempts.counted += u32::from(!has_limits);
+            attempts.last_failure = why;
+            if attempts.counted < ATTEMPTS_MAX && !self.begin_retry(instance, caller.depth > 0) {
+                return Ok(Run::Retries(attempts));
+            }
         }
-        Err(FakeError::Parked { attempts: ATTEMPTS_MAX, text: last_failure })
+        Err(FakeError::Parked { attempts: ATTEMPTS_MAX, text: attempts.last_failure })
     }
 
     /// An idle worker, or a new one.

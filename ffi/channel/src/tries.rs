@@ -4,9 +4,9 @@
 use crate::ErrorKind;
 use crate::limits::TEXT_MAX_BYTES;
 
-/// Why limits on the call of a function that waits are refused.
-pub const NOT_FOR_CHILD: &str = "a call of a function that waits cannot have limits; \
-                                 set them on the side effects in that function";
+/// Why limits on the call of a child are refused.
+pub const NOT_FOR_CHILD: &str = "a call of a function that waits cannot have limits, nor can one of \
+                                 a function in a queue; set them on the side effects in that function";
 
 /// The most characters of a side effect's name that its error has.
 const NAME_MAX_CHARS: usize = 64;

@@ -38,6 +38,7 @@ struct FunctionSettings {
     history: bool,
     schedule: Option<(String, String)>,
     webhook: Option<WebhookSettings>,
+    queue: Option<QueueSettings>,
     timeout: Option<Duration>,
     retry_for: Option<Duration>,
     max_attempts: Option<u32>,
@@ -51,6 +52,18 @@ struct WebhookSettings {
     key_header: Option<String>,
     key_field: Option<String>,
     public: Option<u32>,
+}
+
+/// The attributes of a `Queue` in Python.
+#[derive(FromPyObject)]
+struct QueueSettings {
+    name: String,
+    #[pyo3(attribute("_by"))]
+    by: Option<String>,
+    #[pyo3(attribute("_at_once"))]
+    at_once: u32,
+    #[pyo3(attribute("_rate"))]
+    rate: Option<(u32, Duration)>,
 }
 
 #[pymethods]
@@ -111,6 +124,9 @@ fn function(settings: FunctionSettings) -> Function {
         function = if is_set { set(function) } else { function };
     }
 
+    if let Some(QueueSettings { name, by, at_once, rate }) = settings.queue {
+        function = function.queue_from_parts(&name, by.as_deref(), at_once, rate);
+    }
     function = settings.schedule.iter().fold(function, |it, (cron, zone)| it.schedule(cron, zone));
     function = settings.timeout.into_iter().fold(function, Function::timeout);
     function = settings.retry_for.into_iter().fold(function, Function::retry_for);

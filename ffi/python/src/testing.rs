@@ -15,6 +15,7 @@ use crate::app::App;
 use crate::operations::LEVELS;
 use crate::worker::Thread;
 
+import_exception!(halfmoon._errors, ApiError);
 import_exception!(halfmoon._errors, NotDeterministic);
 import_exception!(halfmoon._errors, Parked);
 
@@ -56,6 +57,7 @@ fn exception(error: FakeError) -> PyErr {
         FakeError::NotDeterministic { .. } | FakeError::OtherOutcome { .. } => {
             NotDeterministic::new_err(text)
         }
+        FakeError::BadRequest(_) => ApiError::new_err((400, "bad_request", text)),
         FakeError::Parked { .. } => Parked::new_err(text),
         _ => PyRuntimeError::new_err(text),
     }

@@ -14,7 +14,7 @@ use crate::AsyncCtx;
 #[cfg(feature = "async")]
 use crate::tasks::AsyncHandler;
 use crate::webhook::Webhook;
-use crate::{Ctx, Result};
+use crate::{Ctx, Result, queue};
 
 /// How reads and writes of a table are logged.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -164,6 +164,7 @@ pub struct Function {
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
     pub(crate) webhook: Option<Webhook>,
+    pub(crate) queue: Option<queue::Declared>,
     pub(crate) timeout: Option<Duration>,
     pub(crate) max_attempts: Option<u32>,
     pub(crate) retry_for: Option<Duration>,
@@ -201,6 +202,7 @@ impl Function {
             keeps_history: false,
             schedule: None,
             webhook: None,
+            queue: None,
             timeout: None,
             max_attempts: None,
             retry_for: None,
@@ -282,7 +284,8 @@ impl Function {
         Self { retry_for: Some(time), ..self }
     }
 
-    /// Sets the most invocations of the function that one engine runs at once.
+    /// Sets the most invocations of the function that one engine runs at once. For a limit in the whole
+    /// cluster, use [`Function::queue`].
     #[must_use]
     pub fn concurrency(self, invocations: u32) -> Self {
         Self { concurrency: Some(invocations), ..self }
@@ -338,6 +341,16 @@ pub enum AppError {
     /// A transactional table has a protocol that does not support transactions.
     #[error("transactions use table {0:?}, so its protocol can only be HalfmoonRead, or Auto")]
     Transactional(String),
+    /// A function cannot be in its queue, as that is declared.
+    #[error("function {function:?} cannot be in the queue {queue:?}: {why}")]
+    Queue {
+        /// The function's name.
+        function: String,
+        /// The queue's name.
+        queue: String,
+        /// The cause.
+        why: String,
+    },
 }
 
 impl App {
@@ -404,7 +417,7 @@ impl App {
                 return Err(AppError::Transactional(table.name.clone()));
             }
         }
-        Ok(())
+        queue::check(&self.functions)
     }
 
     /// Whether there are async functions that share a thread.
@@ -418,15 +431,17 @@ impl App {
     }
 }
 
+pub(crate) fn check_name(name: &str) -> Result<(), AppError> {
+    names::check(name).map_err(|_| AppError::Name { name: name.to_owned(), limit: NAME_MAX_BYTES })
+}
+
 fn check_names<'a>(
     kind: &'static str,
     names: impl Iterator<Item = &'a str>,
 ) -> Result<(), AppError> {
     let mut seen = BTreeSet::new();
     for name in names {
-        if names::check(name).is_err() {
-            return Err(AppError::Name { name: name.to_owned(), limit: NAME_MAX_BYTES });
-        }
+        check_name(name)?;
         if !seen.insert(name) {
             return Err(AppError::Twice { kind, name: name.to_owned() });
         }

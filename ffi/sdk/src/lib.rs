@@ -25,6 +25,9 @@
 //! # Functions that wait
 //! A function can sleep for a month, or wait for a payment, without a thread or memory: [`Function::waits`].
 //!
+//! # Queues
+//! A [`Queue`] runs one call at a time for each key, or keeps calls to a rate, in the whole cluster.
+//!
 //! # What "exactly once" means
 //! An invocation may be *attempted* more than once, because its process is killed or its engine dies. Each
 //! attempt runs the function from its beginning. The operations that an earlier attempt has done are not done
@@ -65,6 +68,7 @@ mod link;
 mod mailbox;
 mod manifest;
 mod ops;
+mod queue;
 mod serve;
 #[cfg(feature = "async")]
 mod tasks;
@@ -96,6 +100,7 @@ pub use ops::secrets::Secret;
 pub use ops::transactions::AsyncTxn;
 pub use ops::transactions::Txn;
 pub use ops::waits::{Changed, Until};
+pub use queue::Queue;
 pub use serve::{ServeError, serve, serve_worker};
 pub use value::Value;
 
@@ -113,6 +118,9 @@ mod pages {
 
     #[doc = include_str!("../../../docs/waiting.md")]
     struct Waiting;
+
+    #[doc = include_str!("../../../docs/queues.md")]
+    struct Queues;
 
     #[doc = include_str!("../../../docs/providers.md")]
     struct Providers;

@@ -9,11 +9,14 @@ use halfmoon_channel::LAYOUT_VERSION;
 
 use crate::SDK;
 use crate::app::{App, Function, Order, Prefer, Table};
+use crate::queue::Declared;
 use crate::webhook::Webhook;
 
 impl App {
     /// The manifest. `null` means that the engine chooses. A function that waits also has `"waits":true`, and
     /// a watched table `"watched":true`. A schedule is `"schedule":{"cron":"30 2 * * *","zone":"UTC"}`.
+    /// A queue is `"queue":{"name":"q","by":"/key","at_once":1,"rate":{"calls":5,"period_ms":1000}}`, where
+    /// `by` and `rate` may be left out.
     ///
     /// ```json
     /// {"sdk":"rust 0.2.0","layout":2,
@@ -51,7 +54,7 @@ fn function(function: &Function) -> String {
     });
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -64,6 +67,18 @@ fn function(function: &Function) -> String {
         if function.keeps_history { ",\"history\":true" } else { "" },
         schedule.unwrap_or_default(),
         function.webhook.as_ref().map(webhook).unwrap_or_default(),
+        function.queue.as_ref().map(queue).unwrap_or_default(),
+    )
+}
+
+fn queue(queue: &Declared) -> String {
+    let rate = |(calls, ms)| format!(",\"rate\":{{\"calls\":{calls},\"period_ms\":{ms}}}");
+    format!(
+        ",\"queue\":{{\"name\":{}{},\"at_once\":{}{}}}",
+        text(&queue.name),
+        queue.by.as_ref().map(|by| format!(",\"by\":{}", text(by))).unwrap_or_default(),
+        queue.at_once,
+        queue.rate.map(rate).unwrap_or_default(),
     )
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::queues::{Line, LineId};
 use super::waiting::Sleeper;
 use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Objects};
 use crate::message::Level;
@@ -32,6 +33,7 @@ struct State {
     passed_ns: u64,
     sleepers: Vec<Sleeper>,
     delayed: Vec<(u64, Instance)>,
+    queues: BTreeMap<LineId, Line>,
     cancelled: BTreeMap<u128, bool>,
     results: BTreeMap<u128, Ended>,
 }
@@ -111,6 +113,7 @@ impl FakeEngine {
             passed_ns: self.passed_ns,
             sleepers: self.sleepers.clone(),
             delayed: self.delayed.clone(),
+            queues: self.queues.clone(),
             cancelled: self.cancelled.clone(),
             results: self.results.clone(),
         }
@@ -127,6 +130,7 @@ impl FakeEngine {
             passed_ns: self.passed_ns,
             sleepers: self.sleepers,
             delayed: self.delayed,
+            queues: self.queues,
             cancelled: self.cancelled,
             results: self.results,
         } = state;

@@ -6,6 +6,7 @@ use std::io;
 use serde_json::{Deserializer, Value};
 
 use super::FakeEngine;
+use crate::queues;
 
 /// The functions and tables of a program.
 #[derive(Default)]
@@ -16,12 +17,24 @@ pub(super) struct Declarations {
     tables: Option<BTreeMap<String, Table>>,
     /// `None`: each function may wait, on each table.
     may_wait: Option<MayWait>,
+    /// The queue of each function that is in one.
+    queues: BTreeMap<String, Queue>,
 }
 
 /// The settings of a function.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Function {
     pub(super) is_read_only: bool,
+}
+
+/// A queue, as one of its functions declares it.
+pub(super) struct Queue {
+    pub(super) name: String,
+    /// The pointer to the key in the function's input.
+    pub(super) by: Option<String>,
+    pub(super) at_once: usize,
+    /// The time between two attempts, in ns. It is 0 without a rate.
+    pub(super) interval_ns: u64,
 }
 
 /// The settings of a table.
@@ -59,7 +72,10 @@ impl Declarations {
             named(list).filter(|(_, item)| item[flag] == true).map(|(name, _)| name).collect()
         };
         let functions = named("functions").map(|(name, item)| (name, Function::of(item)));
+        let queues =
+            named("functions").filter_map(|(name, item)| Some((name, Queue::of(&item["queue"])?)));
         Ok(Self {
+            queues: queues.collect(),
             functions: Some(functions.collect()),
             tables: Some(named("tables").map(|(name, item)| (name, Table::of(item))).collect()),
             may_wait: Some(MayWait {
@@ -72,6 +88,11 @@ impl Declarations {
     /// The function with this name, if it exists.
     pub(super) fn function(&self, name: &str) -> Option<Function> {
         self.functions.as_ref().map_or(Some(Function::default()), |all| all.get(name).copied())
+    }
+
+    /// The queue of a function, if it is in one.
+    pub(super) fn queue(&self, function: &str) -> Option<&Queue> {
+        self.queues.get(function)
     }
 
     /// The table with this name, if it exists.
@@ -93,6 +114,19 @@ impl Declarations {
 impl Function {
     fn of(declared: &Value) -> Self {
         Self { is_read_only: declared["read_only"] == true }
+    }
+}
+
+impl Queue {
+    fn of(declared: &Value) -> Option<Self> {
+        let calls = declared["rate"]["calls"].as_u64().and_then(|calls| calls.try_into().ok());
+        let rate = calls.zip(declared["rate"]["period_ms"].as_u64());
+        Some(Self {
+            name: declared["name"].as_str()?.to_owned(),
+            by: declared["by"].as_str().map(str::to_owned),
+            at_once: declared["at_once"].as_u64().map_or(1, |calls| calls as usize),
+            interval_ns: rate.map_or(0, |(calls, ms)| queues::interval_ns(calls, ms)),
+        })
     }
 }
 

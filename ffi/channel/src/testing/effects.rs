@@ -17,6 +17,8 @@ pub(super) struct Effect {
     error: Option<String>,
     /// Its limits, while a try is under way that counts against them.
     running: Option<StepLimits>,
+    /// Whether its call was cancelled between two attempts. It is then not sent again, even without limits.
+    pub(super) is_stopped: bool,
 }
 
 impl Effect {
@@ -36,9 +38,11 @@ impl FakeEngine {
         let (limits, now_ns) = (attempt.next_limits.or(attempt.inherited_limits), self.now_ns());
         let effect = &mut attempt.journal.effect;
         let was_told = attempt.cancelled_with.and_then(|root| self.cancelled.get_mut(&root));
-        if let Some(was_told @ false) = was_told.filter(|_| limits != StepLimits::NONE) {
+        let is_told_here = limits != StepLimits::NONE || effect.is_stopped;
+        if let Some(was_told @ false) = was_told.filter(|_| is_told_here) {
             *was_told = true;
-            let error = tries::cancelled(std::mem::take(effect).tries.count > 0);
+            let effect = std::mem::take(effect);
+            let error = tries::cancelled(effect.tries.count > 0 || effect.is_stopped);
             return OwnedOutcome::Refused(Refusal::Cancelled, error);
         }
         if now_ns >= limits.end_ns(effect.tries) {

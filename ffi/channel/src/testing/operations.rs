@@ -4,8 +4,8 @@ use halfmoon_wire::{Refused, scan};
 
 use super::refusals::{Reason, own_name};
 use super::{
-    Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run,
-    Transaction, Worker,
+    Attempt, AttemptEnd, Attempts, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
+    Run, Transaction, Worker,
 };
 use crate::engine::{ChannelError, SendError};
 use crate::message::{Data, EndReason, Refusal};
@@ -137,7 +137,7 @@ impl FakeEngine {
             | OwnedOperation::CallBegin { function, input }
                 if self.becomes_child(&function) =>
             {
-                self.start_child(&function, input)
+                self.start_child(attempt.instance, &function, input)
             }
             OwnedOperation::Call { function, input } => self.call(attempt, &function, input)?,
             OwnedOperation::CallBegin { function, input } => {
@@ -151,7 +151,7 @@ impl FakeEngine {
                 self.spawn(attempt, &function, input, Some(at_ns))
             }
             OwnedOperation::CancelChild { child } => {
-                self.cancelled.entry(child).or_insert(false);
+                self.ask_to_cancel(child);
                 OwnedOutcome::Done
             }
             OwnedOperation::SideEffectBegin => self.begin_effect(attempt, None),
@@ -188,7 +188,7 @@ impl FakeEngine {
         input: Vec<u8>,
         at_ns: Option<u64>,
     ) -> OwnedOutcome {
-        let instance = self.new_callee(function, input);
+        let instance = self.new_root(function, input);
         let id = instance.id;
         if let Some(key) = attempt.next_key.take() {
             let new = || (id, instance.input.clone());
@@ -203,7 +203,7 @@ impl FakeEngine {
 
         match at_ns {
             Some(at_ns) => self.delayed.push((at_ns, instance)),
-            None => self.spawned.push(instance),
+            None => self.enter(instance),
         }
         OwnedOutcome::Instance(id)
     }
@@ -217,14 +217,11 @@ impl FakeEngine {
         OwnedOutcome::Value(value.clone())
     }
 
-    /// A new instance of the function that another one names like this.
-    pub(super) fn new_callee(&mut self, function: &str, input: Vec<u8>) -> Instance {
-        Instance {
-            id: self.next_instance(),
-            function: own_name(function).to_owned(),
-            input,
-            round: 0,
-        }
+    /// A new root of the function that another one names like this.
+    pub(super) fn new_root(&mut self, function: &str, input: Vec<u8>) -> Instance {
+        let function = own_name(function);
+        let line = self.line_of(function, &input).expect("only an input with its key is admitted");
+        self.new_instance(function, input, line)
     }
 
     /// Runs a callee to its end.
@@ -234,7 +231,7 @@ impl FakeEngine {
         function: &str,
         input: Vec<u8>,
     ) -> Result<OwnedOutcome, FakeError> {
-        let callee = self.new_callee(function, input);
+        let callee = self.new_instance(own_name(function), input, attempt.instance.line.clone());
         let caller = Caller {
             depth: attempt.depth + 1,
             is_read_only: attempt.is_read_only,
@@ -242,10 +239,10 @@ impl FakeEngine {
             cancelled_with: attempt.cancelled_with,
             transaction: attempt.transaction.as_mut(),
         };
-        Ok(match self.run(&callee, &mut Journal::default(), caller)? {
+        Ok(match self.run(&callee, &mut Journal::default(), caller, Attempts::default())? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
             Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
-            Run::Waits(_) | Run::NextRound(_) => return Err(FakeError::Waits),
+            Run::Waits(_) | Run::NextRound(_) | Run::Retries(_) => return Err(FakeError::Waits),
         })
     }
 

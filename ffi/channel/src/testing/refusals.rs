@@ -13,11 +13,12 @@ use halfmoon_wire::wait::{Request, Until, child};
 
 use super::declarations::Table;
 use super::operations::OwnedOperation;
+use super::queues::LineId;
 use super::{Attempt, FakeEngine, OwnedOutcome};
 use crate::limits::TEXT_MAX_BYTES;
-use crate::many;
 use crate::message::Refusal;
 use crate::tries::{self, StepLimits};
+use crate::{many, queues};
 
 /// What may stand before the name of a function. The program counts as deployed in this namespace.
 const OWN_NAMESPACE: &str = "default.";
@@ -153,6 +154,7 @@ impl FakeEngine {
             | OwnedOperation::SpawnAt { function, input, .. } => {
                 self.check_function(function)?;
                 check_input(input)?;
+                self.check_key(function, input)?;
                 attempt.check_effect()
             }
             OwnedOperation::SideEffectBegin | OwnedOperation::NamedEffectBegin { .. } => {
@@ -234,17 +236,7 @@ impl FakeEngine {
     fn check_call(&self, attempt: &Attempt<'_>, function: &str, input: &[u8]) -> Checked {
         self.check_function(function)?;
         if self.becomes_child(function) {
-            if self.declared.waits(&attempt.instance.function) == Some(false) {
-                return Err(Reason::not_allowed(format!(
-                    "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
-                    own_name(function)
-                )));
-            }
-            if attempt.next_limits != StepLimits::NONE {
-                return Err(Reason::not_allowed(tries::NOT_FOR_CHILD));
-            }
-            check_input(input)?;
-            return attempt.check_effect();
+            return self.check_child(attempt, own_name(function), input);
         }
 
         let outstanding = attempt.journal.outstanding();
@@ -258,6 +250,36 @@ impl FakeEngine {
         }
         check_input(input)?;
         refuse_if(attempt.transaction.is_some() && outstanding > 0, Refused::ParallelInTransaction)
+    }
+
+    fn check_child(&self, attempt: &Attempt<'_>, callee: &str, input: &[u8]) -> Checked {
+        if self.declared.waits(&attempt.instance.function) == Some(false) {
+            return Err(Reason::not_allowed(match self.declared.waits(callee) {
+                Some(true) => format!(
+                    "{callee} is declared to wait, so its caller has to be declared so, too; or spawn it"
+                ),
+                Some(false) | None => queues::caller_must_wait(callee),
+            }));
+        }
+        if attempt.next_limits != StepLimits::NONE {
+            return Err(Reason::not_allowed(tries::NOT_FOR_CHILD));
+        }
+        check_input(input)?;
+
+        let (line, above) = (self.check_key(callee, input)?, attempt.instance.above_child());
+        if let Some((ancestor, held)) = above.iter().find(|(_, held)| Some(held) == line.as_ref()) {
+            let text = queues::waits_for_ancestor(callee, ancestor, &held.queue, &held.key);
+            return Err(Reason::not_allowed(text));
+        }
+        if above.len() > queues::ABOVE_MAX {
+            return Err(Reason::not_allowed(queues::too_many_above(callee)));
+        }
+        attempt.check_effect()
+    }
+
+    /// Returns the line of the call, if its function is in a queue.
+    fn check_key(&self, function: &str, input: &[u8]) -> Checked<Option<LineId>> {
+        self.line_of(own_name(function), input).map_err(Reason::not_allowed)
     }
 
     fn check_waits(&self, attempt: &Attempt<'_>) -> Checked {

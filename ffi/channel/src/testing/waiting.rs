@@ -6,13 +6,17 @@ use halfmoon_wire::limits::SHORT_SLEEP_NS;
 use halfmoon_wire::payload::Status;
 use halfmoon_wire::wait::{Request, Until, child, digest};
 
+use super::queues::Holder;
 use super::refusals::{Reason, own_name};
 use super::{
     Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
-    OwnedOutcome, Run, TIME_AT_START_NS,
+    OwnedOutcome, Ready, Run, TIME_AT_START_NS,
 };
 use crate::message::{EndReason, Refusal};
 use crate::{ErrorKind, tries};
+
+/// The error of a call that a cancel ends without telling its function.
+const CANCELLED: &[u8] = b"the call was cancelled";
 
 /// An instance that waits.
 #[derive(Clone)]
@@ -27,13 +31,15 @@ impl FakeEngine {
     /// Runs a function, and everything that it starts, until each of them has ended or waits. Returns the id
     /// for [`FakeEngine::result`] and [`FakeEngine::cancel`].
     pub fn start(&mut self, function: &str, input: &[u8]) -> Result<u128, FakeError> {
-        let id = self.next_instance();
-        let (function, input) = (function.to_owned(), input.to_vec());
-        self.spawned.push(Instance { id, function, input, round: 0 });
+        let line = self.line_of(function, input).map_err(FakeError::BadRequest)?;
+        let instance = self.new_instance(function, input.to_vec(), line);
+        let id = instance.id;
+        self.enter(instance);
         self.run_all().map(|()| id)
     }
 
-    /// How an instance has ended that was started or spawned. `None` while it waits.
+    /// How an instance has ended that was started or spawned. `None` while it waits, also for its turn in a
+    /// queue.
     #[must_use]
     pub fn result(&self, id: u128) -> Option<&Ended> {
         self.results.get(&id)
@@ -58,13 +64,22 @@ impl FakeEngine {
         self.run_all()
     }
 
-    /// Cancels an instance that waits. Its function is told so, and goes on. A delayed start never begins.
+    /// Cancels an instance that waits. Its function is told so, and goes on. A delayed start never begins,
+    /// and nor does a call that waits for its turn in a queue. A parked call in a queue ends at once.
     pub fn cancel(&mut self, id: u128) -> Result<(), FakeError> {
         if self.delayed.extract_if(.., |(_, instance)| instance.id == id).count() > 0 {
-            self.end(id, Ended::Failed(b"the call was cancelled".to_vec()));
+            self.end(id, Ended::Failed(CANCELLED.to_vec()));
         }
-        self.cancelled.entry(id).or_insert(false);
+        self.ask_to_cancel(id);
         self.run_all()
+    }
+
+    /// Notes that a root is cancelled, and runs nothing.
+    pub(super) fn ask_to_cancel(&mut self, id: u128) {
+        self.cancelled.entry(id).or_insert(false);
+        if self.cancel_in_queue(id) {
+            self.end(id, Ended::Failed(CANCELLED.to_vec()));
+        }
     }
 
     /// The time of the virtual clock, in ns since 1970.
@@ -76,7 +91,8 @@ impl FakeEngine {
         let requests =
             self.sleepers.iter().filter_map(|sleeper| Request::decode(&sleeper.request).ok());
         let starts = self.delayed.iter().map(|(at_ns, _)| *at_ns);
-        requests.filter_map(|request| request.deadline_ns).chain(starts).min()
+        let deadlines = requests.filter_map(|request| request.deadline_ns);
+        deadlines.chain(starts).chain(self.first_turn_ns()).min()
     }
 
     /// Moves the clock on to a time, and runs what can go on then.
@@ -85,42 +101,49 @@ impl FakeEngine {
         self.run_all()
     }
 
-    /// Runs the instances that were spawned, and those whose waits are over, until there are none.
+    /// Runs the roots that can go on, until there are none.
     fn run_all(&mut self) -> Result<(), FakeError> {
-        loop {
-            let now_ns = self.now_ns();
-            let begun = self.delayed.extract_if(.., |(at_ns, _)| *at_ns <= now_ns);
-            self.spawned.extend(begun.map(|(_, instance)| instance));
-
-            let is_due = |sleeper: &Sleeper| {
-                self.outcome_of(sleeper.instance.id, &sleeper.request).is_some()
-            };
-            let due = self.sleepers.iter().position(is_due);
-            let (instance, mut journal) = match (self.spawned.pop(), due) {
-                (Some(instance), _) => (instance, Journal::default()),
-                (None, Some(index)) => {
-                    let Sleeper { instance, journal, .. } = self.sleepers.remove(index);
-                    (instance, journal)
-                }
-                (None, None) => return Ok(()),
-            };
-
-            let waits = self.declared.waits(&instance.function) != Some(false);
-            let caller =
-                Caller { cancelled_with: waits.then_some(instance.id), ..Caller::default() };
-            match self.run(&instance, &mut journal, caller)? {
-                Run::Ended(ended) => self.end(instance.id, ended),
+        while let Some(Ready { instance, mut journal, attempts }) = self.next_to_run() {
+            let id = instance.id;
+            let cancelled_with = instance.hears_cancel(&self.declared).then_some(id);
+            let caller = Caller { cancelled_with, ..Caller::default() };
+            let run = self.run(&instance, &mut journal, caller, attempts);
+            match run.inspect_err(|_| self.hold(id, Holder::Parked))? {
+                Run::Ended(ended) => self.end(id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
                 Run::NextRound(input) => {
-                    self.cancelled.retain(|id, was_told| *id != instance.id || !*was_told);
+                    self.cancelled.retain(|other, was_told| *other != id || !*was_told);
                     self.spawned.push(Instance { input, round: instance.round + 1, ..instance });
+                }
+                Run::Retries(attempts) => {
+                    self.hold(id, Holder::Retries(Box::new(Ready { instance, journal, attempts })));
                 }
             }
         }
+        Ok(())
+    }
+
+    /// The root that runs next: one that was spawned, one whose turn has come, or one whose wait is over.
+    fn next_to_run(&mut self) -> Option<Ready> {
+        let now_ns = self.now_ns();
+        let begun = self.delayed.extract_if(.., |(at_ns, _)| *at_ns <= now_ns);
+        let (mut queued, free): (Vec<_>, Vec<_>) = begun.partition(|(_, it)| it.line.is_some());
+        queued.sort_by_key(|(at_ns, _)| *at_ns);
+        queued.into_iter().chain(free).for_each(|(_, instance)| self.enter(instance));
+
+        self.spawned.pop().map(Ready::from).or_else(|| self.take_turn()).or_else(|| {
+            let is_due = |sleeper: &Sleeper| {
+                self.outcome_of(sleeper.instance.id, &sleeper.request).is_some()
+            };
+            let due = self.sleepers.iter().position(is_due)?;
+            let Sleeper { instance, journal, .. } = self.sleepers.remove(due);
+            Some(Ready { journal, ..instance.into() })
+        })
     }
 
     /// Notes how a root has ended, also for its parent if it is a child.
     fn end(&mut self, id: u128, ended: Ended) {
+        self.leave(id);
         if let Some(object) = self.objects.get_mut(&child_object(id)) {
             *object = match &ended {
                 Ended::Returned(result) => child::encode_end(Status::Returned, result),
@@ -147,15 +170,21 @@ impl FakeEngine {
 
     /// Whether a call of this function starts a child.
     pub(super) fn becomes_child(&self, function: &str) -> bool {
-        self.declared.waits(own_name(function)) == Some(true)
+        let function = own_name(function);
+        self.declared.waits(function) == Some(true) || self.declared.queue(function).is_some()
     }
 
-    /// Answers the call of a function that waits.
-    pub(super) fn start_child(&mut self, function: &str, input: Vec<u8>) -> OwnedOutcome {
-        let instance = self.new_callee(function, input);
+    /// Answers the call of a function that waits, or is in a queue.
+    pub(super) fn start_child(
+        &mut self,
+        parent: &Instance,
+        function: &str,
+        input: Vec<u8>,
+    ) -> OwnedOutcome {
+        let instance = self.new_root(function, input);
         let id = instance.id;
         self.objects.insert(child_object(id), child::RUNNING.to_vec());
-        self.spawned.push(instance);
+        self.enter(Instance { is_child: true, above: parent.above_child(), ..instance });
         OwnedOutcome::Instance(id)
     }
 

@@ -37,6 +37,7 @@ from halfmoon._errors import (
     Unreadable,
 )
 from halfmoon._exchanges import CallState
+from halfmoon._queues import Queue
 from halfmoon._types import Changed, Function, Page, Pending, Postgres, Secret, Table, Until
 from halfmoon._webhooks import Request, Response, Webhook
 
@@ -64,6 +65,7 @@ __all__ = [
     "Parked",
     "Pending",
     "Postgres",
+    "Queue",
     "Refused",
     "Request",
     "Response",

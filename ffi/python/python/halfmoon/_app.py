@@ -13,6 +13,7 @@ from halfmoon._codec import Codec
 from halfmoon._ctx import Ctx
 from halfmoon._hints import hint_of
 from halfmoon._json import encode_json
+from halfmoon._queues import Queue
 from halfmoon._types import Duration, Function, In, Out, T, Table, TableOptions, codecs_of, to_timedelta
 from halfmoon._webhooks import Webhook, webhook_codecs
 
@@ -40,6 +41,8 @@ class Options(TypedDict, total=False):
     max_attempts: int
     concurrency: int
     """The most calls that one engine runs at once."""
+    queue: Queue
+    """The calls keep to the limits of this queue, in the whole cluster. See `App.queue`."""
     schedule: tuple[str, str]
     """A cron expression and its time zone. The input is the planned time, as `datetime` or `str`."""
     webhook: Webhook
@@ -75,6 +78,7 @@ class Handler:
     retry_for: timedelta | None = None
     max_attempts: int | None = None
     concurrency: int | None = None
+    queue: Queue | None = None
     schedule: tuple[str, str] | None = None
     webhook: Webhook | None = None
 
@@ -112,6 +116,18 @@ class App:
         self._tables.append(table)
         return table
 
+    def queue(self, name: str, *, at_once: int = 1, rate: tuple[int, Duration] | None = None) -> Queue:
+        """Declares a queue, for `@app.function(queue=...)`. Its calls begin in the order of their starts.
+
+        The limits hold for the whole cluster, and with `Queue.by` for each key. The functions of a namespace
+        that name the same queue share it.
+
+        Args:
+            at_once: How many calls may have begun and not ended, from 1 to 1,024.
+            rate: How many attempts may begin in a period (seconds), evenly spread. Retries count, too.
+        """
+        return Queue(name, at_once=at_once, rate=rate)
+
     @overload
     def function(self, body: Callable[[AsyncCtx, In], Awaitable[Out]], /) -> Function[In, Out]: ...
     @overload
@@ -130,6 +146,8 @@ class App:
         """
         if unknown := options.keys() - Options.__annotations__.keys():
             raise TypeError(f"a function has no option {min(unknown)}")
+        if not isinstance(queue := options.get("queue"), Queue | None):
+            raise TypeError(f"queue= takes the result of app.queue(...), not {queue!r}")
         if body is None:
             return lambda body: self._declare(body, options)
         return self._declare(body, options)

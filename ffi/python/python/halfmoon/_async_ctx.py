@@ -73,7 +73,10 @@ class Handle:
     @overload
     async def call(self, function: str, input: object) -> Any: ...
     async def call(self, function: Function[Any, Any] | str, input: object) -> Any:
-        """Calls a function, and waits for its result."""
+        """Calls a function, and waits for its result.
+
+        A function that waits or is in a queue becomes a child, so only a function that waits can call it.
+        """
         callee = function_of(function)
         result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
         return callee._result(result)

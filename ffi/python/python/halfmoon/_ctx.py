@@ -187,7 +187,10 @@ class Ctx:
     @overload
     def call(self, function: str, input: object) -> Any: ...
     def call(self, function: Function[Any, Any] | str, input: object) -> Any:
-        """Calls a function, and waits for its result. Raises `CalleeFailed` if it fails."""
+        """Calls a function, and waits for its result. Raises `CalleeFailed` if it fails.
+
+        A function that waits or is in a queue becomes a child, so only a function that waits can call it.
+        """
         return ready(self._inner.call(function_of(function), input))
 
     @overload

@@ -145,7 +145,7 @@ class Until:
 
     @staticmethod
     def ended(call: Pending[Any]) -> Until:
-        """A call has ended. Its function must be declared to wait."""
+        """A call has ended. Its function must be declared to wait, or be in a queue."""
         return Until(call)
 
 

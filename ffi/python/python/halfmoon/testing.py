@@ -25,6 +25,7 @@ class Engine:
     """An engine in memory, with a virtual clock. It runs functions on threads of this process.
 
     A call raises `Fail` if its function does, and `Parked` with the traceback after four failed attempts.
+    If its input lacks the key for a queue, it raises `ApiError`, as that of a client does.
     """
 
     def __init__(self, app: App) -> None:
@@ -117,7 +118,7 @@ class Started(Generic[Out]):
         return _decode(self._function, outcome)
 
     def cancel(self) -> None:
-        """Cancels the call. Its wait raises `Cancelled`."""
+        """Cancels the call. Its wait raises `Cancelled`. If it waits for its turn, it never begins."""
         self._engine._native.cancel(self.id)
 
 

@@ -20,7 +20,7 @@ use crate::{Ctx, Error, Result, Value};
 pub struct Pending {
     pub(crate) id: u64,
     pub(crate) function: String,
-    /// Set if the callee is declared to wait.
+    /// Set if the callee is declared to wait, or is in a queue.
     pub(crate) child: Option<Child>,
 }
 
@@ -175,7 +175,8 @@ impl Ops {
 
 /// Calls.
 impl Ctx {
-    /// Calls a function and waits for its result.
+    /// Calls a function and waits for its result. A function that waits or is in a [queue](crate::Queue)
+    /// becomes a child, so only a function that waits can call it.
     pub fn call(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<Value> {
         ready(self.ops.call(function, input.as_ref()))
     }
@@ -232,7 +233,8 @@ impl Ctx {
 /// Calls.
 #[cfg(feature = "async")]
 impl AsyncCtx {
-    /// Calls a function and waits for its result.
+    /// Calls a function and waits for its result. A function that waits or is in a [queue](crate::Queue)
+    /// becomes a child, so only a function that waits can call it.
     pub async fn call(&mut self, function: &str, input: impl AsRef<[u8]>) -> Result<Value> {
         self.ops.call(function, input.as_ref()).await
     }

@@ -1,4 +1,5 @@
-//! Children: callees that are declared to wait. Each runs as a root of its own, and joining it is a wait.
+//! Children: callees that are declared to wait, or are in a queue. Each runs as a root of its own, and
+//! joining it is a wait.
 
 use halfmoon_channel::wait::child;
 use halfmoon_channel::{Answer, Operation};

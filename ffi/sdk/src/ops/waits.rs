@@ -38,7 +38,8 @@ impl<'a> Until<'a> {
         Self::changed(table, key, None)
     }
 
-    /// A call has ended. Its function must be declared to wait. [`Ctx::join`] then has its result at once.
+    /// A call has ended. Its function must be declared to wait, or be in a queue. [`Ctx::join`] then has its
+    /// result at once.
     pub fn ended(call: &'a Pending) -> Self {
         Self::child_ended(call.child.as_ref().map_or(&[], |child| child))
     }
