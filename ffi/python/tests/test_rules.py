@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 
 import halfmoon as hm
+from halfmoon._effects import Effect
 from halfmoon.testing import Engine, NotDeterministic
 
 MIB = 2**20
@@ -244,6 +245,19 @@ def test_y13_an_effect_is_not_made_again_because_of_its_result(result: object) -
     engine, function = engine_of(mended)
     engine.call(function, None)
     assert len(sent) == 3
+
+
+def test_y13_finds_the_planted_bug_that_records_only_a_fit_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    results = []
+
+    def planted(effect: Effect, result: object) -> bytes:
+        results.append(result)
+        return effect.encode(result)
+
+    monkeypatch.setattr(Effect, "encode_anyhow", planted)
+    with pytest.raises(AssertionError, match="is not made again"):
+        test_y13_an_effect_is_not_made_again_because_of_its_result(object())
+    assert len(results) > 1, "with the bug, the effect is made again"
 
 
 def test_a_call_that_has_succeeded_raises_no_fail() -> None:
