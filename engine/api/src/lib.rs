@@ -37,6 +37,7 @@ pub mod nodes;
 pub mod objects;
 pub mod path;
 mod problem;
+pub mod queues;
 pub mod secrets;
 pub mod status;
 pub mod tables;

@@ -48,6 +48,8 @@ pub const REMOVE_SECRET: &str = "/v1/secrets/{name}/remove";
 pub const FUNCTIONS: &str = "/v1/functions";
 /// `GET`: lists the schedules.
 pub const SCHEDULES: &str = "/v1/schedules";
+/// `GET`: lists the queues.
+pub const QUEUES: &str = "/v1/queues";
 /// `GET`: lists the declared tables.
 pub const TABLES: &str = "/v1/tables";
 /// `POST`: decides how a table is logged.

@@ -144,6 +144,11 @@ impl Log {
         self.append_by(request, by_ns)
     }
 
+    /// Sends the records of [`Self::append_later`] at once, because somebody waits for one of them now.
+    pub fn hurry(&self) {
+        self.0.send_by_ns.update(|by_ns| if by_ns == u64::MAX { by_ns } else { 0 });
+    }
+
     /// Appends a record, which is sent at `by_ns` at the latest.
     fn append_by(&self, request: &AppendRequest<'_>, by_ns: u64) -> PendingAppend {
         PendingAppend { core: self.0.clone(), state: self.submit(request, by_ns) }

@@ -158,6 +158,7 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
                        all nodes speak lane version 7";
             Problem::bad_request(why).into_response()
         }
+        Invoked::WithoutKey(why) => Problem::bad_request(why).into_response(),
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
         Invoked::Overloaded(why) => Problem::new(ErrorCode::Overloaded, why)
             .hint("slow down, or add engines")

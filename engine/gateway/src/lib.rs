@@ -27,6 +27,7 @@ mod nodes;
 mod objects;
 mod page;
 mod peers;
+mod queues;
 mod releases;
 mod routes;
 mod runtimes;

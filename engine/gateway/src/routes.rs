@@ -23,8 +23,8 @@ use super::ask::ask_for_list;
 use super::bodies::BodyMemory;
 use super::tokens::Right;
 use super::{
-    Context, deploy, health, invocations, invoke, nodes, objects, page, releases, secrets, tables,
-    webhooks,
+    Context, deploy, health, invocations, invoke, nodes, objects, page, queues, releases, secrets,
+    tables, webhooks,
 };
 
 /// A request that the gateway answers.
@@ -85,6 +85,7 @@ pub(super) const ROUTES: [Route; 40] = [
     route(GET, path::SECRETS, InNamespace(Right::Deploy), || get(secrets::list)),
     route(GET, path::FUNCTIONS, InNamespace(Right::Deploy), || get(functions)),
     route(GET, path::SCHEDULES, InNamespace(Right::Deploy), || get(schedules)),
+    route(GET, path::QUEUES, InNamespace(Right::Deploy), || get(queues::list)),
     route(GET, path::TABLES, InNamespace(Right::Deploy), || get(all_tables)),
     route(POST, path::TABLE, InNamespace(Right::Deploy), || post(tables::set)),
     route(GET, path::TABLE_GET, InNamespace(Right::Deploy), || get(objects::get)),

@@ -139,6 +139,8 @@ impl Grant {
     /// Whether the token has this right, in some namespace at least.
     #[must_use]
     pub fn has(&self, right: Right) -> bool {
+        let is_left_out = right == Right::Cancel && halfmoon_wire::broken!(InvokeAllowsCancel);
+        let right = if is_left_out { Right::Invoke } else { right };
         self.rights.contains(&right) || self.rights.contains(&Right::Admin)
     }
 
@@ -504,6 +506,19 @@ mod tests {
     fn make_token(name: &str, rights: &[Right], namespaces: Option<&[&str]>) -> (Grant, String) {
         let namespaces = namespaces.map(|own| own.iter().map(ToString::to_string).collect());
         Grant::new(name, rights.to_vec(), namespaces, Vec::new()).unwrap()
+    }
+
+    #[test]
+    fn a_token_that_calls_does_not_cancel() {
+        let cancels = |right| make_token("a", &[right], None).0.has(Right::Cancel);
+        assert_eq!([Right::Invoke, Right::Cancel, Right::Admin].map(cancels), [false, true, true]);
+    }
+
+    #[test]
+    #[should_panic(expected = "assertion")]
+    fn each_planted_bug_is_found() {
+        halfmoon_wire::broken::set(Some(halfmoon_wire::broken::Broken::InvokeAllowsCancel));
+        a_token_that_calls_does_not_cancel();
     }
 
     #[test]

@@ -263,6 +263,7 @@ fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
         Invoked::Ended { .. }
         | Invoked::KeyReused
         | Invoked::BeyondTail { .. }
+        | Invoked::WithoutKey(_)
         | Invoked::CannotDelay => {}
     }
     outcome

@@ -85,6 +85,21 @@ struct Others {
     takeovers: Summary,
     traffic: Arc<TrafficGauge>,
     of_host: Option<OfHost>,
+    #[expect(clippy::disallowed_types, reason = "the engine's thread only tries the lock")]
+    queues: std::sync::Mutex<Vec<QueueLoad>>,
+}
+
+/// The calls of the whole cluster that are in one queue.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QueueLoad {
+    /// The queue's full name.
+    pub name: String,
+    /// The calls that have had their turn, and have not ended.
+    pub running: u64,
+    /// The calls that wait for their turn.
+    pub waiting: u64,
+    /// For how long the oldest of those has waited, in seconds.
+    pub oldest_wait_s: u64,
 }
 
 /// A histogram of the latencies of requests.
@@ -109,6 +124,13 @@ impl Metrics {
         let us = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
         self.others.takeovers.count.fetch_add(1, Ordering::Relaxed);
         self.others.takeovers.sum_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    /// Replaces what the metrics say of queues, unless they are being printed.
+    pub fn set_queues(&self, queues: Vec<QueueLoad>) {
+        if let Ok(mut shown) = self.others.queues.try_lock() {
+            *shown = queues;
+        }
     }
 
     /// Makes the metrics of an engine. `traffic` measures its lanes.
@@ -136,9 +158,27 @@ impl Others {
     fn print(&self, text: &mut String) {
         self.latency.print(text);
         self.takeovers.print(text);
+        self.queues.lock().iter().for_each(|queues| print_queues(queues, text));
         carrier::print(&self.traffic.lanes(), text);
         text.extend(self.of_host.iter().map(|of_host| of_host()));
     }
+}
+
+fn print_queues(queues: &[QueueLoad], text: &mut String) {
+    let mut print = |name, help, value: fn(&QueueLoad) -> u64| {
+        let name = format!("halfmoon_queue_{name}");
+        metrics::describe(text, &name, "gauge", help);
+        for queue in queues {
+            let _ok = writeln!(text, "{name}{{queue=\"{}\"}} {}", queue.name, value(queue));
+        }
+    };
+    print("calls_running", "Calls of the cluster that have their turn in a queue.", |it| {
+        it.running
+    });
+    print("calls_waiting", "Calls of the cluster that wait for their turn.", |it| it.waiting);
+    print("oldest_wait_seconds", "For how long the oldest of those has waited.", |it| {
+        it.oldest_wait_s
+    });
 }
 
 impl fmt::Debug for Others {

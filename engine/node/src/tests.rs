@@ -25,6 +25,7 @@ mod named_effects;
 mod neighbours;
 mod outages;
 mod providers;
+mod queues;
 mod refusals;
 mod rounds;
 mod sagas;
@@ -446,14 +447,14 @@ impl TestEngine {
     /// root yet.
     fn cancel_unseen(&mut self, id: InstanceId) {
         let entry = Entry { instance: id, run: RunId(0), init: None, body: Body::Cancel };
-        self.append_first(tag::cancel(id), &entry);
+        self.append_at(tag::cancel(id), 0, &entry);
     }
 
-    /// Appends the first record of a tag.
-    fn append_first(&mut self, tag: Tag, entry: &Entry) {
+    /// Appends a record with a tag, if that has `length` records.
+    fn append_at(&mut self, tag: Tag, length: u64, entry: &Entry) {
         let append = self.inner.log().append(&AppendRequest {
             horizon: SeqNum::MAX,
-            conditions: &[Condition::Length { tag, length: 0 }],
+            conditions: &[Condition::Length { tag, length }],
             tags: &[tag],
             payload: &entry.encode(),
         });

@@ -219,6 +219,7 @@ impl<O: Ops> Attempt<O> {
             launch: Launch::Plain,
             provenance: Provenance::default(),
             lineage: Lineage { first_run: envelope.first_run, ..Lineage::default() },
+            queuing: None,
         };
 
         let input = Input { value: envelope.input, fingerprint: 0 };

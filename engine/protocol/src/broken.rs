@@ -172,6 +172,40 @@ pub enum Broken {
     SpawnAsksNoStore,
     /// An attempt gives a side effect up without a step.
     GivenUpUnlogged,
+    /// A root enters a line as a holder, although another one has entered since it looked.
+    EntryUnchecked,
+    /// The Init of a waiter lacks the tag of its line.
+    WaiterEntersWithoutTag,
+    /// The reply of a root that has started as a holder does not wait for its Init.
+    ReplyBeforeEntry,
+    /// An attempt that enters as a holder and one that enters as a waiter share a run.
+    RunWithoutTurn,
+    /// The function of a waiter runs.
+    RunsWithoutTurn,
+    /// The Suspend of a waiter does not mark its line.
+    WaitsWithoutMark,
+    /// The Suspend of a holder does not write the object of its line.
+    HolderSleepsUnseen,
+    /// A Finish does not mark its line.
+    LeavesWithoutMark,
+    /// The Finish of a waiter does not mark its line.
+    CancelMarksNobody,
+    /// A Finish does not mark its line, although a member was suspended since it looked.
+    LeavesUnchecked,
+    /// The members that are awake do not count when turns are given.
+    AwakeHolderUncounted,
+    /// A turn is given although the limits have changed since the engine looked.
+    TurnIgnoresRelease,
+    /// The mark of a line is deleted although it was written again since it was read.
+    LineUnmarkedUnconditionally,
+    /// The object of a line is deleted while members are suspended.
+    LineDeletedEarly,
+    /// A turn is given although the pace has changed since it was read.
+    PaceUnchecked,
+    /// A turn is given when the engine's clock says so.
+    TurnByEngineClock,
+    /// The pace of a line is deleted before the next start is allowed.
+    PaceDeletedEarly,
     /// A stored value is deleted while the record that will name it is still on its way to the log.
     OrphanDeletedAtOnce,
     /// A late write brings a deleted value back, because the tombstone is collected.

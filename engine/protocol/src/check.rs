@@ -20,6 +20,7 @@ mod judge;
 mod mock;
 pub mod mutants;
 mod program;
+mod queue;
 mod scenarios;
 mod session;
 mod stage;

@@ -407,7 +407,7 @@ impl<O: Ops> Attempt<O> {
             AppendOutcome::Appended(seq) => {
                 let place = self.log.next;
                 (self.identity.run, self.identity.horizon) = (run, horizon);
-                self.identity.lineage = lineage;
+                (self.identity.lineage, self.identity.queuing) = (lineage, self.queuing());
                 (self.init, self.earliest_now_ns) =
                     (InitState::Known(seq), history.earliest_now_ns);
                 (self.log, self.last_marker) = (StepLog::at(place + 1), LastMarker::at(seq));

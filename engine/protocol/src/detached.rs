@@ -182,6 +182,7 @@ impl<O: Ops> Attempt<O> {
             launch: request.launch,
             provenance: self.identity.seed.map(|_| request.provenance).unwrap_or_default(),
             lineage: if self.ops.has_lineages() { request.lineage } else { Lineage::default() },
+            queuing: request.queuing,
         })
     }
 

@@ -74,6 +74,7 @@ impl<O: Ops> Attempt<O> {
             launch: Launch::Plain,
             provenance,
             lineage: Lineage::default(),
+            queuing: None,
             ..self.init_with(horizon, Stored::Inline(input.value.to_vec()))
         };
         let writes = self.writes_listing(init, failure, at).await?;

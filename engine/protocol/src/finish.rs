@@ -62,7 +62,8 @@ pub(crate) async fn finish<O: Ops>(
     }
 
     let is_logged = attempt.identity.mode != Mode::Unlogged;
-    if attempt.keyed && is_logged && !is_cancelled && !broken!(ReplyBeforeInit) {
+    let is_in_line = attempt.ticket().is_some() && !broken!(ReplyBeforeEntry);
+    if (attempt.keyed || is_in_line) && is_logged && !is_cancelled && !broken!(ReplyBeforeInit) {
         attempt.ensure_init().await?;
     }
 
@@ -116,6 +117,11 @@ impl<O: Ops> Finish<O> {
             self.attempt.keeps_result = true;
             self.repeats_init = true;
         }
+    }
+
+    /// Has the Finish sent at once, because another root waits for this one's place in its line.
+    pub const fn hurry(&mut self) {
+        self.is_awaited = true;
     }
 
     /// Has what this root has done kept for as long as its result. A root that has left no trace in the log
@@ -187,9 +193,9 @@ impl<O: Ops> Finish<O> {
                 None => {}
             }
 
-            let append =
+            let (append, marks_line) =
                 attempt.finish_append(ended, *repeats_init, failure.as_deref(), trail).await?;
-            let appended = match is_awaited {
+            let appended = match *is_awaited || marks_line {
                 true => attempt.ops.append(append).await,
                 false => attempt.ops.append_later(append).await,
             };
@@ -202,8 +208,8 @@ impl<O: Ops> Finish<O> {
                 AppendOutcome::Gap { condition: 0 } => {
                     return Err(Fault::Gap { place: attempt.log.next }.into());
                 }
-                // An object that the Finish writes has changed.
-                AppendOutcome::Conflict { condition: 2, .. } => {}
+                // An object of the wait table has changed.
+                AppendOutcome::Conflict { condition: 2.., .. } => {}
                 // The log has no Init of this run. The run has lost, or was finished and trimmed.
                 AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                     return Err(Stop::RunLost);
@@ -215,14 +221,15 @@ impl<O: Ops> Finish<O> {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// The append of this instance's Finish. A large result is durable when this returns.
+    /// The append of this instance's Finish, and whether others in its line may wait for that. A large result
+    /// is durable when this returns.
     async fn finish_append(
         &self,
         ended: &Ended<O::Value>,
         repeats_init: bool,
         failure: Option<&Failure>,
         trail: &[u8],
-    ) -> ProtocolResult<Append, O> {
+    ) -> ProtocolResult<(Append, bool), O> {
         let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
         assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
         let has_init = self.known_init().is_some();
@@ -256,6 +263,12 @@ impl<O: Ops> Attempt<O> {
             (_, None) => Writes::new(),
         };
         conditions.extend(writes.first().map(|(object, _)| change::unchanged(object, at)));
+        let marks_line = match self.ticket() {
+            Some(ticket) => {
+                Box::pin(self.leave_line(ticket, at, &mut writes, &mut conditions)).await?
+            }
+            None => false,
+        };
         if !self.carried.pieces.is_empty() && !broken!(PiecesLeft) {
             writes.extend(self.pieces().map(|object| (object, None)));
         }
@@ -272,6 +285,7 @@ impl<O: Ops> Attempt<O> {
         if repeats_init {
             entry.init = Some(Box::pin(self.init_for_run(identity.run, identity.horizon)).await?);
         }
-        Ok(Append { tags, conditions, horizon: identity.horizon, payload: entry.encode() })
+        let payload = entry.encode();
+        Ok((Append { tags, conditions, horizon: identity.horizon, payload }, marks_line))
     }
 }

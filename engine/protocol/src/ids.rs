@@ -6,6 +6,7 @@
 use std::sync::LazyLock;
 
 use blake3::hazmat::{ContextKey, HasherExt as _, hash_derive_key_context};
+use halfmoon_wire::wait::line::Ticket;
 use halfmoon_wire::{InstanceId, RunId, SeqNum, ValueId, WriteRank};
 
 use crate::Object;
@@ -97,13 +98,20 @@ pub fn run(
     }
 }
 
+/// The run of a root that would have the run `run` without a ticket. An attempt that enters its line as a
+/// holder belongs to another run than one that enters as a waiter.
+pub(crate) fn run_in_line(run: RunId, ticket: Option<Ticket>) -> RunId {
+    let is_holder = ticket.is_some_and(|ticket| ticket.has_turn) && !broken!(RunWithoutTurn);
+    RunId(if is_holder { !run.0 } else { run.0 })
+}
+
 /// The run that an Init begins.
 #[must_use]
 pub fn run_of(init: &Init) -> RunId {
     let Init { root, function, version, fingerprint, seed, .. } = init;
     init.cursor.map_or_else(
         || detached_run(*root),
-        |at| run(*root, at, function, version, *fingerprint, *seed),
+        |at| run_in_line(run(*root, at, function, version, *fingerprint, *seed), init.ticket()),
     )
 }
 

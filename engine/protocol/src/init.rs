@@ -17,9 +17,11 @@ use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, tag};
 use crate::call::Input;
 use crate::kept_root::KeptRootState;
 use crate::ops::{Append, AppendOutcome};
-use crate::payload::{Body, Init, Stored};
+use crate::payload::{Body, Entry, Init, Stored};
 use crate::step_log::{collision, inline, parse, store};
-use crate::{Attempt, Fault, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, ids};
+use crate::{
+    Attempt, Fault, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, ids, queue,
+};
 
 /// What an attempt knows of the Init of its run. `S` is the future of an append that was sent.
 pub(crate) enum InitState<S> {
@@ -121,6 +123,8 @@ impl<O: Ops> Attempt<O> {
             }
             // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
+            // The root's line has no room any more.
+            AppendOutcome::Conflict { condition: 2.., .. } => Err(Stop::RunLost),
             AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                 Err(Fault::Gap { place: 0 }.into())
             }
@@ -134,17 +138,17 @@ impl<O: Ops> Attempt<O> {
         assert_rule!(is_first, "I1: only a root appends an Init, and only if it knows of none");
 
         let root = self.identity.root;
-        let mut entry = self.entry(Body::Init);
-        entry.init = Some(self.first_init().await?);
-        Ok(Append {
-            tags: vec![tag::step(root), tag::init(self.identity.run), tag::intent()],
-            conditions: vec![
-                Condition::Length { tag: tag::step(root), length: 0 },
-                Condition::Length { tag: tag::cancel(root), length: 0 },
-            ],
-            horizon: self.identity.horizon,
-            payload: entry.encode(),
-        })
+        let init = self.first_init().await?;
+        let mut tags = vec![tag::step(root), tag::init(self.identity.run), tag::intent()];
+        tags.extend(queue::tag_of_entry(&init));
+        let mut conditions = vec![
+            Condition::Length { tag: tag::step(root), length: 0 },
+            Condition::Length { tag: tag::cancel(root), length: 0 },
+        ];
+        conditions.extend(self.conditions_of_entry());
+
+        let payload = Entry { init: Some(init), ..self.entry(Body::Init) }.encode();
+        Ok(Append { tags, conditions, horizon: self.identity.horizon, payload })
     }
 
     /// The Init with which this root begins. A large input is durable when this returns. If the root has
@@ -186,6 +190,7 @@ impl<O: Ops> Attempt<O> {
             launch: identity.launch,
             provenance: identity.provenance.clone(),
             lineage: identity.lineage,
+            queuing: self.queuing(),
         }
     }
 

@@ -32,6 +32,7 @@
 //! | D | [`outside`]: reads and writes without a function | Q | [`batch`]: writes that share a record |
 //! | N | `scan` | G | `many`: reads of many objects at once |
 //! | A | [`side_effect`] | K | `rounds`: loops under one id |
+//! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for their turn |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -84,11 +85,13 @@ mod init;
 pub mod intents;
 mod kept_root;
 pub mod lineage;
+pub mod lines;
 mod many;
 mod marker;
 pub mod ops;
 pub mod outside;
 mod pieces;
+pub mod queue;
 pub mod reservations;
 pub mod root;
 mod rounds;

@@ -3,6 +3,7 @@
 //! This module also has the operations on a root from outside. They look up its end or its input, cancel it,
 //! or choose the version of the function that its further attempts run.
 
+use halfmoon_wire::wait::line::Queuing;
 use halfmoon_wire::{Condition, FunctionName, InstanceId, RunId, SeqNum, tag, wait};
 
 use crate::call::{Ended, Input, Point};
@@ -37,6 +38,9 @@ pub struct Request<V> {
     pub provenance: Provenance,
     /// What the root takes over from the one that starts it.
     pub lineage: Lineage,
+    /// The lines of the root and of its ancestors. A root may have its turn if its line had room at
+    /// [`Start::cursor`] (L3 in [`crate::queue`]).
+    pub queuing: Option<Box<Queuing>>,
 }
 
 /// What a request asks for. Two requests with the same idempotency key must agree on this.
@@ -117,6 +121,8 @@ pub struct Identity {
     pub provenance: Provenance,
     /// What a root has taken over. A callee has only the first run.
     pub lineage: Lineage,
+    /// The lines of a root and of its ancestors. A callee has none.
+    pub queuing: Option<Box<Queuing>>,
 }
 
 /// How a root began.
@@ -434,11 +440,12 @@ fn attempt_of_new_run<O: Ops>(
     request: Request<O::Value>,
 ) -> Attempt<O> {
     let fingerprint = request.input.fingerprint;
+    let run = ids::run(root, cursor, &request.function, &request.version, fingerprint, seed);
     let identity = Identity {
         instance: root,
         known_as: root,
         root,
-        run: ids::run(root, cursor, &request.function, &request.version, fingerprint, seed),
+        run: ids::run_in_line(run, request.queuing.as_ref().and_then(|queuing| queuing.ticket)),
         horizon: cursor,
         function: request.function,
         version: request.version,
@@ -450,6 +457,7 @@ fn attempt_of_new_run<O: Ops>(
         // Nodes that do not know seeds could not parse it.
         provenance: seed.map(|_| request.provenance).unwrap_or_default(),
         lineage: request.lineage,
+        queuing: request.queuing,
     };
 
     let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
@@ -488,6 +496,7 @@ async fn attempt_of_logged_run<O: Ops>(
         launch: init.launch,
         provenance: init.provenance,
         lineage: init.lineage,
+        queuing: init.queuing,
     };
 
     let input = Input { value, fingerprint: init.fingerprint };

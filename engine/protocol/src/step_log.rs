@@ -19,7 +19,7 @@ use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
 use crate::root::Identity;
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, queue};
 
 /// The steps that an attempt knows of its instance.
 #[derive(Default)]
@@ -201,6 +201,11 @@ impl<O: Ops> Attempt<O> {
 
         let index_of = |wanted| conditions.iter().position(|condition| *condition == wanted);
         let (of_place, of_cancel) = (index_of(place_is_free), index_of(not_cancelled));
+        let carries_init = self.is_root() && matches!(self.init, InitState::Unknown);
+        let first_of_entry = conditions.len();
+        if carries_init {
+            conditions.extend(self.conditions_of_entry());
+        }
         let first_own = conditions.len();
         conditions.extend_from_slice(own);
         assert_rule!(conditions[0] == place_is_free, "S2: the place of a step is judged first");
@@ -208,9 +213,10 @@ impl<O: Ops> Attempt<O> {
         let mut tags = Vec::with_capacity(4 + body.listed_writes().len());
         tags.push(tag::step(identity.instance));
         let mut entry = self.entry(body);
-        if self.is_root() && matches!(self.init, InitState::Unknown) {
-            entry.init = Some(self.first_init().await?);
+        if carries_init {
+            let init = entry.init.insert(self.first_init().await?);
             tags.extend([tag::init(self.identity.run), tag::intent()]);
+            tags.extend(queue::tag_of_entry(init));
         }
         add_tags_of(&entry.body, &mut tags);
 
@@ -234,6 +240,8 @@ impl<O: Ops> Attempt<O> {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
                     Ok(Logged::ConditionFailed(winner))
                 }
+                // The root's line has no room any more.
+                _ if condition >= first_of_entry => Err(Stop::RunLost),
                 // The Init was there when this step was prepared, and has been trimmed since.
                 _ => Err(Stop::RootGone),
             },
@@ -394,7 +402,7 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         Body::Suspend { writes } => tags.extend(tags_of(writes).chain([tag::intent()])),
         Body::Detached(init) | Body::Start { init, .. } => {
             tags.extend([tag::step(init.root), tag::init(ids::run_of(init)), tag::intent()]);
-            tags.extend(tags_of(body.listed_writes()));
+            tags.extend(tags_of(body.listed_writes()).chain(queue::tag_of_entry(init)));
         }
         Body::Init
         | Body::Read { .. }

@@ -26,9 +26,11 @@ use halfmoon_wire::wait::{self, Cancellation, Carried, Failures, Image, Rest};
 use halfmoon_wire::{Condition, InstanceId, NodeId, RunId, SeqNum, tag};
 
 use crate::batch::Batch;
+use crate::change::Writes;
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
 use crate::payload::{Body, Entry, Init, Launch, Stored, Waited, Woken};
+use crate::queue::{self, Paced};
 use crate::step_log::{Logged, store, tags_of};
 use crate::{
     Attempt, Fault, INPUT_INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Stop, halfmoon_read, ids,
@@ -85,6 +87,8 @@ pub enum Reason {
     Asked,
     /// The root is cancelled, without running its function.
     Cancelled,
+    /// The root gets its turn in its line (L2 in [`crate::queue`]).
+    Turn(Option<Paced>),
     /// A person has resumed the root, which forgets its failures.
     Resumed {
         /// Whether the root runs the version that is deployed now, or the one that it began with. `None`:
@@ -98,7 +102,7 @@ pub enum Reason {
 pub enum Woke {
     /// The root belongs to this engine now.
     Yes,
-    /// The sequencer's clock has not reached the root's time.
+    /// The sequencer's clock has not reached the root's time, or the limits of its line have changed.
     Early,
     /// Another engine has woken the root first.
     Lost,
@@ -155,7 +159,7 @@ impl<O: Ops> Attempt<O> {
 
         let here = (self.identity.run, self.log.next);
         let is_behind = reached.is_some_and(|reached| (reached.run, reached.place) != here);
-        if is_behind || self.known_init().is_none() {
+        if is_behind && !halfmoon_wire::broken!(MovesBehindLog) || self.known_init().is_none() {
             return Ok(());
         }
 
@@ -204,6 +208,7 @@ impl<O: Ops> Attempt<O> {
         writes.insert(0, (object, Some(stored)));
         let empty = || Some(Stored::Inline(Vec::new()));
         writes.extend(image.other_objects().into_iter().map(|object| (object, empty())));
+        writes.extend(queue::writes_of_suspend(&image, at));
 
         conditions.push(Condition::NothingAfter { tag: tag::resume(root), after: at });
         if !broken!(SuspendIgnoresInbox) {
@@ -229,8 +234,7 @@ impl<O: Ops> Attempt<O> {
         needs.extend(chosen_version);
 
         let mut init = self.init_with(horizon, Stored::Inline(self.input.value.to_vec()));
-        // A delayed start runs what is deployed when it is woken.
-        if let Rest::Delayed { .. } = rest {
+        if rest.takes_new_version(&init) {
             needs.clear();
         }
         if let (Rest::Delayed { .. }, Launch::Delayed(_)) = (&rest, init.launch) {
@@ -279,7 +283,9 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
     let object = wait::image(image.init.root);
 
     let mut conditions = vec![Condition::NothingAfter { tag: object.tag(), after: seen_at }];
-    let mut tags = Vec::new();
+    let deleted = std::iter::once(object.clone()).chain(image.other_objects());
+    let mut writes: Writes = deleted.map(|object| (object, None)).collect();
+    let mut tags = Vec::from_iter(queue::tag_of_entry(&image.init));
     match reason {
         Reason::Due => conditions.push(Condition::NotBefore { time_ns: image.due().at_ns }),
         Reason::Changed => {}
@@ -287,6 +293,16 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
             image.carried.cancellation = image.carried.cancellation.max(Cancellation::Asked);
         }
         Reason::Cancelled => tags.push(tag::cancel(image.init.root)),
+        Reason::Turn(paced) => {
+            if let Some(ticket) = image.init.queuing.as_mut().and_then(|it| it.ticket.as_mut()) {
+                ticket.has_turn = true;
+            }
+            if !broken!(TurnIgnoresRelease) {
+                conditions.push(Condition::NothingAfter { tag: tag::registry(), after: seen_at });
+            }
+            conditions.extend(paced.into_iter().flat_map(|paced| paced.conditions(seen_at)));
+            writes.extend(paced.into_iter().flat_map(Paced::writes));
+        }
         Reason::Resumed { current } => {
             let attempts = image.carried.failures.attempts;
             image.carried.failures = Failures { attempts, ..Failures::default() };
@@ -299,7 +315,7 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
         conditions[0] = Condition::NothingAfter { tag: object.tag(), after: SeqNum::MAX };
     }
 
-    let entry = wake_record(ops, image, seen_at).await?;
+    let entry = wake_record(ops, image, writes, seen_at).await?;
     tags.extend([tag::step(entry.instance), tag::init(entry.run), tag::intent()]);
     tags.extend(tags_of(entry.body.listed_writes()));
 
@@ -313,11 +329,14 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
 }
 
 /// The Wake that begins a run at `horizon`. The values that it names are durable when this returns.
-async fn wake_record<O: Ops>(ops: &O, image: Image, horizon: SeqNum) -> ProtocolResult<Entry, O> {
+async fn wake_record<O: Ops>(
+    ops: &O,
+    image: Image,
+    writes: Writes,
+    horizon: SeqNum,
+) -> ProtocolResult<Entry, O> {
     let root = image.init.root;
     let (run, own) = (ids::run_after(image.run, horizon), Object::of_instance(root));
-    let deleted = std::iter::once(wait::image(root)).chain(image.other_objects());
-    let writes = deleted.map(|object| (object, None)).collect();
 
     let lineage = lineage::after_run(ops, image.init.lineage, image.run);
     let mut init = Init { cursor: Some(horizon), lineage, ..image.init };

@@ -8,12 +8,14 @@
 pub mod calendar;
 pub mod manifest;
 pub mod names;
+mod queue;
 mod record;
 mod registry;
 pub mod variables;
 pub mod walls;
 mod webhook;
 
+pub use queue::{Queue, QueueSpec, Rate};
 pub use record::Record;
 pub use registry::{
     CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function, Owner,

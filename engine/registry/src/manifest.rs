@@ -6,6 +6,7 @@ use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, SEEDS, WAITING};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
+use crate::queue::QueueSpec;
 use crate::variables::Variables;
 use crate::walls::Reach;
 use crate::webhook::WebhookSpec;
@@ -88,6 +89,9 @@ pub struct FunctionSpec {
     /// What makes the function a webhook.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<Box<WebhookSpec>>,
+    /// The queue in which the function's calls wait for their turn. It then runs only as a root.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue: Option<Box<QueueSpec>>,
     /// The longest time of one attempt, in ms.
     #[serde(default = "timeout_default", deserialize_with = "null_is_default_timeout")]
     pub timeout_ms: u64,
@@ -242,6 +246,9 @@ pub enum ManifestError {
     /// A function of this name is declared as a webhook that cannot work.
     #[error("the webhook {0:?}: {1}")]
     Webhook(String, String),
+    /// A function of this name is in a queue that cannot work.
+    #[error("the queue of {0:?}: {1}")]
+    Queue(String, String),
 }
 
 impl FunctionSpec {
@@ -274,11 +281,16 @@ impl Manifest {
         self.functions.iter().any(|spec| spec.name == function)
     }
 
-    /// Whether a function waits or has a schedule, or a table is watched.
+    /// Whether a function waits, has a schedule or is in a queue, or a table is watched.
     #[must_use]
     pub fn has_waits(&self) -> bool {
         self.functions.iter().any(|function| function.waits || function.schedule.is_some())
+            || self.has_queues()
             || self.tables.iter().any(|table| table.watched)
+    }
+
+    fn has_queues(&self) -> bool {
+        self.functions.iter().any(|function| function.queue.is_some())
     }
 
     /// The newest lane version that a declaration needs, and what is possible from that version on. An engine
@@ -288,6 +300,7 @@ impl Manifest {
     pub fn needs(&self) -> Option<(u16, &'static str)> {
         let webhooks = || self.functions.iter().filter_map(|spec| spec.webhook.as_deref());
         let newest_first = [
+            (self.has_queues(), LINEAGES, "functions are in queues"),
             (
                 webhooks().any(|it| it.key_field().is_some()),
                 LINEAGES,
@@ -331,6 +344,11 @@ impl Manifest {
             check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
             if let Some(Err(why)) = function.webhook.as_ref().map(|webhook| webhook.check()) {
                 return Err(ManifestError::Webhook(function.name.clone(), why));
+            }
+            if let Some(Err(why)) =
+                function.queue.as_ref().map(|it| it.check(function, &self.functions))
+            {
+                return Err(ManifestError::Queue(function.name.clone(), why));
             }
         }
         for table in &self.tables {
@@ -549,6 +567,12 @@ mod tests {
             r#"{"functions":[{"name":"a"},{"name":"a"}]}"#,
             r#"{"functions":[{"name":"a","timeout_ms":999999999}]}"#,
             r#"{"functions":[{"name":"a","retry_for_ms":9999999999}]}"#,
+            r#"{"functions":[{"name":"a","queue":{"name":"q.r"}}]}"#,
+            r#"{"functions":[{"name":"a","queue":{"name":"q","at_once":0}}]}"#,
+            r#"{"functions":[{"name":"a","queue":{"name":"q"},"read_only":true}]}"#,
+            r#"{"functions":[{"name":"a","queue":{"name":"q"},"webhook":{}}]}"#,
+            r#"{"functions":[{"name":"a","queue":{"name":"q"}},
+                {"name":"b","queue":{"name":"q","by":"/id"}}]}"#,
             r#"{"functions":[{"name":"a"}],"tables":[{"name":"t"},{"name":"t"}]}"#,
             r#"{"functions":[{"name":"a"}],"tables":[{"name":"t","protocol":"raft"}]}"#,
             r#"{"functions":[{"name":"a"}],

@@ -20,6 +20,7 @@
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod claims;
+mod queues;
 mod releases;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,13 +32,13 @@ use halfmoon_protocol::{Mode, TableSpec, Transitions};
 use halfmoon_wire::transition::Phase;
 use halfmoon_wire::{DecodeError, FunctionName, SeqNum, broken};
 
-use crate::Record;
 use crate::calendar::Calendar;
 use crate::manifest::{
     Deploy, FunctionSpec, ManifestError, Order, Prefer, Protocol, TableDecl, Version,
 };
 use crate::names::{self, BadName};
 use crate::walls::Reach;
+use crate::{Queue, Record};
 pub use claims::{Claim, Owner};
 pub use releases::{Changes, Release};
 
@@ -88,6 +89,8 @@ pub struct Registry {
     walls_from: Option<SeqNum>,
     /// The last claim of each table that has one, by the table's full name.
     claims: BTreeMap<String, Rc<Claim>>,
+    /// The queues that functions have named, by their hashes.
+    queues: BTreeMap<u64, Queue>,
 }
 
 /// Why a deployment cannot be made.
@@ -173,8 +176,8 @@ pub enum DeployError {
     },
     /// The namespace's protocol allows no waits.
     #[error(
-        "no function can wait or have a schedule in a namespace that is logged by {protocol}. Deploy into \
-         another namespace, with another protocol"
+        "no function can wait or have a schedule or a queue in a namespace that is logged by {protocol}. \
+         Deploy into another namespace, with another protocol"
     )]
     CannotWait {
         /// The protocol of the namespace.
@@ -216,6 +219,7 @@ impl Registry {
             Record::Undeploy(name) => {
                 self.note_record(seq, unused);
                 self.removals.entry(name.clone()).or_default().push(seq);
+                self.update_queues(name.namespace());
             }
             Record::DropTable(table) => {
                 self.note_record(seq, unused);
@@ -270,9 +274,13 @@ impl Registry {
             let (version, bytes) = (deploy.version, deploy.bytes);
             let function =
                 Function { name: name.clone(), version, bytes, spec: Arc::new(spec.clone()) };
+            if let Some(queue) = &spec.queue {
+                self.note_queue(FunctionName::new(&deploy.namespace, &queue.name)?, name.clone());
+            }
             self.functions.entry(name).or_default().push((seq, function));
         }
 
+        self.update_queues(&deploy.namespace);
         Ok(())
     }
 

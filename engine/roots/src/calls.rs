@@ -1,8 +1,10 @@
 //! The top floor: the calls on one engine, and what each applied record of the log changes for them.
 
+pub(crate) mod admission;
 pub mod history;
 pub(crate) mod listing;
 pub(crate) mod messages;
+pub(crate) mod queues;
 pub(crate) mod requests;
 pub(crate) mod roots;
 pub(crate) mod schedules;
@@ -13,7 +15,7 @@ mod takeovers;
 pub mod webhooks;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -21,14 +23,16 @@ use std::time::Duration;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::intents::{Owner, Unfinished};
-use halfmoon_protocol::payload::{self, Intent};
+use halfmoon_protocol::payload::{self, Begun, Intent};
 use halfmoon_protocol::root::{self, Request};
 use halfmoon_wire::{Evict, FunctionName, InstanceId, NodeId, RecordRef, SeqNum, tag};
 
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
+use admission::{Admission, Kind, Next};
 use history::Trails;
-use roots::{EndedRoots, Origin, RestTable, Root, Streaks, Surplus, Unsuccessful, Whereabouts};
+use queues::Queues;
+use roots::{EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
 use schedules::Overdue;
 use seats::{Seat, Seats};
 use session::Wary;
@@ -36,16 +40,6 @@ use sleepers::Sleepers;
 use takeovers::Takeovers;
 use webhooks::Rates;
 
-/// The most roots that one engine may have under way. Each has a seat. When no seat is free, further requests
-/// are refused.
-const ROOTS_MAX: usize = 16 * 1024;
-/// The beds of an engine: for roots that are parked, or wait long for their next attempt. A function that has
-/// its share of them gets no further requests. If it is alone, its share is 262,144.
-const BEDS: usize = 384 * 1024;
-/// A function may have this many beds, even if others have taken all. They may have inherited their roots.
-pub(crate) const OWN_BEDS: usize = 256;
-/// The usual value of [`Parts::awake_max`](crate::Parts::awake_max). It is enough to keep all workers busy.
-pub const AWAKE_MAX: usize = 1024;
 /// The usual value of [`Parts::move_after_ns`](crate::Parts::move_after_ns). Each move costs a replay, so it
 /// is as rare as that of a resting root.
 pub const MOVE_AFTER_NS: u64 = 600_000_000_000;
@@ -54,8 +48,8 @@ pub const MOVE_AFTER_NS: u64 = 600_000_000_000;
 pub(crate) struct Calls {
     pub(crate) base: Rc<Base>,
     scans: Rc<Scans>,
-    /// See [`Parts::awake_max`](crate::Parts::awake_max).
-    awake_max: usize,
+    /// Decides which roots may run.
+    pub(crate) admission: Rc<RefCell<Admission>>,
 
     // The roots here.
     /// The roots that have begun here, and are attempted or rest.
@@ -67,23 +61,18 @@ pub(crate) struct Calls {
     pub(crate) beds: Seats,
     /// The roots that are between attempts.
     rest_table: RestTable,
-    /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
-    /// or started by a step of this engine, or their rest is over.
-    to_take_up: RefCell<BTreeMap<FunctionName, VecDeque<InstanceId>>>,
-    /// How the queued roots are suspended if they are too many.
-    surplus: Surplus,
     /// Set while the cluster is paused: the inherited roots, which are left alone until then.
     paused: RefCell<Option<Vec<InstanceId>>>,
     /// The suspended roots of the cluster.
     pub(crate) sleepers: Sleepers,
+    /// What the roots in queues need besides.
+    pub(crate) queues: Queues,
     /// The schedules whose planned time has passed without a run.
     pub(crate) overdue: Overdue,
     /// The latest roots that have ended, with their results.
     ended_roots: RefCell<EndedRoots>,
     /// The latest roots that failed or were cancelled, for lists.
     unsuccessful: RefCell<Unsuccessful>,
-    /// The functions whose attempts fail here.
-    pub(crate) streaks: RefCell<Streaks>,
     /// How many requests public webhooks have had here.
     webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
@@ -115,24 +104,23 @@ impl Calls {
             gauge.store(0, Ordering::Relaxed);
         }
 
+        let admission = Rc::new(RefCell::new(Admission::new(awake_max)));
         Self {
             base,
             scans,
-            awake_max,
             roots: RefCell::default(),
-            seats: Seats::new(ROOTS_MAX),
-            beds: Seats::new(BEDS),
+            seats: Seats::new(&admission, Kind::Seat),
+            beds: Seats::new(&admission, Kind::Bed),
+            admission,
             rest_table: RestTable::default(),
             heir: Cell::new(None),
             takeovers: RefCell::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
-            streaks: RefCell::default(),
             webhook_rates: Rates::default(),
             wary: Wary::default(),
             trails: RefCell::default(),
-            to_take_up: RefCell::default(),
-            surplus: Surplus::default(),
+            queues: Queues::default(),
             paused: RefCell::default(),
             sleepers: Sleepers::default(),
             overdue: Overdue::default(),
@@ -180,21 +168,27 @@ impl Calls {
         let owner = Owner { engine: origin.engine, incarnation: origin.incarnation };
         match payload::intent(record.payload()) {
             Ok(Intent::Inits(roots)) => {
-                for root in roots.into_iter().flatten() {
+                for begun in roots.into_iter().flatten() {
                     let mut intents = self.base.intents.borrow_mut();
-                    intents.note_init(root, owner, record.horizon(), record.seq());
+                    intents.note_init(begun.root, owner, record.horizon(), record.seq());
                     drop(intents);
-                    self.note_init(root, owner, record);
+                    self.note_init(begun, owner, record);
                 }
             }
-            Ok(Intent::Checkpoint { root, began }) => {
+            Ok(Intent::Checkpoint { root, began, ticket }) => {
                 let (horizon, init) = (record.horizon(), record.seq());
                 let unfinished = Unfinished::new(owner, horizon, began, init);
                 self.base.intents.borrow_mut().note_checkpoint(root, unfinished);
-                self.note_init(root, owner, record);
+                self.note_init(Begun { root, ticket }, owner, record);
             }
             Ok(end @ (Intent::Finish(root) | Intent::Suspend(root))) => {
-                self.sleepers.note_end_of_run(root, matches!(end, Intent::Finish(_)));
+                let mut admission = self.admission.borrow_mut();
+                admission.lines.note_end_of_run(root);
+                if let Intent::Finish(_) = end {
+                    admission.budgets.note_end_of_run(root, None);
+                }
+                drop(admission);
+                self.sleepers.note_end_of_run(root);
                 self.base.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.base.now_ns());
                 self.update_takeover_metrics(took_ns);
@@ -209,7 +203,11 @@ impl Calls {
     }
 
     /// Handles the Init of a root, which belongs to `owner` from here on.
-    fn note_init(&self, root: InstanceId, owner: Owner, record: RecordRef<'_>) {
+    fn note_init(&self, Begun { root, ticket }: Begun, owner: Owner, record: RecordRef<'_>) {
+        if let Some(ticket) = ticket {
+            queues::note_awake(self, ticket.standing(root, record.seq()));
+        }
+
         let known = self.roots.borrow().get(&root).cloned();
         // What is remembered under this id is of an earlier call with the same key. But a root that has just
         // answered here may get its Init only now.
@@ -270,37 +268,26 @@ impl Calls {
 
     /// Queues a root that this engine is to run. No task here runs it yet.
     pub(crate) fn take_up_later(&self, root: InstanceId, function: FunctionName) {
-        self.to_take_up.borrow_mut().entry(function).or_default().push_back(root);
-    }
-
-    /// The number of a function's roots that wait for a seat.
-    pub(crate) fn queued(&self, function: &FunctionName) -> usize {
-        self.to_take_up.borrow().get(function).map_or(0, VecDeque::len)
+        self.admission.borrow_mut().queue(function, root);
     }
 
     /// Begins the queued roots. Those that find no seat stay queued, because a root under way takes a task
     /// for itself and one for each of its calls.
     pub(crate) fn take_up_roots(self: &Rc<Self>) {
-        if self.to_take_up.borrow().is_empty() {
-            return;
-        }
-
-        let functions: Vec<FunctionName> = self.to_take_up.borrow().keys().cloned().collect();
+        let functions = self.admission.borrow().with_queued();
         for function in functions {
-            while let Some(seat) = self.seats.find(&function) {
-                let next =
-                    self.to_take_up.borrow_mut().get_mut(&function).and_then(VecDeque::pop_front);
-                let Some(id) = next else { break };
-                if !self.take_up(id, seat) {
-                    self.to_take_up.borrow_mut().entry(function).or_default().push_front(id);
-                    return;
+            let next_queued = || self.admission.borrow().next_queued(&function);
+            while let Some(next) = next_queued() {
+                let is_begun = match next {
+                    Next::Run(id) => self.take_up(id, self.seats.take(&function)),
+                    Next::Suspend(id) => roots::suspend_queued(self, id, &function),
+                };
+                if !is_begun {
+                    break;
                 }
-            }
-            if let Some(queue) = self.to_take_up.borrow_mut().get_mut(&function) {
-                self.surplus.suspend(self, &function, queue);
+                self.admission.borrow_mut().unqueue(&function, next);
             }
         }
-        self.to_take_up.borrow_mut().retain(|_, waiting| !waiting.is_empty());
     }
 
     /// Starts a task for a queued root, if it still needs one. Returns false if there is no room for it.
@@ -348,25 +335,8 @@ impl Calls {
         // The last places in the log are for roots that have begun, here or on another engine, so that these
         // can end.
         let has_begun = || self.base.log.tag_len(tag::step(id)) > 0;
-        if self.base.fullness() == Fullness::Full && !has_begun() {
-            let places = self.base.log.places();
-            return Err(format!(
-                "the log is full: {} of {} places are taken; new invocations are refused",
-                places.taken, places.max
-            ));
-        }
-
-        let resting = self.beds.of(function);
-        if resting >= OWN_BEDS && !self.beds.has_room_for(function) {
-            let what = "resume or cancel them: `halfmoon invocations` lists them";
-            return Err(format!(
-                "{resting} invocations of {function} are parked here, or wait to be tried again; {what}"
-            ));
-        }
-
-        self.seats.find(function).ok_or_else(|| {
-            let (all, own) = (self.seats.taken(), self.seats.of(function));
-            format!("{all} invocations are under way here, {own} of them of {function}")
-        })
+        let is_full = self.base.fullness() == Fullness::Full && !has_begun();
+        self.admission.borrow().admit(function, is_full.then(|| self.base.log.places()))?;
+        Ok(self.seats.take(function))
     }
 }

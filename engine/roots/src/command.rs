@@ -5,6 +5,7 @@ mod queue;
 use std::rc::Rc;
 
 use halfmoon_api::functions::{Functions, Schedules, Versions};
+use halfmoon_api::queues::{Queues, QueuesQuery};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
@@ -21,7 +22,7 @@ pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
     Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait,
 };
-use crate::calls::{Calls, listing, requests, roots, schedules, sleepers, webhooks};
+use crate::calls::{Calls, listing, queues, requests, roots, schedules, sleepers, webhooks};
 use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
@@ -87,6 +88,8 @@ pub enum Command {
     ListFunctions(oneshot::Sender<Functions>),
     /// List the schedules. The error says why that is not possible now.
     ListSchedules(oneshot::Sender<Result<Schedules, String>>),
+    /// List the queues. The error says why that is not possible now.
+    ListQueues(QueuesQuery, oneshot::Sender<Result<Queues, String>>),
     /// List the declared tables.
     ListTables(oneshot::Sender<Tables>),
     /// Describe the engine: log, roots, workers, lanes.
@@ -187,6 +190,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::ListSchedules(reply) => {
             answer_later(engine, reply, async move { schedules::list(&base).await });
+        }
+        Command::ListQueues(query, reply) => {
+            answer_later(engine, reply, async move { queues::list(&calls, &query).await });
         }
         Command::ListTables(reply) => {
             reply.send(status::tables(&base)).ok();

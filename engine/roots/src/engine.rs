@@ -224,7 +224,8 @@ impl Engine {
                     } else if pos.tag() == loads {
                         self.base.meter.apply(record, self.base.now_ns());
                     } else if pos.tag() == waits {
-                        self.calls.sleepers.apply(&self.base, record);
+                        let admission = &mut self.calls.admission.borrow_mut();
+                        self.calls.sleepers.apply(&self.base, admission, record);
                     }
                 }
             }

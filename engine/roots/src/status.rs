@@ -199,10 +199,11 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     if parked > 0 {
         problems.push(format!("engine {me} has parked calls ({parked})"));
     }
-    for function in calls.streaks.borrow().failing(calls.base.now_ns()) {
+    for function in calls.admission.borrow().streaks.failing(calls.base.now_ns()) {
         problems.push(format!("attempts of {function} keep failing"));
     }
     problems.extend(calls.overdue.problems());
+    problems.extend(calls.queues.problems());
     problems.extend(crate::base::stores::problems(&calls.base));
     if stalled > 0 {
         problems.push(format!(

@@ -27,8 +27,11 @@ pub fn check(at_once: u32, rate: Option<(u32, u64)>, by: Option<&str>) -> Result
     }
 
     let Some(by) = by.filter(|by| !by.is_empty()) else { return Ok(()) };
+    if by.len() > POINTER_MAX_BYTES {
+        return Err(format!("the pointer to the key has more than {POINTER_MAX_BYTES} bytes"));
+    }
     let has_bad_escape = by.split('~').skip(1).any(|rest| !rest.starts_with(['0', '1']));
-    if !by.starts_with('/') || has_bad_escape || by.len() > POINTER_MAX_BYTES {
+    if !by.starts_with('/') || has_bad_escape {
         return Err(format!("{by:?} is not a JSON pointer, such as \"/account\" or \"/user/id\""));
     }
     Ok(())
@@ -61,7 +64,8 @@ pub fn key_of(by: Option<&str>, input: &[u8]) -> Result<Vec<u8>, String> {
         return Err(format!("the input has {len} bytes; with a key, at most {INPUT_MAX_BYTES}"));
     }
 
-    let json = serde_json::from_slice::<Value>(input);
+    let json =
+        serde_json::from_slice::<Value>(input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input));
     let key = match json.as_ref().map(|json| json.pointer(by)) {
         Ok(Some(Value::String(text))) => text.clone().into_bytes(),
         Ok(Some(Value::Number(number))) if !number.is_f64() => number.to_string().into_bytes(),
@@ -71,7 +75,10 @@ pub fn key_of(by: Option<&str>, input: &[u8]) -> Result<Vec<u8>, String> {
         Err(error) => return Err(format!("the input has no key at {by}: it is not JSON: {error}")),
     };
     if key.len() > KEY_MAX_BYTES {
-        return Err(format!("the key has {} bytes; at most {KEY_MAX_BYTES} are allowed", key.len()));
+        return Err(format!(
+            "the key has {} bytes; at most {KEY_MAX_BYTES} are allowed",
+            key.len()
+        ));
     }
     Ok(key)
 }
@@ -128,6 +135,7 @@ mod tests {
             (Some("/a~1b"), r#" { "a/b" : 18446744073709551615 } "#, "18446744073709551615"),
             (Some(""), "\"7\"", "7"),
             (Some(""), "7\n", "7"),
+            (Some("/a"), "\u{feff}{\"a\":7}", "7"),
             (Some(""), "no JSON", "no JSON"),
             (Some(""), "[1]", "[1]"),
         ] {

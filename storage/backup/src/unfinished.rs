@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Base, BaseValue};
 use halfmoon_wire::payload::{self, Entry, Intent};
-use halfmoon_wire::wait::{self, Due, State};
+use halfmoon_wire::wait::{self, Due};
 use halfmoon_wire::{InstanceId, RecordKind, RecordRef, Records, SeqNum, tag};
 
 use crate::check::Content;
@@ -72,7 +72,9 @@ impl Counter {
         };
         if has_tag(tag::intent()) {
             match payload::intent(record.payload()) {
-                Ok(Intent::Inits(roots)) => self.running.extend(roots.into_iter().flatten()),
+                Ok(Intent::Inits(roots)) => {
+                    self.running.extend(roots.iter().flatten().map(|it| it.root))
+                }
                 Ok(Intent::Checkpoint { root, .. }) => self.running.extend([root]),
                 Ok(Intent::Finish(root) | Intent::Suspend(root)) => {
                     self.running.remove(&root);
@@ -111,5 +113,5 @@ impl Counter {
 
 /// Whether this key of the wait table stands for a root that engines wake by themselves.
 fn is_to_be_woken(key: &[u8]) -> bool {
-    Due::parse(key).is_some_and(|due| due.queue.state < State::Parked)
+    Due::parse(key).is_some_and(|due| due.queue.state.goes_on())
 }

@@ -147,6 +147,7 @@ mod tests {
             launch: Default::default(),
             provenance: Default::default(),
             lineage: Default::default(),
+            queuing: None,
         };
         let result = Stored::Inline(Vec::new());
         let end = End {

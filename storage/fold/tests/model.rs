@@ -277,6 +277,7 @@ fn init(root: u128, input: Stored) -> Init {
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Default::default(),
+        queuing: None,
     }
 }
 

@@ -408,6 +408,26 @@ rules! {
     SentIsWithdrawn,
     /// A put that was never sent stays among the unfinished ones, and is sent when its root is suspended.
     UnsentPutKept,
+    /// A caller is told of a cancel before its callee has ended.
+    CallerToldFirst,
+    /// Any engine may wake a root that has just moved, and send its side effects again.
+    MovedRootIsDue,
+    /// An instance counts as pinned wherever it stands.
+    AnyStepPins,
+    /// A root moves although the log has a step beyond its journal.
+    MovesBehindLog,
+    /// A token that may call functions may cancel calls, too.
+    InvokeAllowsCancel,
+    /// A function gets no requests if others have taken all beds.
+    NoOwnBeds,
+    /// A root that waits for a seat takes one, whatever the share of its function is.
+    QueuedTakesAnySeat,
+    /// A repeated attempt does not count towards the rate of its queue.
+    RetryIgnoresRate,
+    /// A child may enter the line of an ancestor above its parent.
+    AncestorsForgotten,
+    /// A request to cancel from before a root began cuts its side effects short.
+    OldCancelCutsEffect,
 }
 
 #[cfg(feature = "mutants")]

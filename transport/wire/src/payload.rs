@@ -4,6 +4,7 @@
 //! tag, so a reader that finds a record through a tag also compares the names.
 
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
+use crate::wait::line::{Queuing, Ticket};
 use crate::{
     DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
     tag,
@@ -28,18 +29,29 @@ pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
 pub const DELETION: &[u8; 32] =
     b"\xffhalfmoon deleted\x00\x9c\x41\xe7\x0b\xd2\x68\x35\xfa\x8e\x17\xb3\x5d\xc4\xff";
 
+/// A root that has an Init in some record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Begun {
+    /// The root.
+    pub root: InstanceId,
+    /// Its place in a line, if it has one.
+    pub ticket: Option<Ticket>,
+}
+
 /// What a record with the tag *intent* says about roots.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Intent {
     /// The record has the Inits of these roots. There can be two: the first step of a root has its Init, and
     /// may also start a detached root.
-    Inits([Option<InstanceId>; 2]),
+    Inits([Option<Begun>; 2]),
     /// The record is a checkpoint. It may wake the root.
     Checkpoint {
         /// The root that goes on from here.
         root: InstanceId,
         /// The position at which the root began.
         began: SeqNum,
+        /// The root's place in a line, if it has one.
+        ticket: Option<Ticket>,
     },
     /// The record is the Finish of this root.
     Finish(InstanceId),
@@ -58,16 +70,20 @@ pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
         return Ok(Intent::Suspend(instance));
     }
     if let Body::Checkpoint { began, .. } = body {
-        return Ok(Intent::Checkpoint { root: instance, began });
+        return Ok(Intent::Checkpoint {
+            root: instance,
+            began,
+            ticket: own.and_then(|it| it.ticket),
+        });
     }
-    Ok(Intent::Inits([own, body.detached().map(|init| init.root)]))
+    Ok(Intent::Inits([own, body.detached().map(Init::begun)]))
 }
 
 /// The instance of a record, the root of its Init, and its body without names and values.
-fn skim(payload: &[u8]) -> Result<(InstanceId, Option<InstanceId>, Body), DecodeError> {
+fn skim(payload: &[u8]) -> Result<(InstanceId, Option<Begun>, Body), DecodeError> {
     let mut reader = Reader::skimming(payload, WHAT);
     let (instance, _run) = (reader.instance()?, reader.run()?);
-    let root = reader.option(|reader| Init::decode(reader).map(|init| init.root))?;
+    let root = reader.option(|reader| Init::decode(reader).map(|init| init.begun()))?;
     let body = Body::decode(&mut reader)?;
     reader.finish().map(|()| (instance, root, body))
 }
@@ -87,7 +103,7 @@ const DELAYED: u8 = 16;
 const CHILD: u8 = 32;
 /// A flag of an Init: after the seed and the launch comes the root's provenance.
 const PROVENANCE: u8 = 64;
-/// A flag of an Init: it ends with the root's lineage.
+/// A flag of an Init: it ends with the root's lineage, and with what it says about queues.
 const LINEAGE: u8 = 128;
 
 /// The kind of a record, for counts of appends.
@@ -310,6 +326,8 @@ pub struct Init {
     pub provenance: Provenance,
     /// What the root has taken over.
     pub lineage: Lineage,
+    /// The lines of the root and of its ancestors, if there are any.
+    pub queuing: Option<Box<Queuing>>,
 }
 
 /// The payload of one record.
@@ -475,7 +493,7 @@ pub struct Woken {
     /// The root sees functions and tables as they were declared at this position.
     pub declared_at: SeqNum,
     /// If the checkpoint is the *Wake* that ends a suspension, it deletes the root's objects in the
-    /// [wait table](crate::wait). Later checkpoints write nothing.
+    /// [wait table](crate::wait), and may write the pace of its line. Later checkpoints write nothing.
     pub writes: Vec<(Object, Option<Stored>)>,
 }
 
@@ -501,6 +519,16 @@ impl Object {
 }
 
 impl Init {
+    /// The root's place in a line, if it has one.
+    #[must_use]
+    pub fn ticket(&self) -> Option<Ticket> {
+        self.queuing.as_ref()?.ticket
+    }
+
+    fn begun(&self) -> Begun {
+        Begun { root: self.root, ticket: self.ticket() }
+    }
+
     pub(crate) fn encode(&self, out: &mut Writer<'_>) {
         out.u128(self.root.0).option(self.cursor, |out, cursor| {
             out.seq(cursor);
@@ -525,7 +553,7 @@ impl Init {
         if !key.is_empty() || !caller.is_empty() || *at_ns != 0 {
             flags |= PROVENANCE;
         }
-        if self.lineage != Lineage::default() {
+        if self.lineage != Lineage::default() || self.queuing.is_some() {
             flags |= LINEAGE;
         }
         flags |= match self.launch {
@@ -550,6 +578,7 @@ impl Init {
         }
         if flags & LINEAGE != 0 {
             self.lineage.encode(out);
+            out.option(self.queuing.as_ref(), |out, queuing| queuing.encode(out));
         }
     }
 
@@ -574,6 +603,7 @@ impl Init {
             launch: Launch::Plain,
             provenance: Provenance::default(),
             lineage: Lineage::default(),
+            queuing: None,
         };
 
         let flags = reader.u8()?;
@@ -603,7 +633,8 @@ impl Init {
         }
         if flags & LINEAGE != 0 {
             init.lineage = Lineage::decode(reader)?;
-            if init.lineage == Lineage::default() {
+            init.queuing = reader.option(Queuing::decode)?.map(Box::new);
+            if init.lineage == Lineage::default() && init.queuing.is_none() {
                 return Err(reader.invalid_value(u64::from(flags)));
             }
         }

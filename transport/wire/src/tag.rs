@@ -24,6 +24,7 @@ enum Kind {
     Waits = 12,
     Inbox = 13,
     Rivals = 14,
+    Line = 15,
 }
 
 fn hash(kind: Kind, name: &[u8]) -> Tag {
@@ -94,6 +95,11 @@ pub fn inbox(root: InstanceId) -> Tag {
 #[must_use]
 pub fn rivals(run: RunId) -> Tag {
     hash(Kind::Rivals, &run.0.to_le_bytes())
+}
+
+/// The tag of the records by which roots enter the [line](crate::wait::line) with this name.
+pub(crate) fn line(name: &[u8]) -> Tag {
+    hash(Kind::Line, name)
 }
 
 /// The tag of all records that write to the [wait table](crate::wait).

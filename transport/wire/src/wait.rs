@@ -7,18 +7,23 @@
 //! d | state | function | time | root | engine when to wake the root, and which engine has suspended it
 //! f | root                                    the image of a root that has failed unnoticed
 //! j | root | number                           a piece of the root's journals, if those are long
+//! l | time | batch | line                     a waiter of the line may get its turn
 //! m | object                                  a mark: roots that watch the object may have missed a write
 //! n | position | root                         the root may run what was deployed at this position
+//! p | line                                    the time of the line's last start, under a rate
+//! q | line                                    a member of the line may be suspended
 //! r | function | time | root                  the root has missed a write, and waits for room to be woken
 //! s | name of a function                      the next run of the function's schedule
+//! t | line | is waiter | number | root        the root is a member of the line
 //! w | object | root                           the root watches the object
 //! ```
 //!
-//! Functions and objects are hashes of their names. Integers are big-endian, so the keys sort by them. Only
-//! images, pieces, children and schedules have values.
+//! Functions, objects and lines are hashes of their names. Integers are big-endian, so the keys sort by them.
+//! Only images, pieces, children, schedules and paces have values.
 
 pub mod child;
 mod image;
+pub mod line;
 mod request;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
@@ -51,6 +56,14 @@ pub const WATCH: u8 = b'w';
 pub const IMAGE: u8 = b'a';
 /// The first byte of the key of a root that is listed as failed.
 pub const FAILURE: u8 = b'f';
+/// The first byte of the key of each line.
+pub const LINE: u8 = b'q';
+/// The first byte of each mark of a line.
+pub const LINE_MARK: u8 = b'l';
+/// The first byte of the key of each line's pace.
+pub const PACE: u8 = b'p';
+/// The first byte of the key of each suspended member of a line.
+pub const STANDING: u8 = b't';
 
 /// Why a root is suspended, in one word.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -64,6 +77,8 @@ pub enum State {
     Parked = 2,
     /// The root has ended with an error, and nobody waited for it. It is listed until a person deals with it.
     Failed = 3,
+    /// The root waits for its turn in a [line]. Its time says since when, and does not wake it.
+    InLine = 4,
 }
 
 /// The roots of one function in one state. Their keys lie together, in the order of their times.
@@ -102,7 +117,14 @@ pub struct Ready {
 
 impl State {
     /// All states, in the order of their keys.
-    pub const ALL: [Self; 4] = [Self::Waiting, Self::Retrying, Self::Parked, Self::Failed];
+    pub const ALL: [Self; 5] =
+        [Self::Waiting, Self::Retrying, Self::Parked, Self::Failed, Self::InLine];
+
+    /// Whether engines wake a root in this state by themselves.
+    #[must_use]
+    pub const fn goes_on(self) -> bool {
+        !matches!(self, Self::Parked | Self::Failed)
+    }
 }
 
 impl Queue {

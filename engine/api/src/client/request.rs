@@ -24,6 +24,7 @@ use crate::invocations::{
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
+use crate::queues::{Queues, QueuesQuery};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{AdoptQuery, Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
@@ -351,6 +352,13 @@ impl Request<Schedules> {
     /// Lists the schedules.
     pub fn schedules() -> Self {
         Self::new(Method::GET, path::SCHEDULES.to_owned(), json)
+    }
+}
+
+impl Request<Queues> {
+    /// Lists the queues, or the keys of one.
+    pub fn queues(query: &QueuesQuery) -> Self {
+        Self::new(Method::GET, with_query(path::QUEUES, query), json).needs_lane_version(OF_0_4)
     }
 }
 

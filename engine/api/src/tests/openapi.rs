@@ -23,6 +23,7 @@ use crate::invocations::{
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
 use crate::objects::{AfterQuery, Batch, Dropped, GetQuery, Page, ScanQuery, Size, Written};
+use crate::queues::{Queues, QueuesQuery};
 use crate::secrets::{SecretChanged, Secrets, SecretsQuery};
 use crate::status::{Health, Status};
 use crate::tables::{AdoptQuery, Adopted, ResolveQuery, Resolved, SetTableQuery, TableSet, Tables};
@@ -491,6 +492,11 @@ fn add_deployments(document: &mut Document) {
     document
         .request(("get", path::SCHEDULES), "schedules", "deploy", "List the schedules")
         .answer::<Schedules>(200, "The schedules.")
+        .add();
+    document
+        .request(("get", path::QUEUES), "queues", "deploy", "List the queues")
+        .query::<QueuesQuery>()
+        .answer::<Queues>(200, "The queues. If the query names one that is unknown, there is none.")
         .add();
     document
         .request(("get", path::TABLES), "tables", "deploy", "List the declared tables")

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use halfmoon_api::functions::{Function, Functions, KeptVersion, Schedule, Schedules, Versions};
+use halfmoon_api::queues::{Queue, Queues};
 use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
 use halfmoon_roots::command::Listing;
@@ -166,6 +167,9 @@ fn answer_for_shop(command: Command) {
     } else if let Command::ListSchedules(reply) = command {
         let schedule = Schedule { function: "shop.f".to_owned(), ..Schedule::default() };
         reply.send(Ok(Schedules { schedules: vec![schedule] })).unwrap();
+    } else if let Command::ListQueues(_, reply) = command {
+        let queue = Queue { name: "shop.q".to_owned(), ..Queue::default() };
+        reply.send(Ok(Queues { queues: vec![queue] })).unwrap();
     } else if let Command::ListVersions(reply) = command {
         let kept = KeptVersion { namespace: "shop".to_owned(), ..KeptVersion::default() };
         reply.send(Versions { versions: vec![kept] }).unwrap();

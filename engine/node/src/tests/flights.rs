@@ -5,8 +5,9 @@ use std::time::Duration;
 use halfmoon::{App, Function, Limits, Protocol, Table};
 use halfmoon_roots::command::{Ended, RootStatus};
 use halfmoon_wire::broken::Broken;
-use halfmoon_wire::payload::Body;
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::payload::{Body, Entry};
+use halfmoon_wire::wait::Due;
+use halfmoon_wire::{InstanceId, SeqNum, tag};
 
 use super::providers::{Provider, calling_pay, tries};
 use super::suspended::app_with;
@@ -79,7 +80,37 @@ fn a_root_moves_while_the_side_effect_of_its_callee_runs() {
     engine.press(id);
     provider.gate.open();
     assert_eq!((engine.end_of(id), provider.requests()), (Ended::Returned("++".into()), 1));
-    assert!(engine.count_wakes() > 0);
+
+    // No other engine may wake the root while its side effect runs here.
+    let entries = engine.entries();
+    let due = entries.iter().flat_map(Entry::writes).find_map(|(it, _)| Due::parse(&it.key));
+    let now_ns = engine.world.log.borrow().clock_ns;
+    assert!(due.unwrap().at_ns > now_ns, "{due:?} at {now_ns}");
+}
+
+#[test]
+fn a_root_does_not_move_past_a_result_that_another_attempt_has_recorded() {
+    let provider = Provider::slow();
+    let sending = provider.clone();
+    let function = Function::new("f", move |ctx, _| {
+        ctx.side_effect(|| b"the first".to_vec())?;
+        let open = ctx.begin_call("mark", "open")?;
+        let receipt = ctx.try_side_effect(|| sending.send())?.to_vec();
+        ctx.join(open).map(|_| receipt)
+    });
+    let mut engine = TestEngine::with_waits(app_with(function));
+    let id = engine.start();
+    engine.until_at_gate(&provider.gate, 1);
+    engine.rounds(100);
+
+    let is_result = |entry: &Entry| matches!(entry.body, Body::SideEffect { .. });
+    let first = engine.entries().into_iter().find(is_result).unwrap();
+    let steps = engine.inner.log().tag_len(tag::step(id));
+    engine.append_at(tag::step(id), steps, &Entry { init: None, ..first });
+    engine.fill_log_to(60);
+    engine.go_on_for(Duration::from_secs(5));
+    provider.gate.open();
+    assert_eq!(engine.end_of(id), Ended::Returned("the first".into()));
 }
 
 #[test]
@@ -188,6 +219,15 @@ fn each_planted_bug_is_found() {
         (
             Broken::OnePinIsEnough,
             an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further,
+        ),
+        (
+            Broken::AnyStepPins,
+            an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further,
+        ),
+        (Broken::MovedRootIsDue, a_root_moves_while_the_side_effect_of_its_callee_runs),
+        (
+            Broken::MovesBehindLog,
+            a_root_does_not_move_past_a_result_that_another_attempt_has_recorded,
         ),
         (Broken::FlightTakesPlace, a_root_moves_while_the_side_effect_of_its_callee_runs),
         (Broken::MovedWithoutFlight, a_callee_that_computes_is_not_ended_while_the_log_has_room),

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use halfmoon::testing::{self, FakeEngine, FakeError};
-use halfmoon::{App, Ctx, Error, Function, Limits, Refusal, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Refusal, Result, Table};
 use halfmoon_channel::ErrorKind;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
@@ -273,6 +273,29 @@ const LIMITS: &[Program] = &[
     ),
 ];
 
+const QUEUE: Queue = Queue::new("q");
+
+const QUEUES: &[Program] = &[
+    ("queued", |it| it.queue(QUEUE), |_| Ok(()), PASSES),
+    ("queued_child", WAITS, |ctx| call(ctx, "queued"), PASSES),
+    ("queued_spawn", |it| it.queue(QUEUE), |ctx| spawn(ctx, "queued"), PASSES),
+    ("queued_callee", PLAIN, |ctx| call(ctx, "queued"), "NotAllowed: queued is in a queue, so"),
+    ("queued_in_transaction", WAITS, |ctx| inside(ctx, "queued"), IN_TRANSACTION),
+    ("queued_without_key", PLAIN, |ctx| spawn(ctx, "keyed"), "NotAllowed: keyed is in the queue"),
+    (
+        "queued_with_limits",
+        WAITS,
+        |ctx| call(ctx.limit_next(TWO_TRIES), "queued"),
+        "NotAllowed: a call of a function that waits",
+    ),
+    (
+        "queued_below_itself",
+        |it| it.waits().queue(QUEUE),
+        |ctx| call(ctx, "queued_child"),
+        "NotAllowed: queued would wait for queued_below_itself",
+    ),
+];
+
 const TWO_TRIES: Limits = Limits::new().max_attempts(2);
 
 /// Makes a side effect that fails in the first two attempts.
@@ -285,7 +308,7 @@ fn fail_twice(ctx: &mut Ctx) -> Result<()> {
 }
 
 fn programs() -> impl Iterator<Item = Program> {
-    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS]
+    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS, QUEUES]
         .into_iter()
         .flatten()
         .copied()
@@ -466,6 +489,9 @@ fn app() -> App {
         .table(Table::new("accounts").transactional())
         .table(Table::new("promises").watched())
         .function("nest", |ctx, below| end_in_words(nest(ctx, below.len())))
+        .function_with(
+            Function::new("keyed", |_, _| Ok(Vec::new())).queue(Queue::new("k").by("/k")),
+        )
         .function("read_one", |ctx, _| ctx.read("accounts", "one").map(|_| Vec::new()));
     programs().fold(app, |app, (name, declare, body, _)| {
         // Virtual time passes while a function computes.

@@ -213,6 +213,27 @@ fn a_cancel_stops_a_side_effect_with_a_time_limit_of_its_own() {
 }
 
 #[test]
+fn a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect() {
+    let provider = Provider::slow();
+    let sending = provider.clone();
+    let function = Function::new("f", move |ctx, input| {
+        if input == b"in" {
+            assert!(matches!(ctx.sleep(HOUR), Err(Error::Cancelled)));
+            return Err(Error::next_round("second"));
+        }
+        sending.charge(ctx.limit_next(tries(1).timeout(HOUR)))
+    });
+    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let id = engine.start();
+    engine.cancel(id);
+    engine.until_at_gate(&provider.gate, 1);
+
+    engine.go_on_for(Duration::from_secs(10));
+    provider.gate.open();
+    assert_eq!(engine.end_of(id), Ended::Returned("receipt".into()));
+}
+
+#[test]
 fn a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work() {
     let failures: [fn() -> Error; 2] =
         [|| Error::retry("no luck"), || resume_unwind(Box::new("a bug"))];
@@ -290,6 +311,14 @@ fn each_planted_bug_is_found() {
         (
             Broken::CancelSendsAgain,
             a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again,
+        ),
+        (
+            Broken::OldCancelCutsEffect,
+            a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect,
+        ),
+        (
+            Broken::CallerToldFirst,
+            a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work,
         ),
         (Broken::UndoNotShielded, a_cancel_does_not_reach_an_undo_call),
         (

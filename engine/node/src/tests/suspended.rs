@@ -311,8 +311,9 @@ fn a_failed_root_with_a_rival_is_not_suspended() {
     let gate = Gate::default();
     let (mut engine, id) = failing_after(&gate);
     let run = engine.entries().iter().find(|entry| entry.instance == id).unwrap().run;
-    engine.append_first(
+    engine.append_at(
         tag::rivals(run),
+        0,
         &Entry { instance: id, run, init: None, body: Body::Rival },
     );
 

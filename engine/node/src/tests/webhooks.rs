@@ -126,6 +126,7 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Lineage::default(),
+        queuing: None,
     };
     let run = halfmoon_protocol::ids::run_of(&init);
     let entry = Entry { instance: root, run, init: Some(init), body: Body::Init };

@@ -31,6 +31,7 @@ fn init() -> Init {
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Default::default(),
+        queuing: None,
     }
 }
 

@@ -98,39 +98,47 @@ pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
 /// Explores a program until all its states are judged, or `limit` of them.
 pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
     let mut explorer = Explorer::new(scenario);
+    let judge = |stage: &Stage, is_final| explorer.check(stage, is_final);
+    let report = search(|| make_stage(scenario), judge, scenario.interruptions_max, limit);
+    Report { outcomes: explorer.judged.len(), ..report }
+}
+
+/// Explores the stage that `make_stage` makes. `judge` gets each state, and whether it is final.
+pub(crate) fn search(
+    make_stage: impl Fn() -> Stage,
+    mut judge: impl FnMut(&Stage, bool) -> Result<(), String>,
+    interruptions_max: Option<u8>,
+    limit: usize,
+) -> Report {
+    let bound = Bound { interruptions_max };
     let mut seen = HashSet::new();
     let mut path: Vec<Fork> = Vec::new();
-    let report = |explorer: Explorer<'_>, states, complete, violation| Report {
-        states,
-        outcomes: explorer.judged.len(),
-        complete,
-        violation,
-    };
+    let report = |states, complete, violation| Report { states, outcomes: 0, complete, violation };
 
     let mut states = 0;
     loop {
-        let stage = make_stage(scenario);
+        let stage = make_stage();
         for fork in &path {
             stage.make_move(fork.taken.chosen);
         }
 
         // Go on from here as long as the state is new.
         let mut last = path.last().map(|fork| fork.taken);
-        while seen.insert(scenario.state_hash(stage.fingerprint(), last)) {
+        while seen.insert(bound.state_hash(stage.fingerprint(), last)) {
             states += 1;
             let moves = stage.moves();
-            if let Err(what) = explorer.check(&stage, moves.is_empty()) {
-                let trace = retrace(scenario, &path);
-                return report(explorer, states, false, Some((what, trace)));
+            if let Err(what) = judge(&stage, moves.is_empty()) {
+                let trace = retrace(&make_stage(), &path);
+                return report(states, false, Some((what, trace)));
             }
             if states >= limit {
-                return report(explorer, states, false, None);
+                return report(states, false, None);
             }
 
-            let mut untried = scenario.next_moves(moves, last);
+            let mut untried = bound.next_moves(moves, last);
             untried.retain(|next| {
                 let after = stage.fingerprint_after(next.chosen);
-                seen.insert(scenario.state_hash(after, Some(*next)))
+                seen.insert(bound.state_hash(after, Some(*next)))
             });
             let Some(taken) = untried.pop() else { break };
             path.push(Fork { taken, others: untried });
@@ -142,7 +150,7 @@ pub(crate) fn explore(scenario: &Rc<Scenario>, limit: usize) -> Report {
         // Backtrack to the last fork with an untried move.
         loop {
             let Some(Fork { mut others, .. }) = path.pop() else {
-                return report(explorer, states, true, None);
+                return report(states, true, None);
             };
             if let Some(taken) = others.pop() {
                 path.push(Fork { taken, others });
@@ -170,7 +178,12 @@ struct PathMove {
     interruptions: u8,
 }
 
-impl Scenario {
+/// The bound on the preemptions of a path.
+struct Bound {
+    interruptions_max: Option<u8>,
+}
+
+impl Bound {
     /// The moves that may come next on a path.
     fn next_moves(&self, moves: Vec<Move>, last: Option<PathMove>) -> Vec<PathMove> {
         let strand = last.and_then(|last| last.strand);
@@ -197,8 +210,7 @@ impl Scenario {
 }
 
 /// Describes the moves of a path.
-fn retrace(scenario: &Rc<Scenario>, path: &[Fork]) -> Vec<String> {
-    let stage = make_stage(scenario);
+fn retrace(stage: &Stage, path: &[Fork]) -> Vec<String> {
     let mut words = Vec::new();
     for fork in path {
         words.push(stage.describe(fork.taken.chosen));

@@ -49,11 +49,11 @@ impl Garbage {
         }
         match intent(&append.payload) {
             Ok(Intent::Inits(roots)) => {
-                for root in roots.into_iter().flatten() {
-                    self.intents.note_init(root, ENGINE, append.horizon, seq);
+                for begun in roots.into_iter().flatten() {
+                    self.intents.note_init(begun.root, ENGINE, append.horizon, seq);
                 }
             }
-            Ok(Intent::Checkpoint { root, began }) => {
+            Ok(Intent::Checkpoint { root, began, .. }) => {
                 let now = Unfinished::new(ENGINE, append.horizon, began, seq);
                 self.intents.note_checkpoint(root, now);
             }

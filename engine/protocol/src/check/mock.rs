@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 use halfmoon_wire::{InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
 use super::stage::{Answer, Never, Post, Request, Stage, When};
-use super::world::{TestValue, hash_of};
+use super::world::{TestValue, World, hash_of};
 use crate::ops::{Append, AppendOutcome, Base, Cell, StreamRecord};
 use crate::reservations::Reservation;
 use crate::{HOLD_MAX_NS, Object, Ops};
@@ -151,6 +151,16 @@ impl Mock {
             unreachable!("the answer has the kind of the request")
         };
         tail
+    }
+
+    /// Waits until something holds for a root, applies the log to its end, and returns that position.
+    pub(crate) async fn until(
+        &self,
+        holds: fn(&World, InstanceId) -> bool,
+        root: InstanceId,
+    ) -> SeqNum {
+        self.ask(Request::Until(holds, root)).await;
+        self.applied_position()
     }
 
     /// How many checkpoints the log has had.

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use super::explore::explore;
-use super::scenarios;
+use super::explore::{Report, explore};
 use super::takeover::{self, Mistake};
+use super::{queue, scenarios};
 use crate::broken::{self, Broken};
 use crate::reservations;
 
@@ -113,6 +113,27 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::ConvertedBelowEmptied, "emptying: to read and back, deletions kept"),
 ];
 
+/// The rules of queues, each with the name of the case that must notice if it is broken.
+const QUEUES: &[(Broken, &str)] = &[
+    (Broken::EntryUnchecked, "two find the line free"),
+    (Broken::WaiterEntersWithoutTag, "a waiter, and one that only reads"),
+    (Broken::ReplyBeforeEntry, "a waiter, and one that only reads"),
+    (Broken::RunWithoutTurn, "rivals"),
+    (Broken::RunsWithoutTurn, "two find the line free"),
+    (Broken::WaitsWithoutMark, "two find the line free"),
+    (Broken::HolderSleepsUnseen, "a holder sleeps"),
+    (Broken::LeavesWithoutMark, "two find the line free"),
+    (Broken::CancelMarksNobody, "a waiter is cancelled"),
+    (Broken::LeavesUnchecked, "two find the line free"),
+    (Broken::AwakeHolderUncounted, "two find the line free"),
+    (Broken::TurnIgnoresRelease, "a release"),
+    (Broken::LineUnmarkedUnconditionally, "two find the line free"),
+    (Broken::LineDeletedEarly, "two find the line free"),
+    (Broken::PaceUnchecked, "a rate, and a retry"),
+    (Broken::TurnByEngineClock, "a rate, and a fast clock"),
+    (Broken::PaceDeletedEarly, "a rate, and a retry"),
+];
+
 /// Rules of reservations. Their model must notice when one is broken.
 const RESERVATIONS: &[Broken] = &[
     Broken::ReservationNotHandedOn,
@@ -125,11 +146,9 @@ const RESERVATIONS: &[Broken] = &[
 pub fn run(mut on_verdict: impl FnMut(&Verdict)) -> Vec<Verdict> {
     let scenarios = scenarios::all();
     let mut verdicts = Vec::new();
-    for (rule, by) in MUTANTS {
-        let scenario = scenarios.iter().find(|scenario| scenario.name == *by);
-        let scenario = Rc::new(scenario.expect("the list names a program").clone());
+    let mut try_program = |rule: &Broken, by: &str, explore: &dyn Fn() -> Report| {
         broken::set(Some(*rule));
-        let report = explore(&scenario, STATES_MAX);
+        let report = explore();
         broken::set(None);
 
         let caught = match report.violation {
@@ -137,11 +156,21 @@ pub fn run(mut on_verdict: impl FnMut(&Verdict)) -> Vec<Verdict> {
                 let what: String = what.chars().take(100).collect();
                 Ok(format!("“{by}” after {} states: {what}", report.states))
             }
-            None => Err((*by).to_owned()),
+            None => Err(by.to_owned()),
         };
         let verdict = Verdict { rule: format!("{rule:?}"), caught };
         on_verdict(&verdict);
         verdicts.push(verdict);
+    };
+    for (rule, by) in MUTANTS {
+        let scenario = scenarios.iter().find(|scenario| scenario.name == *by);
+        let scenario = Rc::new(scenario.expect("the list names a program").clone());
+        try_program(rule, by, &|| explore(&scenario, STATES_MAX));
+    }
+    for (rule, by) in QUEUES {
+        let case = queue::cases().into_iter().find(|case| case.name == *by);
+        let case = case.expect("the list names a case");
+        try_program(rule, by, &|| queue::explore(&case, STATES_MAX));
     }
 
     for rule in RESERVATIONS {

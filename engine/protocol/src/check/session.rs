@@ -172,6 +172,7 @@ impl RootSession<'_> {
             launch: Default::default(),
             provenance: Default::default(),
             lineage: Default::default(),
+            queuing: None,
         })
     }
 
@@ -482,6 +483,7 @@ impl Session<'_> {
             launch: Default::default(),
             provenance: Default::default(),
             lineage: Default::default(),
+            queuing: None,
         }
     }
 

@@ -53,6 +53,8 @@ pub(crate) enum Request {
     MayEmpty(SeqNum),
     /// A pause, after which the engine's index shows the log to its end.
     CatchUp,
+    /// A wait until something holds for a root. After it, the engine's index shows the log to its end.
+    Until(fn(&World, InstanceId) -> bool, InstanceId),
 }
 
 /// When an attempt of a root may start, and at which cursors.
@@ -450,6 +452,7 @@ impl StageState {
             },
             Request::Start(When::Detached) => usize::from(self.waiting_detached_root().is_some()),
             Request::First(tag) => usize::from(!self.world.stream(*tag).is_empty()),
+            Request::Until(holds, root) => usize::from(holds(&self.world, *root)),
             Request::Drained(since) => {
                 let first = self.world.garbage.first_begun();
                 usize::from(switching::is_drained(*since, self.world.safe(), first))
@@ -492,7 +495,7 @@ impl StageState {
                 When::AtTail | When::AtTailAfter(_) | When::Detached => self.world.tail(),
             }),
             Request::Append(append) => Answer::Outcome(self.world.judge(append)),
-            Request::CatchUp | Request::Drained(_) | Request::MayEmpty(_) => {
+            Request::CatchUp | Request::Drained(_) | Request::MayEmpty(_) | Request::Until(..) => {
                 Answer::Cursor(self.world.tail())
             }
             Request::First(tag) => Answer::First(
@@ -541,6 +544,7 @@ impl StageState {
             | Request::Pause
             | Request::Drained(_)
             | Request::MayEmpty(_)
+            | Request::Until(..)
             | Request::CatchUp => {}
         }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::explore::explore;
 use super::takeover;
-use super::{mutants, scenarios};
+use super::{mutants, queue, scenarios};
 
 /// An exploration spends much of its time on small allocations.
 #[global_allocator]
@@ -131,6 +131,18 @@ fn long_journals_and_rounds_hold_in_every_interleaving() {
 #[test]
 fn a_key_names_one_call_in_every_interleaving_of_spawns_and_requests() {
     all_hold("key:");
+}
+
+#[test]
+fn a_line_keeps_its_order_and_its_limits_and_leaves_nothing_behind() {
+    for case in queue::cases() {
+        let report = queue::explore(&case, STATES_MAX);
+        println!("{}: {} states", case.name, report.states);
+        if let Some((what, trace)) = report.violation {
+            panic!("{}: {what}\n    {}", case.name, trace.join("\n    "));
+        }
+        assert!(report.complete, "{} was not explored completely", case.name);
+    }
 }
 
 #[test]

@@ -16,6 +16,11 @@ use crate::Object;
 use crate::ops::{Append, AppendOutcome, Cell, StreamRecord, Value, Written};
 use crate::payload::{self, Entry, Kind, Stored};
 
+/// The tag of the records that let time pass, in a world with a clock.
+pub(super) const CLOCK: Tag = Tag(1);
+/// The time that each of those lets pass, in ns.
+pub(super) const TICK_NS: u64 = 1_000_000;
+
 /// A value of an object, an input or a result.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(crate) struct TestValue {
@@ -54,6 +59,8 @@ pub(crate) struct World {
     pub(crate) counts: Counts,
     pub(super) garbage: Garbage,
     pub(super) fingerprints: Fingerprints,
+    /// Whether the sequencer has a clock. Otherwise, every time has come.
+    pub(super) has_clock: bool,
 }
 
 /// The records of a tag that are not trimmed.
@@ -159,6 +166,11 @@ impl World {
         self.record_at(tag, stream.first + count.checked_sub(1)? as u64)
     }
 
+    /// The time of the sequencer's clock at a position, in ns.
+    pub(super) fn time_ns(&self, at: SeqNum) -> u64 {
+        TICK_NS * self.last(CLOCK, at).map_or(1, |tick| tick.place + 2)
+    }
+
     /// The answer that the sequencer would give to an append.
     pub(crate) fn judge(&self, append: &Append) -> AppendOutcome {
         if self.is_below_horizon(append) {
@@ -193,8 +205,10 @@ impl World {
                 let winner = self.last(tag, SeqNum::MAX).filter(|last| last.seq > after)?;
                 Some(AppendOutcome::Conflict { condition: index, winner: Some(winner) })
             }
-            // No program waits for a time that has yet to come.
-            Condition::NotBefore { .. } => None,
+            Condition::NotBefore { time_ns } => {
+                let is_early = self.has_clock && self.time_ns(SeqNum::MAX) < time_ns;
+                is_early.then_some(AppendOutcome::Conflict { condition: index, winner: None })
+            }
         }
     }
 
@@ -269,6 +283,7 @@ impl World {
             | Request::Pause
             | Request::Drained(_)
             | Request::MayEmpty(_)
+            | Request::Until(..)
             | Request::CatchUp => self.fingerprints,
         })
     }

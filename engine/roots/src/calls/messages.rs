@@ -106,6 +106,8 @@ pub enum Invoked {
     },
     /// The start cannot be delayed, because of the namespace's protocol, or because some node is too old.
     CannotDelay,
+    /// The function is in a queue, and the input has no key. The text says why.
+    WithoutKey(String),
     /// There is no such function. The field has the names of similar ones.
     Unknown(Vec<String>),
     /// The engine has no room. The text says why.

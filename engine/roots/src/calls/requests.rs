@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use crate::base::{Base, Look, NotDone, client_end};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
-use crate::calls::{Calls, sleepers};
+use crate::calls::{Calls, queues, sleepers};
 
 /// How long the sequencer may take to say where the log ends, in ns. After that, a question about a root is
 /// answered with "cannot tell now". This is less than the gateway waits.
@@ -57,7 +57,7 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
     let look = Look::new(&calls.base);
     if calls.base.intents.borrow().find(id).is_none() {
         match look.find(id).await {
-            Ok(Some(asleep)) => return sleepers::status(&calls.base, &asleep.image),
+            Ok(Some(asleep)) => return queues::status(calls, &asleep.image).await,
             Ok(None) => {}
             Err(stop) => return RootStatus::Unavailable(stop.to_string()),
         }

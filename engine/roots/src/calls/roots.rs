@@ -11,10 +11,10 @@ mod moves;
 mod rest;
 mod restart;
 mod root;
-mod streaks;
 mod surplus;
 mod suspension;
 mod task;
+mod turns;
 mod unsuccessful;
 
 use std::rc::Rc;
@@ -32,8 +32,7 @@ pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{Acceptance, KeyUse, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
-pub(crate) use streaks::Streaks;
-pub(crate) use surplus::Surplus;
+pub(crate) use surplus::suspend_queued;
 pub(crate) use suspension::relieve_log;
 pub(crate) use unsuccessful::Unsuccessful;
 

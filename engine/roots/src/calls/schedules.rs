@@ -20,7 +20,7 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
-use crate::calls::Calls;
+use crate::calls::{Calls, queues};
 use overdue::Cause;
 pub(crate) use overdue::Overdue;
 use past::Past;
@@ -151,6 +151,7 @@ fn run_at(
     let caused_at = planned_at.filter(|_| base.has_lineages() && !broken!(GuardNotInherited));
 
     let input = due.text().into_bytes();
+    let queuing = queues::place_anyhow(function, &input);
     let init = Init {
         root,
         cursor: None,
@@ -170,6 +171,7 @@ fn run_at(
             at_ns: (base.clock_ns)(),
         },
         lineage: Lineage { caused_at, ..Lineage::default() },
+        queuing,
     };
     Run { init, at_ns: due.at_ns }
 }

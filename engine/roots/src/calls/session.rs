@@ -80,6 +80,8 @@ pub(crate) enum AttemptLost {
     Blamed(String),
     /// The root [moves](super::roots) to the end of the log.
     Moves,
+    /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
+    TooEarly(u64),
     /// A [webhook](crate::calls::webhooks) has declined its request. The root ends like this, and leaves no
     /// trace.
     Declined(crate::base::Ended),
@@ -93,6 +95,7 @@ impl AttemptLost {
             Self::NoWorker(error) => error.to_string(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
+            Self::TooEarly(_) => "the call waits for the rate of its queue".to_owned(),
             Self::Outage(why)
             | Self::Blamed(why)
             | Self::Failed(why)

@@ -4,7 +4,6 @@
 //! An engine's memory does not grow with their number. It has the table's keys that the log still has
 //! (`keys`), one page of each queue (`pages`), and counts (`census`).
 
-mod budgets;
 mod callers;
 mod census;
 mod children;
@@ -17,6 +16,7 @@ mod show;
 mod wakers;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 
 use halfmoon_host::sync::Notify;
 use halfmoon_protocol::Attempt;
@@ -24,30 +24,29 @@ use halfmoon_protocol::suspend::Suspension;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::Entry;
-use halfmoon_wire::wait::{self, Failures};
+use halfmoon_wire::wait::{self, Failures, Queue, State};
 use halfmoon_wire::{InstanceId, RecordRef};
 
 use crate::base::Base;
 use crate::base::ops::EngineOps;
+use crate::calls::admission::{Admission, Budgets};
 use crate::tables::table_keys::TableKeys;
-use budgets::Budgets;
 pub(crate) use callers::{Callers, keep_caller};
 use census::Census;
 pub(crate) use children::{cancel_child, forget_children};
 pub(crate) use failures::{dismiss_failure, find_failure};
-pub(crate) use keys::can_be_listed;
+pub(crate) use keys::{can_be_listed, list as list_keys};
 use leftovers::Leftovers;
 use pages::{Pages, Topic};
 pub(crate) use requests::{cancel, resolve, resume, wake_moved};
 pub(crate) use show::{counts, list, status, total};
-pub(crate) use wakers::serve;
+pub(crate) use wakers::{serve, take_deployed_version};
 
 /// What an engine knows of the sleepers.
 #[derive(Default)]
 pub(crate) struct Sleepers {
     keys: TableKeys,
     pages: RefCell<Pages>,
-    budgets: RefCell<Budgets>,
     census: RefCell<Census>,
     pub(crate) callers: RefCell<Callers>,
     pub(crate) leftovers: RefCell<Leftovers>,
@@ -57,26 +56,35 @@ pub(crate) struct Sleepers {
 
 impl Sleepers {
     /// Applies a record that writes to the wait table.
-    pub(crate) fn apply(&self, base: &Base, record: RecordRef<'_>) {
+    pub(crate) fn apply(&self, base: &Base, admission: &mut Admission, record: RecordRef<'_>) {
         let Ok(entry) = Entry::decode(record.payload()) else { return };
         let is_own = record.origin().engine == base.me.engine;
 
         for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
-            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE))) {
+            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE | wait::LINE))) {
                 self.keys.note(key, exists, record.seq());
             }
             if !matches!(
                 key.first(),
-                Some(&(wait::CHILD | wait::DUE | wait::MARK | wait::READY | wait::WATCH))
+                Some(
+                    &(wait::CHILD
+                        | wait::DUE
+                        | wait::MARK
+                        | wait::READY
+                        | wait::WATCH
+                        | wait::LINE_MARK
+                        | wait::STANDING)
+                )
             ) {
                 continue;
             }
             self.keys.note(key, exists, record.seq());
             self.pages.borrow_mut().note(key, exists, is_own, record.time_ns());
             self.census.borrow_mut().note(base, key, exists);
+            admission.lines.note_write(key, exists);
             if exists && let Some(due) = wait::Due::parse(key) {
-                self.budgets.borrow_mut().note_end_of_run(due.root, Some(due.queue.state));
+                admission.budgets.note_end_of_run(due.root, Some(due.queue.state));
             }
         }
         self.changed.notify();
@@ -84,20 +92,31 @@ impl Sleepers {
 
     /// For how long the most overdue root should have been woken, by its time or by a write. Roots that are
     /// held back on purpose do not count.
-    fn late_ns(&self, now_ns: u64) -> u64 {
-        let (pages, budgets) = (self.pages.borrow(), self.budgets.borrow());
-        let is_held_back =
-            |topic| matches!(topic, Topic::Times(queue) if budgets.holds_back(queue));
+    fn late_ns(&self, budgets: &Budgets, now_ns: u64) -> u64 {
+        let pages = self.pages.borrow();
+        let is_held_back = |topic| matches!(topic, Topic::Times(queue) if budgets.holds_back(queue) || queue.state == State::InLine);
         let pages = pages.all.iter().filter(|(topic, _)| !is_held_back(**topic));
         let first_ns = pages.filter_map(|(_, page)| page.first_ns()).min();
         now_ns.saturating_sub(first_ns.unwrap_or(u64::MAX))
     }
 
+    /// Whether all sleepers are counted.
+    pub(crate) fn are_counted(&self) -> bool {
+        self.census.borrow().is_complete()
+    }
+
+    /// How many holders and how many waiters are suspended, by the hash of their queue.
+    pub(crate) fn members(&self) -> BTreeMap<u64, [u64; 2]> {
+        self.census.borrow().members.clone()
+    }
+
+    /// Since when the oldest waiter of a function has been in its line, by the sequencer's clock.
+    pub(crate) fn in_line_since_ns(&self, function: &str) -> Option<u64> {
+        self.pages.borrow().all.get(&Topic::Times(Queue::of(State::InLine, function)))?.first_ns()
+    }
+
     /// Notes that a root has ended, or was suspended. Its callers here may have to be told.
-    pub(crate) fn note_end_of_run(&self, root: InstanceId, has_finished: bool) {
-        if has_finished {
-            self.budgets.borrow_mut().note_end_of_run(root, None);
-        }
+    pub(crate) fn note_end_of_run(&self, root: InstanceId) {
         if self.callers.borrow_mut().note_end_of_run(root) {
             self.changed.notify();
         }

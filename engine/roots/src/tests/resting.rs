@@ -10,7 +10,7 @@ use halfmoon_host::value::Value;
 use tokio::sync::oneshot;
 
 use super::{echo, has_returned};
-use crate::calls::OWN_BEDS;
+use crate::calls::admission::OWN_BEDS;
 use crate::calls::seats::Seat;
 use crate::carry_out;
 use crate::command::{Command, Invoked};

@@ -384,9 +384,9 @@ pub(super) fn a_reader_gets_nothing_that_is_newer_than_its_cursor() {
 pub(super) fn the_floor_lets_running_calls_write() {
     let mut cluster = Cluster::new();
     let start = cluster.engine.trim_all();
-    cluster.tend(CELLS);
-    let rows = vec![Row { key: b"a".into(), rank: Rank::at(1, start.next()), value: None }];
-    cluster.as_first(CELLS, Action::Put { rows, as_of: start.next(), export: None });
+    cluster.until_floor(CELLS, start);
+    let rows = vec![Row { key: b"a".into(), rank: Rank::at(1, start), value: None }];
+    cluster.as_first(CELLS, Action::Put { rows, as_of: start, export: None });
 }
 
 #[test]

@@ -468,6 +468,7 @@ fn a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_fo
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Default::default(),
+        queuing: None,
     };
 
     let (status, value) = (Status::Returned, Stored::Inline(vec![2]));

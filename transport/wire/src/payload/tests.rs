@@ -3,16 +3,20 @@
 use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
-    Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Lineage, Mode, Object, Point,
+    Begun, Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Lineage, Mode, Object, Point,
     Provenance, Seed, Status, Stored, Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
 use crate::registry::{self, Deployment};
 use crate::transition::{Phase, Progress, Reached, Switch, Transition};
+use crate::wait::line::{Line, Queuing, Ticket};
 use crate::{
     Epoch, Evict, FunctionName, Incarnation, InstanceId, NewRecord, NodeId, Open, Origin,
     RecordKind, RecordRef, Records, RunId, SafePoint, SeqNum, Tag, TagPlace, ValueId,
 };
+
+const TICKET: Ticket =
+    Ticket { line: Line { queue: 17, key: 18 }, number: Some(SeqNum(19)), has_turn: true };
 
 fn object() -> Object {
     Object { table: "shop/hotels".to_owned(), key: vec![0, 1, 2] }
@@ -47,6 +51,10 @@ fn init(root: u128) -> Init {
             },
             _ => Lineage::default(),
         },
+        queuing: (root == 1).then(|| {
+            let above = vec![(Line::new(20, b"above"), FunctionName::recorded("shop/buy"))];
+            Box::new(Queuing { ticket: Some(TICKET), key: b"key".to_vec(), above })
+        }),
     }
 }
 
@@ -180,7 +188,8 @@ fn a_flipped_byte_is_an_error_or_another_record_but_never_a_panic() {
 #[test]
 fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
     let entry = |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, body };
-    let inits = |roots: [Option<u128>; 2]| Intent::Inits(roots.map(|root| root.map(InstanceId)));
+    let begun = |root| Begun { root: InstanceId(root), ticket: (root == 1).then_some(TICKET) };
+    let inits = |roots: [Option<u128>; 2]| Intent::Inits(roots.map(|root| root.map(begun)));
     let read = |entry: Entry| intent(&entry.encode()).unwrap();
     assert_eq!(read(entry(Some(init(1)), Body::Init)), inits([Some(1), None]));
     assert_eq!(read(entry(None, Body::Detached(init(2).into()))), inits([None, Some(2)]));
@@ -197,7 +206,8 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
 
     let history = Stored::Inline(vec![]);
     let checkpoint = Body::Checkpoint { began: SeqNum(3), resume_seq: None, history, woken: None };
-    let expected = Intent::Checkpoint { root: InstanceId(1), began: SeqNum(3) };
+    let expected =
+        Intent::Checkpoint { root: InstanceId(1), began: SeqNum(3), ticket: Some(TICKET) };
     assert_eq!(read(entry(Some(init(1)), checkpoint)), expected);
     assert!(intent(b"nonsense").is_err());
 }

@@ -1,8 +1,9 @@
 //! The *image* of a suspended root: all that is needed to go on with it once its records are trimmed.
 
+use super::line::Ticket;
 use super::{CONDITIONS_MAX, Due, Queue, State};
 use crate::limits::{PIECES_MAX, VALUE_MAX_BYTES};
-use crate::payload::{Init, Object, put_object, take_object};
+use crate::payload::{Init, Launch, Object, put_object, take_object};
 use crate::{DecodeError, NodeId, Reader, RunId, SeqNum, Writer};
 
 /// The most positions of deployments that an image names.
@@ -64,6 +65,11 @@ pub enum Rest {
     },
     /// The root has ended. This is only in the image of a [failure](super::failure).
     Failed,
+    /// The function has not begun, because the root waits for its turn in a [line](super::line).
+    InLine {
+        /// The time at which the root has entered the line.
+        since_ns: u64,
+    },
 }
 
 /// What a root carries from one run to the next, besides the history of a checkpoint.
@@ -121,6 +127,7 @@ impl Image {
                 (State::Waiting, Some(at_ns))
             }
             Rest::Failed => (State::Failed, None),
+            Rest::InLine { since_ns } => (State::InLine, Some(since_ns)),
         };
         // A later failure under the same idempotency key has the same key here.
         let engine = if state == State::Failed { NodeId(0) } else { self.engine };
@@ -141,6 +148,9 @@ impl Image {
         let mut keys = vec![self.due().key()];
         keys.extend(self.needs.iter().map(|deployed| super::need(*deployed, root)));
         keys.extend(self.watched().iter().map(|watched| super::watch(watched, root)));
+        if let Some(ticket @ Ticket { number: Some(number), .. }) = self.init.ticket() {
+            keys.push(ticket.standing(root, number).key());
+        }
 
         keys.sort_unstable();
         keys.dedup();
@@ -187,6 +197,14 @@ impl Image {
 }
 
 impl Rest {
+    /// Whether the root with this Init runs what is deployed when it is woken, because its function has not
+    /// begun. A child is a part of its parent's call, so its turn changes nothing.
+    #[must_use]
+    pub const fn takes_new_version(&self, init: &Init) -> bool {
+        let is_child = matches!(init.launch, Launch::ChildOf(_));
+        matches!(self, Self::Delayed { .. }) || matches!(self, Self::InLine { .. }) && !is_child
+    }
+
     fn encode(&self, out: &mut Writer<'_>) {
         match self {
             Self::Waiting { objects, deadline_ns } => {
@@ -202,6 +220,7 @@ impl Rest {
             Self::Delayed { at_ns } => drop(out.u8(4).u64(*at_ns)),
             Self::Queued { since_ns } => drop(out.u8(5).u64(*since_ns)),
             Self::Failed => drop(out.u8(6)),
+            Self::InLine { since_ns } => drop(out.u8(7).u64(*since_ns)),
         }
     }
 
@@ -218,6 +237,7 @@ impl Rest {
             4 => Self::Delayed { at_ns: reader.u64()? },
             5 => Self::Queued { since_ns: reader.u64()? },
             6 => Self::Failed,
+            7 => Self::InLine { since_ns: reader.u64()? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }

@@ -1,3 +1,4 @@
+use super::line::{Line, LineMark, Ticket};
 use super::*;
 use crate::RunId;
 use crate::payload::{Init, Mode, Stored};
@@ -22,6 +23,7 @@ fn image_of(rest: Rest) -> Image {
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Default::default(),
+        queuing: None,
     };
     let failures = Failures { attempts: 3, count: 2, first_ns: 9, error: "away".to_owned() };
     Image {
@@ -45,7 +47,8 @@ fn image_of(rest: Rest) -> Image {
 #[test]
 fn an_image_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
     let waiting = Rest::Waiting { objects: vec![watched(b"k")], deadline_ns: Some(11) };
-    for rest in [waiting, Rest::Retrying { at_ns: 11 }, Rest::Parked, Rest::SetAside] {
+    for rest in [waiting, Rest::Retrying { at_ns: 11 }, Rest::Parked, Rest::InLine { since_ns: 4 }]
+    {
         let image = image_of(rest);
         let bytes = image.encode();
         assert_eq!(Image::decode(&bytes), Ok(image));
@@ -73,6 +76,21 @@ fn the_keys_of_a_queue_sort_by_time() {
     let key = |at_ns, root| Due { queue, at_ns, root: InstanceId(root), engine: NodeId(1) }.key();
     let keys = [key(255, 9), key(256, 1), key(u64::MAX, 0)];
     assert!(keys.is_sorted() && keys.iter().all(|key| key.starts_with(&queue.prefix())));
+}
+
+#[test]
+fn the_keys_of_a_line_sort_like_its_members_and_are_parsed_unchanged() {
+    let line = Line::new(Line::hash_of_queue("ns", "q"), b"key");
+    let standings = [(true, 256), (false, 255), (false, 256)].map(|(has_turn, number)| {
+        Ticket { has_turn, ..Ticket::new(line) }.standing(InstanceId(9), SeqNum(number))
+    });
+    assert!(standings.is_sorted() && standings.map(line::Standing::key).is_sorted());
+    assert_eq!(line::Standing::parse(&standings[0].key()), Some(standings[0]));
+    assert_eq!(Line::of_object(&line.object().key), Some(line));
+
+    let marks = [LineMark::at_once(line, SeqNum::MAX), LineMark::timer(line, 1)];
+    assert!(marks.map(|mark| mark.object().key).is_sorted());
+    assert_eq!(marks.map(|mark| LineMark::parse(&mark.object().key)), marks.map(Some));
 }
 
 #[test]

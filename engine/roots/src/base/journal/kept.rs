@@ -212,7 +212,7 @@ impl Journals {
         let stands = match unended.pin {
             Some(Pin::Effect) => true,
             Some(Pin::Callee(callee)) => matches!(self.callee(callee), Some(Kept::Unended(_))),
-            None => false,
+            None => broken!(AnyStepPins),
         };
         let mut callees = (0..unended.journal.calls).map(|number| slot.callee(number));
         stands && (broken!(OnePinIsEnough) || callees.all(has_stopped))

@@ -31,14 +31,14 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, journals, note_init, surplus};
+use super::{Acceptance, Origin, Root, journals, note_init, surplus, turns};
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::tree::Pressure;
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
 use crate::calls::messages::{Consistency, Invoke, Invoked};
 use crate::calls::session::{self, AttemptLost, Cancel, Plan, Watch};
-use crate::calls::{Calls, sleepers};
+use crate::calls::{Calls, queues, sleepers};
 
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
 /// that the root goes on. This is longer than it takes to find a new sequencer.
@@ -69,7 +69,8 @@ pub(super) async fn settle(base: &Base, root: &Root) {
 
 /// Finds out what a client's request is to run, and where in the log it starts. The error is the answer to
 /// the callers.
-pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked> {
+pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
+    let base = &calls.base;
     let (invoke, fingerprint) = match root.origin.replace(Origin::Log) {
         Origin::Client { invoke, fingerprint } => (*invoke, fingerprint),
         prepared @ (Origin::Request(_) | Origin::Log) => {
@@ -81,7 +82,7 @@ pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked>
     let span = trace::Open::request(base, invoke.caller, root.id, &invoke.function);
     catch_up_for_request(base, &invoke).await?;
     root.horizon.set(base.log.applied());
-    let function = find_function(base, root, &invoke).await?;
+    let mut function = find_function(base, root, &invoke).await?;
     if invoke.webhook.is_some() && invoke.webhook != function.spec.webhook {
         return Err(Invoked::Unavailable("the webhook was changed a moment ago".to_owned()));
     }
@@ -90,6 +91,11 @@ pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked>
     if invoke.start_at_ns.is_some() && (mode != Mode::Halfmoon || !sleepers::can_be_listed(base)) {
         return Err(Invoked::CannotDelay);
     }
+
+    let queuing = match function.spec.queue {
+        Some(_) => Box::pin(turns::prepare(calls, root, &invoke, &mut function)).await?,
+        None => None,
+    };
 
     let request = Request {
         function: function.name.clone(),
@@ -102,6 +108,7 @@ pub(super) async fn prepare(base: &Rc<Base>, root: &Root) -> Result<(), Invoked>
         launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
         provenance: invoke.provenance,
         lineage: Lineage::default(),
+        queuing,
     };
     root.origin.replace(Origin::Request(Box::new(request)));
     root.span.set(span.map(Box::new));
@@ -212,6 +219,12 @@ async fn after_loss(
             moves::move_to_end(&calls.base, root).await;
             Next::After(Setback::StartOver)
         }
+        AttemptLost::TooEarly(at_ns) => {
+            match moves::suspend_until(&calls.base, root, |_| at_ns).await {
+                Ok(()) => Next::After(Setback::Outage(turns::WAITS_FOR_RATE.to_owned())),
+                Err(stop) => after_stop(calls, root, stop).await,
+            }
+        }
         AttemptLost::Declined(ended) => {
             let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
             root.answer(&Invoked::Ended { ended, cursor, appends });
@@ -305,11 +318,15 @@ pub(super) fn next_start(base: &Base, root: &Root) -> Start<Value> {
     let cursor = root.horizon.get();
     // The first attempt begins where the function was looked up, so its request is up to date.
     let is_first = root.attempts.get() <= 1;
-    let request = match &*root.origin.borrow() {
+    let mut request = match &*root.origin.borrow() {
         Origin::Request(request) if is_first => Some(Request::clone(request)),
         Origin::Request(request) => Some(as_deployed(base, cursor, Request::clone(request))),
         Origin::Client { .. } | Origin::Log => None,
     };
+
+    if let Some(ticket) = request.as_mut().and_then(|it| it.queuing.as_mut()?.ticket.as_mut()) {
+        ticket.has_turn = root.entry.borrow().as_ref().is_some_and(|entry| entry.at == cursor);
+    }
 
     let seed = request.as_ref().and_then(|request| root.seed_at(base, cursor, request.keyed));
     Start { root: root.id, cursor, seed, request }
@@ -340,9 +357,13 @@ fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<
     let registry = base.registry.borrow();
     let deployed = registry.function(&request.function, cursor);
     match deployed.filter(|_| !broken!(OldBinaryAsked)) {
-        Some(Function { version, spec, .. }) => {
+        Some(function @ Function { version, spec, .. }) => {
             let lineage = Lineage { declared_at: None, ..request.lineage };
-            Request { version: version.0, read_only: spec.read_only, lineage, ..request }
+            let queuing = match version.0 != request.version && request.launch == Launch::Plain {
+                true => queues::place_anyhow(function, &request.input.value.bytes()),
+                false => request.queuing,
+            };
+            Request { version: version.0, read_only: spec.read_only, lineage, queuing, ..request }
         }
         None => request,
     }
@@ -368,6 +389,8 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
     keep_trail(&calls.base, root, &outcome.ended, &mut finish);
     if !is_answered {
         finish.keep_result();
+    } else if queues::is_awaited(calls, root.id) {
+        finish.hurry();
     }
 
     // A root that is cancelled may not have run, and then does not know of its children.
@@ -446,6 +469,10 @@ async fn run(
         Box::pin(attempt.ensure_init()).await.map_err(AttemptLost::Stop)?;
     }
 
+    if attempt.is_waiter() {
+        return Err(start_over(Box::pin(turns::wait_in_line(&calls.base, root, *attempt)).await));
+    }
+
     let function = choose_function(&calls.base, root, &mut attempt).await?;
     if root.wants_acceptance() {
         // The caller gets the id, and may ask for the result much later.
@@ -464,6 +491,10 @@ async fn run(
         return Err(start_over(Box::pin(attempt.delay(at_ns, suspension)).await));
     }
 
+    if let Some(ticket) = attempt.ticket() {
+        attempt = Box::pin(turns::keep_to_rate(calls, root, ticket.line, attempt)).await?;
+    }
+
     let waits_for_room = journals::wait_for_room(&calls.base, root, &attempt);
     let slot = match waits_for_room {
         true => None,
@@ -474,31 +505,18 @@ async fn run(
     if waits_for_room
         || root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(&calls.base, root)
     {
-        return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt)).await));
+        return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt, 0)).await));
     }
     root.tree.trail.borrow_mut().note_function(&function, root.attempts.get());
 
-    let cancel = match function.spec.waits {
+    // The parent of a child may be cancelled at any moment, and expects the child to undo its work.
+    let is_child = matches!(attempt.identity().launch, Launch::ChildOf(_));
+    let cancel = match function.spec.waits || is_child {
         true => Box::pin(find_cancel(&calls.base, root, &mut attempt)).await?,
         false => Cancel::Ignored,
     };
-    let plan = Plan {
-        function,
-        slot,
-        is_version_chosen: root.is_version_chosen.get(),
-        callers: Vec::new(),
-        attempt_number: root.attempts.get(),
-        round: attempt.identity().lineage.round,
-        positions: root.positions.get(),
-        invocations_max: root.life.borrow().invocations_max(),
-        is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
-        trace: None,
-        step_limits: StepLimits::NONE,
-        cancel,
-        is_repeat: root.attempts.get() > 1
-            || cancel != Cancel::Ignored && is_inherited(&calls.base, root),
-        watch,
-    };
+    let round = attempt.identity().lineage.round;
+    let plan = Plan { slot, round, ..plan_of(&calls.base, root, function, cancel, watch) };
 
     // The future is large. Pinned here, it is not copied.
     let ran = pin!(session::run(calls, &root.tree, plan, attempt));
@@ -508,6 +526,26 @@ async fn run(
         // The session is dropped, which ends its worker.
         Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
         Either::Right(Either::Right(pressed)) => Err(after_pressure(&calls.base, root, &pressed)),
+    }
+}
+
+/// The plan for the function of a root, without a journal and in its first round.
+fn plan_of(base: &Base, root: &Root, function: Function, cancel: Cancel, watch: Rc<Watch>) -> Plan {
+    Plan {
+        function,
+        slot: None,
+        is_version_chosen: root.is_version_chosen.get(),
+        callers: Vec::new(),
+        attempt_number: root.attempts.get(),
+        round: 0,
+        positions: root.positions.get(),
+        invocations_max: root.life.borrow().invocations_max(),
+        is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
+        trace: None,
+        step_limits: StepLimits::NONE,
+        cancel,
+        is_repeat: root.attempts.get() > 1 || cancel != Cancel::Ignored && is_inherited(base, root),
+        watch,
     }
 }
 
@@ -537,7 +575,7 @@ async fn find_cancel(
 }
 
 /// Whether the present run of a root has had attempts of which this engine knows nothing.
-fn is_inherited(base: &Base, root: &Root) -> bool {
+pub(super) fn is_inherited(base: &Base, root: &Root) -> bool {
     base.intents.borrow().find(root.id).is_some_and(|root| root.has_unseen_attempts)
 }
 

@@ -150,7 +150,7 @@ pub(super) struct Circumstances {
     pub(super) now_ns: u64,
     /// The limits that the root's function declares now.
     pub(super) limits: Limits,
-    /// Whether that function is [failing](super::streaks).
+    /// Whether that function is [failing](crate::calls::admission::Streaks).
     pub(super) is_failing: bool,
     /// The position of the root's last Init, if the log has one.
     pub(super) init: Option<SeqNum>,

@@ -119,20 +119,30 @@ pub(super) async fn move_to_stop(base: &Rc<Base>, root: &Root) -> bool {
 
 /// Returns whether the root has moved.
 async fn try_move(base: &Rc<Base>, root: &Root) -> Result<bool, Halt> {
+    let alone_ns = if broken!(MovedRootIsDue) { 0 } else { WAKE_WITHIN_NS };
+    match suspend_until(base, root, |now_ns| now_ns + alone_ns).await {
+        Err(Stop::Asleep) => sleepers::wake_moved(base, root.id).await.map(|()| true),
+        not_suspended => not_suspended.map(|()| false),
+    }
+}
+
+/// Suspends a root whose attempt is over, with its failures so far. `until` gets the time of the sequencer's
+/// clock, and says when any engine may wake the root. This returns if the root stays awake.
+pub(super) async fn suspend_until(
+    base: &Rc<Base>,
+    root: &Root,
+    until: impl FnOnce(u64) -> u64,
+) -> Result<(), Halt> {
     root.tree.prune();
     if !root.tree.is_settled() {
         settle(base, root).await;
     }
-    let Some(now_ns) = base.log.sequencer_time_ns() else { return Ok(false) };
+    let Some(now_ns) = base.log.sequencer_time_ns() else { return Ok(()) };
 
     let (count, for_ns) = root.life.borrow().failures(base.now_ns());
     let error = root.life.borrow().trouble().filter(|_| count > 0).unwrap_or_default().to_owned();
     let (attempts, first_ns) = (root.attempts.get(), now_ns.saturating_sub(for_ns));
-    let rest = Rest::Queued { since_ns: now_ns + WAKE_WITHIN_NS };
+    let rest = Rest::Queued { since_ns: until(now_ns) };
     let failures = Failures { attempts, count, first_ns, error };
-
-    match suspend_for(base, root, rest, failures, Journals::Whole).await {
-        Err(Stop::Asleep) => sleepers::wake_moved(base, root.id).await.map(|()| true),
-        not_suspended => not_suspended.map(|()| false),
-    }
+    suspend_for(base, root, rest, failures, Journals::Whole).await
 }

@@ -23,6 +23,7 @@ use crate::base::ops::EngineOps;
 use crate::base::tree::Pressure;
 use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
+use crate::calls::admission::Kind;
 use crate::calls::messages::{Choice, Invoked, Resumed, Wait};
 
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
@@ -151,7 +152,7 @@ fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
         return look_again(calls, root, now_ns);
     }
 
-    let has_seat = root.seat.borrow().as_ref().is_some_and(|seat| seat.is_of(&calls.seats));
+    let has_seat = root.seat.borrow().as_ref().is_some_and(|seat| seat.kind() == Kind::Seat);
     if !has_seat || !super::start_task(calls, root) {
         root.whereabouts.set(Whereabouts::Queue);
         calls.take_up_later(root.id, root.function_name());

@@ -20,6 +20,7 @@ use crate::base::horizons::Horizon;
 use crate::base::tree::{Awaited, Tree};
 use crate::base::{Base, Ended, trace};
 use crate::calls::messages::{Invoke, Invoked, Retry, Wait};
+use crate::calls::queues::Entry;
 use crate::calls::seats::Seat;
 use crate::calls::webhooks::fingerprint;
 
@@ -100,6 +101,8 @@ pub(crate) struct Root {
     /// The root's seat, or its bed while it is parked or rests for more than a second.
     pub(crate) seat: RefCell<Option<Seat>>,
     pub(crate) whereabouts: Cell<Whereabouts>,
+    /// Set during the first attempt, if that may enter the line of its queue as a holder.
+    pub(super) entry: RefCell<Option<Box<Entry>>>,
     /// The span of the client's request, if that is traced.
     pub(super) span: Cell<Option<Box<trace::Open>>>,
     /// What the attempts of the root and of its callees share.
@@ -195,6 +198,7 @@ impl Root {
             raised_ns: Cell::new(0),
             seat: RefCell::default(),
             whereabouts: Cell::new(Whereabouts::Task),
+            entry: RefCell::default(),
             span: Cell::new(None),
             tree,
 

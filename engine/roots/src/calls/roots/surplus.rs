@@ -1,8 +1,6 @@
 //! Roots that only wait for their turn. A slow function may have a backlog of hours, which must not hold the
 //! log. So such roots are suspended before their function begins, and are woken as the function has room.
 
-use std::cell::Cell;
-use std::collections::VecDeque;
 use std::rc::Rc;
 
 use halfmoon_host::metrics::count;
@@ -16,54 +14,22 @@ use super::{Origin, Root};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::tree::Pressure;
+use crate::calls::admission::Kind;
 use crate::calls::seats::Seats;
 use crate::calls::{Calls, sleepers};
 
-/// The most roots of one function that wait for a seat, as long as the log has room.
-const QUEUED_MAX: usize = 1024;
-/// The most roots without a seat that are being suspended at once.
-const LEAVING_MAX: usize = 512;
+/// Begins to suspend a root that finds no seat. Returns false if that is not possible now.
+pub(crate) fn suspend_queued(calls: &Rc<Calls>, id: InstanceId, function: &FunctionName) -> bool {
+    let base = &calls.base;
+    let can_leave = sleepers::can_be_listed(base)
+        && knows_all_attempts(base, id)
+        && !calls.roots.borrow().contains_key(&id);
+    let Some(horizon) = base.own_horizon(id).filter(|_| can_leave) else { return false };
 
-/// Suspends the roots that find no seat.
-pub(crate) struct Surplus {
-    /// The places of those that are being suspended.
-    leaving: Seats,
-    /// Whether the log is nearly full, so that no root may wait for a seat.
-    pub(super) is_pressed: Cell<bool>,
-}
-
-impl Default for Surplus {
-    fn default() -> Self {
-        Self { leaving: Seats::new(LEAVING_MAX), is_pressed: Cell::new(false) }
-    }
-}
-
-impl Surplus {
-    /// Begins to suspend the last roots in the queue of a function, if they are too many.
-    pub(crate) fn suspend(
-        &self,
-        calls: &Rc<Calls>,
-        function: &FunctionName,
-        queue: &mut VecDeque<InstanceId>,
-    ) {
-        let queued_max = if self.is_pressed.get() { 0 } else { QUEUED_MAX };
-        while queue.len() > queued_max
-            && let Some(id) = queue.back().copied()
-            && let Some(horizon) = calls.base.own_horizon(id)
-            && sleepers::can_be_listed(&calls.base)
-            && knows_all_attempts(&calls.base, id)
-            && !calls.roots.borrow().contains_key(&id)
-            && let Some(place) = self.leaving.find(function)
-        {
-            let root = Root::new(id, Origin::Log, calls.base.hold(horizon), calls.base.now_ns());
-            root.seat.replace(Some(place));
-            root.tree.pressure.set(Pressure::Leave);
-            if !super::begin(calls, &root) {
-                return;
-            }
-            queue.pop_back();
-        }
-    }
+    let root = Root::new(id, Origin::Log, base.hold(horizon), base.now_ns());
+    root.seat.replace(Some(Seats::new(&calls.admission, Kind::Exit).take(function)));
+    root.tree.pressure.set(Pressure::Leave);
+    super::begin(calls, &root)
 }
 
 /// Whether no other engine may have attempted the present run of a root, unless it has announced that.
@@ -80,11 +46,13 @@ pub(super) fn has_not_begun(base: &Base, root: &Root) -> bool {
 }
 
 /// Lets a root whose function has not begun give way to the log: it is suspended, or starts over at the end
-/// of the log if that has nothing of it. This ends the attempt, even if neither works.
+/// of the log if that has nothing of it. This ends the attempt, even if neither works. The root is not
+/// woken before `until_ns`, by the sequencer's clock.
 pub(super) async fn give_way(
     base: &Rc<Base>,
     root: &Root,
     attempt: Attempt<EngineOps>,
+    until_ns: u64,
 ) -> Result<(), Halt> {
     root.tree.pressure.set(Pressure::None);
     root.tree.prune();
@@ -93,7 +61,7 @@ pub(super) async fn give_way(
         root.tree.note_new_horizon(base.now_ns());
         return Ok(());
     }
-    let (Some(reached), Some(since_ns)) = (attempt.reached(false), base.log.sequencer_time_ns())
+    let (Some(reached), Some(now_ns)) = (attempt.reached(false), base.log.sequencer_time_ns())
     else {
         return Ok(());
     };
@@ -101,7 +69,8 @@ pub(super) async fn give_way(
     let Carried { failures, trail, .. } = attempt.carried().clone();
     let suspension =
         Suspension { journals: None, trail, ..sleepers::suspension(base, &attempt, failures) };
-    let result = attempt.suspend_idle(Rest::Queued { since_ns }, suspension, Some(reached)).await;
+    let rest = Rest::Queued { since_ns: now_ns.max(until_ns) };
+    let result = attempt.suspend_idle(rest, suspension, Some(reached)).await;
     if let Err(Halt::Asleep) = result {
         count(&base.metrics.suspensions_total);
     }

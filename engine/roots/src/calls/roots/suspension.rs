@@ -2,8 +2,9 @@
 //!
 //! A root that rests for long is suspended, if its journals are known to be whole. Otherwise it stays, and
 //! holds the log until a later attempt gets further. If the log fills up before that, the engine gives way in
-//! two steps, which both come before any request is refused:
+//! three steps, which all come before any request is refused:
 //!
+//! - When a quarter of the log is full, roots whose side effects run make a checkpoint, or move.
 //! - When the log is half full, the roots that hold it are asked for a checkpoint. Those whose side effects
 //!   run [move](super::moves) to its end.
 //! - When it is three quarters full, their attempts are ended, and they are suspended. A root whose journals
@@ -31,6 +32,10 @@ use crate::calls::{Calls, sleepers};
 /// A root that has held the log for less than this, in ns, is left alone, however full the log is.
 const HELD_MIN_NS: u64 = 2_000_000_000;
 
+/// If more roots than this would be pressed early for their side effects, none is. Their checkpoints would
+/// fill the log themselves.
+const FLIGHTS_PRESSED_MAX: usize = 256;
+
 /// An attempt is not ended while it has waited this long for a worker, the log or the state store, in ns.
 /// That is not the function's fault.
 const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
@@ -46,7 +51,8 @@ pub(crate) fn relieve_log(calls: &Calls) {
         Fullness::Crowded => Pressure::Checkpoint,
         Fullness::NearlyFull | Fullness::Full => Pressure::Leave,
     };
-    calls.surplus.is_pressed.set(pressure > Pressure::None);
+    calls.admission.borrow_mut().is_pressed = pressure > Pressure::None;
+    press_flights(calls);
     if pressure == Pressure::None {
         return;
     }
@@ -72,6 +78,29 @@ pub(crate) fn relieve_log(calls: &Calls) {
             tree.changed.notify();
         } else if root.life.borrow().is_resting() {
             calls.rest_table.put(root, 0);
+        }
+    }
+}
+
+/// Presses the roots whose side effects hold a good part of a log that is a quarter full. They lose nothing
+/// by that, and a small log can fill up within seconds.
+fn press_flights(calls: &Calls) {
+    let (log, places) = (&calls.base.log, calls.base.log.places());
+    if places.taken < places.max / 4 {
+        return;
+    }
+
+    let (end, taken) = (log.applied().0, places.taken.max(1));
+    let sixteenth = end.saturating_sub(log.start().0).saturating_mul(places.max / 16) / taken;
+    let holds_much = |root: &&Rc<Root>| {
+        root.tree.flights.are_any_live() && root.horizon.get().0.saturating_add(sixteenth) <= end
+    };
+    let roots = calls.roots.borrow();
+    let holders = roots.values().filter(holds_much);
+    if holders.clone().nth(FLIGHTS_PRESSED_MAX).is_none() {
+        for root in holders.filter(|root| root.tree.pressure.get() == Pressure::None) {
+            root.tree.pressure.set(Pressure::Checkpoint);
+            root.tree.changed.notify();
         }
     }
 }

@@ -9,11 +9,11 @@ use super::attempts::{self, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::rest::{self, is_cancelled};
-use super::streaks::FAILING_FROM;
 use super::{Origin, Root, invoke, suspension};
 use crate::base::Base;
 use crate::base::limits::Limits;
 use crate::calls::Calls;
+use crate::calls::admission::FAILING_FROM;
 use crate::calls::messages::Invoked;
 
 /// Why a root's task makes no further attempt.
@@ -69,7 +69,7 @@ pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
 }
 
 async fn attempt_while_due(calls: &Rc<Calls>, root: &Rc<Root>) -> Halted {
-    if let Err(answer) = attempts::prepare(&calls.base, root).await {
+    if let Err(answer) = attempts::prepare(calls, root).await {
         root.answer(&answer);
         return Halted::Left;
     }
@@ -103,8 +103,9 @@ async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Halted {
         };
 
         root.tree.prune();
+        root.entry.take();
         let Next::After(setback) = next else {
-            calls.streaks.borrow_mut().note_success(|| root.function_name());
+            calls.admission.borrow_mut().streaks.note_success(|| root.function_name());
             return Halted::Left;
         };
         if !Box::pin(goes_on_after(calls, root, setback)).await {
@@ -180,7 +181,7 @@ async fn goes_on_after(calls: &Rc<Calls>, root: &Root, setback: Setback) -> bool
 /// Counts a failure of a root's function, and logs it.
 fn note_failure(calls: &Calls, root: &Root, error: &str) {
     let (function, attempt) = (root.function_name(), root.attempts.get());
-    let in_a_row = calls.streaks.borrow_mut().note_failure(function, calls.base.now_ns());
+    let in_a_row = calls.admission.borrow_mut().streaks.note_failure(function, calls.base.now_ns());
     if in_a_row < FAILING_FROM {
         tracing::info!(root = %root.id, attempt, error, "an attempt failed");
     } else if in_a_row.is_multiple_of(FAILING_FROM) {
@@ -195,7 +196,7 @@ pub(super) fn circumstances(calls: &Calls, root: &Root) -> Circumstances {
     Circumstances {
         now_ns,
         limits: root.blame.borrow().as_ref().map_or(declared, |blame| blame.limits(declared)),
-        is_failing: calls.streaks.borrow().is_failing(&function, now_ns),
+        is_failing: calls.admission.borrow().streaks.is_failing(&function, now_ns),
         init: calls.base.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
         random: calls.base.random.draw(),
     }

@@ -156,9 +156,12 @@ impl Session {
             return Ok(Some(Call::Replayed(result)));
         }
 
+        if broken!(CallerToldFirst) && self.is_to_be_told().await? {
+            return Ok(self.refuse(id, Refusal::Cancelled, "").map(|()| None)?);
+        }
         let declared_at = self.plan.positions.declared_at;
         let Some(callee) = self.callee(id, function, declared_at)? else { return Ok(None) };
-        if callee.spec.waits {
+        if callee.spec.waits || callee.spec.queue.is_some() {
             return Box::pin(self.start_child(id, &callee, input)).await.map(|()| None);
         }
 

@@ -1,15 +1,17 @@
 //! The roots that a function starts: those that it spawns, and its children.
 
+use halfmoon_channel::limits::IDEMPOTENCY_KEY_MAX_BYTES;
 use halfmoon_channel::tries::{self, StepLimits};
-use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_channel::{Outcome as Answer, Refusal, queues};
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Input;
 use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
 use halfmoon_protocol::root::Request;
-use halfmoon_protocol::{Mode, ids};
+use halfmoon_protocol::{Mode, Refused, ids};
 use halfmoon_registry::Function;
+use halfmoon_wire::wait::line::Queuing;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use super::callees::cut_text;
@@ -48,7 +50,8 @@ impl Session {
         if is_left_behind { positions.declared_at } else { positions.spawns_at }
     }
 
-    /// Answers the call of a function that waits: it becomes a child, and the caller gets its id.
+    /// Answers the call of a function that waits or is in a queue: it becomes a child, and the caller gets
+    /// its id.
     pub(super) async fn start_child(
         &mut self,
         id: u64,
@@ -56,10 +59,13 @@ impl Session {
         input: Value,
     ) -> Result<(), Unanswered> {
         if !self.plan.function.spec.waits {
-            let text = format!(
-                "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
-                callee.name
-            );
+            let text = match callee.spec.waits {
+                true => format!(
+                    "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
+                    callee.name
+                ),
+                false => queues::caller_must_wait(&callee.name),
+            };
             return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&text))?);
         }
 
@@ -83,14 +89,25 @@ impl Session {
         if self.refuses_input(id, &input)? {
             return Ok(());
         }
+        let queuing = match self.queuing_for(callee, &input, launch) {
+            Ok(queuing) => queuing,
+            Err(why) => return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&why))?),
+        };
+        let key = self.next_key.take().filter(|_| !matches!(launch, Launch::ChildOf(_)));
+        if key.as_ref().is_some_and(|key| !(1..=IDEMPOTENCY_KEY_MAX_BYTES).contains(&key.len())) {
+            let text =
+                format!("an idempotency key has from 1 to {IDEMPOTENCY_KEY_MAX_BYTES} bytes");
+            return Ok(self.refuse(id, Refusal::TooLong, &text)?);
+        }
+
         lineage.declared_at.take_if(|_| broken!(DetachedSeesNewest));
         lineage.caused_at.take_if(|_| broken!(GuardNotInherited));
         if launch != Launch::Plain {
             self.check_lane_version()?;
         }
 
-        let request = self.request_for(callee, &input, launch, lineage);
-        let root = match self.next_key.take().filter(|_| !matches!(launch, Launch::ChildOf(_))) {
+        let request = Request { queuing, ..self.request_for(callee, &input, launch, lineage) };
+        let root = match key {
             Some(key) => Box::pin(self.spawn_with_key(key, request.clone())).await?,
             None => self.attempt.call_detached(request.clone()).await?,
         };
@@ -101,6 +118,50 @@ impl Session {
             self.calls.start_unlogged(root, request);
         }
         Ok(self.worker.reply(id, &Answer::Instance(root.0))?)
+    }
+
+    /// The lines of a root that this function starts, or why the root is refused.
+    fn queuing_for(
+        &self,
+        callee: &Function,
+        input: &Value,
+        launch: Launch,
+    ) -> Result<Option<Box<Queuing>>, String> {
+        let (identity, queue) = (self.attempt.identity(), callee.spec.queue.as_deref());
+        let mut queuing = match queue {
+            Some(_) if identity.mode != Mode::Halfmoon => {
+                return Err(Refused::CannotWait.to_string());
+            }
+            Some(queue) => queue.queuing(&callee.name, &input.bytes())?,
+            None => Queuing::default(),
+        };
+
+        match (launch, &identity.queuing) {
+            // It enters its line when it is due.
+            (Launch::Delayed(_), _) => return Ok(None),
+            (Launch::ChildOf(_), Some(own)) => {
+                if !broken!(AncestorsForgotten) {
+                    queuing.above.clone_from(&own.above);
+                }
+                queuing.above.extend(own.ticket.map(|it| (it.line, identity.function.clone())));
+            }
+            (Launch::ChildOf(_), None) | (Launch::Plain, _) => {}
+        }
+
+        let line = queuing.ticket.map(|ticket| ticket.line);
+        let ancestor = queuing.above.iter().find(|(held, _)| Some(*held) == line);
+        if let Some(((_, ancestor), queue)) = ancestor.zip(queue) {
+            return Err(queues::waits_for_ancestor(
+                &callee.name,
+                ancestor,
+                &queue.name,
+                &queuing.key,
+            ));
+        }
+        if queuing.above.len() > queues::ABOVE_MAX {
+            return Err(queues::too_many_above(&callee.name));
+        }
+        Ok((queuing != Queuing::default()).then(|| Box::new(queuing)))
     }
 
     /// Spawns a root as a client's request with this key would, unless a call has the key. Returns its id.
@@ -139,6 +200,7 @@ impl Session {
             launch,
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
             lineage,
+            queuing: None,
         }
     }
 

@@ -14,7 +14,7 @@ use halfmoon_protocol::{HOLD_MAX_NS, Mode, Stop};
 use halfmoon_wire::{broken, tag};
 
 use super::cancels::{Cancel, cancelled};
-use super::watch::Doing;
+use super::watch::{CancelSign, Doing};
 use super::{AttemptLost, Session, Unanswered, next_message_of, place_in_tree, unwind};
 use crate::base::flights::{Flight, InFlight, Position};
 use crate::base::journal::{Pin, Recorded, Recorder};
@@ -170,8 +170,14 @@ impl Session {
         });
         let timeout_ms = limits.timeout_ms.min(STEP_TIMEOUT_MAX_MS);
         let is_stopped_by_cancel = timeout_ms > 0 || broken!(CancelStopsEveryEffect);
-        let cancelled_by = (is_stopped_by_cancel && self.plan.cancel != Cancel::Ignored)
-            .then(|| tag::inbox(self.attempt.identity().root));
+        let inbox = || tag::inbox(self.attempt.identity().root);
+        let cancelled_by = match self.cancel_of_callee() {
+            Cancel::Possible if is_stopped_by_cancel => {
+                Some(CancelSign::Letter(inbox(), self.attempt.began()))
+            }
+            Cancel::Asked if is_stopped_by_cancel => Some(CancelSign::Known),
+            Cancel::Ignored | Cancel::Possible | Cancel::Asked => None,
+        };
         self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns, cancelled_by });
     }
 

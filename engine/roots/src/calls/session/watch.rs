@@ -11,7 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use halfmoon_host::operation::Operation;
-use halfmoon_wire::{FunctionName, Tag};
+use halfmoon_wire::{FunctionName, SeqNum, Tag, broken};
 
 use super::AttemptLost;
 use crate::base::Base;
@@ -65,9 +65,18 @@ pub(super) enum Doing {
         timeout_ms: u64,
         /// If the side effect can be given up: from when on, in ns.
         end_ns: Option<u64>,
-        /// If a cancel stops the side effect: the tag of such a request.
-        cancelled_by: Option<Tag>,
+        /// If a cancel stops the side effect: how that is noticed.
+        cancelled_by: Option<CancelSign>,
     },
+}
+
+/// What shows that a root is cancelled.
+#[derive(Clone, Copy)]
+pub(super) enum CancelSign {
+    /// The root is known to be.
+    Known,
+    /// A record with this tag after this position. An earlier one was for another round, or another call.
+    Letter(Tag, SeqNum),
 }
 
 /// What an operation means for the progress of its function.
@@ -141,16 +150,23 @@ impl Watch {
         self.has_progressed.set(false);
     }
 
-    const fn cancelled_by(&self) -> Option<Tag> {
+    const fn cancelled_by(&self) -> Option<CancelSign> {
         if let Doing::Effect { cancelled_by, .. } = self.doing.get() { cancelled_by } else { None }
     }
 
     /// Cuts the time of a side effect short if its root is cancelled. Returns when to look again, in ns.
     fn look_for_cancel(&self, base: &Base, now_ns: u64) -> u64 {
-        let Doing::Effect { end_ns, cancelled_by: Some(tag), .. } = self.doing.get() else {
+        let Doing::Effect { end_ns, cancelled_by: Some(sign), .. } = self.doing.get() else {
             return u64::MAX;
         };
-        if base.log.tag_len(tag) > 0 && self.deadline_ns() > now_ns + AFTER_CANCEL_MS * 1_000_000 {
+        let is_cancelled = match sign {
+            CancelSign::Known => true,
+            CancelSign::Letter(tag, began) => {
+                let last = base.log.last_tag_positions(tag, SeqNum::MAX, 1).pop();
+                last.is_some_and(|last| last > began || broken!(OldCancelCutsEffect))
+            }
+        };
+        if is_cancelled && self.deadline_ns() > now_ns + AFTER_CANCEL_MS * 1_000_000 {
             self.restart(
                 now_ns,
                 Doing::Effect { timeout_ms: AFTER_CANCEL_MS, end_ns, cancelled_by: None },

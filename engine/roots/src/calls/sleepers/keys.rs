@@ -15,7 +15,7 @@ pub(crate) fn can_be_listed(base: &Base) -> bool {
 
 /// Lists the first keys from `from` on and before `end`, as they are when this returns. `from` is before
 /// `end`.
-pub(super) async fn list(calls: &Calls, from: &[u8], end: &[u8]) -> Result<RangePage, OpsError> {
+pub(crate) async fn list(calls: &Calls, from: &[u8], end: &[u8]) -> Result<RangePage, OpsError> {
     calls.sleepers.keys.list(&calls.base, wait::TABLE, from..end).await
 }
 

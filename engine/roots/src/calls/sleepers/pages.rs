@@ -1,5 +1,6 @@
 //! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, one
-//! of each function's ready roots, and one of the marks. Nothing here waits, or knows the engine.
+//! of each function's ready roots, one of the marks of objects, and one of those of lines. Nothing here waits,
+//! or knows the engine.
 //!
 //! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
 //!   it drops its last keys.
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 
 use halfmoon_client::RangePage;
 use halfmoon_wire::NodeId;
+use halfmoon_wire::wait::line::LineMark;
 use halfmoon_wire::wait::{self, Due, Queue, Ready, State};
 
 use super::keys::end_of;
@@ -29,6 +31,7 @@ pub(super) enum Topic {
     /// The ready roots of the function with this hash.
     Ready(u64),
     Marks,
+    LineMarks,
 }
 
 /// All pages of an engine.
@@ -76,10 +79,14 @@ impl Topic {
     /// The topic of a key. `None`: no engine acts on it by itself.
     pub(super) fn of(key: &[u8]) -> Option<Self> {
         if let Some(Due { queue, .. }) = Due::parse(key) {
-            return (queue.state < State::Parked).then_some(Self::Times(queue));
+            return queue.state.goes_on().then_some(Self::Times(queue));
         }
         let ready = Ready::parse(key).map(|ready| Self::Ready(ready.function));
-        ready.or_else(|| key.starts_with(&[wait::MARK]).then_some(Self::Marks))
+        ready.or(match key.first() {
+            Some(&wait::MARK) => Some(Self::Marks),
+            Some(&wait::LINE_MARK) => Some(Self::LineMarks),
+            _ => None,
+        })
     }
 
     /// The bytes with which the topic's keys begin.
@@ -88,13 +95,18 @@ impl Topic {
             Self::Times(queue) => queue.prefix(),
             Self::Ready(function) => Ready::prefix(function),
             Self::Marks => vec![wait::MARK],
+            Self::LineMarks => vec![wait::LINE_MARK],
         }
     }
 }
 
-/// The time in a key. A mark has none.
+/// The time in a key. A mark has none, unless it is the timer of a line.
 fn time_in(key: &[u8]) -> Option<u64> {
-    Due::parse(key).map(|due| due.at_ns).or_else(|| Some(Ready::parse(key)?.at_ns))
+    let of_timer = || LineMark::parse(key).map(|mark| mark.at_ns).filter(|at_ns| *at_ns > 0);
+    Due::parse(key)
+        .map(|due| due.at_ns)
+        .or_else(|| Some(Ready::parse(key)?.at_ns))
+        .or_else(of_timer)
 }
 
 impl Pages {
@@ -110,7 +122,7 @@ impl Pages {
     /// The first key from `from` on at which a list may find a root in this state. `None`: there is no such
     /// root. The keys before it are deleted, and the state store would be slow at them (K2).
     pub(super) fn skip_deleted(&self, state: State, from: Vec<u8>) -> Option<Vec<u8>> {
-        if !self.are_all_found || state >= State::Parked {
+        if !self.are_all_found || !state.goes_on() {
             return Some(from);
         }
 
@@ -128,9 +140,13 @@ impl Pages {
         if !exists {
             page.keys.remove(key);
         } else if *key < *page.known_before {
-            let at_ns = time_in(key).unwrap_or(written_ns);
-            // A mark that is written again stays due.
-            page.keys.entry(key.to_vec()).or_insert(Plan::new(at_ns, is_own));
+            // A mark that is written again stays due. That of a line goes to its last writer.
+            let new = Plan::new(time_in(key).unwrap_or(written_ns), is_own);
+            let plan = page.keys.entry(key.to_vec()).or_insert(new);
+            if key.starts_with(&[wait::LINE_MARK]) {
+                let at_ns = plan.at_ns.min(new.at_ns);
+                *plan = Plan { at_ns, is_under_way: plan.is_under_way, ..new };
+            }
             page.drop_surplus();
         }
     }
@@ -220,6 +236,13 @@ impl Page {
             plan.failures = plan.failures.saturating_add(1);
             (plan.at_ns, plan.is_under_way) = (again(plan.failures), false);
         }
+    }
+
+    /// When the engine should look again at the mark of a line that it has acted on. At once, if it has
+    /// written the mark again meanwhile.
+    pub(super) fn pause_for_line(&self, mark: &[u8]) -> Option<u64> {
+        let plan = self.keys.get(mark)?;
+        if plan.is_own { (plan.failures == 0).then_some(0) } else { Some(OTHERS_AFTER_NS) }
     }
 
     /// Notes that all watchers of a mark were told at this time. The mark of an object that is written all

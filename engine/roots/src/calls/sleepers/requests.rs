@@ -35,6 +35,7 @@ pub(crate) async fn cancel(
 async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Option<Cancel>, Halt> {
     let how_for = |init: Option<&Init>| match init {
         Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
+        Some(init) if init.ticket().is_some_and(|ticket| !ticket.has_turn) => Cancel::AtOnce,
         Some(init) if !force && waits(base, init) => Cancel::AtWait,
         Some(_) | None => Cancel::AtOnce,
     };
@@ -59,11 +60,12 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
     Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
 }
 
-/// Whether the function that a root began with is declared to wait.
+/// Whether a root is a child, or the function that it began with is declared to wait.
 fn waits(base: &Base, init: &Init) -> bool {
     let registry = base.registry.borrow();
     let function = registry.function_in(&init.function, Version(init.version));
-    function.is_some_and(|function| function.spec.waits)
+    matches!(init.launch, Launch::ChildOf(_))
+        || function.is_some_and(|function| function.spec.waits)
 }
 
 /// Makes the next attempt of a suspended root start now. `choice` is the version that the attempt runs.
@@ -86,7 +88,7 @@ async fn try_resume(
     match image.rest {
         // A function that waits is replayed by the version that is named, and then waits again.
         Rest::Waiting { .. } if choice.is_some() => {}
-        Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } => {
+        Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } | Rest::InLine { .. } => {
             return Ok(Resumed::Runs);
         }
         Rest::Failed => return Ok(Resumed::NotHere),

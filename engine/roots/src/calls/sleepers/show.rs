@@ -15,7 +15,7 @@ use crate::base::limits::Limits;
 use crate::base::ops::Halt;
 use crate::base::{Base, Ended, Look};
 use crate::calls::messages::{Filter, ListedRoot, Retry, RootStatus, State};
-use crate::calls::{Calls, listing};
+use crate::calls::{Calls, listing, queues};
 
 /// The most images that are read at once for a list. Each may have some MiB.
 const IMAGES_AT_ONCE: usize = 16;
@@ -44,8 +44,18 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
             let what = "waits for its start".to_owned();
             RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*at_ns)) }
         }
+        Rest::Queued { since_ns } if *since_ns > now_ns && image.init.ticket().is_some() => {
+            let what =
+                format!("waits for the rate of {}", queues::describe_line(base, &image.init));
+            RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*since_ns)) }
+        }
         Rest::Queued { .. } => {
             let what = "waits until others of its function have ended".to_owned();
+            RootStatus::Waiting { function, what, next_in_ms: None }
+        }
+        Rest::InLine { .. } => {
+            let what =
+                format!("waits for its turn in {}", queues::describe_line(base, &image.init));
             RootStatus::Waiting { function, what, next_in_ms: None }
         }
         Rest::Failed => RootStatus::Ended {
@@ -85,8 +95,8 @@ pub(crate) fn counts(calls: &Calls) -> Suspended {
         parked: metrics.suspended_parked.load(Ordering::Relaxed),
         failed: metrics.failed_unnoticed.load(Ordering::Relaxed),
         paused: calls.is_paused(),
-        counted: calls.sleepers.census.borrow().is_complete(),
-        backlog_ms: calls.sleepers.late_ns(now_ns) / 1_000_000,
+        counted: calls.sleepers.are_counted(),
+        backlog_ms: calls.sleepers.late_ns(&calls.admission.borrow().budgets, now_ns) / 1_000_000,
     }
 }
 
@@ -106,9 +116,13 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
     }
 
     let mut chosen = Vec::new();
-    for state in
-        [wait::State::Parked, wait::State::Failed, wait::State::Retrying, wait::State::Waiting]
-    {
+    for state in [
+        wait::State::Parked,
+        wait::State::Failed,
+        wait::State::Retrying,
+        wait::State::Waiting,
+        wait::State::InLine,
+    ] {
         if filter.states.contains(&listed_state(state)) && keys::can_be_listed(&calls.base) {
             choose(calls, filter, state, &mut chosen).await?;
         }
@@ -120,9 +134,10 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
         let look = Look::new(&calls.base);
         let find = async |due: &Due| match due.queue.state {
             wait::State::Failed => failure::find(&look.ops, due.root, look.at()).await,
-            wait::State::Waiting | wait::State::Retrying | wait::State::Parked => {
-                look.find(due.root).await
-            }
+            wait::State::Waiting
+            | wait::State::Retrying
+            | wait::State::Parked
+            | wait::State::InLine => look.find(due.root).await,
         };
         for found in join_all(some.iter().map(find)).await {
             listed.extend(found?.map(|asleep| describe(&calls.base, &asleep.image)));
@@ -191,7 +206,7 @@ async fn choose(
 
 const fn listed_state(state: wait::State) -> State {
     match state {
-        wait::State::Waiting => State::Waiting,
+        wait::State::Waiting | wait::State::InLine => State::Waiting,
         wait::State::Retrying => State::Retrying,
         wait::State::Parked => State::Parked,
         wait::State::Failed => State::Failed,

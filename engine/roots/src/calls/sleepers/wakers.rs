@@ -10,6 +10,8 @@ use halfmoon_host::metrics::count;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::payload::Stored;
+use halfmoon_wire::wait::line::LineMark;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
 use halfmoon_wire::{FunctionName, SeqNum, broken};
 
@@ -18,7 +20,7 @@ use super::pages::{Page, Topic};
 use super::{callers, census};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
-use crate::calls::{Calls, roots};
+use crate::calls::{Calls, queues, roots};
 
 /// The most keys of one page on which an engine acts at once.
 const UNDER_WAY_MAX: usize = 64;
@@ -51,8 +53,10 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
             sleepers.callers.borrow_mut().prune();
             sleepers.leftovers.borrow_mut().stop_cancelled(&calls.base);
             roots::relieve_log(&calls);
+            queues::tidy(&calls);
             if let Some(now_ns) = calls.time_to_wake_ns() {
-                let late_s = sleepers.late_ns(now_ns) / 1_000_000_000;
+                let late_s =
+                    sleepers.late_ns(&calls.admission.borrow().budgets, now_ns) / 1_000_000_000;
                 calls.base.metrics.wake_backlog_seconds.store(late_s, Ordering::Relaxed);
             }
         }
@@ -72,10 +76,12 @@ async fn survey(calls: Rc<Calls>) {
 
     let sleepers = &calls.sleepers;
     sleepers.pages.borrow_mut().of(Topic::Marks);
+    sleepers.pages.borrow_mut().of(Topic::LineMarks);
     sleepers.changed.notify();
 
     let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
-    for (mut from, end) in [times, (vec![wait::READY], end_of(&[wait::READY]))] {
+    let in_line = (vec![wait::DUE, State::InLine as u8], end_of(&[wait::DUE]));
+    for (mut from, end) in [times, in_line, (vec![wait::READY], end_of(&[wait::READY]))] {
         while from < end {
             let page = list_patiently(&calls, &from, &end).await;
             from = page.end;
@@ -96,7 +102,6 @@ async fn survey(calls: Rc<Calls>) {
 fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
     let Some(now_ns) = calls.time_to_wake_ns() else { return u64::MAX };
     let mut pause_ns = u64::MAX;
-    let mut budgets = calls.sleepers.budgets.borrow_mut();
 
     for (topic, page) in &mut calls.sleepers.pages.borrow_mut().all {
         if let Some((from, end)) = page.begin_fill()
@@ -106,12 +111,15 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
         }
 
         let (room, allowance) = match *topic {
+            // This page only says who has waited longest.
+            Topic::Times(Queue { state: State::InLine, .. }) => continue,
             Topic::Times(queue) => {
-                let allowance = budgets.allowance(queue, calls.base.now_ns());
+                let now_ns = calls.base.now_ns();
+                let allowance = calls.admission.borrow_mut().budgets.allowance(queue, now_ns);
                 (room_in(calls, queue.function, names), allowance)
             }
             Topic::Ready(function) => (room_in(calls, function, names), usize::MAX),
-            Topic::Marks => (usize::MAX, usize::MAX),
+            Topic::Marks | Topic::LineMarks => (usize::MAX, usize::MAX),
         };
         let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
         let ripe = page.take_ripe(now_ns, max, calls.base.random.draw() as usize);
@@ -123,7 +131,7 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
 
         for key in ripe.keys {
             if let Some(due) = Due::parse(&key) {
-                budgets.spend(due);
+                calls.admission.borrow_mut().budgets.spend(due);
             }
             if calls.base.executor.spawn(act(Rc::clone(calls), *topic, key.clone())).is_err() {
                 page.finish(&key, |_| now_ns + LOOK_EVERY_NS);
@@ -147,9 +155,11 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
 
 /// How many more roots of a function may be woken now.
 fn room_for(calls: &Calls, function: &FunctionName) -> usize {
-    let awake = calls.seats.of(function) + calls.queued(function);
-    let has_room = calls.seats.has_room_for(function) && calls.base.long_journals.admits(function);
-    if has_room { calls.awake_max.saturating_sub(awake) } else { 0 }
+    if calls.base.long_journals.admits(function) {
+        calls.admission.borrow().wakes(function)
+    } else {
+        0
+    }
 }
 
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
@@ -161,18 +171,24 @@ async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
 
 /// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
 async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
-    let result = match (Due::parse(&key), Ready::parse(&key)) {
-        (Some(due), _) => wake_at_time(&calls.base, due).await,
-        (None, Some(ready)) => wake_ready(&calls.base, ready).await,
-        (None, None) => clear_mark(&calls, &key).await,
+    let result = match (Due::parse(&key), Ready::parse(&key), LineMark::parse(&key)) {
+        (Some(due), ..) => wake_at_time(&calls.base, due).await,
+        (_, Some(ready), _) => wake_ready(&calls.base, ready).await,
+        (.., Some(mark)) => Box::pin(queues::clear_mark(&calls, mark)).await,
+        (None, None, None) => clear_mark(&calls, &key).await,
     };
     if let Err(stop) = &result {
         tracing::info!(%stop, "a suspended call is not woken yet");
     }
 
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
-    let pause_ns = |tries| if result.is_ok() { SOON_NS } else { calls.base.backoff_ns(tries) };
-    calls.sleepers.pages.borrow_mut().of(topic).finish(&key, |tries| now_ns + pause_ns(tries));
+    let mut pages = calls.sleepers.pages.borrow_mut();
+    let of_line = pages.of(topic).pause_for_line(&key).filter(|_| topic == Topic::LineMarks);
+    let pause_ns = |tries| match result {
+        Ok(()) => of_line.unwrap_or(SOON_NS),
+        Err(_) => calls.base.backoff_ns(tries),
+    };
+    pages.of(topic).finish(&key, |tries| now_ns + pause_ns(tries));
     calls.sleepers.changed.notify();
 }
 
@@ -273,10 +289,20 @@ impl Look {
 }
 
 /// Lets a root whose function has not begun run what is deployed at the position `at`. If the function is
-/// removed, its attempts fail.
-fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) {
+/// removed, its attempts fail. A delayed start enters the queue that its function has there.
+pub(crate) fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) {
+    if !image.rest.takes_new_version(&image.init) {
+        return;
+    }
+
     let registry = base.registry.borrow();
-    match registry.function(&image.init.function, at) {
+    let function = registry.function(&image.init.function, at);
+    if let Rest::InLine { .. } = image.rest {
+        (image.init.lineage.declared_at, image.init.lineage.spawns_at) = (None, None);
+    } else if let (Stored::Inline(input), 0) = (&image.init.input, image.init.lineage.round) {
+        image.init.queuing = function.and_then(|function| queues::place_anyhow(function, input));
+    }
+    match function {
         Some(function) => {
             (image.init.version, image.init.read_only) =
                 (function.version.0, function.spec.read_only)

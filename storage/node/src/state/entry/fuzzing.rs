@@ -48,6 +48,7 @@ fn kept_root() -> Vec<u8> {
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Default::default(),
+        queuing: None,
     };
     let (result, point) = (Stored::Large(ValueId(4)), Point::default());
     let end = Some(End { status: Status::Returned, result, point, kept_until_ns: 5, trail: None });

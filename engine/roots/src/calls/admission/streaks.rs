@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use halfmoon_wire::{FunctionName, broken};
 
 /// A function is failing once so many of its attempts have failed in a row.
-pub(super) const FAILING_FROM: u32 = 1024;
+pub(crate) const FAILING_FROM: u32 = 1024;
 /// A streak is over after this time without a failure, in ns. That is twice the longest pause of a root.
 const OVER_AFTER_NS: u64 = 60_000_000_000;
 
@@ -30,7 +30,7 @@ impl Streak {
 
 impl Streaks {
     /// Counts an attempt that has failed. Returns the length of its streak.
-    pub(super) fn note_failure(&mut self, function: FunctionName, now_ns: u64) -> u32 {
+    pub(crate) fn note_failure(&mut self, function: FunctionName, now_ns: u64) -> u32 {
         if self.0.get(&function).is_none_or(|streak| streak.until_ns <= now_ns) {
             self.0.retain(|_, streak| now_ns < streak.until_ns);
         }
@@ -43,13 +43,13 @@ impl Streaks {
 
     /// Notes that an attempt has ended its root, or has reached a wait. Most of the time no function has a
     /// streak, and the name is not needed.
-    pub(super) fn note_success(&mut self, function: impl FnOnce() -> FunctionName) {
+    pub(crate) fn note_success(&mut self, function: impl FnOnce() -> FunctionName) {
         if !self.0.is_empty() && !broken!(StreakOutlastsSuccess) {
             self.0.remove(&function());
         }
     }
 
-    pub(super) fn is_failing(&self, function: &FunctionName, now_ns: u64) -> bool {
+    pub(crate) fn is_failing(&self, function: &FunctionName, now_ns: u64) -> bool {
         self.0.get(function).is_some_and(|streak| streak.is_long(now_ns))
     }
 

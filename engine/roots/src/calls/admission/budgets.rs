@@ -19,7 +19,7 @@ const REWARD: usize = 2;
 
 /// The budgets of all functions, by their queues of retrying roots.
 #[derive(Default)]
-pub(super) struct Budgets {
+pub(crate) struct Budgets {
     all: BTreeMap<Queue, Budget>,
     /// The roots for which a token was spent, until their next run has ended.
     tried: BTreeMap<InstanceId, Queue>,
@@ -33,7 +33,7 @@ struct Budget {
 
 impl Budgets {
     /// How many roots of a queue may be woken now.
-    pub(super) fn allowance(&mut self, queue: Queue, now_ns: u64) -> usize {
+    pub(crate) fn allowance(&mut self, queue: Queue, now_ns: u64) -> usize {
         if queue.state != State::Retrying {
             return usize::MAX;
         }
@@ -48,12 +48,12 @@ impl Budgets {
     }
 
     /// Whether the roots of a queue are late on purpose.
-    pub(super) fn holds_back(&self, queue: Queue) -> bool {
+    pub(crate) fn holds_back(&self, queue: Queue) -> bool {
         self.all.get(&queue).is_some_and(|budget| budget.tokens < IDLE_TOKENS / 2)
     }
 
     /// Notes that the engine begins to wake a root.
-    pub(super) fn spend(&mut self, due: Due) {
+    pub(crate) fn spend(&mut self, due: Due) {
         if let Some(budget) = self.all.get_mut(&due.queue) {
             budget.tokens = budget.tokens.saturating_sub(1);
             self.tried.insert(due.root, due.queue);
@@ -61,7 +61,7 @@ impl Budgets {
     }
 
     /// Notes that a root has finished, or was suspended in the state `asleep`.
-    pub(super) fn note_end_of_run(&mut self, root: InstanceId, asleep: Option<State>) {
+    pub(crate) fn note_end_of_run(&mut self, root: InstanceId, asleep: Option<State>) {
         if let Some(queue) = self.tried.remove(&root)
             && (asleep != Some(State::Retrying) || broken!(FailureRewarded))
             && let Some(budget) = self.all.get_mut(&queue)

@@ -1,0 +1,328 @@
+//! Queues: at most so many roots of a [line](halfmoon_wire::wait::line) run at once, in the order of their
+//! entry, and no faster than a rate.
+//!
+//! No object says who holds a line, so a place cannot leak. Every engine derives the members from the log
+//! ([`Lines`](crate::lines::Lines)), and a root is one from its first Init to its Finish.
+//!
+//! - L1. A root enters with its Init, which has the tag of the line. The position of that record is the
+//!   root's number. An entry has no condition, so a busy line refuses nobody.
+//! - L2. A waiter runs nothing. It is suspended, and the Wake that is its *turn* makes it a holder. An engine
+//!   gives the turn to those of the first `at_once` members that wait. Only members in front of them can
+//!   leave, so any engine decides the same at any later position, unless the limits have changed.
+//! - L3. A line without suspended members may have room at a root's cursor. The root then enters as a holder,
+//!   and its function starts at once. Its Init has the condition that nobody has entered since, and its reply
+//!   waits for the Init. If the log refuses that, the root starts over as a waiter, in another run.
+//! - L4. Each Suspend of a member writes the line's object. That of a waiter also *marks* the line. A Finish
+//!   marks the line if the object exists, and otherwise has the condition that it was not written since.
+//! - L5. An engine gives all turns that are due at some position after a mark. Only then does it delete the
+//!   mark, on the condition that it was not written again. It deletes the line's object, too, if no member is
+//!   suspended and none was since.
+//! - L6. Under a rate, each turn and each repeated attempt first writes its time into the line's *pace*, on
+//!   the condition that the pace is unchanged. The same record writes a mark for the next possible time. That
+//!   mark deletes the pace once the time has passed. No root enters as a holder.
+
+use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Ticket};
+use halfmoon_wire::wait::{Image, Rest};
+use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, tag};
+
+use crate::change::{self, Writes};
+use crate::lines::Head;
+use crate::ops::Value as _;
+use crate::payload::{Body, Init, Stored};
+use crate::suspend::{self, Asleep, Reason, Suspension, Woke};
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop, halfmoon_read, watch};
+
+/// How far ahead a repeated attempt may take its time, in ns. It so comes before the waiters.
+pub const RESERVE_AHEAD_NS: u64 = 1_000_000_000;
+/// A pace that is further ahead than this, in ns, comes from a wrong clock, and does not count.
+const PACE_WRONG_NS: u64 = 60 * RESERVE_AHEAD_NS;
+/// The most time that a line makes up for after a late start, in ns. Timers are always a little late.
+const CATCH_UP_MAX_NS: u64 = 10_000_000;
+/// The most turns of one line that are under way at once. Each has its root's input.
+const TURNS_AT_ONCE: usize = 16;
+
+/// The limits of each line of a queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Limits {
+    /// The most holders.
+    pub at_once: usize,
+    /// The least time between the starts of two attempts, in ns.
+    pub interval_ns: Option<u64>,
+}
+
+/// A start under a rate (L6).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Paced {
+    line: Line,
+    at_ns: u64,
+    interval_ns: u64,
+}
+
+/// What an engine knows of a line at one position.
+pub struct Sight<'a> {
+    /// The position. The caller holds the log from there on.
+    pub at: SeqNum,
+    /// The time of the sequencer's clock, as far as the engine knows, in ns since 1970.
+    pub now_ns: u64,
+    /// The limits that are declared there.
+    pub limits: Limits,
+    /// The first `at_once` members.
+    pub head: &'a Head,
+}
+
+/// The outcome of [`reserve`]. Times are those of the sequencer's clock, in ns since 1970.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reserved {
+    /// The attempt may start at this time.
+    At(u64),
+    /// No attempt may start before this time, which is too far off to be taken now.
+    NotBefore(u64),
+}
+
+impl Paced {
+    /// The conditions of the start, for an engine that has read the pace at the position `at`.
+    pub(crate) fn conditions(self, at: SeqNum) -> impl Iterator<Item = Condition> {
+        let is_unchanged = change::unchanged(&self.line.pace(), at);
+        let is_due = Condition::NotBefore { time_ns: self.at_ns };
+        let conditions =
+            [(is_unchanged, broken!(PaceUnchecked)), (is_due, broken!(TurnByEngineClock))];
+        conditions
+            .into_iter()
+            .filter_map(|(condition, is_left_out)| (!is_left_out).then_some(condition))
+    }
+
+    pub(crate) fn writes(self) -> Writes {
+        let timer = LineMark::timer(self.line, self.at_ns.saturating_add(self.interval_ns));
+        let pace = Stored::Inline(self.at_ns.to_le_bytes().to_vec());
+        vec![(self.line.pace(), Some(pace)), empty(timer.object())]
+    }
+}
+
+impl<O: Ops> Attempt<O> {
+    /// The place of this root in a line, if it has one.
+    #[must_use]
+    pub fn ticket(&self) -> Option<Ticket> {
+        self.identity.queuing.as_ref()?.ticket
+    }
+
+    /// Whether this root waits for its turn. The driver then calls [`Self::wait_in_line`].
+    #[must_use]
+    pub fn is_waiter(&self) -> bool {
+        self.ticket().is_some_and(|ticket| !ticket.has_turn) && !broken!(RunsWithoutTurn)
+    }
+
+    /// Suspends a waiter (L2). Returns if that has met a conflict.
+    pub async fn wait_in_line(mut self, suspension: Suspension) -> ProtocolResult<(), O> {
+        let init = self.ensure_init().await?;
+        let since_ns = self.ops.timestamp(self.identity.horizon, init).await.map_err(Stop::Ops)?;
+        let reached = self.reached(true);
+        self.suspend_idle(Rest::InLine { since_ns }, suspension, reached).await
+    }
+
+    /// What the next Init of this root says about queues. Once the root has entered, that has its number.
+    pub(crate) fn queuing(&self) -> Option<Box<Queuing>> {
+        let mut queuing = self.identity.queuing.clone()?;
+        if let Some(ticket) = &mut queuing.ticket {
+            ticket.number = ticket.number.or(self.known_init());
+        }
+        Some(queuing)
+    }
+
+    /// The further conditions of this root's first Init (L3).
+    pub(crate) fn conditions_of_entry(&self) -> impl Iterator<Item = Condition> + use<O> {
+        let as_holder = self.ticket().filter(|ticket| ticket.has_turn && !broken!(EntryUnchecked));
+        let after = self.identity.horizon;
+        let tags = as_holder.into_iter().flat_map(|ticket| [ticket.line.tag(), tag::registry()]);
+        tags.map(move |tag| Condition::NothingAfter { tag, after })
+    }
+
+    /// Adds to a Finish what this root needs to leave its line, as of the position `at` (L4). Returns whether
+    /// it marks the line.
+    pub(crate) async fn leave_line(
+        &self,
+        Ticket { line, has_turn, .. }: Ticket,
+        at: SeqNum,
+        writes: &mut Writes,
+        conditions: &mut Vec<Condition>,
+    ) -> ProtocolResult<bool, O> {
+        let has_sleepers = may_have_sleepers(&self.ops, line, at).await?;
+        let is_left_out = broken!(LeavesWithoutMark) || broken!(CancelMarksNobody) && !has_turn;
+        if has_sleepers && !is_left_out {
+            writes.push(empty(LineMark::at_once(line, at).object()));
+        } else if !has_sleepers && !broken!(LeavesUnchecked) {
+            conditions.push(change::unchanged(&line.object(), at));
+        }
+        Ok(has_sleepers)
+    }
+}
+
+/// The tag that the record with this Init needs, if a root enters a line by it (L1).
+pub(crate) fn tag_of_entry(init: &Init) -> Option<Tag> {
+    let enters = |ticket: &Ticket| {
+        ticket.number.is_none() && (ticket.has_turn || !broken!(WaiterEntersWithoutTag))
+    };
+    init.ticket().filter(enters).map(|ticket| ticket.line.tag())
+}
+
+/// What the Suspend with this image writes for the root's line, besides its standing (L4).
+pub(crate) fn writes_of_suspend(image: &Image, at: SeqNum) -> Writes {
+    let Some(Ticket { line, has_turn, .. }) = image.init.ticket() else { return Writes::new() };
+    let mut writes = Writes::new();
+    if !has_turn || !broken!(HolderSleepsUnseen) {
+        writes.push(empty(line.object()));
+    }
+    if matches!(image.rest, Rest::InLine { .. }) && !broken!(WaitsWithoutMark) {
+        writes.push(empty(LineMark::at_once(line, at).object()));
+    }
+    writes
+}
+
+/// Whether a member of a line may be suspended at the position `at`.
+pub async fn may_have_sleepers<O: Ops>(ops: &O, line: Line, at: SeqNum) -> ProtocolResult<bool, O> {
+    Ok(watch::marked_at(ops, &line.object(), at).await?.is_some())
+}
+
+/// Does what a mark asks for (L5), and returns the number of turns that this has given. The mark stays if
+/// another record was faster. `prepare` gets the image of each root before its turn.
+pub async fn clear_mark<O: Ops>(
+    ops: &O,
+    mark: LineMark,
+    sight: &Sight<'_>,
+    prepare: impl Fn(&mut Image),
+) -> ProtocolResult<usize, O> {
+    let (line, object, at) = (mark.line, mark.object(), sight.at);
+    if watch::marked_at(ops, &object, at).await?.is_none() {
+        return Ok(0);
+    }
+
+    let (mut writes, mut conditions) = (Writes::new(), Vec::new());
+    let (turns, is_done) = match sight.limits.interval_ns {
+        None if mark.at_ns == 0 => give_turns(ops, sight, &prepare).await?,
+        None => {
+            writes.push((line.pace(), None));
+            conditions.push(change::unchanged(&line.pace(), at));
+            give_turns(ops, sight, &prepare).await?
+        }
+        Some(interval_ns) => {
+            let next = next_start(ops, line, interval_ns, at, sight.now_ns).await?;
+            let timer = LineMark::timer(line, next.at_ns);
+            if next.at_ns > sight.now_ns && !broken!(PaceDeletedEarly) {
+                writes.push(empty(timer.object()));
+                (0, timer != mark)
+            } else if let Some(first) = first_waiter(ops, sight).await? {
+                let is_woken = give_turn(ops, first, Some(next), &prepare).await?;
+                (usize::from(is_woken), is_woken)
+            } else {
+                writes.push((line.pace(), None));
+                conditions.extend(next.conditions(at).filter(|_| !broken!(PaceDeletedEarly)));
+                (0, true)
+            }
+        }
+    };
+    if !is_done {
+        return Ok(turns);
+    }
+
+    if !broken!(LineUnmarkedUnconditionally) {
+        conditions.push(change::unchanged(&object, at));
+    }
+    writes.push((object, None));
+    if !sight.head.has_sleepers || broken!(LineDeletedEarly) {
+        writes.push((line.object(), None));
+        conditions.push(change::unchanged(&line.object(), at));
+    }
+    change::append(ops, Body::Change { writes }, conditions, at).await.map(|_| turns)
+}
+
+/// Takes the next time that a line's rate allows, for a repeated attempt of a holder (L6). The caller holds
+/// the log from `at` on. `None`: another start was faster.
+pub async fn reserve<O: Ops>(
+    ops: &O,
+    line: Line,
+    interval_ns: u64,
+    at: SeqNum,
+    now_ns: u64,
+) -> ProtocolResult<Option<Reserved>, O> {
+    let next = next_start(ops, line, interval_ns, at, now_ns).await?;
+    if next.at_ns > now_ns.saturating_add(RESERVE_AHEAD_NS) {
+        return Ok(Some(Reserved::NotBefore(next.at_ns)));
+    }
+
+    let conditions = vec![change::unchanged(&line.pace(), at)];
+    let appended = change::append(ops, Body::Change { writes: next.writes() }, conditions, at);
+    Ok(appended.await?.map(|_| Reserved::At(next.at_ns)))
+}
+
+/// Gives the turn to all waiters at the head of a line. Returns how many have got it, and whether that is all
+/// of them.
+async fn give_turns<O: Ops>(
+    ops: &O,
+    sight: &Sight<'_>,
+    prepare: &impl Fn(&mut Image),
+) -> ProtocolResult<(usize, bool), O> {
+    let give = async |root: &InstanceId| match find_waiter(ops, *root, sight.at).await? {
+        Some(asleep) => give_turn(ops, asleep, None, prepare).await.map(Some),
+        None => Ok(None),
+    };
+
+    let (waiters, mut outcomes) = (sight.head.sleeping_waiters().collect::<Vec<_>>(), Vec::new());
+    for some in waiters.chunks(TURNS_AT_ONCE) {
+        outcomes.extend(ops.all(some.iter().map(&give)).await?.into_iter().flatten());
+    }
+    let turns = outcomes.iter().filter(|is_woken| **is_woken).count();
+    Ok((turns, turns == outcomes.len()))
+}
+
+async fn give_turn<O: Ops>(
+    ops: &O,
+    mut asleep: Asleep,
+    paced: Option<Paced>,
+    prepare: &impl Fn(&mut Image),
+) -> ProtocolResult<bool, O> {
+    prepare(&mut asleep.image);
+    Ok(suspend::wake(ops, asleep, Reason::Turn(paced)).await? == Woke::Yes)
+}
+
+async fn first_waiter<O: Ops>(ops: &O, sight: &Sight<'_>) -> ProtocolResult<Option<Asleep>, O> {
+    for root in sight.head.sleeping_waiters() {
+        if let Some(asleep) = find_waiter(ops, root, sight.at).await? {
+            return Ok(Some(asleep));
+        }
+    }
+    Ok(None)
+}
+
+/// Finds a waiter, unless it is parked. A person has to deal with that one first.
+async fn find_waiter<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    at: SeqNum,
+) -> ProtocolResult<Option<Asleep>, O> {
+    let asleep = suspend::find(ops, root, at).await?;
+    Ok(asleep.filter(|asleep| matches!(asleep.image.rest, Rest::InLine { .. })))
+}
+
+/// The next start that the pace of a line allows, as of the position `at`.
+async fn next_start<O: Ops>(
+    ops: &O,
+    line: Line,
+    interval_ns: u64,
+    at: SeqNum,
+    now_ns: u64,
+) -> ProtocolResult<Paced, O> {
+    let pace = halfmoon_read::last_written(ops, &line.pace(), at).await?;
+    let last_ns =
+        pace.and_then(|pace| pace.value?.to_vec().try_into().ok()).map(u64::from_le_bytes);
+    let at_ns = match last_ns.filter(|last_ns| *last_ns <= now_ns.saturating_add(PACE_WRONG_NS)) {
+        Some(last_ns) => {
+            let catch_up_ns = CATCH_UP_MAX_NS.min(interval_ns / 32);
+            last_ns.saturating_add(interval_ns).max(now_ns.saturating_sub(catch_up_ns))
+        }
+        None => now_ns,
+    };
+    Ok(Paced { line, at_ns, interval_ns })
+}
+
+const fn empty(object: Object) -> (Object, Option<Stored>) {
+    (object, Some(Stored::Inline(Vec::new())))
+}

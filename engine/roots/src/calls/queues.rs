@@ -1,0 +1,159 @@
+//! Roots whose functions are in a queue: how they enter a line, get their turn, and keep to a rate. The rules
+//! are L1 to L6 in [`halfmoon_protocol::queue`].
+
+mod doors;
+mod show;
+
+use std::cell::RefCell;
+use std::sync::atomic::Ordering;
+
+use halfmoon_protocol::Stop;
+use halfmoon_protocol::lines::Head;
+use halfmoon_protocol::queue::{self, Limits, RESERVE_AHEAD_NS, Reserved, Sight};
+use halfmoon_registry::{Function, Queue};
+use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Standing};
+use halfmoon_wire::{InstanceId, SeqNum};
+
+use crate::base::ops::Halt;
+use crate::base::{Base, Look};
+use crate::calls::messages::Wait;
+use crate::calls::{Calls, sleepers};
+use doors::{Door, Doors};
+pub(crate) use show::{describe_line, list, status, tidy};
+
+/// How often a repeated attempt tries in a row to take a time, while other starts get in its way.
+const TRIES_MAX: u32 = 8;
+
+/// What an engine keeps for queues, besides their members.
+#[derive(Default)]
+pub(crate) struct Queues {
+    doors: Doors,
+    survey: RefCell<show::Survey>,
+}
+
+/// The right of a root to enter its line as a holder (L3).
+pub(crate) struct Entry {
+    /// The position at which the line had room.
+    pub(crate) at: SeqNum,
+    _door: Option<Door>,
+}
+
+impl Queues {
+    /// The keys that stand still, in words.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.survey.borrow().stalls.clone()
+    }
+}
+
+/// The limits of a line, as of the applied position. Its queue was declared before any root has entered it.
+fn limits(base: &Base, line: Line) -> Limits {
+    let unknown = Limits { at_once: 1, interval_ns: None };
+    base.registry.borrow().queue(line.queue).map_or(unknown, Queue::limits)
+}
+
+/// The place in its function's queue for a root that cannot be refused any more. A release may have changed
+/// the function since the input was checked.
+pub(crate) fn place_anyhow(function: &Function, input: &[u8]) -> Option<Box<Queuing>> {
+    let queue = function.spec.queue.as_ref()?;
+    Some(Box::new(queue.queuing(&function.name, input).unwrap_or_else(|why| {
+        tracing::warn!(why, "a call that was accepted earlier gets the empty key");
+        queue.queuing_with(&function.name, Vec::new())
+    })))
+}
+
+/// Finds out whether a new root may enter a line as a holder. Its function was looked up just now.
+pub(crate) async fn find_entry(calls: &Calls, line: Line, wait: Wait) -> Option<Entry> {
+    let (base, deployed) = (&calls.base, calls.base.deployments.last.get());
+    let door = match limits(base, line) {
+        Limits { interval_ns: Some(_), .. } => return None,
+        Limits { at_once: 1, .. } => Some(calls.queues.doors.enter(base, line, wait).await?),
+        Limits { .. } => None,
+    };
+
+    let (look, at_once) = (Look::new(base), limits(base, line).at_once);
+    let head = {
+        let lines = &calls.admission.borrow().lines;
+        let is_free = lines.has_room(line, at_once) && base.deployments.last.get() == deployed;
+        is_free.then(|| lines.head(line, 1))?
+    };
+    let has_sleepers = match head {
+        Ok(head) => head.has_sleepers,
+        Err(_) => queue::may_have_sleepers(&look.ops, line, look.at()).await.unwrap_or(true),
+    };
+    (!has_sleepers).then(|| Entry { at: look.at(), _door: door })
+}
+
+/// Notes that a member of a line is awake. A waiter may wait for a Finish that this engine holds back.
+pub(crate) fn note_awake(calls: &Calls, standing: Standing) {
+    let lines = &mut calls.admission.borrow_mut().lines;
+    lines.note_awake(standing);
+    let is_here = |root| calls.base.own_horizon(root).is_some();
+    let first = lines.awake_in(standing.line).next();
+    if standing.member.is_waiter && first.is_some_and(|it| !it.is_waiter && is_here(it.root)) {
+        calls.base.log.hurry();
+    }
+}
+
+/// Whether a root is known to have a place that another one waits for.
+pub(crate) fn is_awaited(calls: &Calls, root: InstanceId) -> bool {
+    let lines = &calls.admission.borrow().lines;
+    lines.of(root).is_some_and(|Standing { line, .. }| {
+        calls.queues.doors.is_awaited(line) || lines.awake_in(line).any(|member| member.is_waiter)
+    })
+}
+
+/// The first `count` members of a line, as they are when this returns.
+async fn head(calls: &Calls, line: Line, count: usize) -> Result<Head, Halt> {
+    loop {
+        let known = calls.admission.borrow().lines.head(line, count);
+        let asked = match known {
+            Ok(head) => return Ok(head),
+            Err(unlisted) => unlisted,
+        };
+        let page = sleepers::list_keys(calls, &asked.from, &asked.end).await.map_err(Stop::Ops)?;
+        calls.admission.borrow_mut().lines.fill(line, &asked, &page.keys, page.end);
+    }
+}
+
+/// Gives the turns that are due in the line of a mark, and then deletes the mark (L5).
+pub(crate) async fn clear_mark(calls: &Calls, mark: LineMark) -> Result<(), Halt> {
+    let (base, limits) = (&calls.base, limits(&calls.base, mark.line));
+    let head = head(calls, mark.line, limits.at_once).await?;
+    // A release may have come while the keys were listed. The mark then stays.
+    let now_ns = calls.time_to_wake_ns().filter(|_| self::limits(base, mark.line) == limits);
+    let (look, Some(now_ns)) = (Look::new(base), now_ns) else { return Ok(()) };
+
+    let sight = Sight { at: look.at(), now_ns, limits, head: &head };
+    let prepare = |image: &mut _| sleepers::take_deployed_version(base, image, look.at());
+    let turns = queue::clear_mark(&look.ops, mark, &sight, prepare).await?;
+    base.metrics.wakes_total.fetch_add(turns as u64, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Waits until the rate of a line allows a repeated attempt (L6). If that takes long, this returns the time
+/// at which the root should ask again. All times are those of the sequencer's clock.
+pub(crate) async fn keep_to_rate(calls: &Calls, line: Line) -> Result<Option<u64>, Halt> {
+    let base = &calls.base;
+    let Limits { at_once, interval_ns: Some(interval_ns) } = limits(base, line) else {
+        return Ok(None);
+    };
+    let now_ns = || base.log.sequencer_time_ns().unwrap_or(0);
+    let reserve = async || {
+        let look = Look::new(base);
+        queue::reserve(&look.ops, line, interval_ns, look.at(), now_ns()).await
+    };
+
+    let next_ns = match base.append_until_first(TRIES_MAX, reserve).await? {
+        Some(Reserved::At(at_ns)) => {
+            base.executor.sleep(at_ns.saturating_sub(now_ns())).await;
+            return Ok(None);
+        }
+        Some(Reserved::NotBefore(at_ns)) => at_ns - RESERVE_AHEAD_NS / 2,
+        None => now_ns(),
+    };
+    // The holders spread over the next starts, and each comes just before a waiter would.
+    let head = head(calls, line, at_once).await?;
+    let holders = head.members.iter().filter(|(member, _)| !member.is_waiter).count();
+    let starts = (base.random.draw() % holders.max(1) as u128) as u64;
+    Ok(Some(next_ns.saturating_add(starts.saturating_mul(interval_ns))))
+}
