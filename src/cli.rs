@@ -7,6 +7,7 @@ mod generate;
 mod invocations;
 mod node;
 pub(crate) mod objects;
+mod queues;
 mod releases;
 mod secret;
 mod table;
@@ -28,6 +29,7 @@ pub(crate) use invocations::{
     VersionName,
 };
 pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
+pub(crate) use queues::Queues;
 pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
 pub(crate) use secret::{Secret, SecretsOf};
 pub(crate) use table::{Table, TableSet, TableShow};
@@ -103,6 +105,8 @@ pub(crate) enum Command {
     Functions(Target),
     /// List the functions that run by themselves, with their next and their last run.
     Schedules(Target),
+    /// List the queues, with the calls that run and wait in them.
+    Queues(Queues),
     /// Read, write, export and import the objects of tables, or switch a table to another protocol.
     #[command(subcommand)]
     Table(Table),

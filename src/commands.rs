@@ -15,6 +15,7 @@ mod new;
 mod node;
 mod protect;
 mod python;
+mod queues;
 mod restore;
 mod secret;
 mod status;
@@ -67,6 +68,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Logs(options) => logs::run(&options),
         Command::Functions(target) => status::functions(&target),
         Command::Schedules(target) => status::schedules(&target),
+        Command::Queues(options) => queues::run(&options),
         Command::Wake(options) => restore::wake(&options),
         Command::Table(options) => table::run(&options),
         Command::Status(target) => status::status(&target, common.verbose > 0),

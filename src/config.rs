@@ -410,6 +410,7 @@ impl Command {
             Self::Rollback(rollback) => Some(&mut rollback.target),
             Self::Undeploy(undeploy) => Some(&mut undeploy.target),
             Self::Secret(secret) => Some(secret.target_mut()),
+            Self::Queues(queues) => Some(&mut queues.target),
             Self::Functions(target)
             | Self::Versions(target)
             | Self::Schedules(target)
