@@ -5,6 +5,7 @@ pub(crate) mod external;
 pub(crate) mod functions;
 pub(crate) mod lineage;
 pub mod log;
+pub(crate) mod queues;
 pub mod registers;
 pub(crate) mod schedule;
 pub(crate) mod stores;

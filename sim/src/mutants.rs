@@ -44,6 +44,10 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::PiecesLeft,
     ProtocolRule::RoundsAlike,
     ProtocolRule::SpawnAsksNoStore,
+    ProtocolRule::EntryUnchecked,
+    ProtocolRule::RunsWithoutTurn,
+    ProtocolRule::LeavesWithoutMark,
+    ProtocolRule::AwakeHolderUncounted,
 ];
 
 /// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
@@ -141,8 +145,13 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SendingNotCarried,
     Rule::StopPassed,
     Rule::StopWithOwnUndos,
-    // `engine/roots/src/calls/sleepers/budgets.rs`
+    // `engine/roots/src/calls/admission/budgets.rs` and `tests.rs`
     Rule::FailureRewarded,
+    Rule::NoOwnBeds,
+    Rule::QueuedTakesAnySeat,
+    // `engine/node/src/tests/queues.rs`
+    Rule::RetryIgnoresRate,
+    Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,
     Rule::RivalUnannounced,
@@ -164,6 +173,13 @@ const ELSEWHERE: &[Rule] = &[
     Rule::CancelStopsEveryEffect,
     Rule::FlightTakesPlace,
     Rule::MovedWithoutFlight,
+    Rule::OldCancelCutsEffect,
+    Rule::CallerToldFirst,
+    Rule::MovedRootIsDue,
+    Rule::AnyStepPins,
+    Rule::MovesBehindLog,
+    // `engine/gateway/src/tokens.rs`
+    Rule::InvokeAllowsCancel,
     // `engine/node/src/tests/rounds.rs`, `keys.rs` and `lineages.rs`
     Rule::RoundForgetsCancel,
     Rule::KeyNamesCall,

@@ -37,6 +37,8 @@ pub enum Feature {
     RareSchedule,
     /// A second store is away, goes back, and has a table that is adopted.
     SecondStore,
+    /// All engines get the same requests for functions in queues, and some of those are cancelled.
+    Queues,
 }
 
 /// The chance, in millionths, that a run with functions uses a feature.
@@ -267,9 +269,9 @@ impl Plan {
 
     /// Draws the features of a run with functions.
     fn with_features(mut self, seed: u64) -> Self {
-        use Feature::{Backlog, RareSchedule, SecondStore, Secrets, Webhooks};
+        use Feature::{Backlog, Queues, RareSchedule, SecondStore, Secrets, Webhooks};
         let mut random = Random::new(seed, Concern::Plan, 800);
-        self.features = vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore];
+        self.features = vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues];
         self.features.retain(|_| random.chance(FEATURE_CHANCE));
 
         // If a result expired, a repeated request would begin a new call, which needs the removed secret.

@@ -6,6 +6,7 @@ pub(crate) mod functions;
 pub(crate) mod log;
 mod operations;
 mod programs;
+mod queues;
 mod sagas;
 mod second_store;
 mod store;

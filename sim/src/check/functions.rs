@@ -24,6 +24,7 @@ use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
 
 use super::Judge;
 use super::lineage::LineageLedger;
+use super::queues::QueueLedger;
 use super::schedule::{SCHEDULED, ScheduleLedger};
 use super::waits::{Finding, WaitLedger};
 use crate::shared::Shared;
@@ -92,6 +93,7 @@ pub(crate) struct Ledger {
     waits: WaitLedger,
     schedules: [ScheduleLedger; SCHEDULED.len()],
     lineages: LineageLedger,
+    queues: QueueLedger,
 }
 
 /// The objects that all roots share.
@@ -166,6 +168,7 @@ impl Ledger {
             waits: WaitLedger::default(),
             schedules: SCHEDULED.map(ScheduleLedger::of),
             lineages: LineageLedger::default(),
+            queues: QueueLedger::default(),
         }
     }
 
@@ -258,6 +261,7 @@ impl Ledger {
 
         let found = self.schedules.iter_mut().try_for_each(|it| it.judge(record, &entry));
         let found = self.waits.judge(record, &entry).and(found).and(self.lineages.judge(&entry));
+        let found = self.queues.judge(record, &entry).and(found);
         self.report_finding(found);
         if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };

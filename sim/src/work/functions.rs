@@ -449,6 +449,7 @@ impl Client {
             Invoked::KeyReused
             | Invoked::KnownAs(_)
             | Invoked::Parked { .. }
+            | Invoked::WithoutKey(_)
             | Invoked::CannotDelay
             | Invoked::BeyondTail { .. } => {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
@@ -670,7 +671,8 @@ impl Work for FunctionWork {
         assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
 
         for (&feature, number) in self.plan.features.iter().zip(clients + 2..) {
-            if (process.number == 0 || feature == Feature::Webhooks) && !self.is_stopped.get() {
+            let is_everywhere = matches!(feature, Feature::Webhooks | Feature::Queues);
+            if (process.number == 0 || is_everywhere) && !self.is_stopped.get() {
                 let user = self.client(process, &engine, number).use_feature(feature, process.node);
                 assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");
             }

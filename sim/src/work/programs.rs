@@ -9,9 +9,11 @@ use halfmoon_roots::command::DeployBinary;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::caller::{Caller, Stopped};
+use super::queues::{self, QUEUED, SENDER};
 use super::{sagas, second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
+use crate::check::queues::{PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
 use crate::check::schedule::{BEAT, RARE};
 use crate::check::waits::SAGA;
 use crate::time::MILLI;
@@ -94,6 +96,8 @@ pub(super) enum Program {
     Relay,
     /// Writes an object in a table of the second store.
     Put { table: u8, key: InstanceId },
+    /// Runs a function of a queue, or one that starts such a root.
+    Queued { function: &'static str, key: u8, number: u8 },
     /// The webhook gets a request. Only one with a `delivery` is signed.
     Hook { event: u8, delivery: Option<u8> },
     /// Reads all counters and accounts without a transaction.
@@ -144,6 +148,7 @@ impl Program {
             Self::Occupier => (DEFAULT_NAMESPACE, "occupier"),
             Self::Relay => (DEFAULT_NAMESPACE, "relay"),
             Self::Put { .. } => (DEFAULT_NAMESPACE, PUT),
+            Self::Queued { function, .. } => (DEFAULT_NAMESPACE, function),
             Self::Hook { .. } => (DEFAULT_NAMESPACE, "hook"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
@@ -176,6 +181,7 @@ impl Program {
             Self::ReadObject { workflow: key, table } | Self::Put { table, key } => {
                 object_input(key, table)
             }
+            Self::Queued { key, number, .. } => queues::input(key, number),
             Self::Hook { event, delivery } => webhook::request(event, delivery),
             Self::WriteObject { key, table, number } => {
                 [vec![number], object_input(key, table)].concat()
@@ -288,6 +294,26 @@ pub(super) fn with_second_store() -> DeployBinary {
         {"name":"second-1","store":"second","protocol":"halfmoon-write"},
         {"name":"second-2","store":"second","protocol":"halfmoon-write"}]}"#;
     application(DEFAULT_NAMESPACE, Protocol::Auto, manifest, second_store::NAME)
+}
+
+/// The application with queues.
+pub(super) fn with_queues(salt: &str) -> DeployBinary {
+    let queue = |name, at_once| serde_json::json!({"name": name, "by": "/0", "at_once": at_once});
+    let mut paced = queue(PACED, 2);
+    paced["rate"] = serde_json::json!({"calls": 1, "period_ms": PERIOD_MS});
+    let manifest = serde_json::json!({"functions": [
+        {"name": SINGLE, "waits": true, "queue": queue(SINGLE, 1)},
+        {"name": QUICK, "batched": true, "queue": queue(SINGLE, 1)},
+        {"name": PAIR, "waits": true, "queue": queue(PAIR, 2)},
+        {"name": PACED, "queue": paced},
+        {"name": SENDER, "waits": true},
+    ]});
+    application(
+        DEFAULT_NAMESPACE,
+        Protocol::Auto,
+        &manifest.to_string(),
+        &format!("{salt}, queues"),
+    )
 }
 
 /// The name of the secret that a [`Program::Keeper`] reads.
@@ -403,6 +429,9 @@ pub(super) async fn run(
         ("relay", []) => waits::relay(&caller).await?,
         (PUT, [table, key @ ..]) => {
             caller.write(&format!("second-{table}"), key, Vec::new()).await.map(|()| vec![])?
+        }
+        (name, input) if name == SENDER || QUEUED.contains(&name) => {
+            queues::run(&caller, name, input).await?
         }
         ("hook", request) => return webhook::hook(&caller, request).await,
         ("copier", [table, ms]) => copier(&caller, *table, *ms).await?,

@@ -40,7 +40,7 @@ impl<'a> Waits<'a> {
         self.wait(Some(Until { table: PROMISES, key: &key, seen: digest(None) }), ms).await
     }
 
-    async fn wait(&mut self, until: Option<Until<'_>>, ms: u8) -> ProgramResult<Waited> {
+    pub(super) async fn wait(&mut self, until: Option<Until<'_>>, ms: u8) -> ProgramResult<Waited> {
         let deadline_ns = match ms {
             0 => None,
             _ => Some(self.caller.fresh_now().await? + u64::from(ms) * MILLI),

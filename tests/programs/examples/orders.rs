@@ -2,15 +2,18 @@
 //!
 //! A deployment has the variables `RELEASE`, a number, and `SCHEDULES`, cron expressions with `;` between
 //! them. The secrets `provider` and `database` have addresses, and `signature` is what webhooks have to show.
+//! With the variable `BANK`, it has only the functions for postings.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
 use halfmoon::webhook::{Request, Response, Webhook};
-use halfmoon::{App, Ctx, Error, Function, Limits, Result, Table, Until};
+use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Result, Table, Until};
 use halfmoon_postgres::Postgres;
-use halfmoon_programs::orders::{Ask, CENTS, Charge, Entry, Part, Saga, Step, Straggler, TRIES};
+use halfmoon_programs::orders::{
+    Ask, CENTS, Charge, Entry, Part, Posting, Saga, Step, Straggler, TRIES,
+};
 
 const DATABASE: Postgres = Postgres::new("database").connections(2);
 /// The watched table.
@@ -19,6 +22,8 @@ const PROMISES: &str = "promises";
 const ORDERS: &str = "orders";
 /// The table that counts the runs of each schedule for each planned time.
 const RUNS: &str = "runs";
+/// The table with the list of each account.
+const ACCOUNTS: &str = "accounts";
 
 fn release() -> Result<u64> {
     std::env::var("RELEASE").map_err(Error::app)?.parse().map_err(Error::app)
@@ -150,7 +155,43 @@ fn scheduled((index, cron): (usize, &str)) -> Function {
     Function::new(&name, run).schedule(cron, "UTC")
 }
 
+fn statement(ctx: &mut Ctx, account: u32) -> Result<Vec<u32>> {
+    Ok(ctx.read_json(ACCOUNTS, account.to_string())?.unwrap_or_default())
+}
+
+fn post(ctx: &mut Ctx, posting: Posting) -> Result<()> {
+    let mut numbers = statement(ctx, posting.account)?;
+    let mut wait = || {
+        if posting.sleeps {
+            ctx.sleep(Duration::from_millis(1100))?;
+        }
+        if posting.notifies { ctx.call("notify", "").map(drop) } else { Ok(()) }
+    };
+    // A request whose key has expired is a new call.
+    match wait() {
+        Ok(()) if !numbers.contains(&posting.number) => numbers.push(posting.number),
+        Ok(()) | Err(Error::Cancelled) => return Ok(()),
+        Err(error) => return Err(error),
+    }
+    ctx.write_json(ACCOUNTS, posting.account.to_string(), &numbers)
+}
+
+fn bank() -> App {
+    let accounts = Queue::new(ACCOUNTS);
+    let mail = Queue::new("mail").at_once(2).rate(10, Duration::from_secs(1));
+    App::new()
+        .table(ACCOUNTS)
+        .function_with(
+            Function::new("post", halfmoon::json(post)).waits().queue(accounts.by("/account")),
+        )
+        .function_with(Function::new("statement", halfmoon::json(statement)).queue(accounts.by("")))
+        .function_with(Function::new("notify", |_, _| Ok(Vec::new())).queue(mail))
+}
+
 fn main() {
+    if std::env::var_os("BANK").is_some() {
+        halfmoon::serve(bank());
+    }
     let webhook = Webhook::new().header("x-signature").key_header("x-event-id").public(1000);
     let app = App::new()
         .table(Table::new(PROMISES).watched())

@@ -86,6 +86,19 @@ pub enum Entry {
     Done,
 }
 
+/// An entry for an account. Its function adds it to a list without a transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Posting {
+    /// The account, which is the key in the function's queue.
+    pub account: u32,
+    /// What is added to the list.
+    pub number: u32,
+    /// Whether the call is suspended between its read and its write.
+    pub sleeps: bool,
+    /// Whether it waits for a child in a queue with a rate there.
+    pub notifies: bool,
+}
+
 /// What a [`Step::Charge`] sends.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Charge {

@@ -1,5 +1,5 @@
 //! The clients of the [features](Feature) that only some runs use. Each one works in rounds, and gives a
-//! round up if a request fails. Only webhooks have a client at each engine.
+//! round up if a request fails. Only webhooks and queues have a client at each engine.
 
 use std::rc::Rc;
 
@@ -13,9 +13,11 @@ use super::{Client, FunctionWork, NO_FAULT};
 use crate::check::functions::{PUT_OFF, decode};
 use crate::check::schedule::RARE;
 use crate::plan::Feature;
+use crate::random::{Concern, Random};
 use crate::time::{MILLI, SECOND};
 use crate::work::caller::NO_SECRET;
 use crate::work::programs::{self, Program, encode_number, secret_name};
+use crate::work::queues::{QUEUED, SENDER};
 use crate::work::webhook::{self, REFUSES_AFTER_NS};
 
 /// The most rounds of a client while things fail.
@@ -30,6 +32,9 @@ const TRIMMED_WITHIN_NS: u64 = 500 * MILLI;
 /// The most deliveries of one event to one engine.
 const DELIVERIES_MAX: u8 = 3;
 
+/// The number of roots that clients may ask for in queues, in each round.
+const QUEUED_OF_ROUND: u64 = 12;
+
 const OWN_ANSWER: &str = "a real request to a webhook gets the result of a real one";
 const SECRET_KEPT: &str = "a call does not need a secret again that it has read before it slept";
 const REPEAT_FINDS_CALL: &str = "a repeated request gets the result of its call";
@@ -41,6 +46,8 @@ impl Client {
         self.wait_until(|work| work.is_deployed.get() && work.have_all_lineages()).await;
         if feature == Feature::SecondStore {
             self.deploy_one(programs::with_second_store()).await;
+        } else if feature == Feature::Queues {
+            self.deploy_one(programs::with_queues("the first")).await;
         }
 
         let (every_ns, mut planned_s) = (self.work.plan.faults_ns / ROUNDS, None);
@@ -56,6 +63,7 @@ impl Client {
                 Feature::Backlog => self.resolve_without_room().await,
                 Feature::RareSchedule => self.plan_anew(&mut planned_s).await,
                 Feature::SecondStore => self.trouble_second_store(engine).await,
+                Feature::Queues => self.fill_queues(round).await,
             };
             if self.work.is_stopped.get() {
                 return;
@@ -95,6 +103,42 @@ impl Client {
                 }
                 Some(_) | None => {}
             }
+        }
+        Some(())
+    }
+
+    /// Asks for some of the roots of this round, which the clients of other engines may ask for, too. Cancels
+    /// a few of them, and sometimes deploys a new version. The ledger judges the log.
+    async fn fill_queues(&mut self, round: u64) -> Option<()> {
+        let (mut common, mut asked) =
+            (Random::new(self.work.seed, Concern::Plan, !round), Vec::new());
+        let functions = [&QUEUED[..], &QUEUED[..2], &[SENDER]].concat();
+        for _ in 0..QUEUED_OF_ROUND {
+            let (id, function) = (InstanceId(common.draw().into()), *common.pick(&functions)?);
+            let number = common.below(if function == SENDER { 256 } else { 16 }) as u8;
+            let program = Program::Queued { function, key: common.below(2) as u8, number };
+            self.engine.executor().sleep(common.skewed(0..=20 * MILLI)).await;
+            if self.random.chance(400_000) {
+                continue;
+            }
+
+            let wait = if self.random.chance(500_000) { Wait::Accepted } else { Wait::Result };
+            let (request, (reply, answer)) = (self.request(id, program), oneshot::channel());
+            carry_out(
+                &self.engine,
+                Command::Invoke(Box::new(Invoke { wait, ..request }), reply),
+                |_| {},
+            );
+            asked.push((id, answer));
+            if self.random.chance(100_000) {
+                let (id, _) = self.random.pick(&asked)?;
+                self.cancel(*id).await;
+            }
+        }
+
+        if self.random.chance(200_000) {
+            let salt = format!("{:x}", self.random.draw());
+            self.deploy_one(programs::with_queues(&salt)).await;
         }
         Some(())
     }

@@ -3,6 +3,7 @@
 //! reach the same world, so they repeat what the first cluster has done there.
 
 mod backlog;
+mod bank;
 mod calendar;
 mod order;
 #[expect(dead_code, clippy::unwrap_used, reason = "the file is shared with other tests")]
@@ -32,6 +33,7 @@ use crate::chaos::plan::Random;
 use crate::chaos::stage::Stage;
 use crate::gateways::Gateways;
 use crate::run::must_run;
+use bank::Bank;
 use calendar::Calendar;
 use order::{Effect, Order};
 use provider::Provider;
@@ -55,6 +57,7 @@ pub(super) struct Outside {
     /// The shop in Rust, which also has the schedules, and the one in Python, if there is a bundle.
     shops: Vec<Shop>,
     sagas: Sagas,
+    bank: Bank,
 }
 
 /// The names of the orders that were paid at some moment.
@@ -102,6 +105,7 @@ impl Outside {
             calendar,
             shops,
             sagas: Sagas::default(),
+            bank: Bank::new(functions)?,
         })
     }
 
@@ -129,6 +133,9 @@ impl Outside {
             if programs.begins_with.is_current() {
                 let dice = Dice(Random(programs.seed.rotate_left(32)));
                 scope.spawn(|| stage.note(self.sagas.run(programs, stage, dice)));
+                scope.spawn(|| self.bank.shop.keep_releasing(programs, stage));
+                let dice = Dice(Random(programs.seed.rotate_left(24)));
+                scope.spawn(|| stage.note(self.bank.run(programs, stage, dice)));
             }
             for (index, shop) in (1..).zip(&self.shops) {
                 let dice = Dice(Random(programs.seed ^ (index << 40)));
@@ -232,6 +239,7 @@ impl Outside {
         check_once(stage, "SQL steps", names(Step::Book), rows);
         stage.print(&format!("{} orders with {} effects are audited", orders.len(), effects.len()));
         self.sagas.audit(stage, &self.provider);
+        stage.note(self.bank.audit(stage));
     }
 }
 

@@ -1,0 +1,137 @@
+//! Checks queues, record by record.
+//!
+//! - A root gets its turn only when fewer than `at_once` roots that have entered before it are left.
+//! - A root returns a result only after its turn.
+//! - The roots of a line with one holder count without a transaction, and no count is lost.
+//! - The starts under a rate are far enough apart, and none is early.
+//!
+//! The run does not end before the wait table is empty. So a lost turn shows as a run without an end.
+
+use std::collections::BTreeMap;
+
+use halfmoon_channel::queues::interval_ns;
+use halfmoon_wire::payload::{Body, Entry, Init, Status, Stored};
+use halfmoon_wire::wait::line::Line;
+use halfmoon_wire::{InstanceId, RecordRef, tag};
+
+use super::functions::decode;
+use super::waits::Finding;
+
+/// Two functions of a queue with one holder for each key. Only the first one may wait.
+pub(crate) const SINGLE: &str = "single";
+pub(crate) const QUICK: &str = "quick";
+/// The function of a queue with two holders.
+pub(crate) const PAIR: &str = "pair";
+/// The function of a queue with two holders, and one start in this many ms.
+pub(crate) const PACED: &str = "paced";
+pub(crate) const PERIOD_MS: u64 = 20;
+
+// The rules, in the words in which a violation is reported.
+const IN_ORDER: &str = "roots get their turn in the order of their entry, and within the limit";
+const AFTER_TURN: &str = "a function in a queue runs only after its turn";
+const ALONE: &str = "the holders of a line see each other's writes";
+const RATE_KEPT: &str = "a queue keeps to its rate";
+
+/// What the log says about queues.
+#[derive(Default)]
+pub(crate) struct QueueLedger {
+    lines: BTreeMap<Line, Members>,
+}
+
+#[derive(Default)]
+struct Members {
+    /// The roots in the order of their entry, each with whether it has had its turn.
+    roots: Vec<(InstanceId, bool)>,
+    /// Whether the roots count.
+    is_counted: bool,
+    /// The last count that was returned.
+    count: i64,
+    /// The holders that were cancelled since. Each may have counted.
+    cancelled: i64,
+    /// The earliest time of the next start.
+    next_ns: u64,
+}
+
+impl QueueLedger {
+    /// Judges the next record of the log.
+    pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
+        let mut paced = None;
+        for (line, members) in &mut self.lines {
+            match entry.written_value(&line.pace()) {
+                Some(Some(Stored::Inline(pace))) => {
+                    paced = Some(members.start(decode(pace)[0].cast_unsigned())?);
+                }
+                // The time has passed, and stays so if the next sequencer's clock is behind.
+                Some(None) if members.next_ns <= record.time_ns() => members.next_ns = 0,
+                Some(_) | None => {}
+            }
+        }
+        if !record.tags().any(|place| place.tag() == tag::intent()) {
+            return Ok(());
+        }
+
+        for init in entry.inits() {
+            let is_turn = self.note_init(init)?;
+            let is_on_time = paced.is_some_and(|at_ns| at_ns <= record.time_ns());
+            if is_turn && init.function.name() == PACED && !is_on_time {
+                let (root, now_ns) = (init.root, record.time_ns());
+                return Err((RATE_KEPT, format!("{root} starts at {now_ns}, for {paced:?}")));
+            }
+        }
+        if let Body::Finish { status, result, .. } = &entry.body {
+            self.lines.values_mut().try_for_each(|it| it.leave(entry.instance, *status, result))?;
+        }
+        Ok(())
+    }
+
+    /// Notes an Init, which may repeat an earlier one. Returns whether it gives a root its turn.
+    fn note_init(&mut self, init: &Init) -> Result<bool, Finding> {
+        let Some(ticket) = init.ticket() else { return Ok(false) };
+        let Members { roots, is_counted, .. } = self.lines.entry(ticket.line).or_default();
+        *is_counted = [SINGLE, QUICK].contains(&init.function.name());
+        let before = roots.iter().position(|(root, _)| *root == init.root).unwrap_or_else(|| {
+            roots.push((init.root, false));
+            roots.len() - 1
+        });
+
+        let had_turn = std::mem::replace(&mut roots[before].1, ticket.has_turn);
+        let at_once = if *is_counted { 1 } else { 2 };
+        if ticket.has_turn && before >= at_once || had_turn && !ticket.has_turn {
+            return Err((IN_ORDER, format!("{} has {ticket:?} among {roots:?}", init.root)));
+        }
+        Ok(ticket.has_turn && !had_turn)
+    }
+}
+
+impl Members {
+    /// Notes that the time `at_ns` is taken for a start, and returns it.
+    fn start(&mut self, at_ns: u64) -> Result<u64, Finding> {
+        let next_ns = std::mem::replace(&mut self.next_ns, at_ns + interval_ns(1, PERIOD_MS));
+        if at_ns < next_ns {
+            return Err((RATE_KEPT, format!("a start at {at_ns} is before {next_ns}")));
+        }
+        Ok(at_ns)
+    }
+
+    /// Notes the end of a root, which may be in another line.
+    fn leave(&mut self, root: InstanceId, status: Status, result: &Stored) -> Result<(), Finding> {
+        let Some(at) = self.roots.iter().position(|(id, _)| *id == root) else { return Ok(()) };
+        let (_, had_turn) = self.roots.remove(at);
+        let (Status::Returned, Stored::Inline(reply)) = (status, result) else {
+            self.cancelled += i64::from(had_turn);
+            return Ok(());
+        };
+
+        if !had_turn {
+            return Err((AFTER_TURN, format!("{root} returns a result")));
+        }
+        if self.is_counted {
+            let (count, last) = (decode(reply)[0], self.count);
+            if !(last + 1..=last + 1 + self.cancelled).contains(&count) {
+                return Err((ALONE, format!("{root} counts {count}, after {last}")));
+            }
+            (self.count, self.cancelled) = (count, 0);
+        }
+        Ok(())
+    }
+}
