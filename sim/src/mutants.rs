@@ -82,6 +82,7 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/fold/tests/model.rs`. No simulated root runs long enough for a checkpoint.
     Rule::BinaryOfCheckpointDeleted,
     Rule::BinaryOfLineageDeleted,
+    Rule::OldNoteDeletesBinary,
     Rule::EndOfEarlierRootKept,
     Rule::StampOutlivesResult,
     Rule::ForeignStampTrusted,

@@ -19,6 +19,9 @@
 //!   below the safe point. So a binary that may be gone is never deployed.
 //! - B5. A suspended root leaves no later notes. Instead, it has a key in the wait table for each deployment
 //!   that it may run. The record that wakes the root deletes these keys, and leaves notes again.
+//! - B6. The record with such keys or notes may come long after the deployment. A binary's note waits only
+//!   for the records that the log had when the note was written. So a note from before that deployment, such
+//!   as one of the sweep, deletes nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -126,8 +129,9 @@ impl Binaries {
         Ok(Self { usage: read_usage(store)?, needs })
     }
 
-    /// Decides whether the binary with this hash is deleted.
-    pub(crate) fn judge(&self, hash: &[u8; 32]) -> Verdict {
+    /// Decides whether the binary with this hash is deleted. Its note was written when the log was folded up
+    /// to `noted_at`.
+    pub(crate) fn judge(&self, hash: &[u8; 32], noted_at: SeqNum) -> Verdict {
         let Some(usage) = &self.usage else { return Verdict::Keep };
         // The binary was stored, but the record that deploys it was never appended.
         let Some(Usage { since, until }) = usage.get(hash) else { return Verdict::Delete };
@@ -135,6 +139,9 @@ impl Binaries {
             return if broken!(UsedBinaryDeleted) { Verdict::Delete } else { Verdict::Keep };
         };
 
+        if noted_at < *until && !broken!(OldNoteDeletesBinary) {
+            return Verdict::JudgeLater;
+        }
         let is_needed = self.needs.iter().any(|need| match need {
             Need::Binary(needed) => needed == hash,
             Need::DeployedAt(deployed) => (*since..*until).contains(deployed),

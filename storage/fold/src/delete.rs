@@ -156,9 +156,9 @@ impl Delete {
             store.read_each(&subjects, |store, (key, _)| self.judge_value(store, key))?;
 
         let (mut binaries, mut pieces) = (None, 0);
-        for ((key, (_, note)), of_value) in subjects.iter().zip(of_values) {
+        for ((key, (when, note)), of_value) in subjects.iter().zip(of_values) {
             let verdict = match key::parse_binary(key) {
-                Some(hash) => self.judge_binary(store, &hash, &mut binaries)?,
+                Some(hash) => self.judge_binary(store, &hash, SeqNum(*when), &mut binaries)?,
                 None => of_value,
             };
 
@@ -184,6 +184,7 @@ impl Delete {
         &self,
         store: &S,
         hash: &[u8; 32],
+        noted_at: SeqNum,
         binaries: &mut Option<Binaries>,
     ) -> Result<Verdict, S::Error> {
         if self.stored_since_round.contains(&key::id_of_binary(hash)) {
@@ -193,7 +194,7 @@ impl Delete {
             Some(binaries) => binaries,
             None => binaries.insert(Binaries::read(store, self.needs.end)?),
         };
-        Ok(binaries.judge(hash))
+        Ok(binaries.judge(hash, noted_at))
     }
 
     /// Decides whether the stored value with this key is deleted.

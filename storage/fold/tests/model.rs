@@ -746,6 +746,19 @@ fn a_binary_is_deleted_once_no_function_uses_it() {
 }
 
 #[test]
+fn a_note_from_before_its_replacement_deletes_no_binary() {
+    let mut store = Store::with_binaries(&[1, 2]);
+    store.fold(&[deploy(1, 1, &[])], 1);
+    store.sweep(1);
+    store.fold(&[deploy(2, 2, &[1])], 2);
+    store.run(Task::Delete(Delete { unnamed: 0..2, folded: SeqNum(2), ..Delete::default() }));
+    assert_eq!(store.binaries(), [1, 2], "the Suspend of a root that runs 1 may not be folded yet");
+
+    store.delete_due(2);
+    assert_eq!(store.binaries(), [2]);
+}
+
+#[test]
 fn a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it() {
     let checkpoint = |version: u8, began: u64, resume_seq: Option<u64>| {
         let init = Init { version: [version; 32], ..init(1, Stored::Inline(vec![])) };
@@ -823,7 +836,7 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 7] = [
+    let bugs: [(Broken, fn()); 8] = [
         (
             Broken::StampOutlivesResult,
             a_result_that_has_replaced_an_expired_one_does_not_expire_with_it,
@@ -834,6 +847,7 @@ fn each_planted_bug_is_found() {
         ),
         (Broken::EndOfEarlierRootKept, a_copied_root_does_not_get_the_end_of_an_earlier_one),
         (Broken::ResultForgotten, a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        (Broken::OldNoteDeletesBinary, a_note_from_before_its_replacement_deletes_no_binary),
         (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),
         (
             Broken::BinaryOfCheckpointDeleted,

@@ -193,6 +193,8 @@ rules! {
     /// A binary that no deployed function uses any more is deleted, although a root that goes on from a
     /// checkpoint may still run it.
     BinaryOfCheckpointDeleted,
+    /// A binary is deleted for a note from the time in which functions still used it.
+    OldNoteDeletesBinary,
     /// A binary is deleted although it was stored again meanwhile, to be deployed again.
     BinaryPutForgotten,
     /// A deployment gets into the log although storage nodes may have deleted its binary by then.
