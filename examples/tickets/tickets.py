@@ -38,6 +38,7 @@ seats = app.table("seats", Seat, watched=True)
 states: hm.Table[State] = app.table("states", State, transactional=True)
 cards = app.table("cards", str, watched=True)
 payments = app.table("payments", bool, watched=True)
+requests = app.queue("provider", at_once=10, rate=(20, 1))  # the provider allows 20 a second
 provider = httpx.Client(base_url=os.environ.get("PROVIDER", "http://localhost:8090"))
 
 
@@ -102,7 +103,7 @@ def post(ctx: hm.Ctx, path: str, body: dict[str, object]) -> None:
         raise hm.Retry(f"the provider answers {answer.status_code}", after=1)
 
 
-@app.function
+@app.function(queue=requests)
 def charge(ctx: hm.Ctx, payment: tuple[str, str, int]) -> None:
     body: dict[str, object] = dict(zip(["order", "card", "cents"], payment, strict=True))
     try:
@@ -111,7 +112,7 @@ def charge(ctx: hm.Ctx, payment: tuple[str, str, int]) -> None:
         raise hm.Fail("the provider does not answer", expected=True) from None
 
 
-@app.function
+@app.function(queue=requests)
 def refund(ctx: hm.Ctx, order: str) -> None:
     ctx.side_effect(post, ctx, "/refunds", {"order": order})
 

@@ -150,3 +150,14 @@ def test_sql(load: Load) -> None:
         assert engine.call(page.take, "tea") == 0
         with pytest.raises(hm.Fail, match="sold out"):
             engine.call(page.take, "tea")
+
+
+def test_queues(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    page = load(*blocks_of("docs/queues.md"))
+    booked: list[object] = []
+    page.app.function(name="book")(lambda ctx, event: booked.append(event))
+    engine = hm.testing.Engine(page.app)
+    engine.call(page.handle, {"account": "ada"})
+    engine.call(page.bill, {"tenant": "acme"})
+    assert booked == [{"account": "ada"}]
+    assert "acme" in capsys.readouterr().out
