@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::browser::Browser;
 use crate::sleepers::{json, run, until_state};
 use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, skip, text};
+use crate::waiting::until;
 
 /// A text that would change the page if it became markup, and that breaks an address unless it is encoded.
 const MARKUP: &str = "<img src=x onerror=document.title=1><i>a&b#c%41+</i>";
@@ -374,4 +375,39 @@ fn a_person_follows_starts_finds_and_repairs_calls() {
     start_and_resolve(&browser, &dev);
     repair_one(&browser, &dev);
     repair_many(&browser, &dev);
+}
+
+#[test]
+fn the_command_and_the_page_show_who_runs_and_who_waits_in_a_queue() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &[]);
+    run(&dev, &["deploy", &example("notes")]);
+    let [first, second] = [0; 2].map(|_| {
+        let started = run(&dev, &["invoke", "file", MARKUP, "--async"]);
+        let id = started.split_whitespace().last().unwrap().to_owned();
+        block_on(until_state(&dev, &id, "waiting"));
+        id
+    });
+
+    let listed = || json(&dev, &["queues"])["queues"][0]["waiting"] == 1;
+    block_on(until("the count", async || listed()));
+    let shown = run(&dev, &["queues", "filing", "--key", MARKUP]);
+    assert!(shown.contains(&format!("key \"{MARKUP}\": 1 running, 1 waiting")), "{shown}");
+    assert!(shown.contains(&format!("{second}  waiting  file")), "{shown}");
+    assert!(run(&dev, &["invocations", "show", &second]).contains(&format!("behind {first}")));
+
+    let Some(browser) = Browser::start(&scratch.path("browser")) else {
+        return skip("the web page", "no chromedriver here; install chromium-driver");
+    };
+    for (width, height) in [(1280, 800), (360, 640)] {
+        browser.resize(width, height);
+        visit(&browser, &dev, "queues");
+        check(&browser, "td", "1 at once");
+        browser.click("td a", "filing");
+        check(&browser, "td", &second[..12]);
+        browser.enter("input[name=key]", "another");
+        check(&browser, "main", "No call runs or waits.");
+        browser.enter("input[name=key]", MARKUP);
+        check(&browser, "td", MARKUP);
+    }
 }

@@ -7,6 +7,7 @@ import { calls } from "./calls.js";
 import { element, facts, heading, nodes, notice, remark, section } from "./dom.js";
 import { functions, schedules } from "./functions.js";
 import { overview } from "./overview.js";
+import { queue, queues } from "./queues.js";
 import { isQuick } from "./search.js";
 import { objects, tables } from "./tables.js";
 
@@ -29,6 +30,8 @@ const VIEWS = new Map([
   ["functions", { draw: functions, tab: "functions", isLive: true }],
   ["tables", { draw: tables, tab: "tables", isLive: false }],
   ["table", { draw: objects, tab: "tables", isLive: false }],
+  ["queues", { draw: queues, tab: "queues", isLive: true }],
+  ["queue", { draw: queue, tab: "queues", isLive: true }],
   ["schedules", { draw: schedules, tab: "schedules", isLive: true }],
   ["token", { draw: async () => [...tokenForm(), await ownToken()], isLive: false }],
 ]);

@@ -33,6 +33,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/functions.js", SCRIPT, include_str!("../page/functions.js")),
     ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
     ("/plots.js", SCRIPT, include_str!("../page/plots.js")),
+    ("/queues.js", SCRIPT, include_str!("../page/queues.js")),
     ("/search.js", SCRIPT, include_str!("../page/search.js")),
     ("/start.js", SCRIPT, include_str!("../page/start.js")),
     ("/states.js", SCRIPT, include_str!("../page/states.js")),

@@ -1,6 +1,6 @@
 //! Functions that put their input everywhere where the web page shows users' text.
 
-use halfmoon::{App, Ctx, Error, Function, Level, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, Level, Queue, Result, Table};
 
 /// Keeps a note, and waits until somebody has signed it. Returns the signature.
 fn keep(ctx: &mut Ctx, note: &[u8]) -> Result<Vec<u8>> {
@@ -32,6 +32,7 @@ fn main() {
         .table("notes")
         .table(Table::new("signatures").watched())
         .function_with(Function::new("keep", keep).waits())
+        .function_with(Function::new("file", keep).waits().queue(Queue::new("filing").by("")))
         .function_with(Function::new("witness", witness).waits())
         .function_with(Function::new("crash", crash).max_attempts(1))
         .function("decline", |ctx, _| {
