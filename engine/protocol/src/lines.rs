@@ -112,8 +112,8 @@ impl Lines {
         awake.all(|(before, member)| !member.is_waiter && before + 1 < at_once)
     }
 
-    /// The first `count` members of a line, up to [`PAGE_MEMBERS_MAX`]. After an error, the caller lists those
-    /// keys, calls [`Self::fill`], and asks again.
+    /// The first `count` members of a line, up to [`PAGE_MEMBERS_MAX`]. After an error, the caller lists
+    /// those keys, calls [`Self::fill`], and asks again.
     pub fn head(&self, line: Line, count: usize) -> Result<Head, Unlisted> {
         let unlisted = |from| Err(Unlisted { from, end: end_of(&line.standings()) });
         let Some(Page { sleepers, known_before }) = self.pages.get(&line) else {

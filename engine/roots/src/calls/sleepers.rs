@@ -94,7 +94,8 @@ impl Sleepers {
     /// held back on purpose do not count.
     fn late_ns(&self, budgets: &Budgets, now_ns: u64) -> u64 {
         let pages = self.pages.borrow();
-        let is_held_back = |topic| matches!(topic, Topic::Times(queue) if budgets.holds_back(queue) || queue.state == State::InLine);
+        let waits = |queue: Queue| queue.state == State::InLine || budgets.holds_back(queue);
+        let is_held_back = |topic| matches!(topic, Topic::Times(queue) if waits(queue));
         let pages = pages.all.iter().filter(|(topic, _)| !is_held_back(**topic));
         let first_ns = pages.filter_map(|(_, page)| page.first_ns()).min();
         now_ns.saturating_sub(first_ns.unwrap_or(u64::MAX))

@@ -1,6 +1,6 @@
 //! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, one
-//! of each function's ready roots, one of the marks of objects, and one of those of lines. Nothing here waits,
-//! or knows the engine.
+//! of each function's ready roots, one of the marks of objects, and one of those of lines. Nothing here
+//! waits, or knows the engine.
 //!
 //! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
 //!   it drops its last keys.
