@@ -1,5 +1,6 @@
 //! `halfmoon deploy`: makes the functions of a binary available. Also `versions`, `rollback` and `undeploy`.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
@@ -33,7 +34,7 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         without_transactions: options.without_transactions,
         prune: options.prune,
     };
-    let request = Request::deploy(binary.clone(), &query);
+    let request = Request::deploy(binary.clone(), &query).program(&program_name(&options.binary));
     let request = options.env.iter().map(String::as_str).fold(request, Request::env);
     let send_to = |version| {
         print_answer(&options.target, request.clone().needs_lane_version(version), describe)
@@ -54,6 +55,13 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         }
         Err(error) => Err(error),
     }
+}
+
+/// The name of a program's file or project, for people.
+pub(crate) fn program_name(path: &Path) -> String {
+    // A path such as `.` does not have the name.
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 fn is_too_old(error: &anyhow::Error) -> bool {

@@ -64,6 +64,7 @@ fn look_at_every_view(browser: &Browser) {
 
     browser.click("nav a", "Functions");
     check(browser, "td", "free_seat");
+    check(browser, "td[data-heading=Program]", "notes");
 }
 
 #[test]

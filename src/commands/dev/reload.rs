@@ -95,6 +95,7 @@ impl Program {
 
     fn deploy(&self, target: &Target, binary: Vec<u8>) -> anyhow::Result<()> {
         let request = Request::deploy(binary, &DeployQuery { prune: true, ..Default::default() });
+        let request = request.program(&deploy::program_name(&self.path));
         let request = self.env.iter().map(String::as_str).fold(request, Request::env);
 
         let mut session = Session::open(target)?;
