@@ -3,7 +3,6 @@
 use std::rc::Rc;
 
 use halfmoon_api::history::{Act, Awaited};
-use halfmoon_registry::manifest::Version;
 use halfmoon_wire::SeqNum;
 use halfmoon_wire::wait::{self, Cancellation, Rest};
 
@@ -40,12 +39,10 @@ pub(super) async fn of_durable(
 }
 
 fn of_unfinished(base: &Base, Durable { init, rest, cancellation, .. }: &Durable) -> Vec<Act> {
-    let registry = base.registry.borrow();
-    let function = registry.function_in(&init.function, Version(init.version));
-    let has_not_begun = matches!(rest, Some(Rest::Delayed { .. })) && init.lineage.round == 0;
-    let is_told = function.is_some_and(|function| function.spec.waits)
-        && *rest != Some(Rest::SetAside)
-        && !has_not_begun;
+    let has_not_begun = matches!(rest, Some(Rest::Delayed { .. })) && init.lineage.round == 0
+        || matches!(rest, Some(Rest::InLine { .. }));
+    let is_told =
+        sleepers::can_be_told(base, init) && *rest != Some(Rest::SetAside) && !has_not_begun;
 
     chosen([
         (Act::Resume, matches!(rest, Some(Rest::Retrying { .. } | Rest::Parked))),

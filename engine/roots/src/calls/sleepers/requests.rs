@@ -36,7 +36,7 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
     let how_for = |init: Option<&Init>| match init {
         Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
         Some(init) if init.ticket().is_some_and(|ticket| !ticket.has_turn) => Cancel::AtOnce,
-        Some(init) if !force && waits(base, init) => Cancel::AtWait,
+        Some(init) if !force && can_be_told(base, init) => Cancel::AtWait,
         Some(_) | None => Cancel::AtOnce,
     };
 
@@ -60,8 +60,8 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
     Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
 }
 
-/// Whether a root is a child, or the function that it began with is declared to wait.
-fn waits(base: &Base, init: &Init) -> bool {
+/// Whether a root can be told of a cancel: it is a child, or the function that it began with waits.
+pub(crate) fn can_be_told(base: &Base, init: &Init) -> bool {
     let registry = base.registry.borrow();
     let function = registry.function_in(&init.function, Version(init.version));
     matches!(init.launch, Launch::ChildOf(_))
