@@ -148,7 +148,7 @@ fn a_write_wakes_a_call_and_a_dropped_table_stays_only_while_a_program_declares_
 
     assert!(refusal(&dev, &["table", "drop", "notes"]).contains("add --yes"));
     let dropped = json(&dev, &["table", "drop", "notes", "--yes"]);
-    assert_eq!(dropped, json!({"deleted": 1, "declared_by": "keep"}));
+    assert_eq!(dropped, json!({"deleted": 1, "declared_by": "crash"}));
 
     run(&dev, &["deploy", &example("each_kind"), "--prune"]);
     assert_eq!(json(&dev, &["table", "drop", "signatures", "--yes"]), json!({"deleted": 1}));

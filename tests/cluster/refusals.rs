@@ -208,7 +208,7 @@ fn check_requests(protected: &Protected, port: &Port) {
     let is_engine = role == "engine";
     assert!(requests.len() > 8, "{requests:?}");
     for row in requests {
-        let right = quoted(row[3]).next();
+        let right = quoted(row[3]).next().or(Some(row[3].trim()).filter(|right| *right == "any"));
         // One row may have several requests.
         for request in quoted(row[0]) {
             let (method, path) = request.split_once(' ').unwrap();
@@ -234,7 +234,7 @@ fn check_requests(protected: &Protected, port: &Port) {
                 assert!(status == 401 && body.contains("token"), "{what}: {status} {body}");
             }
 
-            if right != "invoke" {
+            if !["invoke", "any"].contains(&right) {
                 let (status, body) = ask(Some(&protected.caller));
                 assert!(status == 403 && body.contains(right), "{what}: {status} {body}");
             }

@@ -23,6 +23,9 @@ const TIMEOUT_MS: u64 = 60;
 /// The number of objects that [`fragile`] writes.
 const PARTS: u8 = 3;
 
+/// The most of its requests that fail. The pauses after more failures would outlast a run.
+const REFUSALS_MAX: usize = 10;
+
 type ProgramResult<T> = Result<T, Stopped>;
 
 /// The world outside: how often each payment was sent. All engines share it.
@@ -45,7 +48,9 @@ impl Provider {
     fn ask(&self, key: &[u8]) -> ProgramResult<()> {
         let before = self.requests(key);
         self.0.borrow_mut().insert(key.to_vec(), before + 1);
-        match key.get(before as usize).map(|byte| byte % 32) {
+        let mut fates = key.iter().map(|byte| byte % 32);
+        let failures = fates.by_ref().take(before as usize).filter(|fate| *fate < 10).count();
+        match fates.next().filter(|_| failures < REFUSALS_MAX) {
             Some(0) => Err(Stopped::Retry("the provider is away".to_owned())),
             Some(1..10) => Err(Stopped::RetrySoon("the provider refuses".to_owned())),
             Some(_) | None => Ok(()),
