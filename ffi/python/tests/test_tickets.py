@@ -68,18 +68,20 @@ def ask(dev: Terminal, command: str) -> Any:
     return json.loads(str(answer))
 
 
-def kill(dev: Terminal, victim: str) -> None:
+def kill(dev: Terminal, victim: str, killed: set[int]) -> None:
     def find() -> list[int]:
         if victim == "worker":
             return [worker["pid"] for worker in ask(dev, "status").get("workers", [])]
         cluster = ask(dev, "node list")
-        if any(node["state"] == "down" for node in cluster["nodes"]):
+        # A node that was just killed may still be listed as up.
+        if any(node["state"] == "down" or node["pid"] in killed for node in cluster["nodes"]):
             return []
         nodes = [node for node in cluster["nodes"] if victim in ("all", node["role"])]
         nodes.sort(key=lambda node: node["node"] != cluster["in_charge"])
         return [node["pid"] for node in nodes[: None if victim == "all" else 1]]
 
     for process in until(find):
+        killed.add(process)
         with contextlib.suppress(ProcessLookupError):
             os.kill(process, signal.SIGKILL)
 
@@ -137,12 +139,13 @@ def test_the_books_of_a_sale_under_kills_are_right(tmp_path: Path, monkeypatch: 
 
         with ThreadPoolExecutor(len(prices) * len(CUSTOMERS)) as pool:
             visits = []
+            killed: set[int] = set()
             for seat, victim in VICTIMS.items():
                 # The first customer's money is taken and not confirmed when the kill comes.
                 first, charges = pool.submit(visit, shop, seat, 0), len(provider.charges)
                 until(lambda: first.done() or len(provider.charges) > charges)  # noqa: B023
                 visits += [first, *(pool.submit(visit, shop, seat, it) for it in range(1, len(CUSTOMERS)))]
-                kill(dev, victim)
+                kill(dev, victim, killed)
             ends = {id: end for it in visits for id, end in it.result().items()}
 
         sold = {id for id, end in ends.items() if end["state"] == "sold"}

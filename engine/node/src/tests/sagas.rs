@@ -318,7 +318,7 @@ fn each_planted_bug_is_found() {
         ),
         (
             Broken::CallerToldFirst,
-            a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work,
+            a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again,
         ),
         (Broken::UndoNotShielded, a_cancel_does_not_reach_an_undo_call),
         (
