@@ -1,7 +1,9 @@
 // The views of queues: all of them, and the keys of one.
 
 import { get } from "./api.js";
-import { address, badge, code, element, facts, field, form, heading, link, remark, section, table } from "./dom.js";
+import {
+  address, badge, code, element, facts, field, form, heading, link, remark, section, table,
+} from "./dom.js";
 import { count, duration, preview } from "./format.js";
 import { callLink } from "./states.js";
 
@@ -49,7 +51,8 @@ export async function queue(parameters) {
 /** @param {Schemas["QueuedCall"]} call */
 function place({ id = "", has_turn: hasTurn, is_parked: isParked, age_ms: ms = 0 }) {
   const unparked = hasTurn ? badge("good", "running") : badge("busy", "waiting");
-  return element("div", {}, callLink(id), " ", isParked ? badge("bad", "parked") : unparked, ` ${duration(ms)} old`);
+  const state = isParked ? badge("bad", "parked") : unparked;
+  return element("div", {}, callLink(id), " ", state, ` ${duration(ms)} old`);
 }
 
 /** @type {(queue: Schemas["Queue"]) => string | false} */
