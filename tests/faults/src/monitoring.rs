@@ -20,11 +20,11 @@ use halfmoon_api::{Request, header};
 use halfmoon_cluster::returned;
 use serde_json::{Value, json};
 
-use crate::Program;
 use crate::cluster::Cluster;
 use crate::gateways::Gateways;
 use crate::process::ProcessTree;
 use crate::run::{Tally, has, must_run, root, succeeds, target};
+use crate::{Program, build};
 
 /// The nodes of the cluster: their roles and numbers.
 const NODES: [(&str, u32); 6] = [
@@ -111,6 +111,8 @@ fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
     let mut demo = Command::new(&program);
     demo.args(["demo", "--quick", "--protocols", "halfmoon-read", "--cluster"]).arg(&meta);
     anyhow::ensure!(succeeds(demo.current_dir(folder))?, "the demo failed");
+    deploy_queues(&program, &meta)?;
+    prometheus.wait_for("halfmoon_queue_calls_waiting{queue=\"accounts\"} == 0")?;
     let firing = format!("ALERTS{{alertstate=\"firing\",alertname!=\"{DISK_ALERT}\"}}");
     prometheus.wait_for(&format!("absent({firing})"))?;
     prometheus.check_metrics_and_queries()?;
@@ -126,6 +128,13 @@ fn watch(program: &Program, folder: &Path) -> anyhow::Result<()> {
         prometheus.wait_for(&format!("ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"))?;
     }
     Ok(())
+}
+
+/// Deploys functions in queues. The demo has none, and only a queue has their metrics.
+fn deploy_queues(program: &Path, meta: &str) -> anyhow::Result<()> {
+    let mut deploy = Command::new(program);
+    deploy.arg("deploy").arg(build::released()?.join("examples/orders"));
+    must_run(deploy.args(["--env", "BANK=1", "--meta", meta]))
 }
 
 /// Deploys the functions of the demo, which has removed its own, and leaves a room and a seat to reserve.

@@ -77,7 +77,7 @@ pub enum State {
     Parked = 2,
     /// The root has ended with an error, and nobody waited for it. It is listed until a person deals with it.
     Failed = 3,
-    /// The root waits for its turn in a [line]. Its time says since when, and does not wake it.
+    /// The root waits for its turn in a [line](mod@line). Its time says since when, and does not wake it.
     InLine = 4,
 }
 
