@@ -16,8 +16,8 @@ export async function queues() {
     ["Queue", ({ name = "" }) => link(address("queue", { name }), name)],
     ["Running", ({ running = 0 }) => count(running)],
     ["Waiting", ({ waiting = 0 }) => count(waiting)],
-    ["Longest wait", longestWait],
-    ["For each key", limits],
+    ["Oldest", longestWait],
+    ["Per key", limits],
     ["Functions", ({ functions = [] }) => functions.join(", "), "long"],
   ]);
   return [heading("Queues"), section(null, rows)];
