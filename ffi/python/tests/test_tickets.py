@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import socket
 import threading
@@ -159,7 +160,9 @@ def test_the_books_of_a_sale_under_kills_are_right(tmp_path: Path, monkeypatch: 
         books = bank.get("/books").json()
         assert books["kept"] == {id: prices[id[:2]] for id in sold}
         assert len(books["charged"]) > len(sold)
-        assert dev.shown().count("ended (signal: 9") == 3 + 7
+        # Each of the seven nodes was killed. If that happens twice in a row, only the first time is shown.
+        assert len(set(re.findall(r"(\w+ \d+) ended \(signal: 9", dev.shown()))) == 7
+        assert len(killed) > 3 + 7
         # No order has needed an operator.
         until(lambda: dev.run("halfmoon status").startswith("all is well"))
         until(lambda: not ask(dev, "invocations")["invocations"])
