@@ -20,7 +20,7 @@ use halfmoon_wire::wait::{Cancellation, Image, Rest};
 use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
-use crate::base::trail::{ROOT, Requested, Trail, key_text};
+use crate::base::trail::{ROOT, Requested, Trail};
 use crate::base::{Base, Look};
 use crate::calls::listing::{Search, age_ms};
 use crate::calls::messages::{Filter, ListedRoot, RootStatus, State};
@@ -147,15 +147,6 @@ pub(crate) async fn find(calls: &Rc<Calls>, id: InstanceId) -> Result<Known, Str
     };
     let has_ended = matches!(newest.status, RootStatus::Ended { .. });
     Ok(Known { request, has_ended, ..here(calls, newest.id) })
-}
-
-/// The idempotency key of a root that is suspended, or is listed as failed.
-pub(crate) async fn find_key(base: &Rc<Base>, id: InstanceId, state: &State) -> Option<String> {
-    let image = match *state == State::Failed {
-        true => sleepers::find_failure(base, id).await.ok()??,
-        false => Look::new(base).find(id).await.ok()??.image,
-    };
-    key_text(&image.init.provenance)
 }
 
 /// The trails that this engine has of a root.

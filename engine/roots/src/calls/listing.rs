@@ -5,21 +5,18 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
-use futures_util::future::join_all;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use crate::base::Base;
 use crate::base::trail::Requested;
 use crate::calls::messages::{Filter, ListedRoot, Listing, State};
 use crate::calls::roots::Root;
-use crate::calls::{Calls, history, sleepers};
+use crate::calls::{Calls, sleepers};
 
 /// The most suspended roots that a search for a period looks at. They have no index by time, so each is read.
 const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
 /// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
 const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
-/// The most roots whose keys are read at once. The image of each may have some MiB.
-const KEYS_AT_ONCE: usize = 16;
 
 /// How the roots of a list are chosen by their age. The default is the oldest.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -65,19 +62,8 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) ->
 
     let has_left_some_out = suspended.len() > limit;
     let more = search.choose(&mut suspended, filter.limit) || has_left_some_out;
-    for some in suspended.chunks_mut(KEYS_AT_ONCE) {
-        join_all(some.iter_mut().map(|root| complete(&calls.base, root))).await;
-    }
     let listing = list_with(calls, filter, search, suspended);
     Listing { more: more || listing.more, ..listing }
-}
-
-/// Adds what a list says of a suspended root, besides its state.
-async fn complete(base: &Rc<Base>, root: &mut ListedRoot) {
-    root.unnoticed = root.state == State::Failed;
-    if let Ok(id) = root.id.parse() {
-        root.key = history::find_key(base, id, &root.state).await;
-    }
 }
 
 /// The roots of this engine that pass a filter and a search, together with these suspended ones.

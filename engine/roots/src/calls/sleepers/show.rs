@@ -13,6 +13,7 @@ use halfmoon_wire::{FunctionName, InstanceId};
 use super::keys::{self, end_of};
 use crate::base::limits::Limits;
 use crate::base::ops::Halt;
+use crate::base::trail::key_text;
 use crate::base::{Base, Ended, Look};
 use crate::calls::messages::{Filter, ListedRoot, Retry, RootStatus, State};
 use crate::calls::{Calls, listing, queues};
@@ -218,9 +219,12 @@ fn describe(base: &Base, image: &Image) -> ListedRoot {
     let began_ns = image.init.seed.map(|seed| seed.began_ns.max(image.init.provenance.at_ns));
     let began_ns = began_ns.filter(|began_ns| *began_ns > 0);
     let now_ns = base.log.sequencer_time_ns().unwrap_or(0);
+    let state = listed_state(image.due().queue.state);
     let mut listed = ListedRoot {
         id: image.init.root.to_string(),
-        state: listed_state(image.due().queue.state),
+        unnoticed: state == State::Failed,
+        state,
+        key: key_text(&image.init.provenance),
         function: Some(image.init.function.to_string()),
         age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
         attempts: image.carried.failures.attempts,
