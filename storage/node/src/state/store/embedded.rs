@@ -291,6 +291,10 @@ impl Embedded {
     /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.
     pub(super) fn is_long(&self, task: &ReadTask) -> bool {
         let ReadTask::Value { key, .. } = task else { return false };
+        // A base or a result only names a long value. So most reads need no second look-up.
+        if Kind::Base.matches(key) || Kind::Result.matches(key) {
+            return false;
+        }
         let size = self.keyspace(key).size_of(&**key);
         size.is_ok_and(|size| size.is_some_and(|size| size >= STORE_LONG_READ_BYTES))
     }

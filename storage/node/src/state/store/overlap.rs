@@ -7,9 +7,12 @@ use std::time::{Duration, Instant};
 
 use crate::limits::STORE_READERS;
 
-/// For this long, the calling thread reads alone. That is enough for hundreds of reads from memory, for which
-/// new threads would cost more than they save.
+/// For this long, the calling thread reads alone. For reads from memory, new threads would cost more than
+/// they save, and would take the processors from calls.
 pub(super) const ALONE_MAX: Duration = Duration::from_millis(1);
+
+/// Each read adds this to that time. A read from memory is quicker, and one from a disk is slower.
+pub(super) const ALONE_PER_READ: Duration = Duration::from_micros(25);
 
 /// A thread is started only for at least this many reads.
 pub(super) const READS_PER_THREAD_LEAST: usize = 16;
@@ -19,8 +22,12 @@ pub(super) fn read_each<I: Sync, T: Send, E: Send>(
     items: &[I],
     read: impl Fn(&I) -> Result<T, E> + Sync,
 ) -> Result<Vec<T>, E> {
-    let began = Instant::now();
-    let alone = items.iter().take_while(|_| began.elapsed() < ALONE_MAX);
+    let mut alone_until = Instant::now() + ALONE_MAX;
+    let alone = items.iter().take_while(|_| {
+        let is_quick = Instant::now() < alone_until;
+        alone_until += ALONE_PER_READ;
+        is_quick
+    });
     let mut results = alone.map(&read).collect::<Result<Vec<_>, _>>()?;
 
     // Keys that follow each other are often in the same block, so each thread gets a range.

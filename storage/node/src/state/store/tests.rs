@@ -1,12 +1,12 @@
 //! Tests that reads of the embedded database overlap.
 
-use std::sync::Condvar;
+use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use halfmoon_fold::StoreContents as _;
 use halfmoon_wire::NodeId;
 
-use super::overlap::{ALONE_MAX, READS_PER_THREAD_LEAST};
+use super::overlap::{ALONE_MAX, ALONE_PER_READ, READS_PER_THREAD_LEAST};
 use super::*;
 
 /// A place where threads wait until [`STORE_READERS`] of them are there.
@@ -67,7 +67,7 @@ fn read_slowly<T: Send>(
     let (dir, numbers) = (tempfile::tempdir().unwrap(), Vec::from_iter(0..count));
     Embedded::open(dir.path()).unwrap().read_each(&numbers, |_, number| {
         if *number == 0 {
-            std::thread::sleep(ALONE_MAX);
+            std::thread::sleep(ALONE_MAX + ALONE_PER_READ);
         }
         read(*number)
     })
