@@ -9,7 +9,7 @@ pub const SEGMENT_DEFAULT_BYTES: u64 = 64 << 20;
 /// The most free files that each log keeps for later segments.
 pub const POOL_MAX: usize = 2;
 /// A new file for a segment is filled with zeros in writes of this size. An append may have to wait for one.
-pub const FILL_PIECE_BYTES: usize = 1 << 20;
+pub const FILL_PIECE_BYTES: usize = 256 << 10;
 /// The pause after each such write, while the log does not need the file yet.
 pub const FILL_PAUSE: Duration = Duration::from_millis(20);
 /// How often such a pause checks whether the log has caught up.
@@ -207,6 +207,9 @@ pub const REFILL_RETRY_MAX: Duration = Duration::from_secs(30);
 /// How often a node folds, by default. An object reaches the state store only once in this period, however
 /// often it is written. The log holds the records of the last few periods.
 pub const FOLD_EVERY: Duration = Duration::from_secs(1);
+/// All members learn of a safe point at the same moment. Each waits for a time of its own before it folds:
+/// at most the period divided by this number.
+pub const FOLD_DELAY_DIVISOR: u32 = 5;
 /// A node folds sooner once it has written this many bytes to the log. Otherwise, the records of a busy log
 /// would leave its memory before they are folded, and would have to be read back from disk.
 pub const FOLD_AFTER_BYTES: u64 = 24 << 20;

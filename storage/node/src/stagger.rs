@@ -4,6 +4,7 @@
 //! table file in the same second, and a quorum would wait for that. So each node has thresholds of its own.
 
 use std::ops::Range;
+use std::time::Duration;
 
 use halfmoon_wire::NodeId;
 
@@ -23,6 +24,11 @@ impl Stagger {
     pub(crate) fn within(self, range: Range<u64>) -> u64 {
         let offset = (u128::from(range.end - range.start) * u128::from(self.0)) >> u32::BITS;
         range.start + u64::try_from(offset).expect("the offset is within the range")
+    }
+
+    /// This node's part of a time.
+    pub(crate) fn part_of(self, time: Duration) -> Duration {
+        Duration::from_nanos(self.within(0..u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)))
     }
 
     /// This node's threshold in the last quarter below a limit.

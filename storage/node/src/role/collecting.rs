@@ -34,11 +34,12 @@
 //!   every member has folded what this node had folded when the round began.
 //!
 //! A cycle is due after a period (`fold_every`), after [`FOLD_AFTER_BYTES`] of log, or if the disk is full.
-//! So an object that is written often reaches the state store only once per cycle. Within a cycle, the node
-//! pauses after each task of the embedded database, for as long as the task took. If the next cycle is due
-//! already, the log may grow faster than it is folded, so the node stops pausing. After a few tasks, the
-//! changes are made durable. So the beginning of a long log is trimmed while its end is still being folded,
-//! and a crash costs little.
+//! So an object that is written often reaches the state store only once per cycle. A cycle that is due after
+//! its period begins with a pause, which differs between the members. Within a cycle, the node pauses after
+//! each task of the embedded database, for as long as the task took. If the next cycle is due already, the
+//! log may grow faster than it is folded, so the node stops pausing. After a few tasks, the changes are made
+//! durable. So the beginning of a long log is trimmed while its end is still being folded, and a crash costs
+//! little.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -54,10 +55,12 @@ use super::Core;
 use crate::NodeError;
 use crate::disk::Disk;
 use crate::limits::{
-    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, FOLD_TURN_BYTES, SWEEP_VALUES,
+    FOLD_AFTER_BYTES, FOLD_DELAY_DIVISOR, FOLD_EVERY, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES,
+    FOLD_TURN_BYTES, SWEEP_VALUES,
 };
 use crate::metrics::{add, set};
 use crate::reads::{FoldAnswer, ReadRequest, Requester};
+use crate::stagger::Stagger;
 
 /// The state of garbage collection.
 pub(super) struct Collecting {
@@ -79,7 +82,7 @@ pub(super) struct Collecting {
     written_bytes: u64,
     /// When the embedded database got the task that it works on.
     task_began: Option<Instant>,
-    /// The end of the pause after the last task.
+    /// The end of the pause at the beginning of the cycle, or after the last task.
     paused_until: Option<Instant>,
     /// Where the ranges of the next [`Delete`] task begin.
     next_ranges: RangeEnds,
@@ -248,6 +251,15 @@ impl Collecting {
     fn is_cycle_due(&self, every: Duration, now: Instant) -> bool {
         self.written_bytes >= FOLD_AFTER_BYTES
             || self.cycle_began.is_none_or(|began| now.saturating_duration_since(began) >= every)
+    }
+
+    /// Notes that a cycle begins. It pauses first, unless the log grows fast.
+    fn note_cycle(&mut self, every: Duration, stagger: Stagger, now: Instant) {
+        if self.written_bytes < FOLD_AFTER_BYTES {
+            let pause = stagger.part_of(every.min(FOLD_EVERY) / FOLD_DELAY_DIVISOR);
+            self.paused_until = self.paused_until.max(Some(now + pause));
+        }
+        (self.cycle_began, self.written_bytes) = (Some(now), 0);
     }
 
     /// Adds records that were read from disk.
@@ -467,8 +479,7 @@ impl<D: Disk> Core<D> {
     /// Begins a cycle that folds the log up to `goal`. Also begins the rounds that are not under way.
     fn begin_cycle(&mut self, goal: SeqNum) {
         let folded = self.state.folded();
-        self.collecting.cycle_began = Some(self.now);
-        self.collecting.written_bytes = 0;
+        self.collecting.note_cycle(self.config.fold_every, Stagger::of(self.config.node), self.now);
         self.collecting.cycle = Cycle {
             goal,
             read_upto: folded,
@@ -618,5 +629,32 @@ impl<D: Disk> Core<D> {
         if start > self.replica.log().accepted().trimmed {
             self.replica.log_mut().trim(start);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::NodeId;
+
+    use super::*;
+
+    /// The pause with which a node begins a cycle, after this many bytes of log.
+    fn first_pause(node: u32, written_bytes: u64) -> Duration {
+        let (mut collecting, now) = (Collecting::new(), Instant::now());
+        collecting.note_written(written_bytes);
+        collecting.note_cycle(FOLD_EVERY, Stagger::of(NodeId(node)), now);
+        assert!(collecting.is_cycle_due(FOLD_EVERY, now + FOLD_EVERY), "the period is not longer");
+        collecting.paused_until.map_or(Duration::ZERO, |until| until - now)
+    }
+
+    #[test]
+    fn members_fold_at_different_times_unless_the_log_grows_fast() {
+        let mut pauses = [1, 2, 3].map(|node| first_pause(node, 1000));
+        pauses.sort_unstable();
+        let longest = FOLD_EVERY / FOLD_DELAY_DIVISOR;
+        assert!(pauses.windows(2).all(|pair| pair[1] - pair[0] > longest / 5), "{pauses:?}");
+        assert!(pauses[2] < longest);
+
+        assert_eq!([1, 2, 3].map(|node| first_pause(node, FOLD_AFTER_BYTES)), [Duration::ZERO; 3]);
     }
 }
