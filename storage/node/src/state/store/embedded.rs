@@ -291,7 +291,8 @@ impl Embedded {
     /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.
     pub(super) fn is_long(&self, task: &ReadTask) -> bool {
         let ReadTask::Value { key, .. } = task else { return false };
-        // A base or a result only names a long value. So most reads need no second look-up.
+        // A base or a result only names a long value. So most reads need no second look-up. The parts of the
+        // registry are long bases, but they are seldom read.
         if Kind::Base.matches(key) || Kind::Result.matches(key) {
             return false;
         }
