@@ -14,7 +14,6 @@ mod files;
 mod journals;
 mod merge;
 mod overlap;
-mod read_queue;
 mod separate;
 mod view;
 mod writeback;
@@ -23,8 +22,8 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -42,7 +41,6 @@ pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
 use embedded::{Embedded, ReadTask, SMALL_CACHE_BYTES, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
 use merge::GarbageCounter;
-use read_queue::ReadQueue;
 pub(crate) use separate::{CellsPlace, separate_cells};
 use view::DatabaseView;
 
@@ -52,7 +50,7 @@ pub(crate) struct Store {
     /// Tasks for the writing thread. `None` once the threads have to end.
     writes: Option<Sender<WriteTask>>,
     /// Tasks for the threads that read short values. They pass the reads of long ones on.
-    reads: Arc<ReadQueue<ReadTask>>,
+    reads: Option<Sender<ReadTask>>,
     /// Tasks for the thread that reads long values, binaries and pages.
     long_reads: Option<Sender<ReadTask>>,
     cells_place: CellsPlace,
@@ -99,7 +97,7 @@ impl Store {
         let mut store = Self {
             synced: embedded.synced,
             writes: None,
-            reads: Arc::new(ReadQueue::new()),
+            reads: None,
             long_reads: None,
             cells_place: embedded.cells_place,
             events,
@@ -140,14 +138,17 @@ impl Store {
     }
 
     fn start_readers(&mut self, embedded: &Embedded, reports: &Reports) -> Result<(), NodeError> {
-        let (long_reads, long_tasks) = channel();
-        self.long_reads = Some(long_reads.clone());
+        let ((reads, tasks), (long_reads, long_tasks)) = (channel(), channel());
+        (self.reads, self.long_reads) = (Some(reads), Some(long_reads.clone()));
 
+        let tasks = Arc::new(Mutex::new(tasks));
         for _ in 0..STORE_READERS {
             let (embedded, reports) = (embedded.clone(), reports.clone());
-            let (tasks, long_reads) = (self.reads.clone(), long_reads.clone());
+            let (tasks, long_reads) = (tasks.clone(), long_reads.clone());
             self.spawn("store-read", move || {
-                while let Some(task) = tasks.pop() {
+                // The lock is released before the task is carried out.
+                let take_task = || tasks.lock().ok()?.recv().ok();
+                while let Some(task) = take_task() {
                     if embedded.is_long(&task) {
                         long_reads.send(task).ok();
                     } else {
@@ -196,10 +197,9 @@ impl Store {
 
     /// Sends a task to one of the reading threads.
     fn send_read(&self, task: ReadTask) {
-        if matches!(task, ReadTask::Value { .. }) {
-            self.reads.push(task);
-        } else if let Some(long_reads) = &self.long_reads {
-            long_reads.send(task).ok();
+        let is_value = matches!(task, ReadTask::Value { .. });
+        if let Some(reads) = if is_value { &self.reads } else { &self.long_reads } {
+            reads.send(task).ok();
         }
     }
 
@@ -207,8 +207,8 @@ impl Store {
     fn end_threads(&mut self) {
         // Without senders, the threads end.
         self.writes = None;
+        self.reads = None;
         self.long_reads = None;
-        self.reads.close();
         // Files and views keep the database open.
         self.files = StoreFiles(Vec::new());
         for thread in self.threads.drain(..) {

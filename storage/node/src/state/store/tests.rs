@@ -8,6 +8,7 @@ use halfmoon_wire::NodeId;
 
 use super::overlap::{ALONE_MAX, ALONE_PER_READ, READS_PER_THREAD_LEAST};
 use super::*;
+use crate::limits::STORE_LONG_READ_BYTES;
 
 /// A place where threads wait until [`STORE_READERS`] of them are there.
 #[derive(Default)]
@@ -55,6 +56,18 @@ fn reads_that_are_held_up_do_not_hold_up_the_next_ones() {
     for _ in 0..STORE_READERS {
         let Some(KeyValueEvent::Value { id, value }) = store.next() else { panic!() };
         assert_eq!(value.as_deref(), Some(&id.to_le_bytes()[..]));
+    }
+}
+
+#[test]
+fn only_long_values_go_to_the_thread_for_long_reads() {
+    let dir = tempfile::tempdir().unwrap();
+    let embedded = Embedded::open(dir.path()).unwrap();
+    let long = STORE_LONG_READ_BYTES as usize;
+    for (key, len, expected) in [("v1", long, true), ("c1", long, true), ("c2", long - 1, false)] {
+        let key: Arc<[u8]> = key.as_bytes().into();
+        embedded.keyspace(&key).insert(&*key, vec![7; len]).unwrap();
+        assert_eq!(embedded.is_long(&ReadTask::Value { id: 0, key }), expected, "{len} bytes");
     }
 }
 
