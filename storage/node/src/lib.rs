@@ -28,6 +28,7 @@ mod patience;
 mod reads;
 mod refill;
 mod repair;
+mod reread;
 mod reserve;
 mod restore;
 mod role;

@@ -5,22 +5,21 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::os::unix::fs::FileExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use halfmoon_files::{Files, Reader, Span};
 use halfmoon_log::{Batch, Log, LogConfig, Recovered, Run, Scan, SegmentId};
 use halfmoon_reactor::AlignedBuffer;
-use rustix::fs::{Advice, fadvise};
 
 use crate::NodeError;
 use crate::data_dir::sync_dir;
 use crate::error::room;
 use crate::host::{OpenedLog, Segment};
-use crate::limits::{FILL_PIECE_BYTES, POOL_MAX, SCRUB_PIECE_BYTES};
+use crate::limits::{FILL_PIECE_BYTES, POOL_MAX};
 use crate::locks;
+use crate::reread::reread;
 
 /// The segment files of one log.
 #[derive(Clone, Debug)]
@@ -113,7 +112,7 @@ impl SegmentDir {
     }
 
     /// Checks the log on the disk up to the batch with this number, which is durable. Later data may change
-    /// while it is read. For `pause`, see [`read_slowly`].
+    /// while it is read. `pause` is called with the length of each piece, and returns `false` to stop.
     pub(crate) fn scrub(
         &self,
         config: LogConfig,
@@ -121,11 +120,17 @@ impl SegmentDir {
         pause: impl Fn(usize) -> bool,
     ) -> Result<(), NodeError> {
         let corrupt = |source| NodeError::Corrupt { path: self.path.clone(), source };
-        let mut scan = Scan::new(config);
+        let (mut scan, mut bytes) = (Scan::new(config), Vec::new());
         for id in self.list()? {
             let path = self.segment_path(id);
-            let read = read_slowly(&path, &pause).map_err(NodeError::directory("read", &path))?;
-            let Some(bytes) = read else { return Ok(()) };
+            bytes.clear();
+            let collect = |piece: &[u8]| {
+                bytes.extend_from_slice(piece);
+                pause(piece.len())
+            };
+            if !reread(&path, collect).map_err(NodeError::directory("read", &path))? {
+                return Ok(());
+            }
             let result = scan.segment(id, &bytes, |_| {});
             if scan.last_batch() >= durable {
                 // All durable batches are intact. An error in `result` could only be about later data.
@@ -320,30 +325,6 @@ impl SegmentDir {
     fn free_path(&self, id: SegmentId) -> PathBuf {
         self.path.join("pool").join(format!("{:016x}.free", id.0))
     }
-}
-
-/// Reads a file from the disk and not from the page cache, in pieces. `pause` is called with the length of
-/// each piece, and returns `false` to stop. Then the result is `None`.
-pub(crate) fn read_slowly(
-    path: &Path,
-    pause: impl Fn(usize) -> bool,
-) -> io::Result<Option<Vec<u8>>> {
-    let file = File::open(path)?;
-    fadvise(&file, 0, None, Advice::DontNeed)?;
-    let len = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
-
-    let mut bytes = vec![0; len];
-    let mut offset = 0;
-    for piece in bytes.chunks_mut(SCRUB_PIECE_BYTES) {
-        file.read_exact_at(piece, offset)?;
-        offset += piece.len() as u64;
-        if !pause(piece.len()) {
-            return Ok(None);
-        }
-    }
-
-    fadvise(&file, 0, None, Advice::DontNeed)?;
-    Ok(Some(bytes))
 }
 
 #[cfg(test)]

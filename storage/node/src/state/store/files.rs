@@ -7,10 +7,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use fjall::{AbstractTree as _, Keyspace};
-use xxhash_rust::xxh3::xxh3_128;
+use xxhash_rust::xxh3::Xxh3Default;
 
 use super::embedded::is_unreadable;
-use crate::segment_dir::read_slowly;
+use crate::reread::reread;
 
 /// The files of a store: its table files, and the long values that are kept apart from them.
 #[derive(Clone)]
@@ -25,7 +25,7 @@ pub(crate) struct DamagedFile {
 
 impl StoreFiles {
     /// Checks the files one after another, and returns the first damaged one. The first `from` files are
-    /// skipped. For `pause`, see [`read_slowly`].
+    /// skipped. `pause` is called with the length of each piece that is read, and returns `false` to stop.
     pub(crate) fn find_damaged(
         &self,
         from: usize,
@@ -61,9 +61,13 @@ fn is_sound(
     checksum: u128,
     pause: impl Fn(usize) -> bool,
 ) -> io::Result<Option<bool>> {
-    match read_slowly(path, pause) {
-        Ok(Some(bytes)) => Ok(Some(xxh3_128(&bytes) == checksum)),
-        Ok(None) => Ok(None),
+    let mut hasher = Xxh3Default::new();
+    let hash = |piece: &[u8]| {
+        hasher.update(piece);
+        pause(piece.len())
+    };
+    match reread(path, hash) {
+        Ok(is_whole) => Ok(is_whole.then(|| hasher.digest128() == checksum)),
         Err(error) if is_unreadable(&error) => Ok(Some(false)),
         Err(error) => Err(error),
     }
