@@ -4,6 +4,7 @@
 
 mod command;
 pub(crate) mod connection;
+mod quiet;
 mod restate;
 pub(crate) mod server;
 
@@ -119,6 +120,9 @@ pub struct Measured {
     /// The language of Restate's handlers, if it was measured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restate_handlers: Option<&'static str>,
+    /// Whether a load may have begun while another system was still at work.
+    #[serde(skip)]
+    was_busy: bool,
     #[serde(skip)]
     latencies: Vec<Interval>,
 }
@@ -353,10 +357,14 @@ fn measure(
         all.push(Rounds::new(kind, format!("{system}, {}, {clients} at once", work.name())));
     }
 
+    let mut was_busy = false;
     for number in 0..=options.repeats.rounds {
         let lasting = if number == 0 { WARM_UP } else { options.repeats.lasting() };
         let round = Round { number, lasting };
         for rounds in &mut all {
+            if number > 0 && !running.is_empty() && !was_busy {
+                was_busy = !quiet::wait();
+            }
             let load = rounds.kind;
             let calls = match running.iter().find(|server| server.peer.name() == load.system) {
                 None => load_halfmoon(load, round)?,
@@ -376,7 +384,7 @@ fn measure(
     let rounds::Measured { loads, latencies } = rounds::Measured::new(&all);
     let has_restate = running.iter().any(|server| server.peer == Peer::Restate);
     let restate_handlers = has_restate.then(restate::language);
-    Ok(Measured { loads, floor_ms: None, missing, restate_handlers, latencies })
+    Ok(Measured { loads, floor_ms: None, missing, restate_handlers, was_busy, latencies })
 }
 
 /// Runs a load on another system. Each client has a connection of its own.
@@ -415,6 +423,7 @@ impl Measured {
         self.floor_ms = self.floor_ms.or(other.floor_ms);
         self.missing.extend(other.missing);
         self.restate_handlers = self.restate_handlers.or(other.restate_handlers);
+        self.was_busy |= other.was_busy;
         self.latencies.extend(other.latencies);
         self
     }
@@ -550,6 +559,7 @@ impl Figures for Measured {
                  handlers run in {language}."
             )
         }));
+        lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
         lines.extend(self.missing.iter().cloned());
         lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
         lines

@@ -1,13 +1,20 @@
 //! *Steal time*: the time for which a virtual machine wanted a processor, but its host ran something else.
 //! Nodes wait for each other, so a little steal time lowers the figures of a benchmark a lot.
 
+use std::time::Duration;
+
 /// A benchmark warns if steal time is at least this share of all processor time, in percent.
 const WARN_FROM_PERCENT: u64 = 2;
+
+/// A tick of the clock in which Linux reports processor time.
+const TICK_MS: u64 = 10;
 
 /// The time of all processors since the machine has started, in ticks of the kernel's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ProcessorTime {
     total: u64,
+    /// The time in which processors had nothing to do, or waited for a disk.
+    idle: u64,
     stolen: u64,
 }
 
@@ -22,7 +29,14 @@ impl ProcessorTime {
     fn parse(stat: &str) -> Option<Self> {
         let numbers = stat.lines().next()?.strip_prefix("cpu ")?.split_whitespace().take(8);
         let ticks: Vec<u64> = numbers.map(|number| number.parse().ok()).collect::<Option<_>>()?;
-        Some(Self { total: ticks.iter().sum(), stolen: *ticks.get(7)? })
+        let [_, _, _, idle, waiting, _, _, stolen] = ticks[..] else { return None };
+        Some(Self { total: ticks.iter().sum(), idle: idle + waiting, stolen })
+    }
+
+    /// The time for which all processors together have worked between this moment and `later`.
+    pub(crate) fn busy_until(self, later: Self) -> Duration {
+        let busy = |time: Self| time.total - time.idle - time.stolen;
+        Duration::from_millis(busy(later).saturating_sub(busy(self)) * TICK_MS)
     }
 
     /// A warning for the user, if much time was stolen between this moment and `later`.
@@ -58,6 +72,12 @@ mod tests {
 
         let warning = start.warning_until(time(880, 5120)).unwrap();
         assert!(warning.contains(" 12 % "), "{warning}");
+    }
+
+    #[test]
+    fn time_that_was_idle_or_stolen_is_not_busy() {
+        let later = ProcessorTime::parse("cpu  502 0 301 90 70 0 9 50 400 0").unwrap();
+        assert_eq!(time(0, 0).busy_until(later), Duration::from_millis(30));
     }
 
     #[test]
