@@ -324,7 +324,7 @@ fn a_backup_can_be_in_a_bucket() {
             ("AWS_REGION", "here"),
             ("AWS_ENDPOINT_URL", &format!("http://{address}")),
         ];
-        Command::new(HALFMOON).args(arguments).envs(variables).output().unwrap()
+        Command::new(*HALFMOON).args(arguments).envs(variables).output().unwrap()
     };
 
     let scratch = Scratch::new();

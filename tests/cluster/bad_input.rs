@@ -11,7 +11,7 @@ use crate::support::{Dev, HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, text};
 fn the_error_for_an_unknown_function_names_existing_ones() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
 
     let output = halfmoon(&["invoke", "serch", "{}", "--server", &dev.server()]);
     assert_eq!(output.status.code(), Some(1));
@@ -23,7 +23,7 @@ fn the_error_for_an_unknown_function_names_existing_ones() {
 fn malformed_http_is_refused_and_others_are_served() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
 
     let long = format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(1 << 20));
     for request in ["\0\0\0\0\r\n\r\n", "POST / HTTP/9.9\r\n\r\n", "GET\r\n\r\n", &long] {

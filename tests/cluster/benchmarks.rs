@@ -9,7 +9,7 @@ use crate::support::{Dev, HALFMOON, Scratch, text};
 
 /// Runs a benchmark in a directory, and returns its standard output.
 fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
-    let output = Command::new(HALFMOON)
+    let output = Command::new(*HALFMOON)
         .arg("bench")
         .args(arguments)
         .current_dir(scratch.path("."))

@@ -15,7 +15,7 @@ fn nothing_acknowledged_is_missing_after_everything_is_killed_ten_times() {
     for round in 0..ROUNDS {
         let dev = Dev::start(&data);
         if round == 0 {
-            dev.deploy(HALFMOON);
+            dev.deploy(*HALFMOON);
         }
         block_on(async {
             check(&dev, &acknowledged).await;

@@ -24,7 +24,7 @@ fn in_own_mounts(prepare: &str) -> Option<Command> {
         if trial.stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
             let mut command = Command::new("unshare");
             let script = format!("{prepare}\nexec \"$@\"");
-            command.args(options).args(["sh", "-ec", &script, "sh", HALFMOON]);
+            command.args(options).args(["sh", "-ec", &script, "sh", *HALFMOON]);
             return Some(command);
         }
     }

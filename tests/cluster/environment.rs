@@ -30,7 +30,7 @@ fn on_a_kernel_with_an_old_io_uring_nodes_use_poll_and_doctor_says_so() {
         return skip(name, "there is no C compiler");
     };
 
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.env("LD_PRELOAD", &library);
     let dev =
         Dev::start_by(command, &scratch.path("data"), &["--engines", "1", "--segment-mib", "1"]);
@@ -39,7 +39,7 @@ fn on_a_kernel_with_an_old_io_uring_nodes_use_poll_and_doctor_says_so() {
     let status: Value = serde_json::from_slice(&status.stdout).unwrap();
     assert_eq!(status["backend"], "poll");
 
-    let mut doctor = Command::new(HALFMOON);
+    let mut doctor = Command::new(*HALFMOON);
     let output = doctor.env("LD_PRELOAD", &library).args(["doctor", "--json"]).output().unwrap();
     let report: Value = serde_json::from_slice(&output.stdout).unwrap();
     let findings = report["findings"].as_array().unwrap();
@@ -57,7 +57,7 @@ fn backups_restores_and_checks_with_and_without_io_uring_fit_together() {
     };
     let path = |name: &str| scratch.path(name).to_str().unwrap().to_owned();
     let run = |has_io_uring: bool, arguments: &[&str]| {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.envs((!has_io_uring).then_some(("LD_PRELOAD", &library)));
         let output = command.args(arguments).arg("--json").output().unwrap();
         assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
@@ -208,7 +208,7 @@ fn empty_variables_and_relative_xdg_directories_count_as_not_set() {
     let scratch = Scratch::new();
     let home = scratch.path("home");
     let settings_with = |variables: &[(&str, &str)], arguments: &[&str]| {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.env_clear().env("HOME", &home).envs(variables.iter().copied());
         let output = command.args(["config", "--json"]).args(arguments).output().unwrap();
         let config: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();

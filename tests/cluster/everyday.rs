@@ -8,7 +8,7 @@ use crate::support::{Dev, HALFMOON, Scratch, block_on, halfmoon, text};
 fn a_cluster_comes_up_runs_functions_and_stops_when_asked() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     let server = dev.server();
     let output = halfmoon(&["functions", "--server", &server]);
     assert!(text(&output.stdout).contains("frontend"), "{}", text(&output.stdout));
@@ -37,7 +37,7 @@ fn state_and_functions_are_there_after_an_orderly_restart() {
     let data = scratch.path("data");
     block_on(async {
         let dev = Dev::start(&data);
-        dev.deploy(HALFMOON);
+        dev.deploy(*HALFMOON);
         assert_eq!(dev.result("order", &json!({"id": "a"}), Some("a")).await, json!(1));
         assert!(dev.stop());
         let dev = Dev::start(&data);
@@ -50,7 +50,7 @@ fn state_and_functions_are_there_after_an_orderly_restart() {
 fn requests_with_the_same_idempotency_key_are_one_call() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     block_on(async {
         for _ in 0..3 {
             assert_eq!(dev.result("order", &json!({"id": "x"}), Some("one")).await, json!(1));
@@ -65,7 +65,7 @@ fn requests_with_the_same_idempotency_key_are_one_call() {
 fn a_read_only_workflow_appends_nothing() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     block_on(async {
         for part in 0..8 {
             dev.result("populate", &json!({ "part": part }), None).await;
@@ -83,7 +83,7 @@ fn a_read_only_workflow_appends_nothing() {
 fn all_roles_run_in_one_process_too() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--in-process"]);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     block_on(async {
         assert_eq!(dev.result("order", &json!({"id": "a"}), None).await, json!(1));
     });
@@ -97,11 +97,11 @@ fn a_log_file_that_cannot_be_written_stops_neither_nodes_nor_commands() {
     let full = std::path::Path::new("/dev/full");
     std::os::unix::fs::symlink(full, scratch.path("data.log")).unwrap();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     assert!(dev.stop());
 
     // A command that cannot print its error still ends with the right exit code.
-    let status = std::process::Command::new(HALFMOON)
+    let status = std::process::Command::new(*HALFMOON)
         .args(["status", "--server", "nowhere"])
         .stderr(std::fs::File::options().write(true).open(full).unwrap())
         .status();

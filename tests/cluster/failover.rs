@@ -49,7 +49,7 @@ fn a_standby_takes_over_from_a_killed_sequencer_which_returns_as_a_standby() {
     let data = scratch.path("data");
     let dev = Dev::start(&data);
     let store = store(&data);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
 
     let acknowledged = Acknowledged::default();
     block_on(async {
@@ -84,7 +84,7 @@ fn a_sequencer_that_resumes_after_a_takeover_does_no_harm() {
     let data = scratch.path("data");
     let dev = Dev::start(&data);
     let store = store(&data);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
 
     let acknowledged = Acknowledged::default();
     block_on(async {

@@ -15,7 +15,7 @@ fn a_full_log_refuses_new_calls_with_429_and_loses_nothing() {
     let data = scratch.path("data");
     block_on(async {
         let dev = Dev::start_with(&data, &["--log-table-mib", "1", "--collect", "false"]);
-        dev.deploy(HALFMOON);
+        dev.deploy(*HALFMOON);
 
         let mut acknowledged = 0;
         let refusal = loop {

@@ -43,7 +43,7 @@ fn greet_with(address: SocketAddr, change: impl FnOnce(&mut Vec<u8>)) {
 fn a_node_of_an_incompatible_release_is_refused_with_advice_and_others_are_served() {
     let scratch = Scratch::new();
     let dev = Dev::start(&scratch.path("data"));
-    dev.deploy(crate::support::HALFMOON);
+    dev.deploy(*crate::support::HALFMOON);
     let meta = FileStore::open(scratch.path("data").join("meta")).unwrap();
     let mut listening = nodes::list(&meta).unwrap();
     listening.retain(|node| node.role() != Role::Engine);

@@ -194,7 +194,7 @@ fn parked_calls_are_handled_by_function_and_the_status_says_what_needs_attention
 }
 
 fn follows_new_lines(dev: &Dev) {
-    let mut follower = Command::new(HALFMOON)
+    let mut follower = Command::new(*HALFMOON)
         .args(["logs", "--function", "audit", "--follow", "--json"])
         .args(["--server", &dev.engines[1].to_string()])
         .stdout(Stdio::piped())

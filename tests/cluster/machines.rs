@@ -21,7 +21,7 @@ impl Drop for Node {
 fn node(scratch: &Scratch, role: &str, number: &str) -> Node {
     let data = scratch.path(&format!("{role}-{number}"));
     let log = std::fs::File::create(data.with_extension("log")).unwrap();
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.args(["run", "--role", role, "--node", number, "--data-dir"]).arg(&data);
     command.arg("--meta").arg(scratch.path("meta")).args(["--http", "127.0.0.1:0"]);
     Node(command.stdin(Stdio::null()).stderr(log).spawn().unwrap())
@@ -78,7 +78,7 @@ fn a_cluster_is_founded_once_and_a_node_that_is_gone_is_forgotten() {
     let _storage = ["1", "2", "3"].map(|number| node(&scratch, "storage", number));
     let _sequencer = node(&scratch, "sequencer", "11");
     let engines = ["21", "22"].map(|number| node(&scratch, "engine", number));
-    until_success(&["deploy", HALFMOON, "--meta", &meta, "--namespace", "n"]);
+    until_success(&["deploy", *HALFMOON, "--meta", &meta, "--namespace", "n"]);
     assert!(until_success(&["functions", "--meta", &meta]).contains("n."));
 
     for (node, metric) in [("storage-1", "storage_durable_seq"), ("sequencer-11", "sequencer_tail")]

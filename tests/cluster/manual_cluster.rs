@@ -85,7 +85,7 @@ impl ManualCluster {
 
     /// The command that runs a node.
     pub fn run(&self, role: &str, number: &str, more: &[&str]) -> Command {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.args(["run", "--role", role, "--node", number, "--segment-mib", "1"]);
         command.args(["--data-dir", &self.path(&format!("{role}-{number}"))]);
         command.args(["--meta", &self.path("meta")]).args(more).stdin(Stdio::null());

@@ -69,7 +69,7 @@ fn a_storage_node_that_lost_its_disk_is_replaced_under_load() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start_with(&data, &["--spares", "1"]);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     let acknowledged = Acknowledged::default();
 
     let expected = |states: &[(u64, &str)]| -> States {
@@ -125,7 +125,7 @@ fn three_members_become_five_and_then_three_others_under_load() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start_with(&data, &["--spares", "2"]);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     let acknowledged = Acknowledged::default();
     let change = async |words: [&'static str; 2], expected: &str| {
         let (code, message) = node(&data, &[words[0], words[1], "--no-wait"]);
@@ -191,7 +191,7 @@ fn an_impossible_replacement_is_refused_with_advice() {
     assert_eq!(members(&data), [1, 3, 4]);
 
     // The command can be interrupted. The change goes on.
-    let command = Command::new(HALFMOON)
+    let command = Command::new(*HALFMOON)
         .args(["node", "replace", "2", "4", "--data-dir", data.to_str().unwrap()])
         .stdout(Stdio::piped())
         .spawn()
@@ -224,7 +224,7 @@ fn a_storage_node_that_is_gone_for_long_is_replaced_automatically() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start_with(&data, &["--spares", "1", "--replace-after-s", "1"]);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     let acknowledged = Acknowledged::default();
     block_on(async {
         send(&dev, "before", &acknowledged).await;
@@ -284,6 +284,6 @@ fn every_node_is_listed_with_its_state() {
     assert!(are_all(&data, &[1, 2, 3], "down"));
     let both =
         [("HALFMOON_SERVER", server.as_str()), ("HALFMOON_DATA_DIR", data.to_str().unwrap())];
-    let listed = Command::new(HALFMOON).args(["node", "list"]).envs(both).output().unwrap();
+    let listed = Command::new(*HALFMOON).args(["node", "list"]).envs(both).output().unwrap();
     assert!(text(&listed.stdout).contains("members 1, 2, 3"), "{}", text(&listed.stderr));
 }

@@ -36,7 +36,7 @@ fn requests_go_on_while_etcd_is_down_and_failover_works_once_it_is_back() {
     let data = scratch.path("data");
     let address = format!("etcd://{}/cluster", etcd.address());
     let dev = Dev::start_with(&data, &["--meta", &address]);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
 
     let store = etcd.open("cluster");
     let acknowledged = Acknowledged::default();

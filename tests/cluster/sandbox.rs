@@ -46,7 +46,7 @@ impl GuardedCluster {
 
     /// Runs a command that has to succeed, as a user of the cluster.
     fn succeed(&self, arguments: &[&str]) -> String {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.env("HALFMOON_TOKEN", &self.token).env("HALFMOON_DATA_DIR", self.path("data"));
         if !self.token.is_empty() {
             command.env("HALFMOON_TLS_DIR", self.path("pki/alice"));
@@ -59,7 +59,7 @@ impl GuardedCluster {
     /// Starts the cluster, and deploys two programs. The first one has a worker, so that the second one can
     /// look for another process.
     fn start(&self, sandbox: &str) -> Dev {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         if let Some(user) = self.user {
             command.uid(user).gid(user).env("HOME", self.path("home"));
         }
@@ -87,7 +87,7 @@ impl GuardedCluster {
 
 /// Whether a user can run the programs of this build.
 fn can_run(user: u32) -> bool {
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.arg("--version").uid(user).gid(user).current_dir("/");
     command.output().is_ok_and(|output| output.status.success())
 }

@@ -22,7 +22,7 @@ fn reversed(value: &str) -> String {
 
 /// Sets a secret of the namespace `shop` from standard input, as `echo` gives it.
 fn set(dev: &Dev, name: &str, value: &str) {
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.args(["secret", "set", name, "--namespace", "shop", "--server", &dev.server()]);
     let mut process = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
     writeln!(process.stdin.take().unwrap(), "{value}").unwrap();

@@ -16,7 +16,7 @@ use crate::support::{
 /// Runs `halfmoon config` with this file and these arguments. The environment has nothing but these
 /// variables.
 fn config(file: &Path, environment: &[(&str, &str)], arguments: &[&str]) -> Output {
-    Command::new(HALFMOON)
+    Command::new(*HALFMOON)
         .env_clear()
         .envs(environment.iter().copied())
         .arg("--config")
@@ -91,7 +91,7 @@ fn an_error_names_the_variable_or_the_file_that_has_set_the_value() {
     let file = scratch.path("config.toml");
     let error = |settings: &str, environment: &[(&str, &str)], arguments: &str| {
         std::fs::write(&file, settings).unwrap();
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.env_clear().env("HALFMOON_CONFIG", &file).envs(environment.iter().copied());
         let output =
             command.current_dir(scratch.path("")).args(arguments.split(' ')).output().unwrap();
@@ -148,7 +148,7 @@ fn the_file_in_the_home_directory_is_read_if_it_exists() {
     let scratch = Scratch::new();
     let home = scratch.path("home");
     let config_of = |home: &Path| {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         let output = command.env_clear().env("HOME", home).args(["config", "--json"]).output();
         serde_json::from_slice::<Value>(&output.unwrap().stdout).unwrap()
     };
@@ -165,7 +165,7 @@ fn a_cluster_runs_as_its_file_says_and_commands_find_it_there() {
     let scratch = Scratch::new();
     let file = scratch.path("config.toml");
     std::fs::write(&file, "engines = 1\nport = 0\ndata_dir = \"data\"\nlog = \"debug\"\n").unwrap();
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.arg("--config").arg(&file);
     let dev = Dev::start_by(command, &scratch.path("data"), &[]);
     assert_eq!(dev.engines.len(), 1);
@@ -208,7 +208,7 @@ fn a_second_cluster_in_a_directory_is_refused_and_the_first_is_not_harmed() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start(&data);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     let output = halfmoon(&["dev", "--port", "0", "--data-dir", data.to_str().unwrap()]);
     assert_eq!(output.status.code(), Some(1));
     let message = text(&output.stderr);
@@ -234,7 +234,7 @@ fn everything_acknowledged_is_there_after_an_orderly_stop_under_load() {
     {
         let dev = Dev::start(&data);
         if round == 0 {
-            dev.deploy(HALFMOON);
+            dev.deploy(*HALFMOON);
         }
         block_on(async {
             check(&dev, &acknowledged).await;
@@ -283,7 +283,7 @@ fn a_service_manager_learns_when_a_cluster_or_a_node_is_ready_and_when_it_stops(
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let manager = ServiceManager::new();
-    let mut command = Command::new(HALFMOON);
+    let mut command = Command::new(*HALFMOON);
     command.env("NOTIFY_SOCKET", manager.address());
     let dev = Dev::start_by(command, &data, &[]);
     assert_eq!(manager.receive(), "READY=1");
@@ -292,7 +292,7 @@ fn a_service_manager_learns_when_a_cluster_or_a_node_is_ready_and_when_it_stops(
 
     let mut nodes = Nodes(Vec::new());
     for (role, node) in [("storage", "1"), ("storage", "2"), ("sequencer", "10")] {
-        let child = Command::new(HALFMOON)
+        let child = Command::new(*HALFMOON)
             .env("NOTIFY_SOCKET", manager.address())
             .args(["run", "--role", role, "--node", node, "--meta"])
             .arg(data.join("meta"))
@@ -319,7 +319,7 @@ fn a_healthy_node_reports_to_its_watchdog() {
     let meta = scratch.path("meta");
     assert!(halfmoon(&["found", "--meta", meta.to_str().unwrap()]).status.success());
     let manager = ServiceManager::new();
-    let node = Command::new(HALFMOON)
+    let node = Command::new(*HALFMOON)
         .env("NOTIFY_SOCKET", manager.address())
         .env("WATCHDOG_USEC", "100000")
         .args(["run", "--role", "sequencer", "--node", "10", "--meta"])

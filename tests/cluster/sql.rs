@@ -288,7 +288,7 @@ fn the_benchmark_compares_a_step_with_its_parts_and_the_protocols_on_an_external
     let directory = tempfile::tempdir().unwrap();
     fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
     let bench = |program: &str| {
-        let mut bench = Command::new(HALFMOON);
+        let mut bench = Command::new(*HALFMOON);
         bench.args(["bench", "stores", "--clients=2", "--rounds=1", "--seconds=1"]);
         bench.args(["--reads=50", "--rate=10", "--program"]);
         bench.arg(program).current_dir(directory.path()).output().unwrap()

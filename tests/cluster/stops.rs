@@ -39,7 +39,7 @@ fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     let dev = Dev::start_with(&scratch.path("data"), &["--drain-s", "600"]);
     dev.deploy(&example("unruly"));
     let marker = scratch.path("marker");
-    let call = Command::new(HALFMOON)
+    let call = Command::new(*HALFMOON)
         .args(["invoke", "wait", marker.to_str().unwrap(), "--server", &dev.server()])
         .stdout(Stdio::piped())
         .spawn()
@@ -65,7 +65,7 @@ fn running_calls_still_have_the_log_while_a_cluster_in_one_process_stops() {
     let dev = Dev::start_with(&scratch.path("data"), &["--in-process", "--drain-s", "600"]);
     dev.deploy(&example("unruly"));
     let marker = scratch.path("marker");
-    let call = Command::new(HALFMOON)
+    let call = Command::new(*HALFMOON)
         .args(["invoke", "linger", marker.to_str().unwrap(), "--server", &dev.server()])
         .stdout(Stdio::piped())
         .spawn()
@@ -94,7 +94,7 @@ fn an_engine_whose_number_another_process_takes_ends_and_says_why() {
     let dev = Dev::start(&data);
 
     let meta = data.join("meta");
-    let other = Command::new(HALFMOON)
+    let other = Command::new(*HALFMOON)
         .args(["run", "--role", "engine", "--node", "21", "--meta", meta.to_str().unwrap()])
         .args(["--data-dir", scratch.path("other").to_str().unwrap()])
         .stderr(Stdio::piped())

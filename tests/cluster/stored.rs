@@ -201,7 +201,7 @@ fn the_demo_loses_nothing_while_the_database_crashes_and_takes_over_earlier_tabl
     server.sql("select halfmoon.create_table('halfmoon-write/orders', repeat('a', 32), 1)");
 
     let scratch = Scratch::new();
-    let mut demo = Command::new(HALFMOON);
+    let mut demo = Command::new(*HALFMOON);
     demo.args(["demo", "--quick", "--json", "--slices=1", "--protocols=halfmoon-write", "--store"]);
     demo.arg(server.address()).arg("--output").arg(scratch.path("report"));
     let mut demo = demo.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,12 +20,12 @@ use serde_json::Value;
 
 use crate::waiting::holds_in_time;
 
-/// The `halfmoon` command under test: that of this build, unless a variable names another one while the tests
-/// are built. `cargo xtask test` names an optimized one, which is several times faster.
-pub const HALFMOON: &str = match option_env!("PROGRAM_UNDER_TEST") {
-    Some(program) => program,
-    None => env!("CARGO_BIN_EXE_halfmoon"),
-};
+/// The `halfmoon` command under test: that of this build, unless a variable names another one.
+/// `cargo xtask test --all` names an optimized one, which is several times faster.
+pub static HALFMOON: LazyLock<&str> = LazyLock::new(|| match std::env::var("PROGRAM_UNDER_TEST") {
+    Ok(program) => program.leak(),
+    Err(_) => env!("CARGO_BIN_EXE_halfmoon"),
+});
 
 /// How long anything may take before a test gives up.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
@@ -56,7 +56,7 @@ pub fn skip(test: &str, why: &str) {
 
 /// Runs the command with these arguments. Returns its output.
 pub fn halfmoon(arguments: &[&str]) -> Output {
-    Command::new(HALFMOON).args(arguments).output().unwrap()
+    Command::new(*HALFMOON).args(arguments).output().unwrap()
 }
 
 pub fn text(bytes: &[u8]) -> String {
@@ -100,7 +100,7 @@ impl Dev {
 
     /// Starts a cluster in `data`, with more arguments for `halfmoon dev`.
     pub fn start_with(data: &Path, arguments: &[&str]) -> Self {
-        Self::start_by(Command::new(HALFMOON), data, arguments)
+        Self::start_by(Command::new(*HALFMOON), data, arguments)
     }
 
     /// Starts a cluster with a prepared command: `halfmoon` itself, or a wrapper that takes the same

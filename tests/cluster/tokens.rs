@@ -30,12 +30,12 @@ fn commands_send_their_token_and_the_log_says_who_has_deployed() {
     let dev = Dev::start_with(&scratch.path("data"), &["--tokens", tokens]);
     let server = dev.server();
     let run_with = |token: &str, arguments: &[&str]| -> Output {
-        let mut command = Command::new(HALFMOON);
+        let mut command = Command::new(*HALFMOON);
         command.env("HALFMOON_TOKEN", token).args(arguments).args(["--server", &server]);
         command.output().unwrap()
     };
 
-    let deploy = ["deploy", HALFMOON, "--namespace", "shop"];
+    let deploy = ["deploy", *HALFMOON, "--namespace", "shop"];
     let refused = text(&run_with("", &deploy).stderr);
     assert!(refused.contains("needs a token") && refused.contains("--token"), "{refused}");
     let deployed = run_with(&ci, &deploy);
@@ -119,7 +119,7 @@ fn a_function_keeps_the_reach_of_the_token_that_has_deployed_it_also_after_a_res
 fn a_token_is_never_shown_among_the_settings() {
     let secret = "hm_secret";
     let output_of = |arguments: &[&str]| {
-        let output = Command::new(HALFMOON).env("HALFMOON_TOKEN", secret).args(arguments).output();
+        let output = Command::new(*HALFMOON).env("HALFMOON_TOKEN", secret).args(arguments).output();
         let output = output.unwrap();
         text(&output.stdout) + &text(&output.stderr)
     };
@@ -170,7 +170,7 @@ fn a_cluster_with_certificates_is_reached_over_https_by_those_who_trust_its_auth
 
     let cluster = ["--data-dir", &data];
     let as_alice = ["--tls-dir", &path("pki/alice")];
-    succeed(&[&["deploy", HALFMOON][..], &cluster, &as_alice].concat());
+    succeed(&[&["deploy", *HALFMOON][..], &cluster, &as_alice].concat());
     let order = ["invoke", "order", r#"{"id":"a"}"#];
     assert_eq!(succeed(&[&order[..], &cluster, &as_alice].concat()), "1\n");
 
@@ -207,7 +207,7 @@ fn an_engine_takes_calls_and_administration_at_two_addresses() {
     let data = scratch.path("data");
     let dev = Dev::start(&data);
     let meta = data.join("meta");
-    let mut engine = Command::new(HALFMOON)
+    let mut engine = Command::new(*HALFMOON)
         .args(["run", "--role", "engine", "--node", "77", "--admin", "127.0.0.1:0", "--meta"])
         .arg(&meta)
         .arg("--data-dir")

@@ -145,7 +145,7 @@ const INPUT_MAX_BYTES: usize = 8 << 20;
 /// Calls a function that returns the length of its input, with an input of this length.
 fn measure(dev: &Dev, input: &Path, bytes: usize) -> Output {
     std::fs::write(input, vec![b'a'; bytes]).unwrap();
-    Command::new(HALFMOON)
+    Command::new(*HALFMOON)
         .args(["invoke", "measure", "-", "--server", &dev.server()])
         .stdin(File::open(input).unwrap())
         .output()

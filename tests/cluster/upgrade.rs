@@ -227,7 +227,7 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     let mut running: BTreeMap<(Role, u32), Node> =
         NODES.iter().map(|node| (*node, Node::start(&scratch, *node, true))).collect();
     until_all_are_up(&meta);
-    let deployed = halfmoon(&["deploy", HALFMOON, "--meta", &meta]);
+    let deployed = halfmoon(&["deploy", *HALFMOON, "--meta", &meta]);
     assert!(deployed.status.success(), "{}", text(&deployed.stderr));
 
     let store = FileStore::open(&meta).unwrap();
@@ -272,7 +272,7 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     }
 
     // A new node that is told to use the old version is refused now.
-    let late = Command::new(HALFMOON)
+    let late = Command::new(*HALFMOON)
         .args(["run", "--role", "engine", "--node", "24", "--meta", &meta, "--lane-version"])
         .args([&oldest.to_string(), "--data-dir", scratch.path("late").to_str().unwrap()])
         .output()

@@ -18,7 +18,7 @@ const WITHOUT_COLLECTION: [&str; 2] = ["--collect", "false"];
 /// Runs a cluster in this directory, and makes some calls. All nodes are killed and started again in between.
 fn use_cluster(data: &Path) {
     let dev = Dev::start_with(data, &WITHOUT_COLLECTION);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     block_on(async {
         for number in 0..20 {
             let id = format!("verify-{number}");
@@ -139,7 +139,7 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
     let epoch = cluster::read(&store).unwrap().epoch();
     cluster::mark_committed(&store, set.version, epoch).unwrap();
     let meta = data.join("meta");
-    let mut node_4 = Command::new(HALFMOON)
+    let mut node_4 = Command::new(*HALFMOON)
         .args(["run", "--role", "storage", "--node", "4", "--segment-mib", "1", "--data-dir"])
         .arg(data.join("storage-4"))
         .args(["--until-stdin-ends", "--meta"])
@@ -172,7 +172,7 @@ fn the_log_of_a_running_cluster_can_be_checked() {
     let scratch = Scratch::new();
     let data = scratch.path("data");
     let dev = Dev::start(&data);
-    dev.deploy(HALFMOON);
+    dev.deploy(*HALFMOON);
     block_on(dev.result("order", &json!({ "id": "one" }), Some("one")));
     let (is_sound, report) = verify(&data);
     assert!(is_sound, "{report:#}");
