@@ -10,8 +10,10 @@ use halfmoon_meta::FileStore;
 use halfmoon_wire::{NodeId, Role};
 use rustix::process::{Signal, kill_process};
 
-use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, process_of, skip, text};
-use crate::waiting::until;
+use crate::support::{
+    Dev, HALFMOON, Scratch, block_on, example, freeze, halfmoon, process_of, skip, text,
+};
+use crate::waiting::{until, until_logs_are_equal};
 
 /// Makes a command that runs `halfmoon` in a mount namespace of its own, after the shell commands in
 /// `prepare`. The mounts end with the process. `None` if the system does not allow that.
@@ -92,7 +94,7 @@ fn a_full_disk_stops_its_node_with_advice_and_the_cluster_goes_on() {
     std::fs::remove_file(&ballast).unwrap();
     let meta = FileStore::open(data.join("meta")).unwrap();
     let other = process_of(&meta, Role::Storage, NodeId(2));
-    kill_process(other, Signal::STOP).unwrap();
+    freeze(other);
     count(&dev, 3);
     kill_process(other, Signal::CONT).unwrap();
     assert!(dev.stop());
@@ -122,6 +124,7 @@ fn a_damaged_segment_stops_its_node_with_advice_and_the_cluster_goes_on() {
     dev.deploy(&example("unruly"));
     for calls in 1..=5 {
         count(&dev, calls);
+        until_logs_are_equal(&data);
     }
     assert!(dev.stop());
 

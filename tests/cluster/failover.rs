@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use crate::orders::{Acknowledged, check, send};
-use crate::support::{Dev, HALFMOON, Scratch, block_on, halfmoon, process_of};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, freeze, halfmoon, process_of};
 use crate::waiting::{until, until_changed};
 
 fn store(data: &Path) -> FileStore {
@@ -92,7 +92,7 @@ fn a_sequencer_that_resumes_after_a_takeover_does_no_harm() {
 
         let (first, first_epoch) = active_sequencer(&store);
         let stopped = process_of(&store, Role::Sequencer, first);
-        kill_process(stopped, Signal::STOP).unwrap();
+        freeze(stopped);
         send(&dev, "stopped", &acknowledged).await;
 
         let (second, second_epoch) = active_sequencer(&store);

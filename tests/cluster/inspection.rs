@@ -5,12 +5,11 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 
 use halfmoon_wire::{NodeId, Role};
-use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::sleepers::{json, run, until_state};
 use crate::support::{
-    Dev, HALFMOON, Scratch, block_on, example, get, halfmoon, post, process_of, text,
+    Dev, HALFMOON, Scratch, block_on, example, freeze, get, halfmoon, post, process_of, text,
 };
 use crate::waiting::until;
 
@@ -215,7 +214,7 @@ async fn names_nodes_that_hang(dev: &Dev, scratch: &Scratch) {
     let store = halfmoon_meta::open_existing(scratch.path("data/meta").to_str().unwrap()).unwrap();
     let other = document(dev, 1, "/v1/status").await["node"].as_u64().unwrap();
     for (role, node) in [(Role::Engine, other as u32), (Role::Storage, 3)] {
-        kill_process(process_of(&*store, role, NodeId(node)), Signal::STOP).unwrap();
+        freeze(process_of(&*store, role, NodeId(node)));
     }
 
     // A storage node that hangs is noticed once it misses a record.

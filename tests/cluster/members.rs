@@ -12,7 +12,9 @@ use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use crate::orders::{Acknowledged, check, send};
-use crate::support::{Dev, HALFMOON, Scratch, block_on, halfmoon, process, process_of, text};
+use crate::support::{
+    Dev, HALFMOON, Scratch, block_on, freeze, halfmoon, process, process_of, text,
+};
 use crate::waiting::{until, until_changed};
 
 fn info(data: &Path) -> ClusterInfo {
@@ -181,7 +183,7 @@ fn an_impossible_replacement_is_refused_with_advice() {
 
     // Only one member is replaced at a time. Node 4 does not copy anything while it is stopped.
     let store = FileStore::open(data.join("meta")).unwrap();
-    kill_process(process_of(&store, Role::Storage, NodeId(4)), Signal::STOP).unwrap();
+    freeze(process_of(&store, Role::Storage, NodeId(4)));
     let (code, message) = node(&data, &["replace", "2", "4"]);
     assert_eq!(code, Some(1), "a node that hangs counts as down: {message}");
     cluster::replace_member(&store, NodeId(2), NodeId(4)).unwrap();
@@ -275,7 +277,7 @@ fn every_node_is_listed_with_its_state() {
 
     // A node that hangs counts as down, although its system still accepts connections.
     let pid = process(u32::try_from(storage["pid"].as_u64().unwrap()).unwrap());
-    kill_process(pid, Signal::STOP).unwrap();
+    freeze(pid);
     assert!(are_all(&data, &[2], "down"));
     kill_process(pid, Signal::CONT).unwrap();
     assert!(are_all(&data, &[1, 2, 3], "up"));

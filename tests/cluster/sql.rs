@@ -23,7 +23,8 @@ use crate::billing::until_all_calls_have_ended;
 use crate::long_calls::{COLLECTING, count, kill_engine, open_gate, until_trimmed};
 use crate::sleepers::run;
 use crate::support::{
-    Dev, HALFMOON, Scratch, TIMEOUT, block_on, children, example, halfmoon, post, process_of, text,
+    Dev, HALFMOON, Scratch, TIMEOUT, block_on, children, example, freeze, halfmoon, post,
+    process_of, text,
 };
 use crate::waiting::{until, until_exists};
 
@@ -126,7 +127,7 @@ fn no_payment_is_lost_or_doubled_while_workers_engines_and_the_database_fail() {
             // The other engine takes the calls over. Then this one goes on with them, as a rival.
             until_steps(&server, 3);
             let evictions = dev.log().matches(EVICTED).count();
-            kill_process(engines[round % 2], Signal::STOP).unwrap();
+            freeze(engines[round % 2]);
             dev.until_log("an eviction", |log| log.matches(EVICTED).count() > evictions);
             kill_process(engines[round % 2], Signal::CONT).unwrap();
             receipts.extend(clients.join().unwrap());

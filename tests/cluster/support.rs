@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, LazyLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use halfmoon_cluster::http::{Call, Client, Reply, RequestError};
@@ -218,28 +218,51 @@ impl Drop for Dev {
     }
 }
 
-/// Kills a process and all its descendants with SIGKILL. The process itself comes first, because it would
-/// restart the others.
+/// Kills a process and all its descendants with SIGKILL.
+///
+/// The process is frozen first, because it would restart the others. It is killed last: when it ends, the
+/// kernel lets the stopped processes of its group go on, and they would handle what they were meant to miss.
 fn kill_process_tree(pid: Pid) {
-    let mut tree = vec![pid];
+    freeze(pid);
+    let mut descendants = children(pid);
     let mut index = 0;
-    while let Some(parent) = tree.get(index) {
-        tree.extend(children(*parent));
+    while let Some(parent) = descendants.get(index) {
+        descendants.extend(children(*parent));
         index += 1;
     }
-    for process in tree {
+    for process in descendants.into_iter().chain([pid]) {
         // The process may have ended by itself.
         kill_process(process, Signal::KILL).ok();
     }
 }
 
+/// Sends SIGSTOP, and waits until it has taken effect. One thread gets the signal, and the others go on until
+/// that one has had a processor.
+pub fn freeze(pid: Pid) {
+    kill_process(pid, Signal::STOP).unwrap();
+    let goes_on = |thread: PathBuf| {
+        let status = std::fs::read_to_string(thread.join("status")).unwrap_or_default();
+        status.contains("State:\tR") || status.contains("State:\tS")
+    };
+    let end = Instant::now() + TIMEOUT;
+    while threads(pid).any(goes_on) {
+        assert!(Instant::now() < end, "a process does not stop");
+        std::thread::yield_now();
+    }
+}
+
+/// The folder of each thread of a process, in `/proc`.
+fn threads(pid: Pid) -> impl Iterator<Item = PathBuf> {
+    let folders = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()));
+    folders.into_iter().flatten().flatten().map(|folder| folder.path())
+}
+
 /// The running processes that a process has started.
 pub fn children(pid: Pid) -> Vec<Pid> {
     let mut children = Vec::new();
-    let threads = std::fs::read_dir(format!("/proc/{}/task", pid.as_raw_nonzero()));
-    for thread in threads.into_iter().flatten().flatten() {
+    for thread in threads(pid) {
         // The process may have ended by itself.
-        let numbers = std::fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        let numbers = std::fs::read_to_string(thread.join("children")).unwrap_or_default();
         children.extend(numbers.split_whitespace().map(|number| process(number.parse().unwrap())));
     }
     children

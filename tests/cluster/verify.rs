@@ -6,11 +6,12 @@ use std::process::{Command, Stdio};
 
 use halfmoon_meta::{FileStore, cluster, disks};
 use halfmoon_wire::{NodeId, Role};
-use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, process_of, text};
-use crate::waiting::{until, until_changed};
+use crate::support::{
+    Dev, HALFMOON, Scratch, block_on, example, freeze, halfmoon, process_of, text,
+};
+use crate::waiting::{until_changed, until_logs_are_equal};
 
 /// Arguments for a cluster that keeps its whole log, so that there is something to check.
 const WITHOUT_COLLECTION: [&str; 2] = ["--collect", "false"];
@@ -28,6 +29,7 @@ fn use_cluster(data: &Path) {
     dev.kill_everything();
     let dev = Dev::start_with(data, &WITHOUT_COLLECTION);
     block_on(dev.result("order", &json!({ "id": "last" }), Some("last")));
+    until_logs_are_equal(data);
     assert!(dev.stop());
 }
 
@@ -36,6 +38,14 @@ fn verify(data: &Path) -> (bool, Value) {
     let output = halfmoon(&["verify", "--json", "--data-dir", data.to_str().unwrap()]);
     let report = serde_json::from_slice(&output.stdout);
     (output.status.success(), report.unwrap_or_else(|_| json!(text(&output.stderr))))
+}
+
+/// How many stored values one storage node has.
+fn stored_values(data: &Path, node: u32) -> u64 {
+    let directory = data.join(format!("storage-{node}"));
+    let output = halfmoon(&["verify", "--json", directory.to_str().unwrap()]);
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap();
+    report["state"]["versions"].as_u64().unwrap()
 }
 
 /// The oldest segment of a storage node's log.
@@ -110,8 +120,9 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
     dev.deploy(&example("unruly"));
     let store = FileStore::open(data.join("meta")).unwrap();
 
-    // The next writes are only on nodes 1 and 2.
-    kill_process(process_of(&store, Role::Storage, NodeId(3)), Signal::STOP).unwrap();
+    // The next writes are only on nodes 1 and 2. Node 3 has joined, so it will not copy the state later.
+    until_logs_are_equal(&data);
+    freeze(process_of(&store, Role::Storage, NodeId(3)));
     for _ in 0..3 {
         let output = halfmoon(&["invoke", "grow", "200000", "--server", &dev.server()]);
         assert!(output.status.success(), "{}", text(&output.stderr));
@@ -120,19 +131,13 @@ fn a_member_that_has_not_copied_the_state_may_lack_values() {
     dev.kill_everything();
     // Node 3 gets the log from the others, and not the state.
     let dev = Dev::start_with(&data, &arguments);
-    let have_same_log = async || {
-        let output = halfmoon(&["node", "list", "--json", "--data-dir", data.to_str().unwrap()]);
-        let list: Value = serde_json::from_slice(&output.stdout).unwrap();
-        let nodes = list["nodes"].as_array().unwrap().iter();
-        let watermarks: Vec<u64> = nodes.filter_map(|node| node["watermark"].as_u64()).collect();
-        watermarks.len() == 3 && watermarks.iter().all(|end| *end > 0 && *end == watermarks[0])
-    };
-
-    block_on(until("the same log on all nodes", have_same_log));
+    until_logs_are_equal(&data);
     assert!(dev.stop());
     let (is_sound, report) = verify(&data);
     assert!(is_sound, "{report:#}");
     assert!(report["state"]["versions_named"].as_u64().unwrap() >= 3, "{report:#}");
+    assert_eq!(stored_values(&data, 1), report["state"]["versions"]);
+    assert!(stored_values(&data, 3) < stored_values(&data, 1), "node 3 has missed nothing");
 
     // Node 4 takes the place of node 2, and is stopped before it has copied the state.
     let set = cluster::replace_member(&store, NodeId(2), NodeId(4)).unwrap();

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
+use serde_json::Value;
 
-use crate::support::TIMEOUT;
+use crate::support::{TIMEOUT, block_on, halfmoon};
 
 /// Waits until a condition on files holds. The condition is checked after each change of `path`, or of a file
 /// in it.
@@ -60,4 +61,15 @@ pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
         assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+}
+
+/// Waits until all three storage nodes have flushed the same log. An answer to a call needs only two.
+pub fn until_logs_are_equal(data: &Path) {
+    block_on(until("the same log on all nodes", async || {
+        let output = halfmoon(&["node", "list", "--json", "--data-dir", data.to_str().unwrap()]);
+        let list: Value = serde_json::from_slice(&output.stdout).unwrap();
+        let nodes = list["nodes"].as_array().unwrap().iter();
+        let watermarks: Vec<u64> = nodes.filter_map(|node| node["watermark"].as_u64()).collect();
+        watermarks.len() == 3 && watermarks.iter().all(|end| *end > 0 && *end == watermarks[0])
+    }));
 }
