@@ -2,6 +2,7 @@
 
 use std::net::TcpListener;
 use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
@@ -232,7 +233,9 @@ fn everything_acknowledged_is_there_after_an_orderly_stop_under_load() {
     for (round, signal, to_group) in
         [(0, Signal::TERM, false), (1, Signal::TERM, true), (2, Signal::INT, true)]
     {
-        let dev = Dev::start(&data);
+        let mut in_own_group = Command::new(*HALFMOON);
+        in_own_group.process_group(0);
+        let dev = Dev::start_by(in_own_group, &data, &[]);
         if round == 0 {
             dev.deploy(*HALFMOON);
         }

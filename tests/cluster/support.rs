@@ -4,7 +4,6 @@ use std::fs::Permissions;
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::{Arc, LazyLock};
@@ -116,7 +115,6 @@ impl Dev {
             .args(arguments)
             .stdout(Stdio::piped())
             .stderr(file)
-            .process_group(0)
             .spawn()
             .unwrap();
 
@@ -221,7 +219,7 @@ impl Drop for Dev {
 /// Kills a process and all its descendants with SIGKILL.
 ///
 /// The process is frozen first, because it would restart the others. It is killed last: when it ends, the
-/// kernel lets the stopped processes of its group go on, and they would handle what they were meant to miss.
+/// kernel lets its stopped children go on, and they would handle what they were meant to miss.
 fn kill_process_tree(pid: Pid) {
     freeze(pid);
     let mut descendants = children(pid);
