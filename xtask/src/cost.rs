@@ -2,6 +2,7 @@
 //! repository. Unlike times, instruction counts do not depend on how busy a machine is.
 
 use std::collections::BTreeMap;
+use std::env::consts::ARCH;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -22,10 +23,11 @@ const COUNTED: [(&str, &str); 4] = [
 const REPETITIONS: [u64; 2] = [1000, 3000];
 /// How far a count may be from the recorded one, in percent.
 const MAY_DIFFER_PERCENT: f64 = 3.0;
-/// The file with the counts, and with the compiler and processor that they are for.
+/// The file with the counts.
 const FILE: &str = "bench/cost/counts.json";
-/// The key in this file that names the compiler and the processor.
-const MACHINE_KEY: &str = "for";
+
+/// The counts of each kind of machine, by the name of the operation.
+type Recorded = BTreeMap<String, BTreeMap<String, u64>>;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -41,12 +43,10 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
         return run();
     }
 
-    let mut counts: BTreeMap<&str, serde_json::Value> = BTreeMap::new();
-    counts.insert(MACHINE_KEY, machine()?.into());
-    for (name, instructions) in count()? {
-        counts.insert(name, instructions.into());
-    }
-    std::fs::write(root().join(FILE), serde_json::to_string_pretty(&counts)? + "\n")?;
+    let mut recorded = recorded()?;
+    let counts = count()?.into_iter().map(|(name, count)| (name.to_owned(), count));
+    recorded.insert(machine()?, counts.collect());
+    std::fs::write(root().join(FILE), serde_json::to_string_pretty(&recorded)? + "\n")?;
     Ok(Tally::default())
 }
 
@@ -56,18 +56,19 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         return Ok(Tally::skip("cost", "valgrind is not here"));
     }
 
-    let text = std::fs::read_to_string(root().join(FILE)).context(FILE)?;
-    let known: serde_json::Value = serde_json::from_str(&text).context(FILE)?;
-    let machine = machine()?;
-    if known[MACHINE_KEY] != machine.as_str() {
-        let why = format!("the counts are for {}, and this is {machine}", known[MACHINE_KEY]);
-        return Ok(Tally::skip("cost", why));
-    }
+    let (machine, counts) = (machine()?, count()?);
+    let Some(known) = recorded()?.remove(&machine) else {
+        for (name, instructions) in counts {
+            println!("cost of {name}: {instructions} instructions");
+        }
+        let why = format!("none are recorded for {machine}; run `cargo xtask cost --write`");
+        return Ok(Tally::skip("the comparison of costs", why));
+    };
 
     let mut tally = Tally::default();
-    for (name, instructions) in count()? {
-        let before = known[name].as_f64().with_context(|| format!("{FILE} lacks {name}"))?;
-        let percent = 100.0 * (instructions as f64 / before - 1.0);
+    for (name, instructions) in counts {
+        let before = known.get(name).with_context(|| format!("{FILE} lacks {name}"))?;
+        let percent = 100.0 * (instructions as f64 / *before as f64 - 1.0);
         println!("cost of {name}: {instructions} instructions, {percent:+.1} %");
 
         let is_same = percent.abs() <= MAY_DIFFER_PERCENT;
@@ -81,16 +82,20 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-/// The compiler's version and the processor. The counts depend on both: libraries choose their instructions
-/// according to the processor.
+fn recorded() -> anyhow::Result<Recorded> {
+    let text = std::fs::read_to_string(root().join(FILE)).context(FILE)?;
+    serde_json::from_str(&text).context(FILE)
+}
+
+/// The compiler's version and the kind of processor. The counts depend on both: libraries choose their
+/// instructions according to the processor. Its maker and model do not count, because valgrind shows
+/// programs the same Intel Haswell on each processor with AVX2.
 fn machine() -> anyhow::Result<String> {
     let output = Command::new("rustc").arg("--version").current_dir(root()).output()?;
     let compiler = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let processors = std::fs::read_to_string("/proc/cpuinfo")?;
-    let model =
-        processors.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
-    let (_, model) = model.unwrap_or(("", "another processor"));
-    Ok(format!("{compiler}, {model}"))
+    let has_avx2 = processors.split_whitespace().any(|flag| flag == "avx2");
+    Ok(format!("{compiler}, {ARCH}{}", if has_avx2 { " with AVX2" } else { "" }))
 }
 
 /// The instructions that each operation takes.
