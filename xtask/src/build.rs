@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use crate::run::{cargo, succeeds, target};
+use crate::run::{Output, cargo, succeeds, target, tee};
 
 /// The programs that checks run with optimizations, as cargo arguments. They are built together. If each
 /// were built alone, most packages would get different features each time, and would be rebuilt.
@@ -20,7 +20,7 @@ const RELEASED: &[&str] = &[
     "--example=relay",
 ];
 
-/// The variable that names the command which `tests/cluster` runs. It counts while the tests are built.
+/// The variable that names the command which `tests/cluster` runs.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
 
 /// The headers for a build with RDMA, and their packages.
@@ -42,15 +42,20 @@ pub(crate) fn debug_program() -> anyhow::Result<PathBuf> {
     Ok(target().join("debug/halfmoon"))
 }
 
-/// Returns a script that runs `halfmoon` with a planted bug: its reactor never flushes. Only the build for
-/// the tests can have this bug. There is nothing to build if the tests are built already, for `program`.
-pub fn without_flushes(program: &Path) -> anyhow::Result<PathBuf> {
+/// Builds tests, and the programs that they run. `packages` are arguments of cargo.
+pub(crate) fn tests(packages: &[&str]) -> anyhow::Result<()> {
     let mut command = cargo();
-    command.args(["test", "--quiet", "--no-run", "--workspace", "--test", "cluster"]);
-    command.env(PROGRAM_UNDER_TEST, program);
-    anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
+    command.args(["test", "--no-run"]).args(packages);
+    let is_progress = |line: &str| !line.trim_start().starts_with("Executable ");
+    let (is_built, _) = tee(&mut command, Output::Stderr, is_progress)?;
+    anyhow::ensure!(is_built, "the tests do not build");
+    Ok(())
+}
 
-    let script = target().join("debug/halfmoon-without-flushes");
+/// Returns a script that runs `halfmoon` with a planted bug: its reactor never flushes. Only the build for
+/// the tests can have this bug.
+pub fn without_flushes() -> anyhow::Result<PathBuf> {
+    let script = debug_program()?.with_file_name("halfmoon-without-flushes");
     fs::write(&script, "#!/bin/sh\nPLANTED_NO_FLUSH=1 exec \"${0%/*}/halfmoon\" \"$@\"\n")?;
     fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
     Ok(script)

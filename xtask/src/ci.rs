@@ -1,16 +1,17 @@
 //! `cargo xtask ci`: all that must pass before a change lands.
 
-use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
-use crate::run::{self, Tally, cargo, side_by_side, succeeds};
-use crate::{build, cost, hosts, page, python, sim, site, test, tidy};
+use crate::run::{self, Tally, cargo, succeeds};
+use crate::stages::{self, Suite};
+use crate::{build, test};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
 
-/// The nice value of a process that runs only if no other one wants to.
-const LOWEST_PRIORITY: i32 = 19;
+/// No long stage begins after this time. Only a slow machine gets there, and then ends within 90 minutes.
+const LONG_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
 
 /// The name of every test that plants bugs.
 const PLANTED: &str = "each_planted_bug_is_found";
@@ -20,56 +21,44 @@ pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
     #[arg(long)]
     no_skips: bool,
+    /// Also run `sim --mutants` and make the portable wheels, and skip nothing for lack of time
+    #[arg(long)]
+    all: bool,
+    /// Leave out what `cargo xtask test` has just run. Its time counts towards the limit
+    #[arg(long, value_name = "SECONDS")]
+    after_test: Option<u64>,
 }
 
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    // The hosts take minutes, so they are made in the background.
-    hosts::prepare_in_background();
-
-    let mut tally = Tally::default();
-    tally.check("cargo fmt", || succeeds(cargo().args(["fmt", "--all", "--check"])))?;
-    tally.stage("tidy", tidy::run)?;
-    tally.add(side_by_side(tests, in_idle_time)?);
+    let first = if arguments.after_test.is_some() { Suite::AllTests } else { Suite::QuickTests };
+    let tally = if arguments.all {
+        stages::run(first..=Suite::CiAll, None)?
+    } else {
+        let spent = Duration::from_secs(arguments.after_test.unwrap_or(0));
+        let deadline = Instant::now() + LONG_STAGES_BEGIN_WITHIN.saturating_sub(spent);
+        stages::run(first..=Suite::Ci, Some(deadline))?
+    };
 
     tally.print_details();
     let skips_fail = arguments.no_skips && !tally.skipped.is_empty();
     if skips_fail {
         println!("{} were skipped, and --no-skips was given", tally.skipped.len());
     }
-    println!("{} passed, {} failed", tally.passed, tally.failed.len());
+    println!("{tally}");
     Ok(tally.failed.is_empty() && !skips_fail)
 }
 
-fn tests() -> anyhow::Result<Tally> {
-    let mut tally = test::run(&test::Arguments::default())?;
-
-    // Both mostly wait.
-    let program = build::program()?;
-    tally.add(side_by_side(
-        || Tally::of_stage("tests of Python", || python::test(&program)),
-        || Tally::of_stage("halfmoon bench endless", || endless(&program)),
-    )?);
-    Ok(tally)
+pub(crate) fn format() -> anyhow::Result<Tally> {
+    Ok(Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?))
 }
 
-/// Runs the checks that only compute. They get the processors whenever the tests wait.
-fn in_idle_time() -> anyhow::Result<Tally> {
-    // On Linux, this holds only for this thread, and for the processes that it starts.
-    rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
+pub(crate) fn clippy() -> anyhow::Result<Tally> {
+    lint("clippy", &["--all-targets", "--", "-D", "warnings"])
+}
 
-    let mut tally = Tally::default();
-    tally.stage("in idle time: build and lints of Python", python::lint)?;
-    tally.stage("in idle time: clippy", || {
-        lint("clippy", &["--all-targets", "--", "-D", "warnings"])
-    })?;
-    tally.stage("in idle time: documentation", || lint("doc", &["--no-deps"]))?;
-    tally.stage("in idle time: the pages of the site", site::check)?;
-    tally.stage("in idle time: ansible-lint", hosts::lint)?;
-    tally.stage("in idle time: eslint and tsc", page::lint)?;
-    tally.check("in idle time: sim", sim::short)?;
-    tally.stage("in idle time: cost", cost::run)?;
-    Ok(tally)
+pub(crate) fn documentation() -> anyhow::Result<Tally> {
+    lint("doc", &["--no-deps"])
 }
 
 /// Runs a command of cargo that must have no warning. Its messages are part of the result, so that they are
@@ -85,8 +74,8 @@ fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
 
 /// Runs the benchmark `endless` for a short time. It fails if disks or memory grow, if a call is lost or
 /// takes effect twice, or if a disk has a flaw.
-fn endless(program: &Path) -> anyhow::Result<Tally> {
-    let mut command = Command::new(program);
+pub(crate) fn endless() -> anyhow::Result<Tally> {
+    let mut command = Command::new(build::program()?);
     command.args(["bench", "endless", "--minutes", ENDLESS_MINUTES]).current_dir(run::target());
     Ok(Tally::of("halfmoon bench endless", succeeds(&mut command)?))
 }
@@ -95,7 +84,7 @@ fn endless(program: &Path) -> anyhow::Result<Tally> {
 /// (`cargo xtask sim --mutants` plants those that the simulator has to find.)
 ///
 /// The program `mutants` plants the bugs of the protocols, and prints which test has caught each. The tests
-/// named `each_planted_bug_is_found` plant those of other packages. `cargo xtask test` does both, too.
+/// named `each_planted_bug_is_found` plant those of other packages. `cargo xtask test --all` does both, too.
 pub(crate) fn mutants() -> anyhow::Result<bool> {
     let tally = test::run(&test::Arguments::named(PLANTED))?;
     let mut command = cargo();

@@ -17,6 +17,7 @@ pub mod python;
 pub mod run;
 mod sim;
 mod site;
+mod stages;
 pub mod test;
 mod tidy;
 
@@ -33,7 +34,7 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run every test that this machine can run; name what is skipped, and why
+    /// Run the quick tests, or with --all every test that this machine can run; name what is skipped, and why
     Test(test::Arguments),
     /// Run everything that must pass before a change lands: format, lints, tidy, documentation, tests,
     /// mutants
@@ -95,7 +96,11 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Chaos(arguments) => return faults::command("chaos", &arguments),
         Command::Power(arguments) => return faults::command("power", &arguments),
         Command::Rdma(arguments) => return faults::command("rdma", &arguments),
-        Command::Cost(arguments) => cost::command(&arguments)?,
+        Command::Cost(arguments) => {
+            let tally = cost::command(&arguments)?;
+            tally.print_details();
+            tally
+        }
         Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
         Command::Hosts(arguments) => return faults::command("hosts", &arguments),
         Command::Deb(arguments) => return deb::command(&arguments),

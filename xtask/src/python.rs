@@ -45,6 +45,14 @@ pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> 
     Ok(is_built)
 }
 
+/// Makes the wheels, as one of many checks.
+pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
+    Ok(match why_unavailable() {
+        Some(why) => Tally::skip("wheels", why),
+        None => Tally::of("wheels", wheels(&Arguments { profile: "release".to_owned() })?),
+    })
+}
+
 /// Builds the SDK into a folder, which then has nothing else. Returns the path of the wheel.
 fn build_wheel(profile: &str, options: &[&str], folder: &Path) -> anyhow::Result<PathBuf> {
     // The folder may not exist yet.

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
+/// How many words of a command are printed. Only a list of tests has more.
+const ANNOUNCED_WORDS_MAX: usize = 16;
+
 /// The results of a number of checks.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
@@ -56,34 +59,17 @@ impl Tally {
         self.times.extend(other.times);
     }
 
-    /// Runs a stage of checks. Returns its results and its time.
-    pub(crate) fn of_stage(
-        name: &'static str,
-        checks: impl FnOnce() -> anyhow::Result<Self>,
-    ) -> anyhow::Result<Self> {
-        let began = Instant::now();
-        let mut tally = checks()?;
-        tally.times.push((name, began.elapsed()));
-        Ok(tally)
-    }
-
     /// Runs a stage of checks, and adds its results and its time.
     pub(crate) fn stage(
         &mut self,
         name: &'static str,
         checks: impl FnOnce() -> anyhow::Result<Self>,
     ) -> anyhow::Result<()> {
-        self.add(Self::of_stage(name, checks)?);
+        println!("== {name}");
+        let began = Instant::now();
+        self.add(checks()?);
+        self.times.push((name, began.elapsed()));
         Ok(())
-    }
-
-    /// Runs a stage that is one check.
-    pub(crate) fn check(
-        &mut self,
-        name: &'static str,
-        passes: impl FnOnce() -> anyhow::Result<bool>,
-    ) -> anyhow::Result<()> {
-        self.stage(name, || Ok(Self::of(name, passes()?)))
     }
 
     /// Prints the time of each stage, then what was skipped, and then what failed.
@@ -170,7 +156,9 @@ pub(crate) fn announce(command: &Command) {
         .map(|word| word.to_string_lossy())
         .collect();
     let program = words.first().map_or("", |word| word.rsplit('/').next().unwrap_or(word));
-    println!("$ {program} {}", words.get(1..).unwrap_or_default().join(" "));
+    let shown = words.get(1..words.len().min(ANNOUNCED_WORDS_MAX)).unwrap_or_default();
+    let more = if words.len() > ANNOUNCED_WORDS_MAX { " …" } else { "" };
+    println!("$ {program} {}{more}", shown.join(" "));
 }
 
 /// Runs a command, and shows its output. Returns whether it succeeded.
@@ -189,7 +177,12 @@ pub(crate) enum Output {
 }
 
 /// Runs a command and shows its output. Returns whether it succeeded, and the lines of one of its outputs.
-pub(crate) fn tee(command: &mut Command, output: Output) -> anyhow::Result<(bool, Vec<String>)> {
+/// Of these lines, it shows only those that `is_shown` accepts.
+pub(crate) fn tee(
+    command: &mut Command,
+    output: Output,
+    is_shown: impl FnMut(&str) -> bool,
+) -> anyhow::Result<(bool, Vec<String>)> {
     announce(command);
     let program = command.get_program().to_string_lossy().into_owned();
     command.stdin(Stdio::null());
@@ -200,20 +193,29 @@ pub(crate) fn tee(command: &mut Command, output: Output) -> anyhow::Result<(bool
 
     let mut child = command.spawn().with_context(|| format!("cannot run {program}"))?;
     let lines = match output {
-        Output::Stdout => child.stdout.take().map(pass_through).transpose()?,
-        Output::Stderr => child.stderr.take().map(pass_through).transpose()?,
+        Output::Stdout => {
+            child.stdout.take().map(|pipe| pass_through(pipe, is_shown)).transpose()?
+        }
+        Output::Stderr => {
+            child.stderr.take().map(|pipe| pass_through(pipe, is_shown)).transpose()?
+        }
     };
     Ok((child.wait()?.success(), lines.unwrap_or_default()))
 }
 
-/// Prints each line that is read, and returns all lines.
-fn pass_through(from: impl Read) -> anyhow::Result<Vec<String>> {
+/// Prints lines as they are read, and returns all lines.
+fn pass_through(
+    from: impl Read,
+    mut is_shown: impl FnMut(&str) -> bool,
+) -> anyhow::Result<Vec<String>> {
     let mut reader = BufReader::new(from);
     let mut lines = Vec::new();
     let mut line = Vec::new();
     while reader.read_until(b'\n', &mut line)? > 0 {
         let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-        println!("{text}");
+        if is_shown(&text) {
+            println!("{text}");
+        }
         lines.push(text);
         line.clear();
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::Context as _;
 
 use crate::build;
-use crate::run::{announce, cargo};
+use crate::run::{Tally, announce, cargo};
 
 /// The number of seeds in `ci`.
 const CI_SEEDS: u64 = 300;
@@ -65,7 +65,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 }
 
 /// Plants every bug that the simulator has to find. Returns whether each was found.
-fn mutants() -> anyhow::Result<bool> {
+pub(crate) fn mutants() -> anyhow::Result<bool> {
     let mut command = simulator(&["--features", "mutants"]);
     command.arg("--mutants");
     announce(&command);
@@ -73,11 +73,11 @@ fn mutants() -> anyhow::Result<bool> {
 }
 
 /// Runs the seeds that have to pass before a change lands.
-pub(crate) fn short() -> anyhow::Result<bool> {
+pub(crate) fn short() -> anyhow::Result<Tally> {
     let mut command = Command::new(build::released()?.join("halfmoon-sim"));
     command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
     announce(&command);
-    succeeds(&mut command)
+    Ok(Tally::of("sim", succeeds(&mut command)?))
 }
 
 fn simulator(features: &[&str]) -> Command {

@@ -1,12 +1,15 @@
-//! `cargo xtask test`: runs everything that this machine can run.
+//! `cargo xtask test`: runs the quick tests, or everything that this machine can run.
+
+mod slow;
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
 
-use crate::run::{Output, Tally, cargo, has, side_by_side, target, tee};
-use crate::{build, faults, run};
+use crate::run::{Output, Tally, cargo, has, target, tee};
+use crate::stages::{self, Suite};
+use crate::{build, run};
 
 /// If a test finds that it cannot run here, it appends a line `name: why` to the file that this variable
 /// names, and returns. It is then counted as skipped, and not as passed.
@@ -15,6 +18,9 @@ const SKIP_FILE: &str = "HALFMOON_SKIP_FILE";
 /// How many lines of a failed test's output are repeated at the end. The message of a panic is among them,
 /// unless the test has printed more than that.
 const DETAIL_LINES_MAX: usize = 40;
+
+/// Of this many tests that pass, one is shown, with the count so far.
+const PROGRESS_EVERY: u64 = 25;
 
 #[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
@@ -28,6 +34,9 @@ pub(crate) struct Arguments {
     /// adapter, and with or without libibverbs
     #[arg(long, conflicts_with = "package")]
     rdma: bool,
+    /// Also run the slow tests, those of Python, and whole clusters under faults. Some of these need root
+    #[arg(long, conflicts_with_all = ["filter", "package", "rdma"])]
+    all: bool,
 }
 
 impl Arguments {
@@ -38,72 +47,93 @@ impl Arguments {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
-    let runs_all_layers =
-        arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma;
-
-    let (mut tally, mut program) = (Tally::default(), None);
-    if runs_all_layers {
-        // Tests with processes are several times faster with this program.
-        tally.stage("the optimized build", || {
-            program = Some(build::program()?);
-            Ok(Tally::default())
-        })?;
+    if arguments.all {
+        return stages::run(Suite::QuickTests..=Suite::AllTests, None);
     }
-    tally.stage("unit and integration tests", || cargo_tests(arguments, program.as_deref()))?;
+    if arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma {
+        let tally = stages::run(Suite::QuickTests..=Suite::QuickTests, None)?;
+        println!("left out, and run by `cargo xtask test --all`:");
+        for group in slow::SUMMARY {
+            println!("  {group}");
+        }
+        println!("  {}", stages::long_ones(Suite::AllTests).join(", "));
+        return Ok(tally);
+    }
+
+    let mut tally = Tally::default();
+    let names = arguments.filter.as_deref();
+    tally.stage("unit and integration tests", || cargo_tests(arguments, names, None))?;
     if arguments.filter.is_none() && !arguments.rdma {
         tally.stage("doctests", || doc_tests(arguments))?;
     }
-    if runs_all_layers {
-        // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
-        tally.add(layers(&["power"])?);
-        // The playbooks run beside the layers that mostly wait.
-        tally.add(side_by_side(|| layers(&["chaos", "monitoring"]), || layers(&["hosts"]))?);
-        // The emulated machine needs all processors.
-        tally.add(layers(&["rdma"])?);
-    }
     Ok(tally)
 }
 
-/// Runs layers of `tests/faults`, one after the other.
-fn layers(names: &[&'static str]) -> anyhow::Result<Tally> {
-    let mut tally = Tally::default();
-    for name in names {
-        tally.stage(name, || faults::layer(name))?;
-    }
-    Ok(tally)
+/// Runs all unit and integration tests that are not slow.
+pub(crate) fn quick() -> anyhow::Result<Tally> {
+    cargo_tests(
+        &Arguments::default(),
+        slow::names()?.iter().flat_map(|name| ["--skip", name]),
+        None,
+    )
 }
 
-fn packages(arguments: &Arguments) -> Vec<String> {
+/// Runs those that [`quick`] leaves out. Clusters are several times faster with the optimized program.
+pub(crate) fn slow() -> anyhow::Result<Tally> {
+    cargo_tests(
+        &Arguments::default(),
+        slow::names()?.iter().map(String::as_str),
+        Some(&build::program()?),
+    )
+}
+
+pub(crate) fn all_doctests() -> anyhow::Result<Tally> {
+    doc_tests(&Arguments::default())
+}
+
+fn packages(arguments: &Arguments) -> Vec<&str> {
     match &arguments.package {
-        Some(package) => vec!["--package".to_owned(), package.clone()],
-        None => vec!["--workspace".to_owned()],
+        Some(package) => vec!["--package", package],
+        // The transport's own tests need an adapter, and `cargo xtask rdma` runs them.
+        None if arguments.rdma => {
+            vec!["--workspace", "--features=halfmoon-cli/rdma", "--exclude=halfmoon-rdma"]
+        }
+        None => vec!["--workspace"],
     }
 }
 
-/// Runs unit and integration tests, with nextest if it is installed. `tests/cluster` runs `program`, if there
-/// is one, and not the command of its own build.
-fn cargo_tests(arguments: &Arguments, program: Option<&Path>) -> anyhow::Result<Tally> {
+/// Runs unit and integration tests, with nextest if it is installed. `filters` are arguments of libtest,
+/// which nextest knows, too. `tests/cluster` runs `program`, if there is one, and not the command of its own
+/// build.
+fn cargo_tests<'a>(
+    arguments: &Arguments,
+    filters: impl IntoIterator<Item = &'a str>,
+    program: Option<&Path>,
+) -> anyhow::Result<Tally> {
     fs::create_dir_all(target())?;
     let skip_file = target().join(format!("skipped-{}", std::process::id()));
     fs::write(&skip_file, "").with_context(|| format!("cannot write {}", skip_file.display()))?;
 
     let nextest = has("cargo-nextest");
     let mut command = cargo();
-    command.args(if nextest { &["nextest", "run"][..] } else { &["test", "--no-fail-fast"] });
-    command.args(packages(arguments)).env(SKIP_FILE, &skip_file);
+    if nextest {
+        command.args(["nextest", "run", "--status-level=pass"]);
+    } else {
+        // Doctests are a stage of their own, because nextest does not run them. But with `--tests`, cargo
+        // does not build the examples that tests deploy.
+        build::tests(&packages(arguments))?;
+        command.args(["test", "--quiet", "--no-fail-fast", "--tests"]);
+    }
+    command.args(packages(arguments)).arg("--").args(filters).env(SKIP_FILE, &skip_file);
     command.envs(program.map(|program| (build::PROGRAM_UNDER_TEST, program)));
-    if arguments.rdma {
-        // The transport's own tests need an adapter, and `cargo xtask rdma` runs them.
-        command.args(["--features", "halfmoon-cli/rdma", "--exclude", "halfmoon-rdma"]);
-    }
-    // Doctests are a step of their own, because nextest does not run them.
-    if !nextest {
-        command.args(["--lib", "--bins", "--tests", "--examples"]);
-    }
-    command.args(&arguments.filter);
 
     let output = if nextest { Output::Stderr } else { Output::Stdout };
-    let (ok, lines) = tee(&mut command, output)?;
+    let mut passed = 0;
+    let (ok, lines) = tee(&mut command, output, |line| {
+        let is_pass = matches!(nextest_result(line), Some(("PASS", _)));
+        passed += u64::from(is_pass);
+        !is_pass || passed.is_multiple_of(PROGRESS_EVERY)
+    })?;
     let mut tally = if nextest { nextest_tally(&lines) } else { cargo_tally(&lines) };
     if !ok && tally.failed.is_empty() {
         tally.add(Tally::failure("unit and integration tests"));
@@ -127,7 +157,7 @@ fn doc_tests(arguments: &Arguments) -> anyhow::Result<Tally> {
         return Ok(Tally::default());
     }
 
-    let (ok, lines) = tee(&mut command, Output::Stdout)?;
+    let (ok, lines) = tee(&mut command, Output::Stdout, |_| true)?;
     let mut tally = cargo_tally(&lines);
     if !ok && tally.failed.is_empty() {
         tally.add(Tally::failure("doctests"));

@@ -76,7 +76,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
 }
 
-/// The short run, which ends with the demo. `cargo xtask test` has it among its tests.
+/// The short run, which ends with the demo. `cargo xtask test --all` has it among its tests.
 pub(crate) fn run_short() -> anyhow::Result<Tally> {
     println!("$ hosts");
     in_namespaces(&Options::default())

@@ -36,7 +36,7 @@ enum Command {
     Monitoring(Program),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
     Hosts(hosts::Arguments),
-    /// Run a layer for `cargo xtask test`, and write its tally into a file
+    /// Run a layer for `cargo xtask test --all`, and write its tally into a file
     #[command(hide = true)]
     Layer {
         layer: Layer,

@@ -178,7 +178,7 @@ fn check_clusters(program: &Program, losses: u32) -> anyhow::Result<Tally> {
     }
 
     let program = program.path()?;
-    let unflushed = build::without_flushes(&program)?;
+    let unflushed = build::without_flushes()?;
 
     for kind in kinds {
         let name = format!("power loss by {kind}, a cluster under load");

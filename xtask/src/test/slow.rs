@@ -1,0 +1,67 @@
+//! Which tests are too slow for `cargo xtask test`.
+
+use crate::run::{Output, cargo, tee};
+
+/// What the slow tests are, for people.
+pub(super) const SUMMARY: [&str; 2] = [
+    "exhaustive tests, planted bugs, simulated clusters and a few other long unit tests",
+    "the other tests with real clusters: demo, benchmarks, PostgreSQL, etcd, the web page and more",
+];
+
+/// A test outside of `tests/cluster` is slow if its name has one of these parts.
+const SLOW_UNIT_TESTS: &[&str] = &[
+    "check::",
+    "each_planted_bug",
+    // Simulated clusters.
+    "a_seed_runs_the_same_way_twice",
+    "different_seeds_are_different_runs",
+    "plans_have_every_size",
+    // These try many cases.
+    "a_crash_at_any_point_of_a_fold",
+    "a_function_that_is_stopped_undoes_all",
+    "a_node_that_is_killed_at_any_flush",
+    "backups_survive_fuzzing",
+    "no_value_is_reported_as_absent_whatever",
+    "the_engine_for_tests_refuses_what_a_real_engine",
+    "the_newest_acknowledged_values_survive",
+    // These wait for ten seconds or more.
+    "a_broken_link_causes_ever_fewer_takeovers",
+    "a_caller_outlasts_its_time_limit",
+    "a_member_with_a_damaged_value_serves",
+    "a_root_that_asks_for_retries_for_a_long_time",
+    "a_schedule_runs_once_for_missed_times",
+    "parks_no_root",
+];
+
+/// A test of `tests/cluster` is slow, unless its name begins with one of these. Each main feature has one
+/// here, in which processes are killed.
+const QUICK_CLUSTER_TESTS: &[&str] = &[
+    "backup::a_backup_after_deletes",
+    "failover::a_standby_takes_over",
+    "queues::calls_keep_their_places",
+    "releases::a_call_that_waits",
+    "repair::a_parked_call",
+    "results::a_result_outlives",
+    "sleepers::orders_survive",
+    "tables::another_engine_goes_on",
+    "trimmed::",
+    "unruly::a_worker_that_crashes",
+    "verify::a_member_that_has_not_copied",
+    "webhooks::each_real_event",
+];
+
+/// Parts of names that select all slow tests, and no others.
+pub(super) fn names() -> anyhow::Result<Vec<String>> {
+    let mut list = cargo();
+    list.args(["test", "--quiet", "--workspace", "--test=cluster", "--", "--list"]);
+    let (is_listed, lines) = tee(&mut list, Output::Stdout, |_| false)?;
+    anyhow::ensure!(is_listed, "the tests do not build");
+
+    let mut names: Vec<&str> =
+        lines.iter().filter_map(|line| line.strip_suffix(": test")).collect();
+    for quick in QUICK_CLUSTER_TESTS {
+        let found = names.extract_if(.., |name| name.starts_with(quick)).count();
+        anyhow::ensure!(found > 0, "{} names `{quick}`, and there is no such test", file!());
+    }
+    Ok(SLOW_UNIT_TESTS.iter().copied().chain(names).map(str::to_owned).collect())
+}
