@@ -35,7 +35,7 @@ use halfmoon_protocol::intents::{Intents, Owner};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
-use halfmoon_wire::version::LINEAGES;
+use halfmoon_wire::version::{LINEAGES, REPAIRS};
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use cache::Cache;
@@ -206,11 +206,11 @@ impl Base {
         Ok(())
     }
 
-    /// Asks for the active lane version until it is the one with lineages. The first pauses are short,
+    /// Asks for the active lane version until it is the newest one. The first pauses are short,
     /// because a new cluster gets that version a moment after its start.
     pub(crate) async fn wait_for_upgrade(self: Rc<Self>) {
         let mut tries = 0;
-        while !self.log.is_version_active(LINEAGES) {
+        while !self.log.is_version_active(REPAIRS) {
             self.executor.sleep(self.backoff_ns(tries).min(UPGRADE_CHECK_NS)).await;
             tries = tries.saturating_add(1);
         }
