@@ -274,8 +274,7 @@ fn library_finding(ports: &[Port], opened: &OpenedDevices) -> Finding {
             Finding::problem("rdma library", found, change)
         }
         Err(why) if !ports.is_empty() => {
-            let change =
-                "cargo build --release --features rdma; apt install libibverbs1 ibverbs-providers";
+            let change = "apt install libibverbs1 ibverbs-providers";
             Finding::problem("rdma library", why.as_str(), change)
         }
         Err(why) => Finding::note("rdma library", format!("{why}: lanes go over TCP"), ""),

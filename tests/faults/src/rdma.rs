@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 
-use crate::build::lack_for_rdma;
 use crate::run::{Tally, cargo, has, target};
 pub(crate) use cluster::program;
 pub(crate) use image::Image;
@@ -50,7 +49,6 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("depmod", "kmod"),
     ("rdma", "iproute2"),
     ("mkfs.ext4", "e2fsprogs"),
-    ("pkg-config", "pkg-config"),
     ("apt-get", "apt"),
     ("dpkg-deb", "dpkg"),
     ("strip", "binutils"),
@@ -127,9 +125,7 @@ fn with_machine(
 pub(crate) fn missing() -> Option<String> {
     let program = PROGRAMS.iter().find(|(program, _)| !has(program));
     let missing = program.or_else(|| FILES.iter().find(|(file, _)| !Path::new(file).exists()));
-    missing
-        .map(|(name, package)| format!("{name} is missing (package {package})"))
-        .or_else(lack_for_rdma)
+    missing.map(|(name, package)| format!("{name} is missing (package {package})"))
 }
 
 /// Builds the tests of the transport with verbs. Returns their programs.

@@ -37,7 +37,6 @@ impl Class {
     }
 
     /// The class that was chosen, or the default.
-    #[cfg(feature = "verbs")]
     pub(crate) fn chosen() -> Self {
         CLASS.get().copied().unwrap_or_default()
     }

@@ -197,7 +197,7 @@ impl Exposures {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 impl Exposures {
     /// Whether a withdrawn region is still registered.
     pub(crate) fn is_registered(&self, region: RegionId) -> bool {

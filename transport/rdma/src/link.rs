@@ -33,7 +33,7 @@ use crate::verbs::{
     CompletionQueue, Device, NOTES_DEPTH, QueuePair, Reach, Registration, SEND_DEPTH,
 };
 use crate::work::Failure;
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 use crate::work::{Operation, WorkRequest};
 
 pub(crate) use inbound::LinkEvent;
@@ -354,18 +354,18 @@ fn down_reason(failure: Failure) -> DownReason {
 }
 
 /// The id of the work requests that tests hand to the adapter directly. No counter includes them.
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 pub(crate) const TEST_REQUEST_ID: u64 = 1 << 62;
 
 /// What a peer needs to write to memory of this node.
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 #[derive(Clone, Copy)]
 pub(crate) struct RemoteKey {
     pub(crate) address: u64,
     pub(crate) rkey: u32,
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 impl Link {
     /// What the peer has said about a region.
     pub(crate) fn remote(&self, region: halfmoon_transport::RegionId) -> Option<RemoteKey> {

@@ -502,5 +502,5 @@ impl Drop for Rdma {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 mod tests;

@@ -583,7 +583,7 @@ fn encode(work: &WorkRequest<'_>, inline_bytes: usize) -> (ibv_send_wr, ibv_sge)
     (request, place)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 mod tests {
     use super::*;
 

@@ -47,14 +47,8 @@ fn each_end_of_a_lane_over_tcp_names_its_own_reason() {
     }
 
     let reason_of_b = b.carrier(to_a.unwrap()).and_then(Carrier::why_not_rdma).unwrap();
-    if cfg!(feature = "verbs") {
-        assert_eq!(a.carrier(to_b), Some(Carrier::Tcp(NoRdma::NotWanted)));
-        // On a machine without an adapter, `b` says that. Otherwise it only knows that `a` offers no RDMA.
-        let allowed =
-            [NoRdma::NoLibrary, NoRdma::NoDevice, NoRdma::SoftwareOnly, NoRdma::NotOffered];
-        assert!(allowed.contains(&reason_of_b), "{reason_of_b}");
-    } else {
-        assert_eq!(a.carrier(to_b), Some(Carrier::Tcp(NoRdma::NotBuilt)));
-        assert_eq!(reason_of_b, NoRdma::NotBuilt);
-    }
+    assert_eq!(a.carrier(to_b), Some(Carrier::Tcp(NoRdma::NotWanted)));
+    // On a machine without an adapter, `b` says that. Otherwise it only knows that `a` offers no RDMA.
+    let allowed = [NoRdma::NoLibrary, NoRdma::NoDevice, NoRdma::SoftwareOnly, NoRdma::NotOffered];
+    assert!(allowed.contains(&reason_of_b), "{reason_of_b}");
 }

@@ -1,5 +1,4 @@
 //! A program with RDMA starts where libibverbs is not installed.
-#![cfg(feature = "verbs")]
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
 use std::process::Command;

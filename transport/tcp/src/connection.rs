@@ -124,7 +124,7 @@ pub(crate) enum Segment {
 
 impl Connection {
     /// What carries the lane. A lane over TCP also says why it does not use RDMA. This package always answers
-    /// [`NoRdma::NotBuilt`]. In a build with RDMA, `halfmoon-rdma` replaces that by the real reason.
+    /// [`NoRdma::NotBuilt`]. In nodes, `halfmoon-rdma` replaces that by the real reason.
     pub(crate) fn carrier(&self) -> Option<Carrier> {
         let carrier = if self.is_unix { Carrier::Unix } else { Carrier::Tcp(NoRdma::NotBuilt) };
         (self.stage == Stage::Up).then_some(carrier)

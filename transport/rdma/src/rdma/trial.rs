@@ -232,5 +232,5 @@ impl Rdma {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "verbs"))]
 mod tests;
