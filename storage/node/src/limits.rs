@@ -136,6 +136,12 @@ pub const APPLY_MAX: usize = 1024;
 /// Memory of one of the embedded database's two write buffers. Each node writes its buffers to table files a
 /// little earlier, at a size of its own.
 pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
+/// The most full buffers of a keyspace that wait to be written, as they do during a merge. Then writes wait.
+/// At four, the database would stop them itself, and for good if its thread has failed.
+pub const STORE_FULL_BUFFERS_MAX: usize = 3;
+/// With more written buffers than this that are not merged, writes wait for merges. Each read may have to
+/// look into all of them. From 20 on, the database would slow writes down itself.
+pub const STORE_UNMERGED_MAX: usize = 16;
 /// The journal of the embedded database is flushed once it has gained this many bytes. A flush of the log may
 /// have to wait for that.
 pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;

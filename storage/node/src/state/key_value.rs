@@ -60,7 +60,8 @@ pub trait KeyValue {
     /// Drops the view.
     fn drop_view(&mut self);
 
-    /// Reads the first page of the view after a key.
+    /// Reads the first page of the view after a key. If an earlier request began more than two pages further
+    /// on, the page may be empty, and is then not the last one.
     fn scan_view(&mut self, id: u64, after: Arc<[u8]>);
 
     /// Returns the next event.

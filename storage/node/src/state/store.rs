@@ -128,7 +128,12 @@ impl Store {
             let mut garbage = GarbageCounter::new(merges, stagger);
             let buffers = Buffers::new(stagger, writeback);
             for task in tasks {
-                reports.send(embedded.write(task, &mut garbage));
+                let done = merge::catch_up(&embedded).map_err(embedded.failed());
+                if let Some(result) =
+                    done.and_then(|()| embedded.write(task, &mut garbage)).transpose()
+                {
+                    reports.send(result);
+                }
                 if let Err(error) = buffers.empty_if_due(&mut embedded) {
                     reports.send(Err(embedded.failed()(error)));
                 }
@@ -290,11 +295,11 @@ impl KeyValue for Store {
     }
 
     fn drop_view(&mut self) {
-        self.view.drop_view();
+        self.send_write(WriteTask::DropView);
     }
 
     fn scan_view(&mut self, id: u64, after: Arc<[u8]>) {
-        self.send_read(ReadTask::PageOfView { id, after });
+        self.send_read(ReadTask::PageOfView { id, view: self.view.current(), after });
     }
 
     fn next(&mut self) -> Option<KeyValueEvent> {

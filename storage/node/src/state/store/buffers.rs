@@ -9,7 +9,7 @@ use std::sync::mpsc::SyncSender;
 use fjall::{AbstractTree as _, PersistMode};
 
 use super::embedded::Embedded;
-use crate::limits::{STORE_BUFFER_BYTES, STORE_JOURNAL_PIECE_BYTES};
+use crate::limits::{STORE_BUFFER_BYTES, STORE_FULL_BUFFERS_MAX, STORE_JOURNAL_PIECE_BYTES};
 use crate::stagger::Stagger;
 
 /// Watches the journal and the write buffers, on the writing thread.
@@ -25,7 +25,8 @@ impl Buffers {
         Self { full_bytes: stagger.below(STORE_BUFFER_BYTES), new_files }
     }
 
-    /// Flushes the journal if it has gained enough, and has full buffers written in the background.
+    /// Flushes the journal if it has gained enough, and has full buffers written in the background. Waits
+    /// while too many of them are not written yet.
     pub(super) fn empty_if_due(&self, embedded: &mut Embedded) -> fjall::Result<()> {
         if embedded.unflushed_bytes >= STORE_JOURNAL_PIECE_BYTES {
             embedded.database.persist(PersistMode::SyncData)?;
@@ -33,14 +34,15 @@ impl Buffers {
         }
 
         for keyspace in [&embedded.cells, &embedded.values] {
-            // The database stops all writes once four buffers wait, so none is added while one does.
-            let tree = &keyspace.tree;
-            if tree.active_memtable().size() >= self.full_bytes && tree.sealed_memtable_count() == 0
-            {
-                keyspace.rotate_memtable()?;
-                // If the thread has not taken the last message yet, it needs no second one.
-                self.new_files.try_send(()).ok();
+            if keyspace.tree.active_memtable().size() < self.full_bytes {
+                continue;
             }
+            while keyspace.tree.sealed_memtable_count() >= STORE_FULL_BUFFERS_MAX {
+                embedded.wait_a_moment()?;
+            }
+            keyspace.rotate_memtable()?;
+            // If the thread has not taken the last message yet, it needs no second one.
+            self.new_files.try_send(()).ok();
         }
         Ok(())
     }
@@ -82,6 +84,23 @@ mod tests {
         }
         assert_eq!(embedded.values.tree.active_memtable().size(), 0);
         bytes
+    }
+
+    #[test]
+    fn a_buffer_does_not_grow_while_the_database_writes_no_table() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut embedded = Embedded::open(dir.path()).unwrap();
+        let buffers = Buffers { full_bytes: 1, new_files: sync_channel(1).0 };
+        let values = embedded.values.clone();
+
+        let mut held = Some(values.tree.get_flush_lock());
+        for number in 1..=2 * STORE_FULL_BUFFERS_MAX {
+            values.insert(format!("b{number}"), "value").unwrap();
+            buffers.empty_if_due(&mut embedded).unwrap();
+            assert_eq!(values.tree.active_memtable().size(), 0);
+            assert!(values.tree.sealed_memtable_count() <= STORE_FULL_BUFFERS_MAX);
+            drop(held.take_if(|_| number == STORE_FULL_BUFFERS_MAX));
+        }
     }
 
     #[test]

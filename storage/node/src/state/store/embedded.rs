@@ -20,7 +20,7 @@ use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
 use super::overlap;
 use super::separate::CellsPlace;
-use super::view::DatabaseView;
+use super::view::{DatabaseView, View};
 use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
@@ -32,7 +32,7 @@ use crate::state::entry::{
 };
 use crate::state::key_value::{BinaryPiece, KeyValueEvent, Synced};
 use crate::state::scan::Page;
-use crate::state::selection::Selection;
+use crate::state::selection::{LAST_KEY, Selection};
 
 /// A task for the writing thread. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum WriteTask {
@@ -40,6 +40,7 @@ pub(super) enum WriteTask {
     RunTask(Task),
     Persist { last_entry: u64 },
     KeepView,
+    DropView,
 }
 
 /// A task for a reading thread. [`KeyValue`](crate::KeyValue) describes them.
@@ -47,7 +48,7 @@ pub(super) enum ReadTask {
     Value { id: u64, key: Arc<[u8]> },
     Binary { id: u64, hash: [u8; 32], offset: u64 },
     Page { id: u64, after: Arc<[u8]> },
-    PageOfView { id: u64, after: Arc<[u8]> },
+    PageOfView { id: u64, view: View, after: Arc<[u8]> },
     Selection { id: u64, selection: Selection },
 }
 
@@ -175,11 +176,16 @@ impl Embedded {
             if !may_wait() {
                 return Ok(false);
             }
-            // This fails if the thread that writes the table has failed.
-            self.database.persist(PersistMode::Buffer)?;
-            std::thread::sleep(CHECK_EVERY);
+            self.wait_a_moment()?;
         }
         Ok(true)
+    }
+
+    /// Gives the database's own thread some time. Fails if that thread has failed.
+    pub(super) fn wait_a_moment(&self) -> fjall::Result<()> {
+        self.database.persist(PersistMode::Buffer)?;
+        std::thread::sleep(CHECK_EVERY);
+        Ok(())
     }
 
     /// The keyspace that has this key.
@@ -217,11 +223,11 @@ impl Embedded {
         &mut self,
         task: WriteTask,
         garbage: &mut GarbageCounter,
-    ) -> Result<KeyValueEvent, NodeError> {
-        match task {
+    ) -> Result<Option<KeyValueEvent>, NodeError> {
+        Ok(Some(match task {
             WriteTask::Apply(puts) => {
                 self.unflushed_bytes += self.apply(&puts, garbage).map_err(self.failed())?;
-                Ok(KeyValueEvent::Applied)
+                KeyValueEvent::Applied
             }
             WriteTask::RunTask(task) => {
                 let Outcome { writes, result } = task.run(self).map_err(self.failed())?;
@@ -232,19 +238,23 @@ impl Embedded {
                     TaskResult::Swept { .. } => {}
                 }
                 let changed = writes.into_keys().collect();
-                Ok(KeyValueEvent::TaskDone { result, changed })
+                KeyValueEvent::TaskDone { result, changed }
             }
             WriteTask::Persist { last_entry } => {
                 self.persist(last_entry)?;
                 self.unflushed_bytes = 0;
                 let synced = Synced { entries: last_entry, folded: self.folded };
-                Ok(KeyValueEvent::Persisted(synced))
+                KeyValueEvent::Persisted(synced)
             }
             WriteTask::KeepView => {
-                self.view.keep(&self.database);
-                Ok(KeyValueEvent::ViewKept { folded: self.folded })
+                self.view.keep(self);
+                KeyValueEvent::ViewKept { folded: self.folded }
             }
-        }
+            WriteTask::DropView => {
+                self.view.drop_view();
+                return Ok(None);
+            }
+        }))
     }
 
     /// Writes the changes of a task of garbage collection. Returns their bytes.
@@ -338,17 +348,41 @@ impl Embedded {
                 KeyValueEvent::Binary { id, piece }
             }
             ReadTask::Page { id, after } => {
-                let page =
-                    read_page(self, &after, |keyspace, range| keyspace.range::<&[u8], _>(range))?;
-                KeyValueEvent::Page { id, page }
+                KeyValueEvent::Page { id, page: self.read_page(&after)? }
             }
             ReadTask::Selection { id, selection } => {
                 KeyValueEvent::Page { id, page: selection.page(self)? }
             }
-            ReadTask::PageOfView { id, after } => {
-                KeyValueEvent::Page { id, page: self.view.page(self, &after)? }
+            ReadTask::PageOfView { id, view, after } => {
+                KeyValueEvent::Page { id, page: view.page(&after)? }
             }
         })
+    }
+
+    /// All contents in their order, as ranges of keyspaces: each with its first key, and its end.
+    ///
+    /// Cells have a keyspace of their own. The keys of the other keyspace sort partly before them, and partly
+    /// after them.
+    pub(super) const fn ranges(&self) -> [(&Keyspace, &'static [u8], &'static [u8]); 3] {
+        const CELLS: &[u8] = &[Kind::Cell as u8];
+        const AFTER_CELLS: &[u8] = &[Kind::Cell as u8 + 1];
+        [
+            (&self.values, &[], CELLS),
+            (&self.cells, CELLS, AFTER_CELLS),
+            (&self.values, AFTER_CELLS, LAST_KEY),
+        ]
+    }
+
+    /// Reads the first page after a key.
+    fn read_page(&self, after: &[u8]) -> fjall::Result<Page> {
+        let ranges = self.ranges().into_iter().filter(|(_, _, end)| after < *end);
+        Page::take(ranges.flat_map(|(keyspace, start, end)| {
+            let start = if after < start { Bound::Included(start) } else { Bound::Excluded(after) };
+            keyspace.range::<&[u8], _>((start, Bound::Excluded(end))).map(|pair| {
+                let (key, value) = pair.into_inner()?;
+                Ok((Arc::from(&*key), Arc::from(&*value)))
+            })
+        }))
     }
 
     /// Reads the piece of a binary that has the byte at `offset`, from that byte on. `None` if the binary is
@@ -419,34 +453,6 @@ pub(super) fn open_keyspace(database: &Database, name: &str) -> fjall::Result<Ke
             .max_memtable_size(STORE_BUFFER_BYTES)
             .with_kv_separation(Some(separation))
     })
-}
-
-/// Reads the first page after a key. `range` returns a range of a keyspace.
-///
-/// Cells have a keyspace of their own. The keys of the other keyspace sort partly before them, and partly
-/// after them. So three ranges are joined.
-pub(super) fn read_page(
-    embedded: &Embedded,
-    after: &[u8],
-    range: impl Fn(&Keyspace, (Bound<&[u8]>, Bound<&[u8]>)) -> fjall::Iter,
-) -> fjall::Result<Page> {
-    const CELLS: &[u8] = &[Kind::Cell as u8];
-    const AFTER_CELLS: &[u8] = &[Kind::Cell as u8 + 1];
-    const END: &[u8] = &[u8::MAX];
-    let ranges = [
-        (&embedded.values, &[][..], CELLS),
-        (&embedded.cells, CELLS, AFTER_CELLS),
-        (&embedded.values, AFTER_CELLS, END),
-    ];
-
-    let ranges = ranges.iter().filter(|(_, _, end)| after < *end);
-    Page::take(ranges.flat_map(|(keyspace, start, end)| {
-        let start = if after < *start { Bound::Included(*start) } else { Bound::Excluded(after) };
-        range(keyspace, (start, Bound::Excluded(*end))).map(|pair| {
-            let (key, value) = pair.into_inner()?;
-            Ok((Arc::from(&*key), Arc::from(&*value)))
-        })
-    }))
 }
 
 impl StoreContents for Embedded {

@@ -1,4 +1,5 @@
-//! Frees the disk space of deleted values.
+//! Merges table files where the database would not: to free the disk space of deleted values, and if it has
+//! fallen behind ([`catch_up`]).
 //!
 //! The embedded database frees a deleted value only when it merges (compacts) the value's table file with
 //! newer ones. It does so by itself only after it has written many bytes. But a deletion is a small write,
@@ -15,7 +16,7 @@ use halfmoon_fold::key::Kind;
 use super::embedded::{CHECK_EVERY, Change, Embedded};
 use crate::limits::{
     STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR,
-    STORE_MERGE_REST_MAX, STORE_MERGED_MAX_BYTES,
+    STORE_MERGE_REST_MAX, STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
 
@@ -93,6 +94,23 @@ fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64
     let Some(old_bytes) = embedded.keyspace(key).size_of(key)? else { return Ok(0) };
     let new_bytes = new.map_or(0, |new| key.len() + new.len());
     Ok((key.len() as u64 + u64::from(old_bytes)).saturating_sub(new_bytes as u64))
+}
+
+/// Merges until few written buffers are unmerged. The writing thread calls this before each task.
+///
+/// The database makes one step of merging for each buffer that it writes, and stops all writes at 30 unmerged
+/// ones. If its last step has merged other files, no further step would ever come.
+pub(super) fn catch_up(embedded: &Embedded) -> fjall::Result<()> {
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    for keyspace in [&embedded.cells, &embedded.values] {
+        while keyspace.tree.l0_run_count() > STORE_UNMERGED_MAX {
+            let strategy = keyspace.config.compaction_strategy.clone();
+            keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?;
+            // The step does nothing if the database is merging the same files.
+            embedded.wait_a_moment()?;
+        }
+    }
+    Ok(())
 }
 
 /// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay

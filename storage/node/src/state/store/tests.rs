@@ -1,8 +1,9 @@
-//! Tests that reads of the embedded database overlap.
+//! Tests that reads of the embedded database overlap, and that its writes go on.
 
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
+use fjall::AbstractTree as _;
 use halfmoon_fold::StoreContents as _;
 use halfmoon_wire::NodeId;
 
@@ -113,4 +114,30 @@ fn the_database_gets_half_of_the_memory_for_caches() {
     let config = RoleConfig { caches_bytes: 1 << 30, ..default };
     let store = Store::open(dir.path(), &StoreSetup::new(&config, Arc::<Meeting>::default()));
     assert_eq!(store.unwrap().embedded.as_ref().unwrap().database.cache_capacity(), 1 << 29);
+}
+
+struct Unheard;
+
+impl Wake for Unheard {
+    fn wake(&self) {}
+}
+
+#[test]
+fn writes_go_on_when_the_database_has_stopped_merging() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
+    let mut store = Store::open(dir.path(), &StoreSetup::new(&config, Arc::new(Unheard))).unwrap();
+
+    // The database does not learn of these tables, and so begins no merge.
+    let cells = store.embedded.as_ref().unwrap().cells.clone();
+    while cells.tree.l0_run_count() < 30 {
+        cells.insert("c", "value").unwrap();
+        cells.tree.flush_active_memtable(0).unwrap();
+    }
+
+    store.persist(1);
+    let event = store.events.recv_timeout(Duration::from_secs(60));
+    // A writer that hangs is freed, so that the test ends.
+    cells.major_compact().unwrap();
+    assert!(matches!(event, Ok(KeyValueEvent::Persisted(_))), "{event:?}");
 }

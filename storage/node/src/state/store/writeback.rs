@@ -16,7 +16,6 @@ use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor
 use fjall::{AbstractTree as _, AnyTree, Keyspace, LsmError};
 
 use super::embedded::Embedded;
-use crate::limits::STORE_BUFFER_BYTES;
 
 /// How often the thread looks whether the database has begun to write files.
 const LOOK_EVERY: Duration = Duration::from_millis(30);
@@ -113,8 +112,7 @@ pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>) {
 
 /// Whether writes come faster than the database merges them. Then merges must not be slowed down.
 fn is_behind(keyspace: &Keyspace) -> bool {
-    keyspace.tree.active_memtable().size() > STORE_BUFFER_BYTES
-        || keyspace.tree.l0_run_count() > UNMERGED_MAX
+    keyspace.tree.sealed_memtable_count() > 1 || keyspace.tree.l0_run_count() > UNMERGED_MAX
 }
 
 fn writes_files(keyspace: &Keyspace) -> bool {
