@@ -221,7 +221,7 @@ pub fn describe(engine: &Engine) -> Status {
     let listed = roots.values().take(LISTED_MAX).map(|root| Root {
         id: root.id.to_string(),
         function: root.function_text(),
-        attempts: root.attempts.get(),
+        attempts: root.attempts(),
         cursor: root.horizon.get().0,
         parked: root.parked(),
         trouble: root.trouble(calls.base.now_ns()),

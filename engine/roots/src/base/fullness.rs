@@ -6,6 +6,8 @@ use halfmoon_client::TagPlaces;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Fullness {
     Roomy,
+    /// A quarter of the places are taken. Roots whose side effects hold the log make checkpoints, or move.
+    Filling,
     /// Half of the places are taken. The other half is for functions: imports, exports and snapshots give
     /// way. The roots that hold the log make checkpoints.
     Crowded,
@@ -21,6 +23,7 @@ impl Fullness {
             free if free <= max / 8 => Self::Full,
             free if free <= max / 4 => Self::NearlyFull,
             free if free <= max / 2 => Self::Crowded,
+            _ if taken >= max / 4 => Self::Filling,
             _ => Self::Roomy,
         }
     }

@@ -35,7 +35,7 @@ use halfmoon_wire::{
 use crate::base::Base;
 use crate::base::meter::WaitKind;
 use crate::base::stores::External;
-use crate::base::tree::{Pressure, Put, Tree, UnderWay};
+use crate::base::tree::{Put, Tree, UnderWay};
 pub(crate) use error::{Halt, OpsError, describe};
 use kept::KeptResult;
 pub(crate) use posted::Pending;
@@ -81,7 +81,7 @@ impl EngineOps {
                 // The root must not hold a full log for as long as a store is away. The put is left like
                 // that of a dead engine: it may take effect, but never over a later write.
                 Err(OpsError::Store(_) | OpsError::Unsent(_))
-                    if self.tree.pressure.get() == Pressure::Leave =>
+                    if self.tree.must_leave(self.base.now_ns()) =>
                 {
                     self.tree.end_put(&object, rank);
                 }
@@ -490,13 +490,13 @@ impl Ops for EngineOps {
 
     fn kept_root(&self, root: InstanceId) -> KeptResult {
         let own = self.ask_for_kept(root);
-        if !self.tree.known_ids.borrow().contains(&root) {
+        if !self.tree.known_ids.contains(&root) {
             return own;
         }
 
         // All questions are on their way before the first answer is awaited.
         let mut others = Vec::new();
-        for id in self.tree.known_ids.borrow().iter().filter(|id| **id != root) {
+        for id in self.tree.known_ids.iter().filter(|id| **id != root) {
             others.push(self.ask_for_kept(*id));
         }
         KeptResult::new(&self.base, &self.tree, async move {

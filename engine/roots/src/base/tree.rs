@@ -1,7 +1,7 @@
 //! A *tree* is a root with all calls below it. This file has the state that all attempts in one tree share on
 //! this engine: what the tree waits for, and which of its effects may still be under way.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
@@ -16,6 +16,7 @@ use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::base::blame::Blame;
 use crate::base::flights::Flights;
+use crate::base::hold::{Activity, Advice, Hold, HoldEvent};
 use crate::base::journal::{Journals, TakenRoom};
 use crate::base::ops::Pending;
 use crate::base::trail::Trail;
@@ -33,29 +34,20 @@ pub(crate) struct Tree {
     has_unlogged_effects: Cell<bool>,
     /// The ids under which the state store may have the result of the call with the root's key. One of them
     /// is the root's own.
-    pub(crate) known_ids: RefCell<Vec<InstanceId>>,
+    pub(crate) known_ids: Vec<InstanceId>,
     /// The bytes of large results that wait in memory until their callers join them.
     pub(crate) result_bytes: Cell<usize>,
-    /// When the root got its present horizon, in ns. Since then, the log could not be trimmed beyond it.
-    held_since_ns: Cell<u64>,
-    /// What the root has to do because it holds a log that fills up.
-    pub(crate) pressure: Cell<Pressure>,
+    /// The root's hold on the log.
+    hold: Cell<Hold>,
     /// Tells the root's attempt that the log presses it, or that a side effect has begun.
     pub(crate) changed: Notify,
     /// Tells the root's session to make a checkpoint while its side effect runs.
     pub(crate) checkpoint_due: Notify,
-    /// How often the root has failed to move away from its present horizon.
-    pub(crate) failed_moves: Cell<u32>,
     pub(crate) flights: Flights,
-    /// What has failed in the present attempt.
+    /// What has failed in the present attempt. The root's life gets this when the attempt is over.
     pub(crate) blame: RefCell<Option<Box<Blame>>>,
-    /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
-    pub(crate) parked_for: RefCell<Option<String>>,
     /// When a callee has last ended, in ns.
     pub(crate) callee_ended_ns: Cell<u64>,
-    /// A put to an external table has a clone of this until it has looked whether it can be withdrawn. The
-    /// attempt is not ended before that, because the outcome of the put would be unknown then.
-    pub(crate) respites: OnceCell<Rc<()>>,
     /// Whether the root has started a child, in this run or an earlier one.
     pub(crate) has_children: Cell<bool>,
     /// Whether a function has asked to change something, or a callee was not run because it had ended.
@@ -102,15 +94,13 @@ impl Appends {
     }
 }
 
-/// What a root has to do because it holds a log that fills up.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
-pub(crate) enum Pressure {
-    #[default]
-    None,
-    /// The root makes a checkpoint as soon as it can.
-    Checkpoint,
-    /// The root leaves the engine at once.
-    Leave,
+/// Keeps the root's attempt from being ended for its hold on the log, until this is dropped (G3).
+pub(crate) struct Respite<'a>(&'a Tree);
+
+impl Drop for Respite<'_> {
+    fn drop(&mut self) {
+        self.0.note_hold(HoldEvent::RespiteEnded);
+    }
 }
 
 /// A write to a cell.
@@ -129,6 +119,8 @@ struct Waits {
     /// first.
     since_ns: RefCell<VecDeque<(u64, (u64, Awaited))>>,
     next_number: Cell<u64>,
+    /// Notified when an operation is over.
+    one_is_over: Notify,
     reservations: ReservationWaits,
 }
 
@@ -157,6 +149,7 @@ impl Drop for UnderWay {
         } else if let Ok(index) = all.binary_search_by_key(&self.number, |(number, _)| *number) {
             all.remove(index);
         }
+        self.waits.one_is_over.notify();
     }
 }
 
@@ -190,6 +183,13 @@ impl Drop for ReservationWait {
 }
 
 impl Tree {
+    /// The tree of a root that gets its first horizon now.
+    pub(crate) fn new(known_ids: Vec<InstanceId>, now_ns: u64) -> Rc<Self> {
+        let tree = Rc::new(Self { known_ids, ..Self::default() });
+        tree.note_hold(HoldEvent::NewHorizon(now_ns));
+        tree
+    }
+
     /// Begins a wait for a reservation.
     pub(crate) fn begin_reservation_wait(&self, executor: &Executor) -> ReservationWait {
         let ReservationWaits { waiting, since_ns, .. } = &self.waits.reservations;
@@ -247,6 +247,11 @@ impl Tree {
         self.waits.since_ns.borrow().iter().any(|(_, (_, awaited))| *awaited == Awaited::Store)
     }
 
+    /// Waits until an operation is over. It may return early. Only one task may wait.
+    pub(crate) async fn operation_over(&self) {
+        self.waits.one_is_over.notified().await;
+    }
+
     /// Notes a failure in the present attempt.
     pub(crate) fn note_blame(&self, blame: Blame) {
         match &mut *self.blame.borrow_mut() {
@@ -264,16 +269,26 @@ impl Tree {
         self.has_unlogged_effects.get()
     }
 
-    /// Notes that the root has another horizon from now on.
-    pub(crate) fn note_new_horizon(&self, now_ns: u64) {
-        self.held_since_ns.set(now_ns);
-        self.pressure.set(Pressure::None);
-        self.failed_moves.set(0);
+    pub(crate) const fn hold(&self) -> Hold {
+        self.hold.get()
     }
 
-    /// When the root got its present horizon, in ns.
-    pub(crate) fn held_since_ns(&self) -> u64 {
-        self.held_since_ns.get()
+    /// Notes an event of the root's hold. Returns whether the root has to ask for advice now.
+    pub(crate) fn note_hold(&self, event: HoldEvent) -> bool {
+        let mut hold = self.hold.get();
+        let must_ask = hold.next(event);
+        self.hold.set(hold);
+        must_ask
+    }
+
+    /// Whether the root has to stop waiting for something that it can do without.
+    pub(crate) fn must_leave(&self, now_ns: u64) -> bool {
+        self.hold().advice(Activity::Waiting, now_ns) == Advice::Leave
+    }
+
+    pub(crate) fn begin_respite(&self) -> Respite<'_> {
+        self.note_hold(HoldEvent::RespiteBegun);
+        Respite(self)
     }
 
     /// Notes that a put begins. Returns the unfinished put that the object had before.

@@ -90,7 +90,7 @@ impl Trails {
     pub(crate) fn keep(&mut self, root: &Root) {
         let trail = root.tree.trail.take();
         if let (Some(function), Some(_)) = (&*root.function.borrow(), &trail.request) {
-            let (bytes, attempts) = (trail.heap_bytes(), root.attempts.get());
+            let (bytes, attempts) = (trail.heap_bytes(), root.attempts());
             let left = LeftRoot { id: root.id, trail, began_ns: root.began_ns, attempts };
             self.0.push(function, left, bytes, drop);
         }

@@ -7,9 +7,9 @@ use std::rc::Rc;
 
 use halfmoon_wire::{FunctionName, InstanceId};
 
-use crate::base::Base;
 use crate::base::trail::Requested;
-use crate::calls::messages::{Filter, ListedRoot, Listing, State};
+use crate::base::{Base, Ended};
+use crate::calls::messages::{Filter, ListedRoot, Listing, Retry, RootStatus, State};
 use crate::calls::roots::Root;
 use crate::calls::{Calls, sleepers};
 
@@ -17,6 +17,9 @@ use crate::calls::{Calls, sleepers};
 const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
 /// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
 const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
+
+/// The most bytes of a function's error that a list has.
+const ERROR_MAX_BYTES: usize = 1024;
 
 /// How the roots of a list are chosen by their age. The default is the oldest.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -79,7 +82,7 @@ pub(crate) fn list_with(
     let intents = calls.base.intents.borrow();
 
     // A root whose caller has the answer is left out, even if its end is still being logged.
-    let has_answered = |root: &Root| root.parked().is_none() && root.end().is_some();
+    let has_answered = |root: &Root| root.end().is_some();
     // But a root that is looked for by its id has to be found at any moment.
     let here = roots.values().filter(|root| filter.ids.is_some() || !has_answered(root));
     let here = here.map(|root| describe(&calls.base, root, now_ns));
@@ -129,33 +132,51 @@ pub(crate) fn passes(filter: &Filter, root: &ListedRoot) -> bool {
     }
 }
 
+/// What a list says of any root in this state.
+pub(crate) fn row(status: RootStatus) -> ListedRoot {
+    let plain = |(state, error)| ListedRoot { state, error, ..ListedRoot::default() };
+    match status {
+        RootStatus::Running { trouble, .. } => plain((State::Running, trouble)),
+        RootStatus::Elsewhere { .. } | RootStatus::Unknown => plain((State::Running, None)),
+        RootStatus::Unavailable(why) => plain((State::Running, Some(why))),
+        RootStatus::Waiting { what, next_in_ms, .. } => {
+            ListedRoot { next_in_ms, ..plain((State::Waiting, Some(what))) }
+        }
+        RootStatus::Retrying(Retry { error, next_in_ms, ends_in_ms, .. }) => {
+            ListedRoot { next_in_ms, ends_in_ms, ..plain((State::Retrying, Some(error))) }
+        }
+        RootStatus::Parked { error, .. } => plain((State::Parked, Some(error))),
+        RootStatus::Ended { ended, .. } => plain(state_after(&ended)),
+    }
+}
+
+/// The state and the error with which a root is listed after this end.
+pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
+    let cut = |error: &str| {
+        let mut ends = (0..=error.len().min(ERROR_MAX_BYTES)).rev();
+        ends.find_map(|end| error.get(..end)).unwrap_or_default().to_owned()
+    };
+    match ended {
+        Ended::Returned(_) => (State::Succeeded, None),
+        Ended::Failed(error) => (State::Failed, Some(cut(error))),
+        Ended::InDoubt(error) => (State::Failed, Some(format!("in doubt: {}", cut(error)))),
+        Ended::Cancelled => (State::Cancelled, None),
+    }
+}
+
 /// Describes a root that has begun here.
 fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
-    let (parked, retry) = (root.parked(), root.retry(now_ns));
-    let state = if parked.is_some() {
-        State::Parked
-    } else if retry.is_some() {
-        State::Retrying
-    } else {
-        State::Running
-    };
     let trail = root.tree.trail.borrow();
     let request = trail.request.as_ref();
     let age_here_ms = age_ms(base, root.began_ns, request.and_then(Requested::started_ns));
     ListedRoot {
         id: root.id.to_string(),
-        state,
         function: root.function_text(),
         age_ms: age_in_log_ms(base, root.id).map_or(age_here_ms, |ms| ms.max(age_here_ms)),
-        attempts: root.attempts.get(),
-        error: parked
-            .or_else(|| retry.as_ref().map(|retry| retry.error.clone()))
-            .or_else(|| root.trouble(now_ns)),
-        next_in_ms: retry.as_ref().and_then(|retry| retry.next_in_ms),
-        ends_in_ms: retry.as_ref().and_then(|retry| retry.ends_in_ms),
+        attempts: root.attempts(),
         engine: base.me.engine.0,
         key: request.and_then(Requested::key),
-        ..ListedRoot::default()
+        ..row(root.status(now_ns))
     }
 }
 

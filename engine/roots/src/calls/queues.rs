@@ -51,6 +51,11 @@ fn limits(base: &Base, line: Line) -> Limits {
     base.registry.borrow().queue(line.queue).map_or(unknown, Queue::limits)
 }
 
+/// Whether the queue of a line has a rate.
+pub(crate) fn has_rate(base: &Base, line: Line) -> bool {
+    limits(base, line).interval_ns.is_some()
+}
+
 /// The place in its function's queue for a root that cannot be refused any more. A release may have changed
 /// the function since the input was checked.
 pub(crate) fn place_anyhow(function: &Function, input: &[u8]) -> Option<Box<Queuing>> {

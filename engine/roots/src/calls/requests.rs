@@ -196,21 +196,5 @@ fn status_here(calls: &Calls, id: InstanceId) -> Option<RootStatus> {
         // The key of a remembered root may belong to a later call by now. So the log comes first for those.
         return remembered(calls, id, false);
     };
-
-    let function = root.function_text();
-    let attempts = root.attempts.get();
-    if let Some(error) = root.parked() {
-        let function = function.unwrap_or_default();
-        return Some(RootStatus::Parked { function, attempts, error });
-    }
-
-    // The caller may have its answer while the end is still being logged. That answer stands.
-    if let Some((ended, cursor)) = root.end() {
-        return Some(RootStatus::Ended { ended, cursor });
-    }
-    if let Some(retry) = root.retry(calls.base.now_ns()) {
-        return Some(RootStatus::Retrying(retry));
-    }
-    let trouble = root.trouble(calls.base.now_ns());
-    Some(RootStatus::Running { function, attempts, here: true, trouble })
+    Some(root.status(calls.base.now_ns()))
 }

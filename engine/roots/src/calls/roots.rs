@@ -4,6 +4,7 @@
 mod attempts;
 mod dismiss;
 mod ended;
+mod gates;
 mod journals;
 mod keep;
 pub(crate) mod life;
@@ -22,6 +23,7 @@ use std::rc::Rc;
 use tokio::sync::oneshot;
 
 use crate::base::Base;
+use crate::base::hold::HoldEvent;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoke, Invoked, Wait};
 use crate::calls::seats::Seat;
@@ -30,7 +32,7 @@ pub(crate) use ended::EndedRoots;
 pub(crate) use keep::keep;
 pub(crate) use rest::{RestTable, resume, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
-use root::{Acceptance, KeyUse, requested};
+use root::{Acceptance, KeyUse, Sight, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use surplus::suspend_queued;
 pub(crate) use suspension::relieve_log;
@@ -127,7 +129,7 @@ pub(crate) fn note_init(base: &Base, root: &Root) {
     let horizon = base.intents.borrow().find(root.id).map(|unfinished| unfinished.horizon);
     if let Some(horizon) = horizon.filter(|horizon| *horizon > root.horizon.get()) {
         root.horizon.set(horizon);
-        root.tree.note_new_horizon(base.now_ns());
+        root.tree.note_hold(HoldEvent::NewHorizon(base.now_ns()));
     }
 
     root.note_if_logged(base);

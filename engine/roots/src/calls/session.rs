@@ -29,16 +29,17 @@ use halfmoon_host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest,
 use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
-use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
+use halfmoon_protocol::{Attempt, Refused, Stop};
 use halfmoon_registry::Function;
 use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 use crate::base::Base;
 use crate::base::flights::InFlight;
+use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
-use crate::base::tree::{Awaited, Pressure, Tree};
+use crate::base::tree::{Awaited, Tree};
 use crate::calls::Calls;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
@@ -78,6 +79,8 @@ pub(crate) enum AttemptLost {
     Retry { error: String, after_ns: Option<u64> },
     /// `Failed` or `Retry`, once it is noted in the tree's [blame](crate::base::blame).
     Blamed(String),
+    /// The root belongs to another engine, and only that one may go on from here.
+    Elsewhere,
     /// The root [moves](super::roots) to the end of the log.
     Moves,
     /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
@@ -94,6 +97,7 @@ impl AttemptLost {
             Self::Stop(stop) => stop.to_string(),
             Self::NoWorker(error) => error.to_string(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
+            Self::Elsewhere => "another engine has the call".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
             Self::TooEarly(_) => "the call waits for the rate of its queue".to_owned(),
             Self::Outage(why)
@@ -133,6 +137,8 @@ pub(crate) struct Plan {
     pub(crate) cancel: Cancel,
     /// Whether an earlier attempt may have come as far as this one.
     pub(crate) is_repeat: bool,
+    /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
+    pub(crate) parked_for: Option<Rc<str>>,
     pub(crate) watch: Rc<Watch>,
 }
 
@@ -451,17 +457,14 @@ impl Session {
         }
     }
 
-    /// Asks for a checkpoint of the root if one is due. One is due if the root has kept the log from being
-    /// trimmed for [`HOLD_MAX_NS`]. One is also due in the last attempt before the root would be parked,
-    /// because a parked root may wait for a very long time. And one is due if the log fills up.
+    /// Asks for a checkpoint of the root if its hold on the log calls for one. One is also due in the last
+    /// attempt before the root would be parked, because a parked root may wait for a very long time.
     fn want_checkpoint_if_due(&mut self) {
         let now_ns = self.calls.base.now_ns();
-        let since_ns = self.tree.held_since_ns().max(self.checkpoint_wanted_ns);
-        let holds_for_long = now_ns.saturating_sub(since_ns) >= HOLD_MAX_NS;
-        let may_be_parked = self.plan.is_last && self.checkpoint_wanted_ns == 0;
-        let is_pressed = self.tree.pressure.get() > Pressure::None
-            && self.checkpoint_wanted_ns <= self.tree.held_since_ns();
-        if self.is_root() && (holds_for_long || may_be_parked || is_pressed) {
+        let wanted_ns = self.checkpoint_wanted_ns;
+        let advice = self.tree.hold().advice(Activity::Operating { wanted_ns }, now_ns);
+        let may_be_parked = self.plan.is_last && wanted_ns == 0;
+        if self.is_root() && (advice == Advice::Checkpoint || may_be_parked) {
             self.checkpoint_wanted_ns = now_ns;
             self.attempt.want_checkpoint();
         }

@@ -7,6 +7,7 @@
 mod callers;
 mod census;
 mod children;
+mod deferral;
 mod failures;
 mod keys;
 mod leftovers;
@@ -34,6 +35,7 @@ use crate::tables::table_keys::TableKeys;
 pub(crate) use callers::{Callers, keep_caller};
 use census::Census;
 pub(crate) use children::{cancel_child, forget_children};
+pub(crate) use deferral::Deferral;
 pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::{can_be_listed, list as list_keys};
 use leftovers::Leftovers;

@@ -63,7 +63,7 @@ fn a_root_whose_rest_is_over_waits_for_a_seat_unless_it_is_resumed() {
     // The second attempt of a root is its last one.
     let id = *engine.inner.calls.roots.borrow().keys().next().unwrap();
     engine.resume(id);
-    let attempts = |engine: &TestEngine| engine.inner.calls.roots.borrow()[&id].attempts.get();
+    let attempts = |engine: &TestEngine| engine.inner.calls.roots.borrow()[&id].attempts();
     engine.until("the attempt of the resumed root", |engine| attempts(engine) == 2);
     assert_eq!(engine.inner.unfinished(), 3);
 

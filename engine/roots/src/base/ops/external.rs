@@ -2,7 +2,6 @@
 //! time, so the root can be pressed to leave a log that fills up.
 
 use std::pin::pin;
-use std::rc::Rc;
 
 use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::{Base, Cell, Object, Value as _};
@@ -11,7 +10,7 @@ use halfmoon_wire::{SeqNum, WriteRank, broken};
 use super::{EngineOps, OpsError};
 use crate::base::stores::External;
 use crate::base::stores::contract::{StoreError, Ticket};
-use crate::base::tree::{Pressure, Put};
+use crate::base::tree::Put;
 
 /// How often a put that waits for its store looks whether its root has to leave, in ns.
 const LOOK_EVERY_NS: u64 = 100_000_000;
@@ -56,10 +55,9 @@ impl EngineOps {
         ticket: &Ticket,
     ) -> Result<(), StoreError> {
         let (executor, mut put) = (&self.base.executor, pin!(put));
-        let must_leave = || self.tree.pressure.get() == Pressure::Leave;
+        let must_leave = || self.tree.must_leave(executor.now_ns());
         // A put that begins later gets no respite, so that one after the other cannot keep the root here.
-        let mut respite =
-            (!must_leave()).then(|| Rc::clone(self.tree.respites.get_or_init(Rc::default)));
+        let mut respite = (!must_leave()).then(|| self.tree.begin_respite());
 
         while respite.is_some() {
             let until_ns = executor.now_ns() + LOOK_EVERY_NS;

@@ -15,11 +15,11 @@ use crate::calls::sleepers;
 
 /// What can be done with a root that this engine has in memory. Other engines do not know whether it fails.
 pub(super) fn of_root_here(base: &Base, root: &Root) -> Vec<Act> {
-    match root.parked() {
-        None if root.end().is_some() => Vec::new(),
-        None if root.retry(base.now_ns()).is_none() => vec![Act::Cancel],
-        None | Some(_) => vec![Act::Resume, Act::Cancel],
-    }
+    let status = root.status(base.now_ns());
+    chosen([
+        (Act::Resume, matches!(status, RootStatus::Retrying(_) | RootStatus::Parked { .. })),
+        (Act::Cancel, !matches!(status, RootStatus::Ended { .. })),
+    ])
 }
 
 /// What can be done with a root, as far as the log and the state store tell.

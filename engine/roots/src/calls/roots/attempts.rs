@@ -25,19 +25,20 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
-use super::life::Setback;
+use super::gates::{Arrival, Gate};
+use super::life::{Event, Setback};
 use super::moves::{self, Pressed, wait_until_pressed};
 use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, journals, note_init, surplus, turns};
+use super::{Acceptance, Origin, Root, Sight, journals, note_init, surplus, turns};
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
-use crate::base::tree::Pressure;
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
 use crate::calls::messages::{Consistency, Invoke, Invoked};
 use crate::calls::session::{self, AttemptLost, Cancel, Plan, Watch};
+use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, queues, sleepers};
 
 /// How long callers wait until the appends of a failed attempt are answered, in ns. After that, they are told
@@ -50,9 +51,18 @@ const LOOKS_AT_KEY_MAX: usize = 4;
 /// What follows for a root when one of its attempts is over.
 pub(super) enum Next {
     /// This engine has no more to do for the root.
-    Done,
+    Left(Exit),
     /// The attempt has not reached the root's end. The root's life decides what follows.
     After(Setback),
+}
+
+/// How a root leaves this engine.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Exit {
+    /// Its callers have their answer.
+    Done,
+    /// It goes on later or elsewhere, and its callers wait without it.
+    HandedOver,
 }
 
 /// Waits until all appends of the root's attempts are answered. Only then is it known which of them are in
@@ -82,7 +92,29 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
     let span = trace::Open::request(base, invoke.caller, root.id, &invoke.function);
     catch_up_for_request(base, &invoke).await?;
     root.horizon.set(base.log.applied());
-    let mut function = find_function(base, root, &invoke).await?;
+    let (function, mut refusal) = match find_function(base, root, &invoke).await? {
+        Some(function) => (function, None),
+        None => {
+            let registry = base.registry.borrow();
+            let unknown = Invoked::Unknown(registry.similar_names(&invoke.function));
+            let Some(removed) = registry.last_version(&invoke.function) else {
+                return Err(unknown);
+            };
+            (removed.clone(), Some(unknown))
+        }
+    };
+    let mut queuing = None;
+    if function.spec.queue.is_some() && refusal.is_none() {
+        match Box::pin(turns::prepare(calls, root, &invoke, &function)).await {
+            Ok(place) => queuing = place,
+            Err(without_key) => refusal = Some(without_key),
+        }
+    }
+    let version = match refusal {
+        Some(refusal) => Box::pin(refuse_unless_repeated(base, &invoke, refusal)).await?,
+        None => function.version,
+    };
+
     if invoke.webhook.is_some() && invoke.webhook != function.spec.webhook {
         return Err(Invoked::Unavailable("the webhook was changed a moment ago".to_owned()));
     }
@@ -92,14 +124,9 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
         return Err(Invoked::CannotDelay);
     }
 
-    let queuing = match function.spec.queue {
-        Some(_) => Box::pin(turns::prepare(calls, root, &invoke, &mut function)).await?,
-        None => None,
-    };
-
     let request = Request {
         function: function.name.clone(),
-        version: function.version.0,
+        version: version.0,
         input: Input { fingerprint, value: Value::from(invoke.input) },
         mode,
         keyed: invoke.keyed,
@@ -136,30 +163,32 @@ async fn catch_up_for_request(base: &Rc<Base>, invoke: &Invoke) -> Result<(), In
 
 /// The function as it is deployed where the root starts. If there is none, it may have been deployed through
 /// another engine a moment ago. So the root then starts at the end of the log.
-async fn find_function(base: &Rc<Base>, root: &Root, invoke: &Invoke) -> Result<Function, Invoked> {
+async fn find_function(
+    base: &Rc<Base>,
+    root: &Root,
+    invoke: &Invoke,
+) -> Result<Option<Function>, Invoked> {
     let name = &invoke.function;
     let find = || base.registry.borrow().function(name, root.horizon.get()).cloned();
     if let Some(function) = find() {
-        return Ok(function);
+        return Ok(Some(function));
     }
 
     tail_lease::renew(base).await.map_err(unavailable)?;
     root.horizon.set(base.log.applied());
-    if let Some(function) = find() {
-        return Ok(function);
-    }
+    Ok(find())
+}
 
-    // A request that is repeated after its function was removed gets the answer of its call. The log has that
-    // call's version, so the request needs none.
-    let removed = base.registry.borrow().last_version(name).filter(|_| invoke.keyed).cloned();
-    if let Some(removed) = removed
-        && Box::pin(is_in_cluster(base, root.id))
-            .await
-            .map_err(|stop| Invoked::Unavailable(stop.to_string()))?
-    {
-        return Ok(Function { version: Version::NONE, ..removed });
-    }
-    Err(Invoked::Unknown(base.registry.borrow().similar_names(name)))
+/// Refuses a request that does not fit what is deployed, unless it repeats one from before a release. It then
+/// gets the answer of its call. The log has that call's version, so the request needs none.
+async fn refuse_unless_repeated(
+    base: &Rc<Base>,
+    invoke: &Invoke,
+    refusal: Invoked,
+) -> Result<Version, Invoked> {
+    let unavailable = |stop: Halt| Invoked::Unavailable(stop.to_string());
+    let is_repeated = invoke.keyed && is_in_cluster(base, invoke.id).await.map_err(unavailable)?;
+    if is_repeated { Ok(Version::NONE) } else { Err(refusal) }
 }
 
 /// Whether the log has a root, or the state store has its image or its result.
@@ -197,38 +226,34 @@ async fn after_loss(
     has_progressed: bool,
 ) -> Next {
     // A failure counts even if something else has ended the attempt since.
-    let is_overtaken = matches!(&lost, AttemptLost::Stop(stop) if !matches!(stop, Stop::Ops(_)));
+    let is_overtaken = matches!(&lost, AttemptLost::Stop(stop) if !matches!(stop, Stop::Ops(_)))
+        || matches!(lost, AttemptLost::Elsewhere);
     let blame = root.tree.blame.take().filter(|_| !is_overtaken);
     if blame.as_ref().map_or(has_progressed, |blame| blame.has_progressed) {
-        root.life.borrow_mut().note_progress();
-        root.tree.parked_for.take();
+        root.note(&calls.base, Event::Progressed);
     }
     let lost = match &blame {
         Some(blame) => AttemptLost::Retry { error: blame.error.clone(), after_ns: blame.after_ns },
         None => lost,
     };
     let must_stop = blame.is_some() && root.tree.journals.borrow().have_stop();
-    root.blame.replace(blame);
+    root.note(&calls.base, Event::Blamed(blame));
     if must_stop && moves::move_to_stop(&calls.base, root).await {
-        return Next::After(Setback::StartOver);
+        return Next::After(Setback::Moved);
     }
 
     match lost {
         AttemptLost::Stop(stop) => after_stop(calls, root, stop).await,
         AttemptLost::Moves => {
             moves::move_to_end(&calls.base, root).await;
-            Next::After(Setback::StartOver)
+            Next::After(Setback::Moved)
         }
-        AttemptLost::TooEarly(at_ns) => {
-            match moves::suspend_until(&calls.base, root, |_| at_ns).await {
-                Ok(()) => Next::After(Setback::Outage(turns::WAITS_FOR_RATE.to_owned())),
-                Err(stop) => after_stop(calls, root, stop).await,
-            }
-        }
+        AttemptLost::TooEarly(at_ns) => Next::After(Setback::TooEarly(at_ns)),
+        AttemptLost::Elsewhere => Next::Left(hand_over_callers(calls, root)),
         AttemptLost::Declined(ended) => {
             let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
             root.answer(&Invoked::Ended { ended, cursor, appends });
-            Next::Done
+            Next::Left(Exit::Done)
         }
         AttemptLost::NoWorker(error) => after_no_worker(&error),
         AttemptLost::Outage(why) => Next::After(Setback::Outage(why)),
@@ -251,8 +276,8 @@ async fn after_failure(
     after_ns: Option<u64>,
 ) -> Next {
     // The cancel has not reached the function, so the root is parked as it was.
-    if let Some(error) = root.tree.parked_for.take() {
-        return Next::After(Setback::Fault(error));
+    if let Some(error) = root.life.borrow().parked_for() {
+        return Next::After(Setback::Fault(error.to_string()));
     }
 
     let failed = Next::After(Setback::Failed { error, after_ns });
@@ -308,7 +333,7 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
             Ok(attempt)
         }
         Ok(Started::Ended(ended)) => Err(answer_with_end(calls, root, ended).await),
-        Ok(Started::Nothing) => Err(Next::Done),
+        Ok(Started::Nothing) => Err(Next::Left(Exit::Done)),
         Err(stop) => Err(after_stop(calls, root, stop).await),
     }
 }
@@ -317,7 +342,7 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
 pub(super) fn next_start(base: &Base, root: &Root) -> Start<Value> {
     let cursor = root.horizon.get();
     // The first attempt begins where the function was looked up, so its request is up to date.
-    let is_first = root.attempts.get() <= 1;
+    let is_first = root.attempts() <= 1;
     let mut request = match &*root.origin.borrow() {
         Origin::Request(request) if is_first => Some(Request::clone(request)),
         Origin::Request(request) => Some(as_deployed(base, cursor, Request::clone(request))),
@@ -332,23 +357,15 @@ pub(super) fn next_start(base: &Base, root: &Root) -> Start<Value> {
     Start { root: root.id, cursor, seed, request }
 }
 
-/// Takes over the failures with which a root was woken, in its first attempt on this engine.
+/// Gives a root's life the failures with which the root was woken.
 fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
-    if carried.attempts == 0 || root.attempts.get() > 1 {
+    if carried.attempts == 0 {
         return;
     }
-    root.attempts.update(|own| own + carried.attempts);
-
-    if carried.count > 0 {
-        let for_ns =
-            calls.base.log.sequencer_time_ns().unwrap_or(0).saturating_sub(carried.first_ns);
-        let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
-        let circumstances = circumstances(calls, root);
-        root.life.borrow_mut().carry_over(failures, carried.error.clone(), circumstances);
-    } else if !carried.error.is_empty() {
-        // A person who resumes a parked root clears its error, and one who cancels it does not.
-        root.tree.parked_for.replace(Some(carried.error.clone()));
-    }
+    let for_ns = calls.base.log.sequencer_time_ns().unwrap_or(0).saturating_sub(carried.first_ns);
+    let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
+    let now = circumstances(calls, root);
+    root.life.borrow_mut().carry_over(carried.attempts, failures, carried.error.clone(), now);
 }
 
 /// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
@@ -382,7 +399,7 @@ async fn end(calls: &Rc<Calls>, root: &Rc<Root>, ending: Ending<EngineOps>) -> N
     }
 
     let is_answered = reply(calls, root, &outcome.ended, Source::Attempt);
-    let Some(mut finish) = finish else { return Next::Done };
+    let Some(mut finish) = finish else { return Next::Left(Exit::Done) };
     if outcome.ended.status == Status::Failed {
         list_failure(calls, root, &outcome.ended.result, is_answered, &mut finish);
     }
@@ -436,7 +453,7 @@ fn list_failure(
         return;
     }
 
-    let (function, attempts) = (root.function_name(), root.attempts.get());
+    let (function, attempts) = (root.function_name(), root.attempts());
     let error = String::from_utf8_lossy(&error[..error.len().min(TEXT_MAX_BYTES)]);
     let engine = calls.base.me.engine;
     let failure =
@@ -464,16 +481,11 @@ async fn run(
         note_init(&calls.base, root);
     }
 
-    // The function is removed. The append of the Init finds the earlier call with this key.
+    // The request can only be a repeated one. The append of the Init finds the earlier call with this key.
     if attempt.identity().version == Version::NONE.0 {
         Box::pin(attempt.ensure_init()).await.map_err(AttemptLost::Stop)?;
     }
 
-    if attempt.is_waiter() {
-        return Err(start_over(Box::pin(turns::wait_in_line(&calls.base, root, *attempt)).await));
-    }
-
-    let function = choose_function(&calls.base, root, &mut attempt).await?;
     if root.wants_acceptance() {
         // The caller gets the id, and may ask for the result much later.
         attempt.keep_result();
@@ -486,28 +498,16 @@ async fn run(
         }
     }
 
-    if let Launch::Delayed(at_ns) = attempt.identity().launch {
-        let suspension = sleepers::suspension(&calls.base, &attempt, wait::Failures::default());
-        return Err(start_over(Box::pin(attempt.delay(at_ns, suspension)).await));
+    // A root that does not run yet needs no function.
+    let chosen = choose_function(&calls.base, root, &mut attempt).await;
+    let gate = arrival(&calls.base, root, &attempt).gate();
+    if gate != Gate::Open {
+        attempt = Box::pin(pass(calls, root, gate, attempt)).await?;
     }
-
-    if let Some(ticket) = attempt.ticket() {
-        attempt = Box::pin(turns::keep_to_rate(calls, root, ticket.line, attempt)).await?;
-    }
-
-    let waits_for_room = journals::wait_for_room(&calls.base, root, &attempt);
-    let slot = match waits_for_room {
-        true => None,
-        false => journals::begin(&calls.base, root, &attempt, &function)
-            .await
-            .map_err(AttemptLost::Stop)?,
-    };
-    if waits_for_room
-        || root.tree.pressure.get() == Pressure::Leave && surplus::has_not_begun(&calls.base, root)
-    {
-        return Err(start_over(Box::pin(surplus::give_way(&calls.base, root, *attempt, 0)).await));
-    }
-    root.tree.trail.borrow_mut().note_function(&function, root.attempts.get());
+    let function = chosen?;
+    let slot =
+        journals::begin(&calls.base, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
+    root.tree.trail.borrow_mut().note_function(&function, root.attempts());
 
     // The parent of a child may be cancelled at any moment, and expects the child to undo its work.
     let is_child = matches!(attempt.identity().launch, Launch::ChildOf(_));
@@ -529,22 +529,58 @@ async fn run(
     }
 }
 
+fn arrival(base: &Base, root: &Root, attempt: &Attempt<EngineOps>) -> Arrival {
+    let launch = attempt.identity().launch;
+    Arrival {
+        is_waiter: attempt.is_waiter(),
+        start_ns: if let Launch::Delayed(at_ns) = launch { Some(at_ns) } else { None },
+        lacks_room: journals::wait_for_room(base, root, attempt)
+            || surplus::must_give_way(base, root, attempt),
+        repeats_in: attempt
+            .ticket()
+            .filter(|_| turns::is_repeated(base, root))
+            .map(|ticket| ticket.line),
+    }
+}
+
+/// Returns an attempt once it has passed a gate. Usually, its root is suspended there instead.
+async fn pass(
+    calls: &Calls,
+    root: &Root,
+    gate: Gate,
+    attempt: Box<Attempt<EngineOps>>,
+) -> Result<Box<Attempt<EngineOps>>, AttemptLost> {
+    let base = &calls.base;
+    let suspended = match gate {
+        Gate::Open => return Ok(attempt),
+        Gate::Rate(line) => return Box::pin(turns::keep_to_rate(calls, root, line, attempt)).await,
+        Gate::Turn => Box::pin(turns::wait_in_line(base, root, *attempt)).await,
+        Gate::Room => Box::pin(surplus::give_way(base, root, *attempt, Deferral::Room)).await,
+        Gate::Start(at_ns) => {
+            let suspension = sleepers::suspension(base, &attempt, wait::Failures::default());
+            Box::pin(attempt.delay(at_ns, suspension)).await
+        }
+    };
+    Err(start_over(suspended))
+}
+
 /// The plan for the function of a root, without a journal and in its first round.
 fn plan_of(base: &Base, root: &Root, function: Function, cancel: Cancel, watch: Rc<Watch>) -> Plan {
     Plan {
         function,
         slot: None,
-        is_version_chosen: root.is_version_chosen.get(),
+        is_version_chosen: root.sight.get().is_chosen,
         callers: Vec::new(),
-        attempt_number: root.attempts.get(),
+        attempt_number: root.attempts(),
         round: 0,
-        positions: root.positions.get(),
+        positions: root.sight.get().positions,
         invocations_max: root.life.borrow().invocations_max(),
         is_last: root.life.borrow().retry_plan().is_some_and(|plan| plan.is_last),
         trace: None,
         step_limits: StepLimits::NONE,
         cancel,
-        is_repeat: root.attempts.get() > 1 || cancel != Cancel::Ignored && is_inherited(base, root),
+        is_repeat: root.attempts() > 1 || cancel != Cancel::Ignored && is_inherited(base, root),
+        parked_for: root.life.borrow().parked_for(),
         watch,
     }
 }
@@ -570,7 +606,7 @@ async fn find_cancel(
 ) -> Result<Cancel, AttemptLost> {
     let letters = base.log.tag_len(tag::inbox(root.id));
     let cancel = Cancel::of_root(attempt.cancellation().await.map_err(AttemptLost::Stop)?);
-    root.letters_seen.set((cancel == Cancel::Possible).then_some(letters));
+    root.note(base, Event::Listening((cancel == Cancel::Possible).then_some(letters)));
     Ok(cancel)
 }
 
@@ -599,12 +635,11 @@ async fn choose_function(
     }
 
     let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
-    root.is_version_chosen.set(chosen_at.is_some());
-    root.positions.set(attempt.positions());
+    root.sight.set(Sight { positions: attempt.positions(), is_chosen: chosen_at.is_some() });
 
     let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
     let (name, registry) = (&identity.function, base.registry.borrow());
-    let declared = registry.function(name, root.positions.get().declared_at);
+    let declared = registry.function(name, root.sight.get().positions.declared_at);
     let own = registry.function_in(name, Version(identity.version));
     // A root that is resumed after its function was removed has only its own version.
     let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
@@ -617,7 +652,7 @@ async fn choose_function(
 async fn answer_with_end(calls: &Rc<Calls>, root: &Root, end: call::Ended<Value>) -> Next {
     if end.status != Status::Returned {
         match Box::pin(follow_restart(calls, root)).await {
-            Ok(true) => return Next::Done,
+            Ok(true) => return Next::Left(Exit::Done),
             Ok(false) => {}
             Err(Stop::Ops(error)) => return after_error(&error),
             // The root's kept result was deleted a moment ago.
@@ -627,7 +662,7 @@ async fn answer_with_end(calls: &Rc<Calls>, root: &Root, end: call::Ended<Value>
     }
 
     reply(calls, root, &end, Source::Log);
-    Next::Done
+    Next::Left(Exit::Done)
 }
 
 /// Hands the callers of a root on, if another root was started in its place. Returns whether one was.
@@ -715,16 +750,20 @@ async fn log_end(
     };
 
     match appended {
-        Ok(()) | Err(Stop::RunLost | Stop::Ended(_)) => Next::Done,
+        Ok(()) | Err(Stop::RunLost | Stop::Ended(_)) => Next::Left(Exit::Done),
         // Either another engine has finished the root and its records are trimmed, or the root never began.
         // In both cases, there is nothing to start over.
         Err(Stop::RootGone) => {
             let next = after_trim(calls, root).await;
-            if matches!(next, Next::After(Setback::StartOver)) { Next::Done } else { next }
+            if matches!(next, Next::After(Setback::StartOver)) {
+                Next::Left(Exit::Done)
+            } else {
+                next
+            }
         }
         Err(stop) => {
             if !has_init(&calls.base, root) {
-                return Next::Done;
+                return Next::Left(Exit::Done);
             }
             after_stop(calls, root, stop).await
         }
@@ -755,10 +794,7 @@ async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
         Stop::RunLost => Next::After(Setback::StartOver),
         Stop::Ended(ended) => answer_with_end(calls, root, *ended).await,
         Stop::Cancelled => after_cancel(calls, root).await,
-        Stop::Asleep => {
-            hand_over_callers(calls, root);
-            Next::Done
-        }
+        Stop::Asleep => Next::Left(hand_over_callers(calls, root)),
         Stop::RootGone | Stop::SnapshotTooOld => after_trim(calls, root).await,
         Stop::Ops(error) if error.is_trimmed() => after_trim(calls, root).await,
         Stop::Fault(fault) => Next::After(Setback::Fault(describe_fault(root, &fault))),
@@ -788,7 +824,7 @@ async fn after_other_request(base: &Rc<Base>, root: &Root) -> Next {
         return Next::After(Setback::StartOver);
     }
     root.answer(&Invoked::KeyReused);
-    Next::Done
+    Next::Left(Exit::Done)
 }
 
 /// Decides what follows after an error of the log or the state store.
@@ -806,7 +842,7 @@ fn after_error(error: &OpsError) -> Next {
 /// from the one that it began with, that is probably the cause. The text then also says what to do.
 fn describe_fault(root: &Root, fault: &Fault) -> String {
     let differs = matches!(fault, Fault::NotDeterministic { .. } | Fault::OtherSideEffect { .. });
-    if root.is_version_chosen.get() && differs {
+    if root.sight.get().is_chosen && differs {
         return format!(
             "{fault}: the version that is deployed now does something else than the one that this \
              invocation began with. Resume it with version=recorded, or cancel it"
@@ -827,7 +863,7 @@ async fn after_cancel(calls: &Rc<Calls>, root: &Root) -> Next {
     let point = call::Point { cursor: root.horizon.get(), counter: 0 };
     let result = Value::from(Vec::new());
     reply(calls, root, &call::Ended { status: Status::Cancelled, result, point }, Source::Attempt);
-    Next::Done
+    Next::Left(Exit::Done)
 }
 
 /// Decides what follows if the log has trimmed what the attempt needs. Usually, another attempt has ended the
@@ -863,10 +899,9 @@ async fn after_trim(calls: &Rc<Calls>, root: &Root) -> Next {
 fn after_finding_asleep(calls: &Calls, root: &Root, init: &Init) -> Next {
     if root.is_other_request(init) {
         root.answer(&Invoked::KeyReused);
-    } else {
-        hand_over_callers(calls, root);
+        return Next::Left(Exit::Done);
     }
-    Next::Done
+    Next::Left(hand_over_callers(calls, root))
 }
 
 /// Decides what follows if an attempt has found no worker.

@@ -9,7 +9,6 @@ use super::{Root, surplus};
 use crate::base::Base;
 use crate::base::journal::Slot;
 use crate::base::ops::{EngineOps, Halt};
-use crate::base::tree::Pressure;
 
 /// The most bytes of a journal in the first attempt of a function that does not wait.
 const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
@@ -19,8 +18,7 @@ const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
 pub(super) fn wait_for_room(base: &Base, root: &Root, attempt: &Attempt<EngineOps>) -> bool {
     !attempt.carried().pieces.is_empty()
         && !base.long_journals.admits(&attempt.identity().function)
-        && root.tree.journals.borrow().are_new()
-        && surplus::knows_all_attempts(base, root.id)
+        && surplus::is_fresh(base, root)
         && base.log.tag_len(tag::rivals(attempt.identity().run)) == 0
 }
 
@@ -61,13 +59,10 @@ pub(super) async fn begin(
 /// The most bytes that an attempt copies into its journals. A function that does not wait needs them only if
 /// it fails, which is rare, or has to leave the log.
 fn max_bytes(root: &Root, attempt: &Attempt<EngineOps>, function: &Function) -> usize {
-    let (carried, tree) = (attempt.carried(), &root.tree);
-    let is_pressed = tree.pressure.get() > Pressure::None || tree.failed_moves.get() > 0;
-    if function.spec.waits || is_pressed || !carried.pieces.is_empty() {
+    let carried = attempt.carried();
+    if function.spec.waits || root.tree.hold().expects_move() || !carried.pieces.is_empty() {
         JOURNALS_MAX_BYTES
-    } else if root.attempts.get() > 1
-        || !carried.journals.is_empty()
-        || function.spec.max_attempts == 1
+    } else if root.attempts() > 1 || !carried.journals.is_empty() || function.spec.max_attempts == 1
     {
         PIECE_BYTES
     } else {

@@ -15,13 +15,18 @@
 //!   anew once the function has come further.
 //! - L3. A root whose Finish is in the log is neither parked nor given up. Its next attempt finds the result.
 //! - L4. Only time ends the pause after an outage. A cancelled root would otherwise try without a pause.
+//! - L5. An attempt that waits for a rate does not count, and is no trouble. Neither is a move.
+//! - L6. A request to cancel ends a rest once. It gives a parked root one attempt, and no new limits.
 
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::rc::Rc;
+
 use halfmoon_wire::{SeqNum, broken};
 
 use crate::base::backoff::backoff_ns;
+use crate::base::blame::Blame;
 use crate::base::limits::{Failures, Limits, Pause, Verdict};
 
 /// How long a caller waits for a root whose attempts keep failing, in ns. After that, the caller is told of
@@ -37,6 +42,13 @@ const FRESH_STARTS_MAX: u32 = 64;
 pub(crate) struct Life {
     stage: Stage,
     tally: Tally,
+    /// The number of attempts that are over, with those before the root was last woken.
+    attempts: u32,
+    /// What the last failed attempt has counted against. `None`: the limits of the root's function.
+    blame: Option<Box<Blame>>,
+    /// Set while the root can be told of a request to cancel it, and its attempts know of none: the number of
+    /// records that its inbox had when the last attempt began.
+    letters_seen: Option<u64>,
     /// Why the last attempt broke off; `None` if no attempt has.
     trouble: Option<String>,
     /// The most invocations in the worker of the next attempt; `None` means any number. The root gets a limit
@@ -51,12 +63,14 @@ enum Stage {
     /// An attempt is to begin as soon as it can.
     #[default]
     Due,
-    /// An attempt is under way.
-    Attempting { has_finish: bool },
+    /// An attempt is under way. One that only ends a cancelled root does not count.
+    Attempting { has_finish: bool, counts: bool },
     /// An attempt has broken off. What follows depends on which of its appends are in the log.
     Settling { has_finish: bool, after: Doubt },
     /// The root waits for the end of trouble that is not the function's fault.
     Paused { until_ns: u64 },
+    /// The rate of the root's queue allows no attempt yet. If the root cannot be suspended, it asks again.
+    Paced { until_ns: u64 },
     /// The function has failed, and the root waits for its next attempt.
     Retrying { at_ns: u64 },
     /// The root waits until a person resumes or cancels it.
@@ -85,6 +99,10 @@ struct Tally {
     init: Option<SeqNum>,
     /// Attempts in a row that were cut short by an outage.
     outages: u32,
+    /// How often the root has had to wait for its rate since its last failure.
+    paces: u32,
+    /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
+    parked_for: Option<Rc<str>>,
 }
 
 /// How a root that has failed is tried again. If it fails until a limit is reached, it is parked.
@@ -101,15 +119,26 @@ pub(super) struct RetryPlan {
 /// Something that happens to a root.
 #[derive(Clone, Debug)]
 pub(super) enum Event {
+    /// The attempt has looked for a request to cancel. If it may yet be told of one, this is the number of
+    /// records in the root's inbox.
+    Listening(Option<u64>),
+    /// The attempt has come further than earlier ones, whose failures no longer count.
+    Progressed,
+    /// The attempt is over, and this has failed in it.
+    Blamed(Option<Box<Blame>>),
     /// The attempt has not reached the root's end.
     BrokeOff(Setback, Circumstances),
     /// All appends of the root are answered, so it is known whether the root has left a trace.
     Settled { has_effects: bool, circumstances: Circumstances },
+    /// The engine has no more to do for the root.
+    Left,
     /// It is this time now, in ns.
     Time(u64),
     /// A person has resumed the root.
     Resumed,
-    /// The log has a request to cancel the root.
+    /// The root's inbox has this many records. Each asks to tell the function of a cancel.
+    Letters(u64),
+    /// The log has a request to cancel the root at once.
     Cancelled,
     /// The log has the root's Finish, or a Suspend.
     Finished,
@@ -120,6 +149,10 @@ pub(super) enum Event {
 pub(super) enum Setback {
     /// The root starts over at once, with another attempt. None of its attempts has failed.
     StartOver,
+    /// The attempt was ended to [move](super::moves) the root. The next one finds out what has come of that.
+    Moved,
+    /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
+    TooEarly(u64),
     /// The function or its worker failed. After too many failures, or too long a time, the root is given up
     /// or parked. `after_ns` is the pause that the function asks for.
     Failed { error: String, after_ns: Option<u64> },
@@ -163,6 +196,8 @@ pub(super) struct Circumstances {
 pub(super) enum Action {
     /// Wait until all appends of the root are answered, and then report [`Event::Settled`].
     Settle,
+    /// Suspend the root for its rate, until this time of the sequencer's clock, in ns.
+    SuspendUntil(u64),
     /// Tell the callers that the root is tried again.
     TellRetrying,
     /// Tell the callers that the root is parked for this error.
@@ -178,25 +213,46 @@ pub(super) enum Action {
 impl Life {
     /// Begins an attempt, if one is due. Returns whether it is.
     pub(super) fn begin_attempt(&mut self) -> bool {
+        self.begin(true)
+    }
+
+    /// Likewise for an attempt that ends a cancelled root, and runs no function.
+    pub(super) fn begin_ending(&mut self) -> bool {
+        self.begin(false)
+    }
+
+    fn begin(&mut self, counts: bool) -> bool {
         let is_due = self.is_due();
         if is_due {
-            self.stage = Stage::Attempting { has_finish: false };
+            self.stage = Stage::Attempting { has_finish: false, counts };
         }
         is_due
     }
 
-    /// Takes over the failures with which the root was woken. `error` is that of the last one.
-    pub(super) fn carry_over(&mut self, failures: Failures, error: String, now: Circumstances) {
+    /// Takes over the attempts and the failures with which the root was woken, in its first attempt on this
+    /// engine. `error` is that of the last failure.
+    pub(super) fn carry_over(
+        &mut self,
+        attempts: u32,
+        failures: Failures,
+        error: String,
+        now: Circumstances,
+    ) {
+        if self.attempts > 0 {
+            return;
+        }
+        self.attempts = attempts;
+        if failures.count() == 0 {
+            // A person who resumes a parked root clears its error, and one who cancels it does not.
+            self.tally.parked_for = (!error.is_empty()).then(|| error.into());
+            return;
+        }
+
         let (end_ns, is_last) =
             (failures.end_ns(now.limits), failures.is_last(now.now_ns, now.limits));
         self.trouble = Some(error.clone());
         (self.tally.failures, self.tally.retry) =
             (failures, Some(RetryPlan { error, end_ns, is_last }));
-    }
-
-    /// Notes that the present attempt has come further than earlier ones, whose failures no longer count.
-    pub(super) fn note_progress(&mut self) {
-        self.tally.failures = Failures::default();
     }
 
     /// The number of failures in a row, and for how long they have gone on, in ns.
@@ -206,32 +262,55 @@ impl Life {
 
     /// Takes the root to its next stage. An event that means nothing in the present stage changes nothing.
     pub(super) fn next(&mut self, event: Event) -> Option<Action> {
+        let is_asked = matches!(event, Event::Letters(letters) if self.is_new_letter(letters));
         match (event, &mut self.stage) {
-            (Event::BrokeOff(setback, circumstances), Stage::Attempting { .. }) => {
-                return self.after_setback(setback, circumstances);
+            (Event::Left, _) => (self.attempts, self.stage) = (self.attempts(), Stage::Left),
+            (Event::Listening(letters), Stage::Attempting { .. }) => self.letters_seen = letters,
+            (Event::Progressed, Stage::Attempting { .. }) => {
+                (self.tally.failures, self.tally.parked_for) = (Failures::default(), None);
+            }
+            (Event::Blamed(blame), Stage::Attempting { .. }) => self.blame = blame,
+            (Event::BrokeOff(setback, circumstances), Stage::Attempting { counts, .. }) => {
+                self.attempts += u32::from(*counts && !matches!(setback, Setback::TooEarly(_)));
+                return self.after_setback(setback, self.with_blame(circumstances));
             }
             (Event::Settled { has_effects, circumstances }, Stage::Settling { after, .. }) => {
                 let after = after.clone();
-                return self.after_settling(after, has_effects, circumstances);
+                return self.after_settling(after, has_effects, self.with_blame(circumstances));
+            }
+            (
+                Event::Letters(_),
+                Stage::Paced { .. } | Stage::Retrying { .. } | Stage::Parked { .. },
+            ) if is_asked => {
+                self.tally.parked_for = self.parked().map(Rc::from);
+                (self.stage, self.letters_seen) = (Stage::Due, None);
             }
             (
                 Event::Finished,
-                Stage::Attempting { has_finish } | Stage::Settling { has_finish, .. },
+                Stage::Attempting { has_finish, .. } | Stage::Settling { has_finish, .. },
             ) => *has_finish = !broken!(FinishUnnoticed),
             (
                 Event::Time(now_ns),
-                Stage::Paused { until_ns: at_ns } | Stage::Retrying { at_ns },
+                Stage::Paused { until_ns: at_ns }
+                | Stage::Paced { until_ns: at_ns }
+                | Stage::Retrying { at_ns },
             ) if *at_ns <= now_ns => self.stage = Stage::Due,
             (Event::Cancelled, Stage::Paused { .. }) if broken!(CancelEndsPause) => {
                 self.stage = Stage::Due;
             }
-            (Event::Cancelled | Event::Finished, Stage::Retrying { .. } | Stage::Parked { .. }) => {
+            (
+                Event::Cancelled | Event::Finished,
+                Stage::Paced { .. } | Stage::Retrying { .. } | Stage::Parked { .. },
+            ) => {
                 self.stage = Stage::Due;
             }
             (Event::Resumed, Stage::Retrying { .. } | Stage::Parked { .. }) => {
                 (self.stage, self.tally) = (Stage::Due, Tally::default());
             }
-            (Event::Resumed, Stage::Due | Stage::Attempting { .. } | Stage::Paused { .. }) => {
+            (
+                Event::Resumed,
+                Stage::Due | Stage::Attempting { .. } | Stage::Paused { .. } | Stage::Paced { .. },
+            ) => {
                 self.tally = Tally::default();
             }
             // The limit that the last failure has reached does not count any more.
@@ -241,17 +320,15 @@ impl Life {
                 }
                 self.tally = Tally::default();
             }
-            (
-                Event::BrokeOff(..)
-                | Event::Settled { .. }
-                | Event::Time(_)
-                | Event::Resumed
-                | Event::Cancelled
-                | Event::Finished,
-                _,
-            ) => {}
+            (_, _) => {}
         }
         None
+    }
+
+    /// The circumstances, with the limits that the last failure counts against.
+    fn with_blame(&self, now: Circumstances) -> Circumstances {
+        let limits = self.blame.as_ref().map_or(now.limits, |blame| blame.limits(now.limits));
+        Circumstances { limits, ..now }
     }
 
     fn after_setback(&mut self, setback: Setback, now: Circumstances) -> Option<Action> {
@@ -259,6 +336,13 @@ impl Life {
             Setback::StartOver if self.tally.may_start_over(now.init) => self.stage = Stage::Due,
             Setback::StartOver => {
                 return self.after_failure("it was started over too often".to_owned(), None, now);
+            }
+            Setback::Moved => self.stage = Stage::Due,
+            Setback::TooEarly(at_ns) => {
+                self.tally.paces = self.tally.paces.saturating_add(1);
+                let until_ns = now.now_ns + backoff_ns(self.tally.paces, now.random);
+                self.stage = Stage::Paced { until_ns };
+                return Some(Action::SuspendUntil(at_ns));
             }
             Setback::Failed { error, after_ns } => return self.after_failure(error, after_ns, now),
             Setback::Outage(why) if broken!(OutageIsFailure) => {
@@ -287,7 +371,7 @@ impl Life {
         let usual = if now.is_failing { Pause::Long } else { Pause::Growing };
         let pause = after_ns.map_or(usual, Pause::Asked);
         let verdict = failures.note(now.now_ns, pause, now.limits, now.random);
-        self.tally.outages = 0;
+        (self.tally.outages, self.tally.paces) = (0, 0);
         self.trouble = Some(error.clone());
 
         match verdict {
@@ -364,11 +448,36 @@ impl Life {
         self.stage == Stage::Due
     }
 
+    /// Whether an attempt is under way, or its appends are.
+    pub(super) const fn is_attempted(&self) -> bool {
+        matches!(self.stage, Stage::Attempting { .. } | Stage::Settling { .. })
+    }
+
+    /// Whether the root waits for the rate of its queue.
+    pub(super) const fn is_paced(&self) -> bool {
+        matches!(self.stage, Stage::Paced { .. })
+    }
+
+    /// The number of attempts, with the present one.
+    pub(super) const fn attempts(&self) -> u32 {
+        self.attempts + matches!(self.stage, Stage::Attempting { counts: true, .. }) as u32
+    }
+
+    /// Whether an inbox with this many records has a request of which no attempt has known.
+    pub(super) fn is_new_letter(&self, letters: u64) -> bool {
+        self.letters_seen.is_some_and(|seen| ![0, seen].contains(&letters))
+    }
+
+    /// The error for which the root is parked again if its function fails before it has come further (L6).
+    pub(super) fn parked_for(&self) -> Option<Rc<str>> {
+        self.tally.parked_for.clone()
+    }
+
     /// Whether the log has got the root's Finish since the present attempt began.
     pub(super) const fn has_finish(&self) -> bool {
         matches!(
             self.stage,
-            Stage::Attempting { has_finish: true } | Stage::Settling { has_finish: true, .. }
+            Stage::Attempting { has_finish: true, .. } | Stage::Settling { has_finish: true, .. }
         )
     }
 
@@ -380,7 +489,9 @@ impl Life {
     /// When the next attempt is due, in ns, if the root waits for a time.
     pub(super) const fn due_ns(&self) -> Option<u64> {
         match self.stage {
-            Stage::Paused { until_ns: at_ns } | Stage::Retrying { at_ns } => Some(at_ns),
+            Stage::Paused { until_ns: at_ns }
+            | Stage::Paced { until_ns: at_ns }
+            | Stage::Retrying { at_ns } => Some(at_ns),
             Stage::Due
             | Stage::Attempting { .. }
             | Stage::Settling { .. }

@@ -12,26 +12,21 @@ use std::rc::Rc;
 use halfmoon_host::sync::give_way;
 use halfmoon_protocol::{HOLD_MAX_NS, Stop};
 use halfmoon_wire::broken;
-use halfmoon_wire::wait::{Failures, Rest};
+use halfmoon_wire::wait::Failures;
 
 use super::Root;
 use super::attempts::settle;
+use super::life::Event;
 use super::suspension::{Journals, suspend_for};
 use crate::base::Base;
+use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::ops::Halt;
-use crate::base::tree::{Pressure, Tree};
-use crate::calls::sleepers;
+use crate::base::tree::Tree;
+use crate::calls::sleepers::{self, Deferral};
 
-/// How often a root tries to move away from one position. The first try fails if the root's first attempt has
-/// kept too short a journal.
-const TRIES_MAX: u32 = 2;
-/// How long other engines leave a moving root alone, in ns. After that, they take its engine to be dead.
-const WAKE_WITHIN_NS: u64 = 5_000_000_000;
-/// A move begins when the log and the state store owe the tree no answer. This is the time between two looks
-/// for such a moment, in ns.
-const LOOK_EVERY_NS: u64 = 10_000_000;
-/// The most looks in a row.
-const LOOKS_MAX: u32 = 100;
+/// A move begins when the log and the state store owe the tree no answer. This is the longest wait for such a
+/// moment, in ns.
+const ANSWERS_WITHIN_NS: u64 = 1_000_000_000;
 
 /// Why the attempt of a root has to end.
 pub(super) enum Pressed {
@@ -46,7 +41,7 @@ pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: b
     let (tree, every_ns) = (&root.tree, HOLD_MAX_NS.min(base.move_after_ns));
     loop {
         if has_flights(tree) {
-            let look_ns = (tree.held_since_ns() + every_ns).max(base.now_ns() + every_ns / 4);
+            let look_ns = (tree.hold().since_ns() + every_ns).max(base.now_ns() + every_ns / 4);
             base.executor.timeout_at(look_ns, tree.changed.notified()).await.ok();
         } else {
             tree.changed.notified().await;
@@ -56,12 +51,14 @@ pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: b
             tree.checkpoint_due.notify();
             give_way().await;
         }
-        if must_move_now(base, tree).await && has_journals && can_move(base, root) {
-            return Pressed::Move;
-        }
-        let has_respite = tree.respites.get().is_some_and(|all| Rc::strong_count(all) > 1);
-        if root.is_pressed.take() && tree.pressure.get() == Pressure::Leave && !has_respite {
-            return Pressed::Leave;
+        let may_move = must_move_now(base, tree).await && has_journals && can_move(base, root);
+        let move_after_ns = may_move.then_some(base.move_after_ns);
+        let advice = tree.hold().advice(Activity::Attempting { move_after_ns }, base.now_ns());
+        tree.note_hold(HoldEvent::Looked);
+        match advice {
+            Advice::Move => return Pressed::Move,
+            Advice::Leave => return Pressed::Leave,
+            Advice::GoOn | Advice::Checkpoint => {}
         }
     }
 }
@@ -71,36 +68,33 @@ fn has_flights(tree: &Tree) -> bool {
 }
 
 /// Whether a tree has flights, and has held the log for this long, in ns, or holds one that fills up.
-fn flights_hold_for(base: &Base, tree: &Tree, for_ns: u64) -> bool {
-    let held_ns = base.now_ns().saturating_sub(tree.held_since_ns());
-    has_flights(tree) && (tree.pressure.get() > Pressure::None || held_ns >= for_ns)
+fn flights_hold_for(base: &Base, tree: &Tree, max_ns: u64) -> bool {
+    has_flights(tree)
+        && tree.hold().advice(Activity::Sending { max_ns }, base.now_ns()) != Advice::GoOn
 }
 
 /// Whether a root has to move, and can begin with that now. A checkpoint that is under way ends first.
 async fn must_move_now(base: &Base, tree: &Tree) -> bool {
-    for _ in 0..LOOKS_MAX {
-        if !flights_hold_for(base, tree, base.move_after_ns) {
-            break;
-        }
+    let until_ns = base.now_ns() + ANSWERS_WITHIN_NS;
+    while flights_hold_for(base, tree, base.move_after_ns) && base.now_ns() < until_ns {
         if !tree.waits_for_store() {
             return true;
         }
-        base.executor.sleep(LOOK_EVERY_NS).await;
+        base.executor.timeout_at(until_ns, tree.operation_over()).await.ok();
     }
     false
 }
 
 /// Whether a move may succeed. It would lose the failure of a callee that is not joined yet.
 fn can_move(base: &Base, root: &Root) -> bool {
-    root.tree.failed_moves.get() < TRIES_MAX
-        && root.tree.blame.borrow().is_none()
+    root.tree.blame.borrow().is_none()
         && base.own_horizon(root.id).is_some()
         && sleepers::can_be_listed(base)
 }
 
 /// Moves a root whose attempt was ended for that. Its next attempt finds out what has come of it.
 pub(super) async fn move_to_end(base: &Rc<Base>, root: &Root) {
-    root.tree.failed_moves.update(|failed| failed + 1);
+    root.tree.note_hold(HoldEvent::Moving);
     if let Err(stop) = try_move(base, root).await {
         tracing::info!(root = %root.id, %stop, "an invocation whose side effects run holds the log back");
     }
@@ -111,28 +105,21 @@ pub(super) async fn move_to_end(base: &Rc<Base>, root: &Root) {
 pub(super) async fn move_to_stop(base: &Rc<Base>, root: &Root) -> bool {
     let has_moved = try_move(base, root).await.unwrap_or(false);
     if has_moved {
-        root.life.borrow_mut().note_progress();
-        root.tree.parked_for.take();
+        root.note(base, Event::Progressed);
     }
     has_moved
 }
 
 /// Returns whether the root has moved.
 async fn try_move(base: &Rc<Base>, root: &Root) -> Result<bool, Halt> {
-    let alone_ns = if broken!(MovedRootIsDue) { 0 } else { WAKE_WITHIN_NS };
-    match suspend_until(base, root, |now_ns| now_ns + alone_ns).await {
+    match defer(base, root, Deferral::Move).await {
         Err(Stop::Asleep) => sleepers::wake_moved(base, root.id).await.map(|()| true),
         not_suspended => not_suspended.map(|()| false),
     }
 }
 
-/// Suspends a root whose attempt is over, with its failures so far. `until` gets the time of the sequencer's
-/// clock, and says when any engine may wake the root. This returns if the root stays awake.
-pub(super) async fn suspend_until(
-    base: &Rc<Base>,
-    root: &Root,
-    until: impl FnOnce(u64) -> u64,
-) -> Result<(), Halt> {
+/// Suspends a root whose attempt is over, with its failures so far. This returns if the root stays awake.
+pub(super) async fn defer(base: &Rc<Base>, root: &Root, why: Deferral) -> Result<(), Halt> {
     root.tree.prune();
     if !root.tree.is_settled() {
         settle(base, root).await;
@@ -141,8 +128,7 @@ pub(super) async fn suspend_until(
 
     let (count, for_ns) = root.life.borrow().failures(base.now_ns());
     let error = root.life.borrow().trouble().filter(|_| count > 0).unwrap_or_default().to_owned();
-    let (attempts, first_ns) = (root.attempts.get(), now_ns.saturating_sub(for_ns));
-    let rest = Rest::Queued { since_ns: until(now_ns) };
+    let (attempts, first_ns) = (root.attempts(), now_ns.saturating_sub(for_ns));
     let failures = Failures { attempts, count, first_ns, error };
-    suspend_for(base, root, rest, failures, Journals::Whole).await
+    suspend_for(base, root, why.rest(now_ns), failures, Journals::Whole).await
 }

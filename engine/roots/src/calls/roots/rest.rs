@@ -19,8 +19,8 @@ use super::attempts::has_effects;
 use super::life::Event;
 use super::root::Whereabouts;
 use super::{Origin, Root};
+use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::ops::EngineOps;
-use crate::base::tree::Pressure;
 use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
 use crate::calls::admission::Kind;
@@ -31,10 +31,6 @@ const LONG_REST_NS: u64 = 1_000_000_000;
 /// How often the engine checks whether the log has a request to cancel a resting root, in ns. Another engine
 /// may have logged the request, and then failed to tell this one.
 const CHECK_EVERY_NS: u64 = 10_000_000_000;
-/// How long a resting root may *hold* the log at one position, in ns: the log cannot be trimmed beyond the
-/// root's horizon. After that, the root's last checkpoint is moved to the end of the log. This time is longer
-/// than for running roots, because an engine may have very many resting ones.
-const HOLD_RESTING_MAX_NS: u64 = 600_000_000_000;
 /// How long an attempt under way may take to notice that its root is cancelled, in ns. After that, its worker
 /// is killed.
 const CANCEL_WITHIN_NS: u64 = 5_000_000_000;
@@ -86,6 +82,7 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
             let root = calls.roots.borrow().get(&id).cloned();
             if let Some(root) = root {
                 look_at(&calls, &root);
+                root.assert_is_served(executor.now_ns());
             }
         }
 
@@ -106,18 +103,13 @@ pub(super) fn begin(calls: &Calls, root: &Root) {
         forget_logged_request(&calls.base, root);
     }
     look_again(calls, root, now_ns);
+    root.assert_is_served(now_ns);
 }
 
 /// Whether a root is parked, or waits for an attempt that is far off.
 pub(super) fn is_long_rest(base: &Base, root: &Root) -> bool {
     let (life, now_ns) = (root.life.borrow(), base.now_ns());
     life.is_resting() && life.due_ns().is_none_or(|due_ns| due_ns > now_ns + LONG_REST_NS)
-}
-
-/// Whether it is time to move a resting root to the end of the log.
-pub(super) fn holds_for_long(base: &Base, root: &Root) -> bool {
-    let since_ns = root.tree.held_since_ns().max(root.raised_ns.get());
-    base.now_ns().saturating_sub(since_ns) >= HOLD_RESTING_MAX_NS
 }
 
 /// Frees the memory of a root's request, if the log has that very request.
@@ -144,7 +136,7 @@ fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
     }
 
     root.note(&calls.base, Event::Time(now_ns));
-    let must_move = holds_for_long(&calls.base, root) || root.tree.pressure.get() > Pressure::None;
+    let must_move = root.tree.hold().advice(Activity::Resting, now_ns) != Advice::GoOn;
     let life = root.life.borrow();
     let needs_task = life.is_due() || life.is_resting() && must_move;
     drop(life);
@@ -163,12 +155,12 @@ fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
 /// effects starts over there. Any other root gets a copy of its last checkpoint there.
 pub(super) async fn raise_horizon(base: &Rc<Base>, root: &Root) {
     // This may fail to move the horizon. It is then not tried again at once.
-    root.raised_ns.set(base.now_ns());
+    root.tree.note_hold(HoldEvent::Raising(base.now_ns()));
 
     root.tree.prune();
     if root.tree.is_settled() && !has_effects(base, root) {
         root.horizon.set(base.log.applied());
-        root.tree.note_new_horizon(base.now_ns());
+        root.tree.note_hold(HoldEvent::NewHorizon(base.now_ns()));
         return;
     }
 
@@ -189,20 +181,16 @@ pub(super) fn is_cancelled(base: &Base, root: &Root) -> bool {
 
 /// Whether the log has a request to cancel a root that waits, and no attempt has known of one.
 pub(super) fn is_newly_asked(base: &Base, root: &Root) -> bool {
-    let is_new = |seen| ![0, seen].contains(&base.log.tag_len(tag::inbox(root.id)));
-    root.letters_seen.get().is_some_and(is_new)
+    root.life.borrow().is_new_letter(base.log.tag_len(tag::inbox(root.id)))
 }
 
 /// Ends the rest of a root that is cancelled. A function that waits is attempted once more, so that it is
 /// told. A repeated request changes nothing.
 pub(super) fn note_if_cancelled(base: &Base, root: &Root) {
-    if root.life.borrow().is_resting() && is_newly_asked(base, root) {
-        root.letters_seen.set(None);
-        root.tree.parked_for.replace(root.parked());
-    } else if !is_cancelled(base, root) {
-        return;
+    root.note(base, Event::Letters(base.log.tag_len(tag::inbox(root.id))));
+    if is_cancelled(base, root) {
+        root.note(base, Event::Cancelled);
     }
-    root.note(base, Event::Cancelled);
 }
 
 /// Returns once the root is cancelled and an attempt under way has had time to notice that.
@@ -243,6 +231,7 @@ impl Root {
         if self.whereabouts.get() != Whereabouts::Task && self.life.borrow().is_due() {
             calls.rest_table.put(self, 0);
         }
+        self.assert_is_served(calls.base.now_ns());
     }
 }
 
@@ -260,8 +249,10 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
     // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
     let choice = choice.unwrap_or(Choice::Current);
     let changes_version = match choice {
-        Choice::Current => calls.base.deployments.last.get() > root.positions.get().earliest(),
-        Choice::Recorded => root.is_version_chosen.get(),
+        Choice::Current => {
+            calls.base.deployments.last.get() > root.sight.get().positions.earliest()
+        }
+        Choice::Recorded => root.sight.get().is_chosen,
     };
     if changes_version {
         // The choice goes into the log, so that an engine that takes the root over runs the same version.
@@ -272,7 +263,6 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
         }
     }
 
-    root.tree.parked_for.take();
     root.wake(calls, Event::Resumed);
     Resumed::Yes
 }

@@ -1,4 +1,12 @@
 //! The state of one root, and of the callers that wait for it.
+//!
+//! Its [life](super::life) decides when it is attempted, and its [hold](crate::base::hold) when it gives way
+//! to the log. Tests and the simulator assert after each event how the rest relates to its life:
+//!
+//! - R1. A root that is attempted has a task and a seat.
+//! - R2. A root that has a bed has no task.
+//! - R3. The engine looks at a root in the table no later than its next attempt is due.
+//! - R4. Once a root is accepted, no caller waits for that.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -15,11 +23,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
-use crate::base::blame::Blame;
 use crate::base::horizons::Horizon;
 use crate::base::tree::{Awaited, Tree};
 use crate::base::{Base, Ended, trace};
-use crate::calls::messages::{Invoke, Invoked, Retry, Wait};
+use crate::calls::admission::Kind;
+use crate::calls::messages::{Invoke, Invoked, Retry, RootStatus, Wait};
 use crate::calls::queues::Entry;
 use crate::calls::seats::Seat;
 use crate::calls::webhooks::fingerprint;
@@ -27,6 +35,9 @@ use crate::calls::webhooks::fingerprint;
 /// The status of a root shows what it waits for once the wait has taken this long, in ns. Normal waits are
 /// far shorter.
 const WAITS_SHOWN_NS: u64 = 1_000_000_000;
+
+/// A released engine asserts no rules. A root that ended its engine would end each heir, too.
+const HAS_ASSERTIONS: bool = cfg!(any(test, feature = "assertions"));
 
 /// Where a root comes from.
 pub(crate) enum Origin {
@@ -64,6 +75,16 @@ pub(super) enum Acceptance {
     Given,
 }
 
+/// The deployments that the attempts of a root see.
+#[derive(Clone, Copy)]
+pub(super) struct Sight {
+    /// The positions in the log as of which the root sees functions and tables.
+    pub(super) positions: Positions,
+    /// Whether a person has resumed the root with the version of its function that was deployed there.
+    /// Otherwise, it runs the version that it began with.
+    pub(super) is_chosen: bool,
+}
+
 /// A root that is unfinished here.
 pub(crate) struct Root {
     // What the root runs.
@@ -86,18 +107,12 @@ pub(crate) struct Root {
     /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
     /// true as long as it is not known.
     pub(super) has_key: Cell<bool>,
-    /// The positions in the log as of which the root sees functions and tables.
-    pub(super) positions: Cell<Positions>,
-    /// Whether a person has resumed the root with the version of its function that was deployed at
-    /// `positions`. Otherwise, it runs the version that it began with.
-    pub(super) is_version_chosen: Cell<bool>,
+    pub(super) sight: Cell<Sight>,
 
     // What the root takes up on this engine.
     /// From this position on, the root needs the log, so the engine does not let it be trimmed. This is the
     /// root's initial cursor. Before the first attempt has read the log, it may be an earlier position.
     pub(crate) horizon: Horizon,
-    /// When the engine last tried to raise the horizon of the resting root, in ns.
-    pub(super) raised_ns: Cell<u64>,
     /// The root's seat, or its bed while it is parked or rests for more than a second.
     pub(crate) seat: RefCell<Option<Seat>>,
     pub(crate) whereabouts: Cell<Whereabouts>,
@@ -111,23 +126,12 @@ pub(crate) struct Root {
     // The attempts.
     /// When the root began on this engine, in ns.
     pub(crate) began_ns: u64,
-    /// The number of the root's attempts that this engine has begun.
-    pub(crate) attempts: Cell<u32>,
     /// Whether the root is attempted or rests, and what its attempts have met.
     pub(super) life: RefCell<Life>,
     /// Tells the present attempt that the log has a request to cancel the root.
     pub(super) cancel: Notify,
-    /// Set if the log has pressed the root since its attempt has last looked.
-    pub(super) is_pressed: Cell<bool>,
-    /// What the last failed attempt has counted against. `None`: the limits of the root's function.
-    pub(super) blame: RefCell<Option<Box<Blame>>>,
-    /// Set while the root waits, and its attempts know of no request to cancel it: the number of records that
-    /// its inbox had when the last attempt began.
-    pub(super) letters_seen: Cell<Option<u64>>,
     /// Has one permit, which whoever suspends or resumes the root holds.
     pub(crate) change: Semaphore,
-    /// Whether the root has left this engine because it was suspended.
-    pub(super) has_slept: Cell<bool>,
 
     // The callers.
     /// Callers without an answer, and what each waits for.
@@ -169,13 +173,12 @@ impl Root {
             Origin::Log => (None, true),
         };
 
-        let tree = Rc::<Tree>::default();
-        tree.note_new_horizon(now_ns);
+        let mut known_ids = Vec::new();
         if let Origin::Client { invoke, .. } = &origin {
             // The state store may have the result of this call under another id.
             let others = invoke.known_ids.iter().copied().filter(|other| *other != id);
             if others.clone().next().is_some() {
-                tree.known_ids.replace(others.chain([id]).collect());
+                known_ids = others.chain([id]).collect();
             }
         }
 
@@ -191,26 +194,19 @@ impl Root {
             is_logged: Cell::new(!is_from_client),
             own_seed: Cell::new(None),
             has_key: Cell::new(is_keyed),
-            positions: Cell::new(positions),
-            is_version_chosen: Cell::new(false),
+            sight: Cell::new(Sight { positions, is_chosen: false }),
 
             horizon,
-            raised_ns: Cell::new(0),
             seat: RefCell::default(),
             whereabouts: Cell::new(Whereabouts::Task),
             entry: RefCell::default(),
             span: Cell::new(None),
-            tree,
+            tree: Tree::new(known_ids, now_ns),
 
             began_ns: now_ns,
-            attempts: Cell::new(0),
             life: RefCell::default(),
             cancel: Notify::default(),
-            is_pressed: Cell::new(false),
-            blame: RefCell::default(),
-            letters_seen: Cell::new(None),
             change: Semaphore::new(1),
-            has_slept: Cell::new(false),
 
             waiters: RefCell::default(),
             other_inputs: RefCell::default(),
@@ -254,7 +250,51 @@ impl Root {
         } else if was_parked && !is_parked {
             base.metrics.parked.fetch_sub(1, Ordering::Relaxed);
         }
+        drop(life);
+        self.assert_rules();
         action
+    }
+
+    /// Asserts R1, R2 and R4.
+    pub(super) fn assert_rules(&self) {
+        if !HAS_ASSERTIONS {
+            return;
+        }
+        let has_task = self.whereabouts.get() == Whereabouts::Task;
+        let place = self.seat.borrow().as_ref().map(Seat::kind);
+        assert!(!self.life.borrow().is_attempted() || has_task && place.is_some(), "R1");
+        assert!(place != Some(Kind::Bed) || !has_task, "R2");
+        assert!(self.acceptance.get() != Acceptance::Given || !self.wants_acceptance(), "R4");
+    }
+
+    /// Asserts all rules, once the engine has done what an event calls for.
+    pub(super) fn assert_is_served(&self, now_ns: u64) {
+        self.assert_rules();
+        if HAS_ASSERTIONS && let Whereabouts::Table { look_ns } = self.whereabouts.get() {
+            let life = self.life.borrow();
+            let due_ns = life.due_ns().or(life.is_due().then_some(now_ns));
+            assert!(due_ns.is_none_or(|due_ns| look_ns <= due_ns), "R3");
+        }
+    }
+
+    /// The number of the root's attempts since its function last waited.
+    pub(crate) fn attempts(&self) -> u32 {
+        self.life.borrow().attempts()
+    }
+
+    /// The state of the root, for people.
+    pub(crate) fn status(&self, now_ns: u64) -> RootStatus {
+        let (function, attempts) = (self.function_text(), self.attempts());
+        if let Some(error) = self.parked() {
+            RootStatus::Parked { function: function.unwrap_or_default(), attempts, error }
+        } else if let Some((ended, cursor)) = self.end() {
+            // The caller may have its answer while the end is still being logged. That answer stands.
+            RootStatus::Ended { ended, cursor }
+        } else if let Some(retry) = self.retry(now_ns) {
+            RootStatus::Retrying(retry)
+        } else {
+            RootStatus::Running { function, attempts, here: true, trouble: self.trouble(now_ns) }
+        }
     }
 
     /// Whether no function runs for the root: it is parked, or waits for its next attempt.
@@ -339,7 +379,10 @@ impl Root {
         }
 
         let Some((since_ns, awaited)) = self.long_wait(now_ns) else {
-            return self.life.borrow().trouble().map(str::to_owned);
+            let life = self.life.borrow();
+            let of_rate =
+                life.is_paced().then_some("its next attempt waits for the rate of its queue");
+            return of_rate.or(life.trouble()).map(str::to_owned);
         };
         Some(match awaited {
             Awaited::Store => {
@@ -372,13 +415,13 @@ impl Root {
     }
 
     /// How the root is tried again, if its attempts fail.
-    pub(crate) fn retry(&self, now_ns: u64) -> Option<Retry> {
+    pub(super) fn retry(&self, now_ns: u64) -> Option<Retry> {
         let life = self.life.borrow();
         let RetryPlan { error, end_ns, .. } = life.retry_plan()?;
         let ms_until = |at_ns: u64| at_ns.saturating_sub(now_ns) / 1_000_000;
         Some(Retry {
             function: self.function_text(),
-            attempts: self.attempts.get(),
+            attempts: self.attempts(),
             error: error.clone(),
             next_in_ms: life.due_ns().map(ms_until),
             ends_in_ms: end_ns.map(ms_until),

@@ -20,17 +20,14 @@ use halfmoon_protocol::suspend::{Reached, Suspension};
 use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{SeqNum, broken};
 
-use super::attempts::settle;
-use super::rest::{holds_for_long, is_long_rest, is_newly_asked, raise_horizon};
+use super::attempts::{Exit, settle};
+use super::rest::{is_long_rest, is_newly_asked, raise_horizon};
 use super::{Root, Whereabouts, surplus};
+use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::ops::{EngineOps, Halt};
-use crate::base::tree::Pressure;
 use crate::base::{Base, Fullness};
 use crate::calls::messages::{Invoked, Wait};
 use crate::calls::{Calls, sleepers};
-
-/// A root that has held the log for less than this, in ns, is left alone, however full the log is.
-const HELD_MIN_NS: u64 = 2_000_000_000;
 
 /// If more roots than this would be pressed early for their side effects, none is. Their checkpoints would
 /// fill the log themselves.
@@ -46,14 +43,12 @@ pub(super) const HOLDS_LOG: &str =
 
 /// Presses the roots that hold a log which fills up. Call this a few times a second.
 pub(crate) fn relieve_log(calls: &Calls) {
-    let pressure = match calls.base.fullness() {
-        Fullness::Roomy => Pressure::None,
-        Fullness::Crowded => Pressure::Checkpoint,
-        Fullness::NearlyFull | Fullness::Full => Pressure::Leave,
-    };
-    calls.admission.borrow_mut().is_pressed = pressure > Pressure::None;
-    press_flights(calls);
-    if pressure == Pressure::None {
+    let fullness = calls.base.fullness();
+    calls.admission.borrow_mut().is_pressed = fullness >= Fullness::Crowded;
+    if fullness >= Fullness::Filling {
+        press_flights(calls);
+    }
+    if fullness < Fullness::Crowded {
         return;
     }
 
@@ -62,19 +57,16 @@ pub(crate) fn relieve_log(calls: &Calls) {
     for root in calls.roots.borrow().values().filter(|root| root.horizon.get() <= middle) {
         let tree = &root.tree;
         // A root that waits for its first worker loses nothing if it leaves at once.
-        let is_queued = !root.is_resting() && surplus::has_not_begun(&calls.base, root);
-        let pressure = if is_queued { Pressure::Leave } else { pressure };
+        let has_begun = root.is_resting() || !surplus::has_not_begun(&calls.base, root);
         let is_to_blame = tree.longest_wait_ns(now_ns) < OUTAGE_AFTER_NS
             && tree.present_reservation_wait_ns(now_ns) == 0;
-        let is_old = now_ns.saturating_sub(tree.held_since_ns()) >= HELD_MIN_NS;
-        let is_news = tree.pressure.get() < pressure || pressure == Pressure::Leave;
-        if !(is_old && is_news && (is_queued || is_to_blame)) {
+        let has_task = root.whereabouts.get() == Whereabouts::Task;
+        let pressed = HoldEvent::Pressed { fullness, now_ns, has_begun, has_task };
+        if has_begun && !is_to_blame || !tree.note_hold(pressed) {
             continue;
         }
 
-        tree.pressure.set(pressure);
-        if root.whereabouts.get() == Whereabouts::Task {
-            root.is_pressed.set(true);
+        if has_task {
             tree.changed.notify();
         } else if root.life.borrow().is_resting() {
             calls.rest_table.put(root, 0);
@@ -86,10 +78,6 @@ pub(crate) fn relieve_log(calls: &Calls) {
 /// by that, and a small log can fill up within seconds.
 fn press_flights(calls: &Calls) {
     let (log, places) = (&calls.base.log, calls.base.log.places());
-    if places.taken < places.max / 4 {
-        return;
-    }
-
     let (end, taken) = (log.applied().0, places.taken.max(1));
     let sixteenth = end.saturating_sub(log.start().0).saturating_mul(places.max / 16) / taken;
     let holds_much = |root: &&Rc<Root>| {
@@ -98,32 +86,33 @@ fn press_flights(calls: &Calls) {
     let roots = calls.roots.borrow();
     let holders = roots.values().filter(holds_much);
     if holders.clone().nth(FLIGHTS_PRESSED_MAX).is_none() {
-        for root in holders.filter(|root| root.tree.pressure.get() == Pressure::None) {
-            root.tree.pressure.set(Pressure::Checkpoint);
-            root.tree.changed.notify();
+        for root in holders {
+            if root.tree.note_hold(HoldEvent::FlightsPressed) {
+                root.tree.changed.notify();
+            }
         }
     }
 }
 
-/// Lets a root that rests leave this engine, or at least hold less of the log. Returns whether it has left.
-pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
-    let pressure = || root.tree.pressure.get();
+/// Lets a root that rests leave this engine, or at least hold less of the log. Returns how it has left.
+pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
+    let advice = || root.tree.hold().advice(Activity::Resting, calls.base.now_ns());
     let has_callers = || root.waiters.borrow().iter().any(|(_, reply)| !reply.is_closed());
     let wants_to_leave =
-        pressure() > Pressure::None || (is_long_rest(&calls.base, root) && !has_callers());
-    let turn = root.change.try_acquire().ok().filter(|_| root.life.borrow().is_resting());
-    let Some(_turn) = turn else { return false };
+        advice() >= Advice::Move || (is_long_rest(&calls.base, root) && !has_callers());
+    let _turn = root.change.try_acquire().ok().filter(|_| root.life.borrow().is_resting())?;
 
-    let mut has_left = wants_to_leave && suspend(calls, root, Journals::Whole).await;
-    if !has_left && (pressure() > Pressure::None || holds_for_long(&calls.base, root)) {
-        raise_horizon(&calls.base, root).await;
-        has_left = pressure() == Pressure::Leave && give_up(calls, root).await;
+    if wants_to_leave && let Some(exit) = suspend(calls, root, Journals::Whole).await {
+        return Some(exit);
     }
-    has_left
+    if advice() != Advice::GoOn {
+        raise_horizon(&calls.base, root).await;
+    }
+    if advice() == Advice::Leave { give_up(calls, root).await } else { None }
 }
 
-/// Gets rid of a root that cannot be suspended as it is. Returns whether it has left.
-async fn give_up(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
+/// Gets rid of a root that cannot be suspended as it is. Returns how it has left.
+async fn give_up(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
     let owner = calls.base.intents.borrow().find(root.id).map(|unfinished| unfinished.owner);
     if owner.is_none_or(|owner| owner == calls.base.me) {
         return suspend(calls, root, Journals::Any).await;
@@ -131,8 +120,7 @@ async fn give_up(calls: &Rc<Calls>, root: &Rc<Root>) -> bool {
 
     // The root's own engine goes on with it.
     root.answer(&Invoked::Running);
-    root.note(&calls.base, super::life::Event::Finished);
-    true
+    Some(Exit::Done)
 }
 
 /// Which journals a root may be suspended with.
@@ -143,8 +131,8 @@ pub(super) enum Journals {
     Any,
 }
 
-/// Suspends a root that rests, if it belongs to this engine. Returns whether it is suspended.
-async fn suspend(calls: &Rc<Calls>, root: &Rc<Root>, allowed: Journals) -> bool {
+/// Suspends a root that rests, if it belongs to this engine. `None`: it stays awake.
+async fn suspend(calls: &Rc<Calls>, root: &Rc<Root>, allowed: Journals) -> Option<Exit> {
     // The tasks of aborted callees hand in their journals when they are dropped.
     give_way().await;
     root.tree.prune();
@@ -157,16 +145,15 @@ async fn suspend(calls: &Rc<Calls>, root: &Rc<Root>, allowed: Journals) -> bool 
         result = try_suspend(&calls.base, root, Journals::Any).await;
     }
     match result {
-        Ok(()) => false,
+        Ok(()) => None,
         Err(Stop::Asleep) => {
             count(&calls.base.metrics.suspensions_total);
             calls.sleepers.leftovers.borrow_mut().remember(root.id, &root.tree.notes);
-            hand_over_callers(calls, root);
-            true
+            Some(hand_over_callers(calls, root))
         }
         Err(stop) => {
             tracing::info!(root = %root.id, %stop, "a resting invocation is not suspended yet");
-            false
+            None
         }
     }
 }
@@ -235,7 +222,7 @@ pub(super) async fn suspend_for(
 /// What a root rests for, by the sequencer's clock. `None`: it does not rest, or some node knows no Suspend.
 fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
     let (here_ns, now_ns) = (base.now_ns(), base.log.sequencer_time_ns()?);
-    let (life, attempts) = (root.life.borrow(), root.attempts.get());
+    let (life, attempts) = (root.life.borrow(), root.attempts());
     if let Some(error) = life.parked() {
         return Some((
             Rest::Parked,
@@ -250,12 +237,12 @@ fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
     Some((Rest::Retrying { at_ns }, Failures { attempts, count, first_ns, error }))
 }
 
-/// Lets the callers of a root that is suspended wait without it.
-pub(super) fn hand_over_callers(calls: &Calls, root: &Root) {
-    root.has_slept.set(true);
+/// Lets the callers of a root wait without it, because it is suspended, or runs on another engine.
+pub(super) fn hand_over_callers(calls: &Calls, root: &Root) -> Exit {
     root.accept();
     for (wait, reply) in root.waiters.take() {
         debug_assert_eq!(wait, Wait::Result);
         sleepers::keep_caller(calls, root.id, reply);
     }
+    Exit::HandedOver
 }

@@ -4,26 +4,19 @@
 use std::rc::Rc;
 
 use halfmoon_host::metrics::count;
+use halfmoon_protocol::Stop;
 
-use super::attempts::{self, Next, has_effects, settle};
+use super::attempts::{self, Exit, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::rest::{self, is_cancelled};
-use super::{Origin, Root, invoke, suspension};
+use super::{Origin, Root, invoke, moves, suspension};
 use crate::base::Base;
 use crate::base::limits::Limits;
 use crate::calls::Calls;
 use crate::calls::admission::FAILING_FROM;
 use crate::calls::messages::Invoked;
-
-/// Why a root's task makes no further attempt.
-#[derive(PartialEq, Eq)]
-enum Halted {
-    /// The root waits for a time, or for a person.
-    Waits,
-    /// This engine has no more to do for the root.
-    Left,
-}
+use crate::calls::sleepers::Deferral;
 
 /// Runs a root until it has to wait, or this engine is no longer responsible for it. That may take several
 /// rounds. For example, a client's request for the root is under way here, and is given up. Meanwhile, this
@@ -31,15 +24,16 @@ enum Halted {
 pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
     let mut rounds = 0;
     loop {
-        if Box::pin(attempt_while_due(calls, &root)).await == Halted::Waits {
+        let Some(exit) = Box::pin(attempt_while_due(calls, &root)).await else {
             return rest::begin(calls, &root);
-        }
+        };
 
+        root.note(&calls.base, Event::Left);
         root.span.take();
         root.tree.flights.end_left();
         calls.roots.borrow_mut().remove(&root.id);
         calls.trails.borrow_mut().keep(&root);
-        if !root.has_slept.get() {
+        if exit == Exit::Done {
             calls.base.intents.borrow_mut().note_forgotten(root.id);
         }
         for (request, reply) in root.other_inputs.take() {
@@ -50,7 +44,7 @@ pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
             return;
         }
         // A root that was suspended may have been woken at once.
-        if !root.has_slept.get() {
+        if exit == Exit::Done {
             rounds += 1;
             calls.base.executor.sleep(calls.base.backoff_ns(rounds)).await;
         }
@@ -68,55 +62,59 @@ pub(super) async fn run(calls: &Rc<Calls>, mut root: Rc<Root>) {
     }
 }
 
-async fn attempt_while_due(calls: &Rc<Calls>, root: &Rc<Root>) -> Halted {
+/// Returns how the root has left. `None`: it waits here for a time, or for a person.
+async fn attempt_while_due(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
     if let Err(answer) = attempts::prepare(calls, root).await {
         root.answer(&answer);
-        return Halted::Left;
+        return Some(Exit::Done);
     }
 
     loop {
-        if make_due_attempts(calls, root).await == Halted::Left {
-            return Halted::Left;
+        if let Some(exit) = make_due_attempts(calls, root).await {
+            return Some(exit);
         }
         // A root that rests may have got its task for this alone.
-        if Box::pin(suspension::leave_or_move(calls, root)).await {
-            return Halted::Left;
-        }
-        if !root.life.borrow().is_due() {
-            return Halted::Waits;
+        let exit = Box::pin(suspension::leave_or_move(calls, root)).await;
+        if exit.is_some() || !root.life.borrow().is_due() {
+            return exit;
         }
     }
 }
 
-async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Halted {
-    while root.life.borrow_mut().begin_attempt() {
-        if root.attempts.get() > 0 && can_be_dropped(&calls.base, root) {
-            return Halted::Left;
+async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
+    while root.life.borrow().is_due() {
+        if root.attempts() > 0 && can_be_dropped(&calls.base, root) {
+            return Some(Exit::Done);
         }
 
         let next = if is_cancelled(&calls.base, root) {
+            root.life.borrow_mut().begin_ending();
             Box::pin(attempts::end_cancelled(calls, root)).await
         } else {
-            root.attempts.set(root.attempts.get() + 1);
+            root.life.borrow_mut().begin_attempt();
             count(&calls.base.metrics.attempts_total);
             attempts::attempt(calls, root).await
         };
 
+        root.assert_rules();
         root.tree.prune();
         root.entry.take();
-        let Next::After(setback) = next else {
-            calls.admission.borrow_mut().streaks.note_success(|| root.function_name());
-            return Halted::Left;
+        let exit = match next {
+            Next::Left(exit) => {
+                calls.admission.borrow_mut().streaks.note_success(|| root.function_name());
+                Some(exit)
+            }
+            Next::After(setback) => Box::pin(after_setback(calls, root, setback)).await,
         };
-        if !Box::pin(goes_on_after(calls, root, setback)).await {
-            return Halted::Left;
+        if exit.is_some() {
+            return exit;
         }
         if root.life.borrow().is_resting() {
             root.tree.flights.end_left();
         }
         rest::note_if_cancelled(&calls.base, root);
     }
-    Halted::Waits
+    None
 }
 
 /// Whether the root can be dropped: no caller waits for it, it has left no trace, and no append is under way
@@ -126,15 +124,20 @@ fn can_be_dropped(base: &Base, root: &Root) -> bool {
     root.is_abandoned() && root.tree.is_settled() && !has_effects(base, root)
 }
 
-/// Does what the root's life asks for after an attempt has broken off. Returns whether the root stays here.
-async fn goes_on_after(calls: &Rc<Calls>, root: &Root, setback: Setback) -> bool {
-    let (id, attempt) = (root.id, root.attempts.get());
+/// Does what the root's life asks for after an attempt has broken off. `None`: the root stays here.
+async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Option<Exit> {
+    let (id, attempt) = (root.id, root.attempts());
     match &setback {
         Setback::Failed { error, .. } => note_failure(calls, root, error),
         Setback::Outage(why) | Setback::SharedWorker { why, .. } => {
             tracing::info!(root = %id, attempt, why, "an attempt was cut short");
         }
-        Setback::StartOver | Setback::QueueFull(_) | Setback::Stopping | Setback::Fault(_) => {}
+        Setback::StartOver
+        | Setback::Moved
+        | Setback::TooEarly(_)
+        | Setback::QueueFull(_)
+        | Setback::Stopping
+        | Setback::Fault(_) => {}
     }
 
     if let Setback::Failed { error: why, .. }
@@ -147,8 +150,13 @@ async fn goes_on_after(calls: &Rc<Calls>, root: &Root, setback: Setback) -> bool
 
     let mut event = Event::BrokeOff(setback, circumstances(calls, root));
     let answer = loop {
-        let Some(action) = root.note(&calls.base, event) else { return true };
-        match action {
+        match root.note(&calls.base, event)? {
+            Action::SuspendUntil(at_ns) => {
+                // If the root stays awake, its next attempt finds out why.
+                let deferred = moves::defer(&calls.base, root, Deferral::Rate(at_ns)).await;
+                let is_asleep = matches!(deferred, Err(Stop::Asleep));
+                return is_asleep.then(|| suspension::hand_over_callers(calls, root));
+            }
             Action::Settle => {
                 settle(&calls.base, root).await;
                 let (has_effects, circumstances) =
@@ -159,12 +167,12 @@ async fn goes_on_after(calls: &Rc<Calls>, root: &Root, setback: Setback) -> bool
                 if let Some(retry) = root.retry(calls.base.now_ns()) {
                     root.tell(&Invoked::Retrying(retry));
                 }
-                return true;
+                return None;
             }
             Action::TellParked(error) => {
                 tracing::error!(root = %id, error, "parked; `halfmoon invocations resume {id}`");
                 root.tell(&Invoked::Parked { error });
-                return true;
+                return None;
             }
             Action::GiveUp(error) => break Invoked::GaveUp { error },
             Action::Refuse(why) => break Invoked::Overloaded(why),
@@ -175,12 +183,12 @@ async fn goes_on_after(calls: &Rc<Calls>, root: &Root, setback: Setback) -> bool
     root.answer(&answer);
     // The root has to keep the log from being trimmed until all of its appends are answered.
     root.tree.settled().await;
-    false
+    Some(Exit::Done)
 }
 
 /// Counts a failure of a root's function, and logs it.
 fn note_failure(calls: &Calls, root: &Root, error: &str) {
-    let (function, attempt) = (root.function_name(), root.attempts.get());
+    let (function, attempt) = (root.function_name(), root.attempts());
     let in_a_row = calls.admission.borrow_mut().streaks.note_failure(function, calls.base.now_ns());
     if in_a_row < FAILING_FROM {
         tracing::info!(root = %root.id, attempt, error, "an attempt failed");
@@ -192,10 +200,9 @@ fn note_failure(calls: &Calls, root: &Root, error: &str) {
 
 pub(super) fn circumstances(calls: &Calls, root: &Root) -> Circumstances {
     let (function, now_ns) = (root.function_name(), calls.base.now_ns());
-    let declared = Limits::declared(&calls.base, &function);
     Circumstances {
         now_ns,
-        limits: root.blame.borrow().as_ref().map_or(declared, |blame| blame.limits(declared)),
+        limits: Limits::declared(&calls.base, &function),
         is_failing: calls.admission.borrow().streaks.is_failing(&function, now_ns),
         init: calls.base.intents.borrow().find(root.id).map(|unfinished| unfinished.init),
         random: calls.base.random.draw(),

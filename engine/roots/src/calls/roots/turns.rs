@@ -3,22 +3,18 @@
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::{Attempt, Stop};
 use halfmoon_registry::Function;
-use halfmoon_registry::manifest::Version;
 use halfmoon_wire::wait::Failures;
 use halfmoon_wire::wait::line::{Line, Queuing};
 use halfmoon_wire::{broken, tag};
 
-use super::attempts::{is_in_cluster, is_inherited};
+use super::attempts::is_inherited;
 use super::{Root, surplus};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
-use crate::base::tree::Pressure;
 use crate::calls::messages::{Invoke, Invoked};
 use crate::calls::session::AttemptLost;
+use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, queues, sleepers};
-
-/// The trouble of a root whose next attempt has to wait, and that cannot be suspended for that.
-pub(super) const WAITS_FOR_RATE: &str = "its next attempt waits for the rate of its queue";
 
 /// Finds the line of a client's request, and whether the root may start at once. The error is the answer to
 /// the callers.
@@ -26,21 +22,10 @@ pub(super) async fn prepare(
     calls: &Calls,
     root: &Root,
     invoke: &Invoke,
-    function: &mut Function,
+    function: &Function,
 ) -> Result<Option<Box<Queuing>>, Invoked> {
     let Some(queue) = &function.spec.queue else { return Ok(None) };
-    let queuing = match queue.queuing(&function.name, &invoke.input) {
-        Ok(queuing) => queuing,
-        Err(why) => {
-            // The request may repeat one from before a release. It then gets the answer of its call.
-            let is_known = invoke.keyed && {
-                let found = is_in_cluster(&calls.base, root.id).await;
-                found.map_err(|stop| Invoked::Unavailable(stop.to_string()))?
-            };
-            function.version = Version::NONE;
-            return if is_known { Ok(None) } else { Err(Invoked::WithoutKey(why)) };
-        }
-    };
+    let queuing = queue.queuing(&function.name, &invoke.input).map_err(Invoked::WithoutKey)?;
     // A delayed start enters its line when it is due.
     if invoke.start_at_ns.is_some() {
         return Ok(None);
@@ -74,8 +59,17 @@ pub(super) async fn wait_in_line(
     waited
 }
 
-/// Returns the attempt of a holder once the rate of its line allows it. The turn has counted for the first
-/// attempt. The root is suspended if the next possible time is far off.
+/// Whether an attempt of a holder counts towards the rate of its line. The turn has counted for the first.
+pub(super) fn is_repeated(base: &Base, root: &Root) -> bool {
+    // A rival sends no side effect, and neither does a root that has moved while they run.
+    (root.attempts() > 1 || is_inherited(base, root))
+        && base.own_horizon(root.id).is_some()
+        && !root.tree.flights.are_any_left()
+        && !broken!(RetryIgnoresRate)
+}
+
+/// Returns a repeated attempt once the rate of its line allows it. The root is suspended if the next possible
+/// time is far off.
 pub(super) async fn keep_to_rate(
     calls: &Calls,
     root: &Root,
@@ -83,31 +77,23 @@ pub(super) async fn keep_to_rate(
     attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Box<Attempt<EngineOps>>, AttemptLost> {
     let base = &calls.base;
-    // A rival sends no side effect, and neither does a root that has moved while they run.
-    let is_repeated = (root.attempts.get() > 1 || is_inherited(base, root))
-        && base.own_horizon(root.id).is_some()
-        && !root.tree.flights.are_any_left();
-    if !is_repeated || broken!(RetryIgnoresRate) {
-        return Ok(attempt);
-    }
     if !sleepers::can_be_listed(base) {
-        return Err(AttemptLost::Outage(WAITS_FOR_RATE.to_owned()));
+        return Err(AttemptLost::Outage("the sequencer has not told its time yet".to_owned()));
     }
     let Some(at_ns) = queues::keep_to_rate(calls, line).await.map_err(AttemptLost::Stop)? else {
         return Ok(attempt);
     };
 
     // Not every root can be suspended. Such a root must not fill the log while it waits.
-    if root.tree.pressure.get() == Pressure::Leave {
+    if root.tree.must_leave(base.now_ns()) {
         tracing::warn!(root = %root.id, "an attempt does not wait for its rate, because the log fills up");
         return Ok(attempt);
     }
 
-    root.attempts.update(|attempts| attempts - 1);
-    let is_just_woken =
-        root.tree.journals.borrow().are_new() && surplus::knows_all_attempts(base, root.id);
-    if is_just_woken {
-        surplus::give_way(base, root, *attempt, at_ns).await.map_err(AttemptLost::Stop)?;
+    if surplus::is_fresh(base, root) {
+        surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns))
+            .await
+            .map_err(AttemptLost::Stop)?;
     }
     Err(AttemptLost::TooEarly(at_ns))
 }

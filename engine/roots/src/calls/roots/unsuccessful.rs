@@ -7,14 +7,12 @@ use halfmoon_wire::InstanceId;
 use super::Root;
 use crate::base::trail::Requested;
 use crate::base::{Base, Ended};
-use crate::calls::listing::age_ms;
+use crate::calls::listing::{age_ms, state_after};
 use crate::calls::messages::{ListedRoot, State};
 
 /// How many roots each engine remembers. These are enough to notice a bad release, and the log has all
 /// others.
 const REMEMBERED_MAX: usize = 1024;
-/// The most bytes of an error that are kept.
-const ERROR_MAX_BYTES: usize = 1024;
 
 /// A root that failed or was cancelled.
 struct UnsuccessfulRoot {
@@ -43,21 +41,17 @@ impl Unsuccessful {
     /// Notes a root that has ended, if it failed or was cancelled.
     pub(super) fn note(&mut self, root: &Root, ended: &Ended) {
         self.forget(root.id);
-        let (state, error) = match ended {
-            Ended::Returned(_) => return,
-            Ended::Failed(error) => (State::Failed, Some(cut_error(error))),
-            Ended::InDoubt(error) => {
-                (State::Failed, Some(format!("in doubt: {}", cut_error(error))))
-            }
-            Ended::Cancelled => (State::Cancelled, None),
-        };
+        let (state, error) = state_after(ended);
+        if state == State::Succeeded {
+            return;
+        }
         let trail = root.tree.trail.borrow();
         self.ids.insert(root.id);
         self.latest.push_back(UnsuccessfulRoot {
             id: root.id,
             state,
             function: root.function_text(),
-            attempts: root.attempts.get(),
+            attempts: root.attempts(),
             error,
             key: trail.request.as_ref().and_then(Requested::key),
             began_ns: root.began_ns,
@@ -91,13 +85,4 @@ impl Unsuccessful {
             ..ListedRoot::default()
         })
     }
-}
-
-/// The beginning of an error, if the whole error is too long.
-fn cut_error(error: &str) -> String {
-    let mut end = error.len().min(ERROR_MAX_BYTES);
-    while !error.is_char_boundary(end) {
-        end -= 1;
-    }
-    error[..end].to_owned()
 }

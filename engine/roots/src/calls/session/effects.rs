@@ -17,8 +17,8 @@ use super::cancels::{Cancel, cancelled};
 use super::watch::{CancelSign, Doing};
 use super::{AttemptLost, Session, Unanswered, next_message_of, place_in_tree, unwind};
 use crate::base::flights::{Flight, InFlight, Position};
+use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Pin, Recorded, Recorder};
-use crate::base::tree::Pressure;
 
 /// A side effect that the function makes now.
 pub(super) struct BegunEffect {
@@ -97,7 +97,7 @@ impl Session {
         let (base, identity) = (&self.calls.base, self.attempt.identity());
         match base.intents.borrow().find(identity.root) {
             _ if identity.mode == Mode::Unlogged || broken!(RivalSendsEffect) => Ok(()),
-            Some(root) if root.owner != base.me => Err(Stop::Asleep.into()),
+            Some(root) if root.owner != base.me => Err(Unanswered::Attempt(AttemptLost::Elsewhere)),
             Some(root) if root.horizon <= identity.horizon => Ok(()),
             Some(_) | None => Err(Stop::RunLost.into()),
         }
@@ -118,8 +118,8 @@ impl Session {
             return Ok(Decision::GiveUp(cancelled(may_be_sent)));
         }
         // The side effect has reached the limits of its function, and the cancel is not for it.
-        if let Some(error) = self.tree.parked_for.borrow().clone().filter(|_| is_unsure) {
-            return Err(Unanswered::Attempt(AttemptLost::Failed(error)));
+        if let Some(error) = self.plan.parked_for.as_deref().filter(|_| is_unsure) {
+            return Err(Unanswered::Attempt(AttemptLost::Failed(error.to_owned())));
         }
         if !limits.can_give_up() {
             return Ok(Decision::Send);
@@ -240,8 +240,8 @@ impl Session {
                 return Ok(next?);
             }
 
-            let held_ns = self.calls.base.now_ns().saturating_sub(self.tree.held_since_ns());
-            if self.tree.pressure.get() > Pressure::None || held_ns >= HOLD_MAX_NS {
+            let sending = Activity::Sending { max_ns: HOLD_MAX_NS };
+            if self.tree.hold().advice(sending, self.calls.base.now_ns()) == Advice::Checkpoint {
                 self.attempt.checkpoint_in_side_effect().await?;
                 self.note_reached();
             }

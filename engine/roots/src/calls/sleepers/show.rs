@@ -10,6 +10,7 @@ use halfmoon_protocol::{Stop, failure};
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 use halfmoon_wire::{FunctionName, InstanceId};
 
+use super::Deferral;
 use super::keys::{self, end_of};
 use crate::base::limits::Limits;
 use crate::base::ops::Halt;
@@ -45,14 +46,20 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
             let what = "waits for its start".to_owned();
             RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*at_ns)) }
         }
-        Rest::Queued { since_ns } if *since_ns > now_ns && image.init.ticket().is_some() => {
-            let what =
-                format!("waits for the rate of {}", queues::describe_line(base, &image.init));
-            RootStatus::Waiting { function, what, next_in_ms: Some(ms_until(*since_ns)) }
-        }
-        Rest::Queued { .. } => {
-            let what = "waits until others of its function have ended".to_owned();
-            RootStatus::Waiting { function, what, next_in_ms: None }
+        Rest::Queued { since_ns } => {
+            let has_rate =
+                image.init.ticket().is_some_and(|ticket| queues::has_rate(base, ticket.line));
+            let (what, next_in_ms) = match Deferral::of(*since_ns, has_rate, now_ns) {
+                Deferral::Room => {
+                    ("waits until others of its function have ended".to_owned(), None)
+                }
+                Deferral::Move => ("moves to the end of the log".to_owned(), None),
+                Deferral::Rate(at_ns) => {
+                    let line = queues::describe_line(base, &image.init);
+                    (format!("waits for the rate of {line}"), Some(ms_until(at_ns)))
+                }
+            };
+            RootStatus::Waiting { function, what, next_in_ms }
         }
         Rest::InLine { .. } => {
             let what =
@@ -219,27 +226,14 @@ fn describe(base: &Base, image: &Image) -> ListedRoot {
     let began_ns = image.init.seed.map(|seed| seed.began_ns.max(image.init.provenance.at_ns));
     let began_ns = began_ns.filter(|began_ns| *began_ns > 0);
     let now_ns = base.log.sequencer_time_ns().unwrap_or(0);
-    let state = listed_state(image.due().queue.state);
-    let mut listed = ListedRoot {
+    ListedRoot {
         id: image.init.root.to_string(),
-        unnoticed: state == State::Failed,
-        state,
+        unnoticed: image.rest == Rest::Failed,
         key: key_text(&image.init.provenance),
         function: Some(image.init.function.to_string()),
         age_ms: now_ns.saturating_sub(began_ns.unwrap_or(image.now_ns)) / 1_000_000,
         attempts: image.carried.failures.attempts,
-        error: Some(image.carried.failures.error.clone()),
         engine: image.engine.0,
-        ..ListedRoot::default()
-    };
-
-    let status = status(base, image);
-    if let RootStatus::Waiting { what, next_in_ms, .. } = status {
-        (listed.error, listed.next_in_ms) = (Some(what), next_in_ms);
-    } else if let RootStatus::Retrying(retry) = status {
-        (listed.next_in_ms, listed.ends_in_ms) = (retry.next_in_ms, retry.ends_in_ms);
-    } else if let RootStatus::Ended { ended: Ended::InDoubt(error), .. } = status {
-        listed.error = Some(format!("in doubt: {error}"));
+        ..listing::row(status(base, image))
     }
-    listed
 }

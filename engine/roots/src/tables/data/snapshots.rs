@@ -39,7 +39,7 @@ impl Snapshots {
         if all.len() >= SNAPSHOTS_MAX && !all.contains_key(&snapshot) {
             return Err(NotDone::Busy("too many exports are under way here".to_owned()));
         }
-        if base.fullness() == Fullness::Roomy {
+        if base.fullness() < Fullness::Crowded {
             let until_ns = base.now_ns() + HELD_FOR_NS;
             all.insert(snapshot, (base.hold(snapshot.at), until_ns));
         }
@@ -55,7 +55,7 @@ impl Snapshots {
         let now_ns = base.now_ns();
         self.0
             .borrow_mut()
-            .retain(|_, (_, until_ns)| now_ns < *until_ns && base.fullness() == Fullness::Roomy);
+            .retain(|_, (_, until_ns)| now_ns < *until_ns && base.fullness() < Fullness::Crowded);
     }
 }
 

@@ -63,7 +63,7 @@ impl External<'_> {
     /// Exports the bases of the first keys, and takes these keys away.
     async fn export_some(&self, keys: &mut Unread, upto: SeqNum, seen: Header) -> Result<(), Halt> {
         // What is not exported now stays a base, so the next export finds it.
-        if self.base.fullness() != Fullness::Roomy {
+        if self.base.fullness() >= Fullness::Crowded {
             let why = StoreError::Unavailable("the log has no room for an export".to_owned());
             return Err(Stop::Ops(self.error(&why)));
         }

@@ -38,6 +38,8 @@ impl Watched {
         let (text, circumstances) = (String::new, self.circumstances());
         let setbacks = [
             Setback::StartOver,
+            Setback::Moved,
+            Setback::TooEarly(0),
             Setback::failed(""),
             Setback::Failed { error: text(), after_ns: Some(60 * SECOND) },
             Setback::Outage(text()),
@@ -51,6 +53,12 @@ impl Watched {
             Event::Settled { has_effects: true, circumstances },
             Event::Time(self.now_ns),
             Event::Time(self.now_ns + 100 * SECOND),
+            Event::Listening(Some(0)),
+            Event::Letters(0),
+            Event::Letters(1),
+            Event::Progressed,
+            Event::Left,
+            Event::Blamed(Some(Box::new(Blame::new(text(), None, Some(Limits::NONE), false)))),
             Event::Resumed,
             Event::Cancelled,
             Event::Finished,
@@ -83,14 +91,36 @@ impl Watched {
         assert!(next.has_failed || !next.life.is_resting(), "L2: {}", what());
         if next.has_finish {
             let is_left = *after == Stage::Left && *before != Stage::Left;
-            let is_given_up = is_left && action != Some(Action::Stop);
+            let is_given_up =
+                is_left && action != Some(Action::Stop) && !matches!(event, Event::Left);
             assert!(!next.life.is_resting() && !is_given_up, "L3: {}", what());
         }
-        if let Stage::Paused { until_ns } = before {
+        if let Stage::Paused { until_ns } = before
+            && !matches!(event, Event::Left)
+        {
             assert_eq!(before != after, next.now_ns >= *until_ns, "L4: {}", what());
         }
 
-        let is_wakening = matches!(event, Event::Resumed | Event::Cancelled | Event::Finished);
+        let is_paced = matches!(action, Some(Action::SuspendUntil(_)));
+        assert_eq!(
+            next.life.attempts() + u32::from(is_paced),
+            self.life.attempts(),
+            "L5: {}",
+            what()
+        );
+        if matches!(event, Event::BrokeOff(Setback::TooEarly(_) | Setback::Moved, _)) {
+            let trouble =
+                |life: &Life| (life.trouble.clone(), life.failures(0), life.tally.outages);
+            assert_eq!(trouble(&next.life), trouble(&self.life), "L5: {}", what());
+        }
+        let is_asked = matches!(event, Event::Letters(1)) && self.life.letters_seen.is_some();
+        if is_asked && self.life.is_resting() {
+            assert_eq!(next.life.parked_for().as_deref(), self.life.parked(), "L6: {}", what());
+            assert!(!next.life.is_new_letter(2), "L6: {}", what());
+        }
+
+        let is_wakening =
+            is_asked || matches!(event, Event::Resumed | Event::Cancelled | Event::Finished);
         if self.life.is_resting() {
             let has_come = self.life.due_ns().is_some_and(|due_ns| due_ns <= next.now_ns);
             let has_come = has_come && matches!(event, Event::Time(_));
@@ -128,7 +158,7 @@ pub(crate) fn every_event_in_every_stage_keeps_the_rules() {
         }
     }
 
-    assert_eq!(stages.len(), 7, "each stage is reached");
+    assert_eq!(stages.len(), 8, "each stage is reached");
 }
 
 #[test]
