@@ -150,8 +150,11 @@ const ELSEWHERE: &[Rule] = &[
     Rule::FailureRewarded,
     Rule::NoOwnBeds,
     Rule::QueuedTakesAnySeat,
-    // `engine/node/src/tests/queues.rs`
+    // `engine/node/src/tests/queues.rs` and `acts.rs`
     Rule::RetryIgnoresRate,
+    Rule::ForceReplays,
+    Rule::ForceNeedsStart,
+    Rule::CancelNeedsFunction,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

@@ -593,15 +593,6 @@ impl<O: Ops> Attempt<O> {
         finish::finish(self, Status::Cancelled, nothing).await
     }
 
-    /// Ends a cancelled root without running its function. Its steps are skipped. Call this on a new attempt,
-    /// once this engine has applied the log up to the request to cancel. Neither the root nor its callees
-    /// have a step after that request.
-    pub async fn cancel_without_running(mut self: Box<Self>) -> ProtocolResult<Ending<O>, O> {
-        self.go_on_after_checkpoint();
-        while self.replay().await?.is_some() {}
-        self.finish_cancelled().await
-    }
-
     pub(crate) fn is_root(&self) -> bool {
         self.identity.instance == self.identity.root
     }

@@ -77,6 +77,7 @@ pub mod external;
 pub mod failure;
 mod fence;
 pub mod finish;
+pub mod force;
 pub mod guarded;
 mod halfmoon_read;
 mod halfmoon_write;

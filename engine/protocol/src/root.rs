@@ -125,6 +125,30 @@ pub struct Identity {
     pub queuing: Option<Box<Queuing>>,
 }
 
+impl Identity {
+    /// The identity of the root with this Init.
+    pub(crate) fn of_root(init: Init, run: RunId, horizon: SeqNum) -> Self {
+ let root = init.root;
+Self {
+        instance: root,
+        known_as: root,
+        root,
+        run,
+        horizon,
+        function: init.function,
+        version: init.version,
+        mode: init.mode,
+        read_only: init.read_only,
+        trace: init.trace,
+        seed: init.seed,
+        launch: init.launch,
+        provenance: init.provenance,
+        lineage: init.lineage,
+        queuing: init.queuing,
+    }
+}
+}
+
 /// How a root began.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Beginning {
@@ -481,27 +505,10 @@ async fn attempt_of_logged_run<O: Ops>(
     let cursor = init.cursor.unwrap_or(seq);
     let object = Object::of_instance(root);
     let value = step_log::load(&ops, &object, &init.input).await?;
-    let identity = Identity {
-        instance: root,
-        known_as: root,
-        root,
-        run,
-        horizon: cursor,
-        function: init.function,
-        version: init.version,
-        mode: init.mode,
-        read_only: init.read_only,
-        trace: init.trace,
-        seed: init.seed,
-        launch: init.launch,
-        provenance: init.provenance,
-        lineage: init.lineage,
-        queuing: init.queuing,
-    };
-
-    let input = Input { value, fingerprint: init.fingerprint };
+    let (input, keeps_result) = (Input { value, fingerprint: init.fingerprint }, init.keeps_result);
+    let identity = Identity::of_root(init, run, cursor);
     let mut attempt = Attempt::new(ops, identity, input, Point { cursor, counter: 0 });
-    attempt.keeps_result = init.keeps_result;
+    attempt.keeps_result = keeps_result;
 
     if let Some(checkpoint) = checkpoint {
         let history = step_log::load(&attempt.ops, &object, &checkpoint.history).await?;

@@ -426,6 +426,12 @@ rules! {
     QueuedTakesAnySeat,
     /// A repeated attempt does not count towards the rate of its queue.
     RetryIgnoresRate,
+    /// A root that is cancelled by force ends only if its steps can be replayed.
+    ForceReplays,
+    /// A root that is cancelled by force ends only if all of its records can be read.
+    ForceNeedsStart,
+    /// A cancel does not end a child whose function is removed.
+    CancelNeedsFunction,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

@@ -165,6 +165,7 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
             return Cancelled::Asked(Some(root.note_cancel(calls)));
         }
         Some(root) => root.note_asked(calls),
+        None if how == Cancel::AtOnce && calls.is_paused() => calls.take_up_inherited(id),
         None => {}
     }
     if calls.base.own_horizon(id).is_none() {
@@ -194,7 +195,8 @@ fn remembered(calls: &Calls, id: InstanceId, has_key: bool) -> Option<RootStatus
 fn status_here(calls: &Calls, id: InstanceId) -> Option<RootStatus> {
     let Some(root) = calls.roots.borrow().get(&id).cloned() else {
         // The key of a remembered root may belong to a later call by now. So the log comes first for those.
-        return remembered(calls, id, false);
+        // And a root whose Finish the log has not taken has to stay within reach of a cancel.
+        return remembered(calls, id, false).filter(|_| calls.base.own_horizon(id).is_none());
     };
     Some(root.status(calls.base.now_ns()))
 }

@@ -19,7 +19,7 @@ use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::finish::{Ending, Finish};
 use halfmoon_protocol::payload::{Init, Launch, Lineage};
 use halfmoon_protocol::root::{self, Reload, Request, Requested, Start, Started};
-use halfmoon_protocol::{Attempt, Fault, Mode, Stop};
+use halfmoon_protocol::{Attempt, Fault, Mode, Stop, force};
 use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
@@ -321,7 +321,11 @@ pub(super) async fn end_cancelled(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
 async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineOps>>, Next> {
     root.run.set(None);
     let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
-    match root::start(ops, next_start(&calls.base, root)).await {
+    let started = match root::start(ops, next_start(&calls.base, root)).await {
+        Err(stop) if root.life.borrow().is_ending() => Box::pin(salvage(&calls.base, root, stop)).await,
+        started => started,
+    };
+    match started {
         Ok(Started::Run(attempt)) => {
             *root.function.borrow_mut() = Some(attempt.identity().function.clone());
             carry_over_failures(calls, root, &attempt.carried().failures);
@@ -336,6 +340,18 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
         Ok(Started::Nothing) => Err(Next::Left(Exit::Done)),
         Err(stop) => Err(after_stop(calls, root, stop).await),
     }
+}
+
+/// Starts an attempt that ends a cancelled root, if the usual start has stopped at the root's own records.
+async fn salvage(base: &Rc<Base>, root: &Root, stop: Halt) -> Result<Started<EngineOps>, Halt> {
+    let is_lasting = matches!(stop, Stop::Fault(_) | Stop::SnapshotTooOld | Stop::RootGone)
+        || matches!(&stop, Stop::Ops(error) if !error.is_outage());
+    if !is_lasting || base.own_horizon(root.id).is_none() || broken!(ForceNeedsStart) {
+        return Err(stop);
+    }
+    tracing::warn!(root = %root.id, %stop, "a cancelled call is ended, although its records cannot be read");
+    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));
+    force::salvage(ops, root.id).await.map(Started::Run)
 }
 
 /// How an attempt of a root starts now.
@@ -498,13 +514,14 @@ async fn run(
         }
     }
 
-    // A root that does not run yet needs no function.
-    let chosen = choose_function(&calls.base, root, &mut attempt).await;
+    let function = choose_function(&calls.base, root, &mut attempt).await?;
     let gate = arrival(&calls.base, root, &attempt).gate();
     if gate != Gate::Open {
         attempt = Box::pin(pass(calls, root, gate, attempt)).await?;
     }
-    let function = chosen?;
+    let Some(function) = function else {
+        return Box::pin(end_without_function(&calls.base, root, attempt)).await;
+    };
     let slot =
         journals::begin(&calls.base, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
     root.tree.trail.borrow_mut().note_function(&function, root.attempts());
@@ -527,6 +544,20 @@ async fn run(
         Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
         Either::Right(Either::Right(pressed)) => Err(after_pressure(&calls.base, root, &pressed)),
     }
+}
+
+/// Fails the attempt of a root whose function is removed. If the root is cancelled and has done nothing in
+/// this round, it ends: there is no function to be told, and nothing to undo.
+async fn end_without_function(
+    base: &Base,
+    root: &Root,
+    mut attempt: Box<Attempt<EngineOps>>,
+) -> Result<Ending<EngineOps>, AttemptLost> {
+    let is_asked = find_cancel(base, root, &mut attempt).await? == Cancel::Asked;
+    if is_asked && attempt.carried().journals.is_empty() && !broken!(CancelNeedsFunction) {
+        return attempt.finish_cancelled().await.map_err(AttemptLost::Stop);
+    }
+    Err(AttemptLost::Failed(format!("{} is not deployed any more", attempt.identity().function)))
 }
 
 fn arrival(base: &Base, root: &Root, attempt: &Attempt<EngineOps>) -> Arrival {
@@ -628,7 +659,7 @@ async fn choose_function(
     base: &Base,
     root: &Root,
     attempt: &mut Attempt<EngineOps>,
-) -> Result<Function, AttemptLost> {
+) -> Result<Option<Function>, AttemptLost> {
     if base.log.tag_len(tag::resume(root.id)) > 0 {
         let chosen = root::chosen_version(attempt).await.map_err(AttemptLost::Stop)?;
         attempt.note_chosen_version(chosen);
@@ -637,13 +668,12 @@ async fn choose_function(
     let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
     root.sight.set(Sight { positions: attempt.positions(), is_chosen: chosen_at.is_some() });
 
-    let gone = || AttemptLost::Failed(format!("{} is not deployed any more", identity.function));
     let (name, registry) = (&identity.function, base.registry.borrow());
     let declared = registry.function(name, root.sight.get().positions.declared_at);
     let own = registry.function_in(name, Version(identity.version));
     // A root that is resumed after its function was removed has only its own version.
     let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
-    function.cloned().ok_or_else(gone)
+    Ok(function.cloned())
 }
 
 /// Answers the callers with an end that the log has. An earlier attempt has reached this end, or an attempt

@@ -453,6 +453,11 @@ impl Life {
         matches!(self.stage, Stage::Attempting { .. } | Stage::Settling { .. })
     }
 
+    /// Whether the present attempt only ends a cancelled root.
+    pub(super) const fn is_ending(&self) -> bool {
+        matches!(self.stage, Stage::Attempting { counts: false, .. })
+    }
+
     /// Whether the root waits for the rate of its queue.
     pub(super) const fn is_paced(&self) -> bool {
         matches!(self.stage, Stage::Paced { .. })

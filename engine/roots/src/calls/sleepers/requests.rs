@@ -42,7 +42,8 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Opti
 
     let look = Look::new(base);
     let Some(asleep) = look.find(id).await? else {
-        let beginning = root::beginning(&look.ops, id).await?;
+        // Force must not depend on the root's records.
+        let beginning = if force { None } else { root::beginning(&look.ops, id).await? };
         let how = how_for(beginning.as_ref().map(|beginning| &beginning.init));
         return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
     };
