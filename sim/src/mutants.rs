@@ -155,6 +155,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::ForceReplays,
     Rule::ForceNeedsStart,
     Rule::CancelNeedsFunction,
+    Rule::CancelDismissesDoubt,
+    Rule::CancelledIsFailed,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

@@ -24,12 +24,17 @@ pub(crate) enum InvocationsCommand {
     ///
     /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
     /// next step. A function that waits is told at a wait instead, and can undo what it has done. One that
-    /// has failed is taken off the list.
+    /// has failed is taken off the list, unless it is in doubt. `--state failed` takes those off, too.
     Cancel(InvocationsCancel),
+    /// Take invocations off the list of those that have failed unnoticed, or are in doubt.
+    Dismiss(InvocationIds),
     /// Make the next attempt now, for invocations that are parked or retrying.
     ///
     /// If a new version was deployed since they failed, they go on with it. Steps that were done are not
     /// repeated.
+    ///
+    /// With --version, this also moves waiting invocations to that version. Name them by their ids or keys,
+    /// or by `--state waiting`.
     Resume(InvocationsResume),
     /// Run cancelled or failed invocations again, with the same input and the version that is deployed now.
     ///
@@ -46,7 +51,7 @@ impl Invocations {
             Some(InvocationsCommand::List(list)) => &mut list.target,
             Some(InvocationsCommand::Show(show)) => &mut show.target,
             Some(InvocationsCommand::Cancel(cancel)) => &mut cancel.named.target,
-            Some(InvocationsCommand::Retry(named)) => &mut named.target,
+            Some(InvocationsCommand::Dismiss(named) | InvocationsCommand::Retry(named)) => &mut named.target,
             Some(InvocationsCommand::Resume(resume)) => &mut resume.named.target,
         }
     }
@@ -55,7 +60,7 @@ impl Invocations {
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsList {
     /// Only invocations in these states: running, waiting, retrying, parked, failed, cancelled, succeeded.
-    /// One that failed while nobody waited is listed until it is retried or cancelled. Of the other ones that
+    /// One that failed while nobody waited is listed until it is retried or dismissed. Of the other ones that
     /// have ended, engines remember the latest [default: running,waiting,retrying,parked].
     #[arg(long, value_delimiter = ',', value_name = "STATES")]
     pub(crate) state: Vec<String>,
@@ -105,12 +110,16 @@ pub(crate) struct InvocationIds {
 pub(crate) struct ChosenInvocations {
     /// The invocations' ids.
     #[arg(value_name = "ID", required_unless_present_any = ["function", "state"],
-        conflicts_with_all = ["function", "state"])]
+        conflicts_with_all = ["function", "state", "key"])]
     pub(crate) ids: Vec<String>,
 
     /// All invocations of this function, in place of ids.
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
+
+    /// Only the invocation of that function with this idempotency key.
+    #[arg(long, requires = "function", conflicts_with = "state")]
+    pub(crate) key: Option<String>,
 
     /// All invocations in these states, in place of ids [default with --function: retrying,parked for
     /// `resume`, and all that have not ended for `cancel`].
@@ -167,4 +176,11 @@ pub(crate) enum VersionName {
     Current,
     /// The version that the invocation began with.
     Recorded,
+}
+
+impl ChosenInvocations {
+    /// Whether all invocations of a function, or in some states, are chosen.
+    pub(crate) const fn are_many(&self) -> bool {
+        self.ids.is_empty() && self.key.is_none()
+    }
 }

@@ -17,7 +17,7 @@ use serde_json::{Value, from_value};
 use super::print;
 use super::text::{gist, printable};
 use crate::cli::{
-    Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target, VersionName,
+    ChosenInvocations, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target, VersionName,
 };
 use crate::client::{print_answer, send};
 
@@ -29,13 +29,16 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
         None => list(&options.list),
         Some(InvocationsCommand::List(options)) => list(options),
         Some(InvocationsCommand::Show(options)) => show(options),
-        Some(InvocationsCommand::Cancel(options)) if options.named.ids.is_empty() => {
+        Some(InvocationsCommand::Cancel(options)) if options.named.are_many() => {
             let query = CancelQuery { force: options.force };
             many::handle_all(&options.named, |all| Request::cancel_many(all, &query), "told to end")
         }
         Some(InvocationsCommand::Cancel(options)) => {
             let cancel = if options.force { Request::force_cancel } else { Request::cancel };
-            request_for_each(&options.named.ids, &options.named.target, cancel, outcome_text)
+            request_for_each(&ids_of(&options.named)?, &options.named.target, cancel, outcome_text)
+        }
+        Some(InvocationsCommand::Dismiss(named)) => {
+            request_for_each(&named.ids, &named.target, Request::dismiss, |_| "dismissed")
         }
         Some(InvocationsCommand::Retry(named)) => {
             request_for_each(&named.ids, &named.target, Request::retry, |outcome| match outcome {
@@ -50,17 +53,28 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
             });
             let query = ResumeQuery { version };
             let named = &options.named;
-            if named.ids.is_empty() {
+            if named.are_many() {
+                if query.version.is_some() && named.state.is_empty() && !named.target.json {
+                    many::mention_waiting(named)?;
+                }
                 return many::handle_all(named, |all| Request::resume_many(all, &query), "resumed");
             }
             request_for_each(
-                &named.ids,
+                &ids_of(named)?,
                 &named.target,
                 |id| Request::resume(id, &query),
                 outcome_text,
             )
         }
     }
+}
+
+/// The invocations that are chosen by their ids, or by a key.
+fn ids_of(chosen: &ChosenInvocations) -> anyhow::Result<Vec<String>> {
+    let (Some(function), Some(key)) = (&chosen.function, &chosen.key) else {
+        return Ok(chosen.ids.clone());
+    };
+    Ok(vec![send(&chosen.target, &Request::invocation_by_key(function, key))?.id])
 }
 
 fn list(options: &InvocationsList) -> anyhow::Result<ExitCode> {
@@ -240,6 +254,7 @@ fn describe(invocation: &Invocation) -> Vec<String> {
                 }
                 Ok(Output::Json(json)) => format!("result: {json}"),
                 Ok(Output::Bytes(bytes)) => format!("result: {}", Value::from(&bytes[..])),
+                Err(error) if error.is_cancelled() => format!("error: {error}"),
                 Err(error) => format!("error: {}", error.message),
             });
             "finished"
@@ -278,7 +293,8 @@ fn outcome_text(invocation: &Invocation) -> &'static str {
     };
     match end {
         Ok(_) => "had ended",
-        Err(error) if error.code == ErrorCode::Cancelled => "cancelled",
+        Err(error) if error.is_cancelled() => "cancelled",
+ Err(error) if error.code == ErrorCode::InDoubt => "has ended in doubt; ask the provider, then `halfmoon invocations dismiss` it",
         Err(_) => "has ended with an error",
     }
 }

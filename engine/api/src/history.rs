@@ -44,7 +44,7 @@ words! {
         ForceCancel = "force_cancel",
         /// Run it again.
         Retry = "retry",
-        /// Take it off the list of calls that have failed unnoticed. The request to cancel it does that.
+        /// Take it off the list of calls that have failed unnoticed.
         Dismiss = "dismiss",
     }
 }

@@ -306,7 +306,7 @@ pub struct ListedInvocation {
     /// The idempotency key, if the request had one, and where known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Whether the invocation has failed unnoticed. It stays listed until it is retried or cancelled.
+    /// Whether the invocation has failed unnoticed. It stays listed until it is retried or dismissed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unnoticed: bool,
 }

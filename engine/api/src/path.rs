@@ -26,6 +26,8 @@ pub const CANCEL: &str = "/v1/invocations/{id}/cancel";
 pub const RESUME_MANY: &str = "/v1/invocations/resume";
 /// `POST`: cancels the invocations of a function, or those in some states.
 pub const CANCEL_MANY: &str = "/v1/invocations/cancel";
+/// `POST`: takes an invocation off the list of those that have failed unnoticed, or are in doubt.
+pub const DISMISS: &str = "/v1/invocations/{id}/dismiss";
 /// `POST`: repeats an invocation that has failed or was cancelled.
 pub const RETRY: &str = "/v1/invocations/{id}/retry";
 /// `POST`: deploys the functions of a binary.

@@ -107,16 +107,66 @@ impl ErrorCode {
 
 /// An error of a request, or of an invocation.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(default)]
+#[serde(default, into = "WrittenProblem")]
 pub struct Problem {
     /// The kind of the error, for programs.
     pub code: ErrorCode,
     /// What has happened, for people.
     pub message: String,
     /// What a person can do about it.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
+}
+
+/// An error of a request, or of an invocation.
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+struct WrittenProblem {
+    /// The kind of the error, for programs.
+    code: ErrorCode,
+    /// What has happened, for people.
+    message: String,
+    /// What a person can do about it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hint: Option<String>,
+    /// With the code `function_failed`: whether the function has ended because it was told of a cancel.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    cancelled: bool,
+}
+
+/// The hint of an error that a cancel has caused. Programs build a [`Problem`] from its three fields, so it
+/// cannot get another one. This text stands for the key `cancelled` instead, and must never change.
+const AFTER_CANCEL: &str = "the function was told of a cancel";
+
+impl Problem {
+    /// The error that a function has returned because it was told of a cancel.
+    #[must_use]
+    pub fn after_cancel(message: String) -> Self {
+        Self { code: ErrorCode::FunctionFailed, message, hint: Some(AFTER_CANCEL.to_owned()) }
+    }
+
+    /// Whether a cancel has ended the call, and has left nothing in doubt.
+    #[must_use]
+    pub fn is_cancelled(&self) -> bool {
+        self.code == ErrorCode::Cancelled || self.hint.as_deref() == Some(AFTER_CANCEL)
+    }
+}
+
+impl From<Problem> for WrittenProblem {
+    fn from(Problem { code, message, hint }: Problem) -> Self {
+        Self { cancelled: hint.as_deref() == Some(AFTER_CANCEL), code, message, hint }
+    }
+}
+
+#[cfg(test)]
+impl schemars::JsonSchema for Problem {
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Problem".into()
+    }
+
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        WrittenProblem::json_schema(generator)
+    }
 }
 
 /// The message, and the hint in parentheses.

@@ -38,7 +38,7 @@ const ACTS = {
     verb: "Dismiss",
     right: "cancel",
     about: "A call that is dismissed is no longer listed as failed. Nothing is run, and nothing is undone.",
-    request: dismiss,
+    request: (path) => send("POST", `${path}/dismiss`),
   },
   cancel: {
     verb: "Cancel",
@@ -76,16 +76,6 @@ const idsFor = (act, calls) => calls.filter(({ acts }) => acts.includes(act)).ma
 function named(ids, calls) {
   if (calls.length === 1) return "this call";
   return (ids.length < calls.length ? `${ids.length} of the ` : "") + counted(calls.length, "call");
-}
-
-/**
- * The request that dismisses a failed call would cancel one that somebody has retried meanwhile.
- * @param {string} path
- */
-async function dismiss(path) {
-  const { status } = await get("Invocation", path);
-  if (status !== "finished") throw new Refusal(409, "the call runs again");
-  await send("POST", `${path}/cancel`);
 }
 
 /**

@@ -32,7 +32,7 @@ export const functionLink = (name) => link(address("calls", { function: name }),
 export function stateOf({ state, status, error }) {
   if (status !== "finished") return state ?? status;
   if (!error) return "succeeded";
-  return error.code === "cancelled" ? "cancelled" : "failed";
+  return error.code === "cancelled" || error.cancelled ? "cancelled" : "failed";
 }
 
 /**

@@ -177,6 +177,7 @@ fn ended_invocation(ended: Ended, cursor: SeqNum, appends: &Appends) -> Response
         Ended::Failed(message) => failed(message).into_response(),
         Ended::InDoubt(message) => in_doubt(message).into_response(),
         Ended::Cancelled => cancelled().into_response(),
+        Ended::CancelledWith(message) => cancelled_with(message).into_response(),
     };
 
     let headers = response.headers_mut();
@@ -220,6 +221,10 @@ pub(super) fn in_doubt(message: String) -> Problem {
 
 pub(super) fn cancelled() -> Problem {
     Problem::new(ErrorCode::Cancelled, "the invocation was cancelled")
+}
+
+pub(super) fn cancelled_with(message: String) -> Problem {
+    Problem { error: halfmoon_api::Problem::after_cancel(message), is_repeatable: false }
 }
 
 pub(super) fn parked(id: InstanceId, error: &str) -> Problem {

@@ -1,4 +1,4 @@
-//! Handles requests about existing invocations: to show, list, resume, cancel or retry them.
+//! Handles requests about existing invocations: to show, list, resume, cancel, dismiss or retry them.
 //!
 //! Every engine gives the same answers. If another engine has an invocation, this engine asks that one
 //! ([`Peers`](super::Peers)). If the other engine does not answer, the client is told its number.
@@ -191,7 +191,13 @@ async fn try_resume(
     match ask_to_change(context, |reply| Command::Resume(id, choice, reply)).await? {
         Resumed::Yes => Ok(answer::invocation(id, Invoked::Running)),
         Resumed::NotDone(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
-        Resumed::Runs => Err(not_parked(format!("{id} runs, and none of its attempts has failed"))),
+        Resumed::Runs => Err(not_parked(if let RootStatus::Waiting { what, .. } = status {
+            format!("{id} {what}, and goes on by itself")
+        } else {
+            format!("{id} runs, and none of its attempts has failed")
+        })),
+        Resumed::Waits => Err(Problem::new(ErrorCode::NotParked, format!("{id} waits, and has not failed"))
+            .hint("`--version current`, or ?version=current, moves it to the version that is deployed")),
         Resumed::SetAside => {
             let why = format!("{id} is set aside, so it cannot go on");
             Err(Problem::new(ErrorCode::NotParked, why)
@@ -297,6 +303,25 @@ async fn try_cancel(
     Ok(response)
 }
 
+pub(super) async fn dismiss(
+    State(context): State<Arc<Context>>,
+    InPath(id): InPath,
+    requester: Requester,
+) -> Result<Response, Problem> {
+    try_dismiss(&context, &id, &requester).await
+}
+
+/// Takes an invocation off the list of failed ones. Any engine can do this, because the list is on disk.
+async fn try_dismiss(context: &Context, id: &str, requester: &Requester) -> Result<Response, Problem> {
+    let id = whole_id(context, requester, id).await?;
+    find(context, requester, id).await?;
+    match ask_to_change(context, |reply| Command::Dismiss(id, reply)).await? {
+        Ok(ended @ RootStatus::Ended { .. }) => Ok(answer_status(context, id, ended, ShowQuery::default())),
+        Ok(status) => Err(not_failed(id, status)),
+        Err(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
+    }
+}
+
 /// Starts an invocation once more. Any engine can do this, because the log has the function and its input.
 pub(super) async fn retry(
     State(context): State<Arc<Context>>,
@@ -323,7 +348,7 @@ pub(super) async fn retry(
     }
 }
 
-/// The answer if an invocation cannot be retried because it has not failed.
+/// The answer if an invocation cannot be retried or dismissed because it has not failed.
 fn not_failed(id: InstanceId, status: RootStatus) -> Problem {
     let why = match status {
         RootStatus::Unknown => return unknown(id),
@@ -377,6 +402,7 @@ fn answer_status(
                 Ended::Failed(message) => Err(answer::failed(message).error),
                 Ended::InDoubt(message) => Err(answer::in_doubt(message).error),
                 Ended::Cancelled => Err(answer::cancelled().error),
+ Ended::CancelledWith(message) => Err(answer::cancelled_with(message).error),
             };
             Progress::Finished { cursor: cursor.0, end }
         }

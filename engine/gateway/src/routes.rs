@@ -73,6 +73,7 @@ pub(super) const ROUTES: [Route; 41] = [
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
     route(POST, path::CANCEL, InNamespace(Right::Cancel), || post(invocations::cancel)),
     route(POST, path::RESUME_MANY, InNamespace(Right::Admin), || post(invocations::resume_many)),
+    route(POST, path::DISMISS, InNamespace(Right::Cancel), || post(invocations::dismiss)),
     route(POST, path::CANCEL_MANY, InNamespace(Right::Admin), || post(invocations::cancel_many)),
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
     route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),

@@ -58,6 +58,8 @@ pub enum Command {
     Cancel(InstanceId, oneshot::Sender<Cancelled>),
     /// Cancel a root at once, even if its function waits.
     ForceCancel(InstanceId, oneshot::Sender<Cancelled>),
+    /// Take a root that has ended off the list of failed ones. The answer is its state.
+    Dismiss(InstanceId, oneshot::Sender<Result<RootStatus, NotDone>>),
     /// Give a promise a value, unless it has one.
     Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
     /// Read or write the objects of a table.
@@ -145,6 +147,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::ForceCancel(id, reply) => {
             answer_later(engine, reply, async move { requests::cancel(&calls, id, true).await });
         }
+        Command::Dismiss(id, reply) => {
+ answer_later(engine, reply, async move { requests::dismiss(&calls, id).await });
+ }
         Command::Resolve(request, reply) => {
             answer_later(engine, reply, async move { sleepers::resolve(&base, *request).await });
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use halfmoon_api::Request;
-use halfmoon_api::invocations::{Handled, Selection};
+use halfmoon_api::invocations::{Handled, ListQuery, Selection, State};
 
 use super::{describe_unanswered, states_of};
 use crate::cli::ChosenInvocations;
@@ -51,4 +51,14 @@ pub(super) fn handle_all(
     }
     anyhow::ensure!(troubles.is_empty(), "{}", troubles.join("\n"));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says so if the chosen function has invocations that wait. `resume` leaves them alone by default.
+pub(super) fn mention_waiting(chosen: &ChosenInvocations) -> anyhow::Result<()> {
+    let (states, function) = (vec![State::Waiting], chosen.function.clone());
+    let query = ListQuery { states, function, id: None, limit: Some(1) };
+    if !send(&chosen.target, &Request::invocations(&query))?.invocations.is_empty() {
+        print("invocations that wait keep their version; `--state waiting` moves them");
+    }
+    Ok(())
 }

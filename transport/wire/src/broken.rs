@@ -432,6 +432,10 @@ rules! {
     ForceNeedsStart,
     /// A cancel does not end a child whose function is removed.
     CancelNeedsFunction,
+    /// A request to cancel takes a root that is in doubt off the list.
+    CancelDismissesDoubt,
+    /// A root whose function passes its cancel on counts as failed.
+    CancelledIsFailed,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

@@ -217,6 +217,11 @@ impl Request<Invocation> {
         let query = CancelQuery { force: true };
         Self::new(Method::POST, with_query(&path::fill(path::CANCEL, id), &query), json)
     }
+
+    /// Takes an invocation off the list of those that have failed unnoticed, or are in doubt.
+    pub fn dismiss(id: &str) -> Self {
+        Self::new(Method::POST, path::fill(path::DISMISS, id), json)
+    }
 }
 
 impl Request<Handled> {

@@ -410,6 +410,12 @@ fn add_invocations(document: &mut Document) {
         .answer::<FlatInvocation>(202, "The invocation has ended now, or is about to.")
         .add();
     document
+        .request(("post", path::DISMISS), "dismiss", "cancel", "Take an invocation off the list of failed ones")
+        .id()
+        .answer::<FlatInvocation>(200, "The invocation is not listed any more.")
+        .errors(&[NotFailed])
+        .add();
+    document
         .request(("post", path::RETRY), "retry", "admin", "Repeat a failed or cancelled invocation")
         .id()
         .outcomes("The invocation was started again.")

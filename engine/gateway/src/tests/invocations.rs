@@ -22,6 +22,7 @@ fn the_status_of_a_root_is_shown() {
         RootStatus::Ended { ended: Ended::Returned(b"[1]".to_vec().into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Returned(vec![0xff].into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Failed("no".into()), cursor: SeqNum(5) },
+ RootStatus::Ended { ended: Ended::CancelledWith("no".into()), cursor: SeqNum(5) },
     ]);
     let fixture = Fixture::new(move |command| {
         let Command::Status(id, reply) = command else { panic!("{command:?}") };
@@ -39,7 +40,11 @@ fn the_status_of_a_root_is_shown() {
 
     let failed = show().json();
     assert_eq!(failed["status"], "finished");
-    assert_eq!(failed["error"]["message"], "no");
+    assert_eq!(failed["error"], json!({ "code": "function_failed", "message": "no" }));
+
+    let told = show().json()["error"].take();
+    assert_eq!((&told["code"], &told["cancelled"]), (&json!("function_failed"), &json!(true)));
+    assert!(serde_json::from_value::<halfmoon_api::Problem>(told).unwrap().is_cancelled());
 }
 
 #[test]

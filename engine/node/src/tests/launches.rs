@@ -126,7 +126,7 @@ fn the_end_of_a_child_is_kept_for_as_long_as_its_parent_sleeps() {
 fn a_cancelled_parent_cancels_its_child_and_waits_for_it() {
     let (mut engine, id) = with_family();
     engine.cancel(id);
-    assert!(matches!(engine.end_of(id), Ended::Failed(_)));
+    assert!(matches!(engine.end_of(id), Ended::CancelledWith(_)));
     assert_eq!(engine.result("read", "1", b"")[..], b"undone"[..]);
     engine.until("an empty wait table", |engine| engine.wait_keys().is_empty());
 }

@@ -521,7 +521,7 @@ fn end_on_real(engine: &mut TestEngine, program: &str) -> String {
             (Ok(Invoked::Ended { ended, .. }), _) | (_, RootStatus::Ended { ended, .. }) => {
                 Some(match ended {
                     Ended::Returned(text) => String::from_utf8(text.into()).unwrap(),
-                    Ended::Failed(error) => failed(error.as_bytes()),
+                    Ended::Failed(error) | Ended::CancelledWith(error) => failed(error.as_bytes()),
                     Ended::InDoubt(error) => {
                         failed(ErrorKind::InDoubt.mark_text(&error).as_bytes())
                     }

@@ -63,7 +63,7 @@ fn a_cancel_that_was_not_told_reaches_a_later_round() {
 
     engine.cancel(id);
     gate.open();
-    assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+    assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
 }
 
 #[test]

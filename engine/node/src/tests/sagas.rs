@@ -158,7 +158,7 @@ fn a_cancel_ends_the_join_of_several_children() {
     engine.until("three sleepers", |engine| engine.counted(|m| &m.suspended_waiting) == 3);
 
     engine.cancel(id);
-    assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+    assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
     assert_eq!(engine.count_writes(), 2);
 }
 
@@ -253,7 +253,7 @@ fn a_function_that_fails_outside_of_a_side_effect_is_stopped_and_undoes_its_work
         }
 
         engine.cancel(id);
-        assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+        assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
         assert_eq!((inner.requests(), refund.requests(), engine.count_writes()), (1, 2, 1));
         engine.until_listed(0);
     }
@@ -279,7 +279,7 @@ fn a_function_is_stopped_within_a_batch_or_a_transaction() {
         engine.until_parked(id);
 
         engine.cancel(id);
-        assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+        assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
         assert_eq!((refund.requests(), engine.count_writes()), (1, 1), "{is_batched}");
     }
 }
@@ -301,7 +301,7 @@ fn a_function_that_is_stopped_goes_no_further_although_it_would_not_fail_again()
     engine.trim_once_suspended();
 
     engine.cancel(id);
-    assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+    assert_eq!(engine.end_of(id), Ended::CancelledWith("the call was cancelled".to_owned()));
     assert_eq!((refund.requests(), engine.count_writes()), (1, 0));
 }
 

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use halfmoon_channel::ErrorKind;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Status;
+use halfmoon_wire::broken;
 
 /// How a root ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -16,6 +17,8 @@ pub enum Ended {
     InDoubt(String),
     /// The root was cancelled.
     Cancelled,
+    /// The function was told of a cancel, and returned this error.
+    CancelledWith(String),
 }
 
 impl Ended {
@@ -23,7 +26,7 @@ impl Ended {
     pub(crate) fn with_error(marked: &[u8]) -> Self {
         let (error, kind) = ErrorKind::split(marked);
         let error = String::from_utf8_lossy(error).into_owned();
-        if kind.is_in_doubt() { Self::InDoubt(error) } else { Self::Failed(error) }
+        if kind.is_in_doubt() { Self::InDoubt(error) } else if kind.is_cancelled() && !broken!(CancelledIsFailed) { Self::CancelledWith(error) } else { Self::Failed(error) }
     }
 }
 

@@ -172,11 +172,11 @@ impl Trail {
             Ended::Returned(_) => Detail::default(),
             Ended::Failed(error) => Detail::of(&[b"failed: ", error.as_bytes()]),
             Ended::InDoubt(error) => Detail::of(&[b"in doubt: ", error.as_bytes()]),
-            Ended::Cancelled => Detail::of(&[b"cancelled"]),
+            Ended::Cancelled | Ended::CancelledWith(_) => Detail::of(&[b"cancelled"]),
         };
         let outcome = match ended {
             Ended::Returned(result) if self.has_reads => Outcome::result(result),
-            Ended::Failed(error) | Ended::InDoubt(error) => Outcome::error(error.as_bytes()),
+            Ended::Failed(error) | Ended::InDoubt(error) | Ended::CancelledWith(error) => Outcome::error(error.as_bytes()),
             Ended::Returned(_) | Ended::Cancelled => None,
         };
         self.push(Step { outcome, ..Step::of_root(StepKind::End, detail, at_ns) });

@@ -161,6 +161,7 @@ pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
         Ended::Failed(error) => (State::Failed, Some(cut(error))),
         Ended::InDoubt(error) => (State::Failed, Some(format!("in doubt: {}", cut(error)))),
         Ended::Cancelled => (State::Cancelled, None),
+        Ended::CancelledWith(error) => (State::Cancelled, Some(cut(error))),
     }
 }
 

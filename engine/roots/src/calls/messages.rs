@@ -211,6 +211,8 @@ pub enum Resumed {
     Yes,
     /// None of the root's attempts here has failed, so there is nothing to resume.
     Runs,
+    /// The root's function waits, and the request names no version.
+    Waits,
     /// The root is set aside, so it can only be cancelled.
     SetAside,
     /// The engine does not have the root.

@@ -6,10 +6,10 @@ use std::rc::Rc;
 
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Cancel};
-use halfmoon_wire::{InstanceId, tag};
+use halfmoon_wire::{InstanceId, broken, tag};
 use tokio::sync::oneshot;
 
-use crate::base::{Base, Look, NotDone, client_end};
+use crate::base::{Base, Ended, Look, NotDone, client_end, tail_lease};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, queues, sleepers};
@@ -133,19 +133,19 @@ pub(crate) async fn resume(calls: &Rc<Calls>, id: InstanceId, choice: Option<Cho
 }
 
 /// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
-/// An invocation that has ended is no longer listed as failed.
+/// An invocation that has ended is no longer listed as failed, unless it is in doubt. Whoever cancels it may
+/// not know that: the request may be a repeated one, or may have come a moment late.
 pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) -> Cancelled {
     let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::NotDone(NotDone::Unavailable(why)),
-        ended @ RootStatus::Ended { .. } => {
-            for id in BTreeSet::from([asked, id]) {
-                if let Err(stop) = sleepers::dismiss_failure(&calls.base, id).await {
-                    return Cancelled::NotDone(stop.into());
-                }
-            }
-            return Cancelled::Ended(ended);
+        RootStatus::Ended { ended: Ended::InDoubt(_), .. } if !broken!(CancelDismissesDoubt) => {
+            return Cancelled::Ended(status);
+        }
+        RootStatus::Ended { .. } => {
+            let unlisted = unlist(&calls.base, [asked, id]).await;
+            return unlisted.map_or_else(Cancelled::NotDone, |()| Cancelled::Ended(status));
         }
         RootStatus::Running { .. }
         | RootStatus::Waiting { .. }
@@ -174,6 +174,24 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     let (reply, end) = oneshot::channel();
     sleepers::keep_caller(calls, id, reply);
     Cancelled::Asked(Some(end))
+}
+
+/// Takes the invocation `asked` off the list of failed ones, if it has ended. Returns its state.
+pub(crate) async fn dismiss(calls: &Rc<Calls>, asked: InstanceId) -> Result<RootStatus, NotDone> {
+    // The invocation may have been listed through another engine a moment ago.
+    tail_lease::renew(&calls.base).await?;
+    let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
+    if let RootStatus::Ended { .. } = status {
+        unlist(&calls.base, [asked, id]).await?;
+    }
+    Ok(status)
+}
+
+async fn unlist(base: &Rc<Base>, roots: [InstanceId; 2]) -> Result<(), NotDone> {
+    for id in BTreeSet::from(roots) {
+        sleepers::dismiss_failure(base, id).await?;
+    }
+    Ok(())
 }
 
 /// Answers once the newest root of the invocation `id` has ended, is parked, or waits long for its next

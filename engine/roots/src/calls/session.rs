@@ -567,7 +567,7 @@ impl Session {
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }
-        Ok(result)
+        Ok(result.map_err(|error| self.marked_if_told(error)))
     }
 
     /// Ends a cancelled instance whose function has ended.

@@ -87,7 +87,7 @@ impl Client {
     async fn tidy_up(&mut self) {
         let failed: Vec<_> = self.work.ledger.borrow().waits().failed().collect();
         if let Some(&root) = self.random.pick(&failed) {
-            self.ask(|reply| Command::Cancel(root, reply)).await;
+            self.ask(|reply| Command::Dismiss(root, reply)).await;
         }
 
         let sagas: Vec<_> = self.work.ledger.borrow().running(Task::Saga).collect();

@@ -53,7 +53,7 @@ pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest
         let may_be_restarted = matches!(
             status,
             RootStatus::Ended {
-                ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled,
+                ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled | Ended::CancelledWith(_),
                 ..
             } | RootStatus::Unknown
         );
@@ -150,7 +150,7 @@ async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
     let was_restarted = restarts > 0;
     match status {
         RootStatus::Ended {
-            ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled,
+            ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled | Ended::CancelledWith(_),
             ..
         } => {}
         RootStatus::Ended { ended, cursor } if was_restarted => {

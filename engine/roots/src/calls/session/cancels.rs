@@ -7,7 +7,8 @@
 //! A function that fails anywhere else cannot be told. It is stopped, and only its undo calls are made (J7 in
 //! the journals).
 
-use halfmoon_channel::{Outcome as Answer, tries};
+use halfmoon_channel::limits::TEXT_MAX_BYTES;
+use halfmoon_channel::{ErrorKind, Outcome as Answer, tries};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
@@ -85,6 +86,20 @@ impl Session {
             self.worker.journal(|recorder| recorder.want_stop(undos));
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
+    }
+
+    /// The error of a root's function for its clients, which tells whether a cancel has caused it. An SDK
+    /// before 0.5.0 does not say so if it was told at a wait.
+    pub(super) fn marked_if_told(&self, error: Value) -> Value {
+        let is_for_clients = self.is_root() && self.attempt.identity().launch == Launch::Plain;
+        let is_told = self.attempt.carried().cancellation == Cancellation::Told;
+        if !(is_for_clients && is_told && self.calls.base.has_lineages()) {
+            return error;
+        }
+        match ErrorKind::split(&error.bytes()) {
+            (text, ErrorKind::Plain) if text.len() <= TEXT_MAX_BYTES => ErrorKind::Cancelled.mark(text.to_vec()).into(),
+            _ => error,
+        }
     }
 
     /// Notes if the last answer has told the function of a cancel.

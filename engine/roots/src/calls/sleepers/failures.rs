@@ -1,5 +1,5 @@
 //! The roots that have failed while nobody waited for them. They are listed until a person starts them again,
-//! or cancels them.
+//! or dismisses them.
 
 use std::rc::Rc;
 

@@ -89,7 +89,8 @@ async fn try_resume(
     match image.rest {
         // A function that waits is replayed by the version that is named, and then waits again.
         Rest::Waiting { .. } if choice.is_some() => {}
-        Rest::Waiting { .. } | Rest::Delayed { .. } | Rest::Queued { .. } | Rest::InLine { .. } => {
+        Rest::Waiting { .. } => return Ok(Resumed::Waits),
+        Rest::Delayed { .. } | Rest::Queued { .. } | Rest::InLine { .. } => {
             return Ok(Resumed::Runs);
         }
         Rest::Failed => return Ok(Resumed::NotHere),
