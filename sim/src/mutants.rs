@@ -157,6 +157,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::CancelNeedsFunction,
     Rule::CancelDismissesDoubt,
     Rule::CancelledIsFailed,
+    Rule::ListMissesWoken,
+    Rule::HoldersCancelledFirst,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

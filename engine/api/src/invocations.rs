@@ -246,7 +246,7 @@ pub struct Selection {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Handled {
-    /// The invocations, the oldest first.
+    /// The invocations, in the order in which they were handled.
     pub invocations: Vec<HandledInvocation>,
     /// Whether the request has left some out. It handles at most 1000.
     pub more: bool,

@@ -76,8 +76,28 @@ pub(super) async fn ask_until<T>(
     deadline: Instant,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<T, Unanswered> {
+    answer_until(send(context, command)?, deadline).await
+}
+
+/// Sends a command to the main thread. The time for its answer begins when that is awaited.
+pub(super) fn ask_ahead<T, C: FnOnce(oneshot::Sender<T>) -> Command>(
+    context: &Context,
+    command: C,
+) -> Result<impl Future<Output = Result<T, Unanswered>> + use<T, C>, Unanswered> {
+    let answer = send(context, command)?;
+    Ok(async { answer_until(answer, Instant::now() + ANSWER_WITHIN).await })
+}
+
+fn send<T>(
+    context: &Context,
+    command: impl FnOnce(oneshot::Sender<T>) -> Command,
+) -> Result<oneshot::Receiver<T>, Unanswered> {
     let (reply, answer) = oneshot::channel();
     context.commands.push(command(reply)).map_err(|_| Unanswered::QueueFull)?;
+    Ok(answer)
+}
+
+async fn answer_until<T>(answer: oneshot::Receiver<T>, deadline: Instant) -> Result<T, Unanswered> {
     match timeout_at(deadline.into(), answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) => Err(Unanswered::Stopped),

@@ -2,6 +2,7 @@
 
 mod queue;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use halfmoon_api::functions::{Functions, Schedules, Versions};
@@ -13,14 +14,14 @@ use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
 
-use crate::base::secrets;
+use crate::base::{Look, secrets};
 pub use crate::base::tree::Appends;
 pub use crate::base::{Ended, NotDone};
 use crate::calls::history::{self, Known};
 pub use crate::calls::listing::Search;
 pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
-    Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait,
+    Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait, Waves,
 };
 use crate::calls::{Calls, listing, queues, requests, roots, schedules, sleepers, webhooks};
 use crate::engine::Engine;
@@ -70,6 +71,11 @@ pub enum Command {
     List(Box<Filter>, oneshot::Sender<Listing>),
     /// List the roots of a period, or the newest.
     Search(Box<(Filter, Search)>, oneshot::Sender<Listing>),
+    /// Follow the roots that are suspended or woken from now on. Once the ids in a list have arrived, answer
+    /// with the roots that it has missed. The engine holds the log until then.
+    Follow(Box<Filter>, oneshot::Receiver<BTreeSet<InstanceId>>, oneshot::Sender<Result<Vec<ListedRoot>, String>>),
+    /// Choose the suspended roots for a cancel of many. The flag says whether that is by force.
+    ChooseToCancel(Box<Filter>, bool, oneshot::Sender<Result<Waves, String>>),
     /// Decide how the table with this full name is logged.
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), NotDone>>),
     /// Make this cluster the owner of the external table with this full name. The answer is its era.
@@ -162,6 +168,13 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::List(filter, reply) => list(engine, calls, (*filter, Search::default()), reply),
         Command::Search(wanted, reply) => list(engine, calls, *wanted, reply),
+        Command::Follow(filter, listed, reply) => {
+            let began = Look::new(&base);
+            answer_later(engine, reply, async move { listing::follow(&calls, &began, &filter, listed).await });
+        }
+        Command::ChooseToCancel(filter, force, reply) => answer_later(engine, reply, async move {
+            sleepers::waves(&calls, &filter, force).await.map_err(|stop| stop.to_string())
+        }),
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&base, &table, policy).await });
         }
@@ -216,11 +229,7 @@ fn list(
     (filter, search): (Filter, Search),
     reply: oneshot::Sender<Listing>,
 ) {
-    if filter.with_suspended {
-        answer_later(engine, reply, async move { listing::list(&calls, &filter, &search).await });
-    } else {
-        reply.send(listing::list_with(&calls, &filter, &search, Vec::new())).ok();
-    }
+    answer_later(engine, reply, async move { listing::list(&calls, &filter, &search).await });
 }
 
 /// Starts a task that sends the answer to a command. If there is no room for the task, `reply` is dropped.

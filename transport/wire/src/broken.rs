@@ -436,6 +436,10 @@ rules! {
     CancelDismissesDoubt,
     /// A root whose function passes its cancel on counts as failed.
     CancelledIsFailed,
+    /// A list lacks the roots that are suspended or woken while it is made.
+    ListMissesWoken,
+    /// A cancel of many may end the holders of a line before its waiters.
+    HoldersCancelledFirst,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

@@ -1,5 +1,6 @@
 //! Lists the invocations of all engines.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -11,14 +12,15 @@ use axum::response::Response;
 use halfmoon_api::invocations::{Invocations, ListQuery, TimeQuery, UnansweredEngine};
 use halfmoon_api::path;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_roots::command::{Command, Filter, Listing, Search, State as RootState};
+use halfmoon_roots::command::{Command, Filter, Listing, Search, State as RootState, Waves};
 use halfmoon_wire::FunctionName;
+use tokio::sync::oneshot;
 
 use super::Requester;
 use super::naming::ids_beginning_with;
 use crate::Context;
 use crate::answer::{self, Problem};
-use crate::ask::ask_for_list;
+use crate::ask::{ask_ahead, ask_for_list};
 use crate::peers::{PeerAnswer, PeerError};
 
 /// The most invocations in a list, unless the request has a limit of its own.
@@ -36,6 +38,9 @@ const STATES: [RootState; 7] = [
     RootState::Cancelled,
     RootState::Succeeded,
 ];
+
+/// The states of invocations that have not ended.
+const UNFINISHED: [RootState; 4] = [RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked];
 
 pub(crate) async fn list(
     State(context): State<Arc<Context>>,
@@ -58,28 +63,77 @@ pub(super) async fn gather(
     time: TimeQuery,
     requester: &Requester,
 ) -> Result<Invocations, Problem> {
-    let (mut filter, search) = (parse_filter(query)?, search_for(time));
-    filter.namespaces = requester.caller.namespaces().map(<[_]>::to_vec);
+    let mut filter = parse_filter(query, requester)?;
+    if context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)? {
+        let Listing { listed, more, .. } = list_here(context, &filter, time).await?;
+        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
+    }
 
-    let is_from_peer =
-        context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)?;
     // Suspended invocations belong to no engine, so the one that the client has asked lists them.
-    filter.with_suspended = !is_from_peer;
+    filter.with_suspended = true;
+    let parts = list_everywhere(context, filter.clone(), query, time, requester);
+    let mut list = with_missed(context, &filter, parts).await?;
+    // An engine of an earlier release lists calls of any time.
+    list.more |= search_for(time).choose(&mut list.invocations, filter.limit);
+    Ok(list)
+}
 
+/// Finds the invocations for a cancel of many: the suspended ones in their order, and a list of the others.
+pub(super) async fn gather_to_cancel(
+    context: &Context,
+    query: &ListQuery,
+    force: bool,
+    requester: &Requester,
+) -> Result<(Waves, Invocations), Problem> {
+    let (filter, mut waves) = (parse_filter(query, requester)?, Waves::default());
+    let parts = async {
+        let choose = |reply| Command::ChooseToCancel(filter.clone().into(), force, reply);
+        waves = ask_for_list(context, choose).await?.map_err(without_sleepers)?;
+        list_everywhere(context, filter.clone(), query, TimeQuery::default(), requester).await
+    };
+    let others = with_missed(context, &filter, parts).await?;
+    Ok((waves, others))
+}
+
+/// Makes a list, and adds the invocations that it has missed because they were suspended or woken meanwhile.
+/// For the same reason, it may have some twice. Each is kept once.
+async fn with_missed(
+    context: &Context,
+    filter: &Filter,
+    list: impl Future<Output = Result<Invocations, Problem>>,
+) -> Result<Invocations, Problem> {
+    let (tell, listed) = oneshot::channel();
+    let missed = ask_ahead(context, |reply| Command::Follow(filter.clone().into(), listed, reply))?;
+    let (mut list, mut ids) = (list.await?, BTreeSet::new());
+    list.invocations.retain(|it| !UNFINISHED.contains(&it.state) || it.id.parse().ok().is_none_or(|id| ids.insert(id)));
+
+    tell.send(ids).ok();
+    list.invocations.extend(missed.await?.map_err(without_sleepers)?);
+    Ok(list)
+}
+
+fn without_sleepers(why: String) -> Problem {
+    Problem::unavailable(format!("the suspended invocations cannot be listed: {why}"))
+}
+
+async fn list_here(context: &Context, filter: &Filter, time: TimeQuery) -> Result<Listing, Problem> {
+    let search = search_for(time);
     let command = |reply| match search == Search::default() {
         true => Command::List(filter.clone().into(), reply),
         false => Command::Search((filter.clone(), search.clone()).into(), reply),
     };
-    let own_list = ask_for_list(context, command).await?;
-    let Listing { mut listed, mut more, mut unfinished, trouble } = own_list;
-    if let Some(why) = trouble {
-        return Err(Problem::unavailable(format!(
-            "the suspended invocations cannot be listed: {why}"
-        )));
-    }
-    if is_from_peer {
-        return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
-    }
+    let mut listing = ask_for_list(context, command).await?;
+    listing.trouble.take().map_or(Ok(listing), |why| Err(without_sleepers(why)))
+}
+
+async fn list_everywhere(
+    context: &Context,
+    mut filter: Filter,
+    query: &ListQuery,
+    time: TimeQuery,
+    requester: &Requester,
+) -> Result<Invocations, Problem> {
+    let Listing { mut listed, mut more, mut unfinished, .. } = list_here(context, &filter, time).await?;
 
     // If an engine does not answer, its invocations are missing from the list. The log says how many
     // unfinished ones it has, and the client is told this number.
@@ -107,8 +161,6 @@ pub(super) async fn gather(
         unanswered.push(unanswered_engine(engine, &PeerError::NotRunning, unfinished_there));
     }
 
-    // An engine of an earlier release lists calls of any time.
-    more |= search.choose(&mut listed, filter.limit);
     Ok(Invocations { invocations: listed, more, unanswered })
 }
 
@@ -124,12 +176,11 @@ fn search_for(TimeQuery { since_ms, until_ms, newest_first }: TimeQuery) -> Sear
     Search { ages_ms: since_ms.or(until_ms).map(|_| ages_ms), newest_first }
 }
 
-fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
+fn parse_filter(query: &ListQuery, requester: &Requester) -> Result<Filter, Problem> {
     query.states.iter().try_for_each(check_state)?;
     let states = match query.states.as_slice() {
         [] if query.id.is_some() => STATES.to_vec(),
-        // All invocations that have not ended.
-        [] => vec![RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked],
+        [] => UNFINISHED.to_vec(),
         states => states.to_vec(),
     };
 
@@ -148,7 +199,8 @@ fn parse_filter(query: &ListQuery) -> Result<Filter, Problem> {
         None => None,
     };
     let ids = query.id.as_deref().map(ids_beginning_with).transpose()?;
-    Ok(Filter { states, function, namespaces: None, ids, limit, with_suspended: false })
+    let namespaces = requester.caller.namespaces().map(<[_]>::to_vec);
+    Ok(Filter { states, function, namespaces, ids, limit, with_suspended: false })
 }
 
 fn check_state(state: &RootState) -> Result<(), Problem> {

@@ -1,5 +1,6 @@
 //! Resumes or cancels the invocations of a function, or those in some states.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,10 +14,10 @@ use halfmoon_api::invocations::{
 };
 use halfmoon_api::{ErrorAnswer, ErrorCode};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_wire::FunctionName;
+use halfmoon_wire::{FunctionName, InstanceId};
 
-use super::list::{LISTED_MAX, gather};
-use super::{Requester, choice_of, is_forced, try_cancel, try_resume, try_show};
+use super::list::{LISTED_MAX, gather, gather_to_cancel};
+use super::{Requester, choice_of, is_forced, try_cancel, try_dismiss, try_resume, try_show};
 use crate::Context;
 use crate::answer::{self, Problem};
 
@@ -35,8 +36,14 @@ const RESUME_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone)]
 enum Act {
     Resume(Option<ResumeVersion>),
+    /// Resumes one that had failed when it was listed.
+    ResumeFailed(Option<ResumeVersion>),
     Cancel { force: bool },
+    Dismiss,
 }
+
+/// The ids of invocations that may be handled at the same time, each with what is done to it.
+type Wave = Vec<(String, Act)>;
 
 pub(crate) async fn resume_many(
     State(context): State<Arc<Context>>,
@@ -52,7 +59,13 @@ pub(crate) async fn resume_many(
     if query.states.is_empty() {
         query.states = vec![RootState::Retrying, RootState::Parked];
     }
-    handle_all(&context, &query, Act::Resume(version), &requester).await
+    let Invocations { invocations, more, unanswered } = gather(&context, &query, TimeQuery::default(), &requester).await?;
+    let wave = invocations.into_iter().map(|listed| match matches!(listed.state, RootState::Retrying | RootState::Parked) {
+        true => (listed.id, Act::ResumeFailed(version.clone())),
+        false => (listed.id, Act::Resume(version.clone())),
+    });
+    let handled = Handled { invocations: Vec::new(), more, unanswered };
+    Ok(handle_all(&context, vec![wave.collect()], handled, &requester).await)
 }
 
 pub(crate) async fn cancel_many(
@@ -61,8 +74,17 @@ pub(crate) async fn cancel_many(
     query: Result<Query<CancelQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
-    let act = Act::Cancel { force: is_forced(query)? };
-    handle_all(&context, &list_query(selection, &requester)?, act, &requester).await
+    let (force, query) = (is_forced(query)?, list_query(selection, &requester)?);
+    let (chosen, Invocations { invocations: others, more, unanswered }) = gather_to_cancel(&context, &query, force, &requester).await?;
+
+    let wave = |ids: &[InstanceId], act: Act| ids.iter().map(|id| (id.to_string(), act.clone())).collect::<Wave>();
+    let [waiters, ancestors, mut last] = chosen.unfinished.map(|ids| wave(&ids, Act::Cancel { force }));
+    // Whoever names the state `failed` means to take those calls off the list.
+    last.extend(wave(&chosen.failed, Act::Dismiss));
+    last.extend(others.into_iter().map(|listed| (listed.id, Act::Cancel { force })));
+
+    let handled = Handled { invocations: Vec::new(), more: more || chosen.more, unanswered };
+    Ok(handle_all(&context, vec![waiters, ancestors, last], handled, &requester).await)
 }
 
 fn list_query(
@@ -86,50 +108,40 @@ fn list_query(
     Ok(ListQuery { states, function, id: None, limit: Some(LISTED_MAX) })
 }
 
-async fn handle_all(
-    context: &Arc<Context>,
-    query: &ListQuery,
-    act: Act,
-    requester: &Requester,
-) -> Result<Response, Problem> {
-    let began = Instant::now();
-    let Invocations { invocations, more, unanswered } =
-        gather(context, query, TimeQuery::default(), requester).await?;
+/// Handles one wave after the other, as far as one request may, and adds the invocations to `handled`.
+async fn handle_all(context: &Arc<Context>, waves: Vec<Wave>, mut handled: Handled, requester: &Requester) -> Response {
+    let (began, mut seen) = (Instant::now(), BTreeSet::new());
+    'waves: for mut wave in waves {
+        wave.retain(|(id, _)| seen.insert(id.clone()));
+        // No wave begins while the cluster may not have taken a request of an earlier one.
+        let mut errors = handled.invocations.iter().filter_map(|it| it.error.as_ref());
+        let is_held_up = errors.any(|error| matches!(error.code, ErrorCode::Unavailable | ErrorCode::Unknown));
+        let room = if is_held_up { 0 } else { LISTED_MAX - handled.invocations.len() };
+        handled.more |= wave.len() > room;
+        wave.truncate(room);
 
-    let mut handled = Handled { invocations: Vec::new(), more, unanswered };
-    for (round, some) in invocations.chunks(AT_ONCE_MAX).enumerate() {
-        if round > 0 && began.elapsed() >= BEGIN_WITHIN {
-            handled.more = true;
-            break;
-        }
-
-        let start = |id: &str, state: &RootState| {
-            let (context, requester) = (Arc::clone(context), requester.clone());
-            tokio::spawn(handle(context, id.to_owned(), state.clone(), act.clone(), requester))
-        };
-        let tasks: Vec<_> =
-            some.iter().map(|listed| (&listed.id, start(&listed.id, &listed.state))).collect();
-        for (id, task) in tasks {
-            let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
-            let error = task.await.unwrap_or_else(stopped);
-            handled.invocations.push(HandledInvocation { id: id.clone(), error });
+        for some in wave.chunks(AT_ONCE_MAX) {
+            if began.elapsed() >= BEGIN_WITHIN {
+                handled.more = true;
+                break 'waves;
+            }
+            let start = |(id, act)| tokio::spawn(handle(Arc::clone(context), id, act, requester.clone()));
+            let tasks: Vec<_> = some.iter().cloned().map(start).collect();
+            for ((id, _), task) in some.iter().zip(tasks) {
+                let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
+                let error = task.await.unwrap_or_else(stopped);
+                handled.invocations.push(HandledInvocation { id: id.clone(), error });
+            }
         }
     }
-    Ok(answer::document(StatusCode::OK, &handled))
+    answer::document(StatusCode::OK, &handled)
 }
 
-/// Resumes or cancels one invocation, which was listed with this state. Returns the error, if there is one.
-async fn handle(
-    context: Arc<Context>,
-    id: String,
-    listed_as: RootState,
-    act: Act,
-    requester: Requester,
-) -> Option<halfmoon_api::Problem> {
+/// Handles one invocation. Returns the error, if there is one.
+async fn handle(context: Arc<Context>, id: String, act: Act, requester: Requester) -> Option<halfmoon_api::Problem> {
     match act {
-        Act::Resume(version) if matches!(listed_as, RootState::Retrying | RootState::Parked) => {
-            resume_failed(&context, &id, version, &requester).await
-        }
+        Act::Dismiss => error_of(try_dismiss(&context, &id, &requester).await).await,
+        Act::ResumeFailed(version) => resume_failed(&context, &id, version, &requester).await,
         Act::Resume(version) => {
             error_of(try_resume(&context, &id, version, &requester).await).await
         }

@@ -135,6 +135,38 @@ fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
 }
 
 #[test]
+fn a_cancel_of_many_ends_no_holder_while_a_waiter_is_left() {
+    let is_log_away = Mutex::new(true);
+    let fixture = Fixture::new(move |command| {
+        if let Command::ChooseToCancel(_, false, reply) = command {
+            let unfinished = [3, 2, 1].map(|id| vec![InstanceId(id)]);
+            reply.send(Ok(halfmoon_roots::command::Waves { unfinished, failed: vec![InstanceId(5)], more: false })).unwrap();
+        } else if let Command::List(_, reply) = command {
+            let listed = vec![listed(3, 0, 0), listed(4, 0, 0)];
+            reply.send(Listing { listed, ..Listing::default() }).unwrap();
+        } else if let Command::Status(_, reply) = command {
+            let (function, error) = ("f".to_owned(), "failed".to_owned());
+            reply.send(RootStatus::Parked { function, attempts: 1, error }).unwrap();
+        } else if let Command::Dismiss(InstanceId(5), reply) = command {
+            let ended = Ended::InDoubt(String::new());
+            reply.send(Ok(RootStatus::Ended { ended, cursor: SeqNum(5) })).unwrap();
+        } else if let Command::Cancel(InstanceId(1..5), reply) = command {
+            let outcome = match std::mem::take(&mut *is_log_away.lock().unwrap()) {
+                true => Cancelled::NotDone(NotDone::Unavailable("the log is away".into())),
+                false => Cancelled::Asked(None),
+            };
+            reply.send(outcome).unwrap();
+        }
+    });
+
+    let cancel = || fixture.send("POST", "/v1/invocations/cancel?function=f", "", "").json();
+    let first = cancel();
+    assert_eq!((first["invocations"].as_array().unwrap().len(), &first["more"]), (1, &json!(true)));
+    let handled = [3, 2, 1, 5, 4].map(|id| json!({ "id": InstanceId(id).to_string() }));
+    assert_eq!(cancel(), json!({ "invocations": handled, "more": false, "unanswered": [] }));
+}
+
+#[test]
 fn a_cancel_or_a_retry_that_the_engine_has_taken_and_not_answered_is_unknown() {
     let fixture = Fixture::new(|command| {
         if let Command::Status(_, reply) = command {

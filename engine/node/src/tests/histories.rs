@@ -63,6 +63,25 @@ fn a_call_that_waits_has_its_steps_on_any_engine_and_after_its_end() {
 }
 
 #[test]
+fn a_call_that_was_woken_has_its_steps_before_an_engine_attempts_it() {
+    let (first, second) = (Provider::refusing(0), Provider::slow());
+    let gate = second.gate.clone();
+    let function = Function::new("f", move |ctx, _| {
+        first.charge(ctx)?;
+        ctx.promise("promises", "p", None)?;
+        second.charge(ctx)
+    });
+    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    let id = engine.start();
+    engine.trim_once_suspended();
+    engine.resolve("promises", b"paid");
+    engine.until_at_gate(&gate, 1);
+
+    assert_eq!(engine.replaced_by(HEIR).steps(id)[0], "side_effect: receipt");
+    gate.open();
+}
+
+#[test]
 fn a_call_that_has_failed_has_the_error_of_its_step() {
     let function = Provider::away().function_with("f", tries(1));
     let mut engine = TestEngine::with_waits(app_with(function));

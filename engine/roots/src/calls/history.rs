@@ -13,7 +13,7 @@ use halfmoon_host::recent::Recent;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Init;
-use halfmoon_protocol::root::{self, Beginning};
+use halfmoon_protocol::root::{self, Beginning, Start, Started};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{Cancellation, Image, Rest};
@@ -184,8 +184,7 @@ async fn durable_part(base: &Rc<Base>, newest: &Newest) -> Result<Option<Part>, 
     let durable = if let Some(asleep) = look.find(id).await? {
         Durable::from(asleep.image)
     } else if let Some(Beginning { init, .. }) = root::beginning(&look.ops, id).await? {
-        let kept = root::find_trail(&look.ops, id).await?;
-        let trail = kept.map(|kept| kept.to_vec()).unwrap_or_default();
+        let trail = trail_of_awake(base, id).await?;
         Durable { init, trail, rest: None, cancellation: Cancellation::None }
     } else if let Some(image) = sleepers::find_failure(base, id).await? {
         Durable::from(image)
@@ -204,6 +203,23 @@ async fn durable_part(base: &Rc<Base>, newest: &Newest) -> Result<Option<Part>, 
         part.take_steps(base, &Trail::from_kept(base, &trail));
     }
     Ok(Some(part))
+}
+
+/// The trail that the log or the state store has of a root that was not suspended a moment ago. The engine
+/// that has woken a root knows its earlier steps only once an attempt has begun.
+async fn trail_of_awake(base: &Rc<Base>, id: InstanceId) -> Result<Vec<u8>, Halt> {
+    let look = Look::new(base);
+    if base.intents.borrow().find(id).is_some() {
+        let start = Start { root: id, cursor: look.at(), seed: None, request: None };
+        // People may look at a root just because it cannot start.
+        if let Ok(Started::Run(attempt)) = Box::pin(root::start(base.ops(), start)).await {
+            return Ok(attempt.carried().trail.clone());
+        }
+    }
+    if let Some(kept) = root::find_trail(&look.ops, id).await? {
+        return Ok(kept.to_vec());
+    }
+    Ok(Look::new(base).find(id).await?.map(|asleep| asleep.image.carried.trail).unwrap_or_default())
 }
 
 impl From<Image> for Durable {

@@ -1,14 +1,15 @@
 //! Lists the roots of an engine, with the state of each.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use halfmoon_wire::{FunctionName, InstanceId};
+use tokio::sync::oneshot;
 
 use crate::base::trail::Requested;
-use crate::base::{Base, Ended};
+use crate::base::{Base, Ended, Look};
 use crate::calls::messages::{Filter, ListedRoot, Listing, Retry, RootStatus, State};
 use crate::calls::roots::Root;
 use crate::calls::{Calls, sleepers};
@@ -17,6 +18,9 @@ use crate::calls::{Calls, sleepers};
 const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
 /// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
 const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
+
+/// How long a list waits to learn where the log ends, in ns. People need lists while the log is away, too.
+const TAIL_WITHIN_NS: u64 = 500_000_000;
 
 /// The most bytes of a function's error that a list has.
 const ERROR_MAX_BYTES: usize = 1024;
@@ -50,6 +54,12 @@ impl Search {
 
 /// The roots of this engine and the suspended ones that pass a filter and a search.
 pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) -> Listing {
+    if !filter.with_suspended {
+        // Whoever lists the sleepers may know already that this engine has woken one.
+        see_tail(&calls.base).await;
+        return list_with(calls, filter, search, Vec::new());
+    }
+
     let limit = filter.limit.max(match search {
         Search { ages_ms: Some(_), .. } => SEARCHED_FOR_PERIOD_MAX,
         Search { newest_first: true, .. } => SEARCHED_FOR_NEWEST_MAX,
@@ -69,8 +79,24 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) ->
     Listing { more: more || listing.more, ..listing }
 }
 
+/// Waits until a list is made that has begun after the look `began`, and finds the roots that it has missed.
+pub(crate) async fn follow(
+    calls: &Calls,
+    began: &Look,
+    filter: &Filter,
+    listed: oneshot::Receiver<BTreeSet<InstanceId>>,
+) -> Result<Vec<ListedRoot>, String> {
+    let listed = listed.await.map_err(|closed| closed.to_string())?;
+    see_tail(&calls.base).await;
+    sleepers::missed(calls, began, filter, &listed).await.map_err(|stop| stop.to_string())
+}
+
+async fn see_tail(base: &Base) {
+    base.executor.timeout_at(base.now_ns() + TAIL_WITHIN_NS, base.log.catch_up()).await.ok();
+}
+
 /// The roots of this engine that pass a filter and a search, together with these suspended ones.
-pub(crate) fn list_with(
+fn list_with(
     calls: &Calls,
     filter: &Filter,
     search: &Search,

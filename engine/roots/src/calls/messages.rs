@@ -321,3 +321,16 @@ pub struct Listing {
     /// Why the suspended roots are missing, if they are.
     pub trouble: Option<String>,
 }
+
+/// The answer to [`Command::ChooseToCancel`](crate::command::Command::ChooseToCancel). If it has more roots
+/// than the limit, only the first ones are sure to be in their order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Waves {
+    /// The roots to cancel. Each wave has to be done before the next one begins. Roots that are awake and not
+    /// named here belong to the last one.
+    pub unfinished: [Vec<InstanceId>; 3],
+    /// The roots to take off the list of failed ones.
+    pub failed: Vec<InstanceId>,
+    /// Whether there are too many suspended roots to look at all of them.
+    pub more: bool,
+}

@@ -68,6 +68,14 @@ impl TableKeys {
         }
     }
 
+    /// Visits the keys that were written or deleted after a position, each with the position of that, the
+    /// latest first. The caller holds the log from there on.
+    pub(crate) fn visit_since(&self, after: SeqNum, mut visit: impl FnMut(&[u8], SeqNum)) {
+        let log = self.0.borrow();
+        let later = log.writes.iter().rev().take_while(|(seq, _)| *seq > after);
+        later.for_each(|(seq, key)| visit(key, *seq));
+    }
+
     /// Lists the first keys of `table` in a range that is not empty, as they are when this returns.
     pub(crate) async fn list(
         &self,

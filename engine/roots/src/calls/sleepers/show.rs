@@ -1,5 +1,6 @@
 //! Describes suspended roots to people: what each one waits for, and until when.
 
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,7 @@ use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
 use halfmoon_protocol::{Stop, failure};
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
-use halfmoon_wire::{FunctionName, InstanceId};
+use halfmoon_wire::InstanceId;
 
 use super::Deferral;
 use super::keys::{self, end_of};
@@ -20,7 +21,7 @@ use crate::calls::messages::{Filter, ListedRoot, Retry, RootStatus, State};
 use crate::calls::{Calls, listing, queues};
 
 /// The most images that are read at once for a list. Each may have some MiB.
-const IMAGES_AT_ONCE: usize = 16;
+pub(super) const IMAGES_AT_ONCE: usize = 16;
 
 /// The most bytes of a key that are shown.
 const KEY_SHOWN_MAX: usize = 64;
@@ -85,9 +86,15 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
     }
 }
 
+/// The child whose end a watched object gets, if it is such an object.
+pub(super) fn child_in(object: &halfmoon_protocol::Object) -> Option<InstanceId> {
+    let child = object.key.last_chunk().filter(|_| object.table == wait::TABLE)?;
+    Some(InstanceId(u128::from_be_bytes(*child)))
+}
+
 fn describe_object(object: &halfmoon_protocol::Object) -> String {
-    if let Some(child) = object.key.last_chunk().filter(|_| object.table == wait::TABLE) {
-        return format!("its child {}", InstanceId(u128::from_be_bytes(*child)));
+    if let Some(child) = child_in(object) {
+        return format!("its child {child}");
     }
     let shown = &object.key[..object.key.len().min(KEY_SHOWN_MAX)];
     format!("{:?} in {}", String::from_utf8_lossy(shown), object.table)
@@ -131,9 +138,7 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
         wait::State::Waiting,
         wait::State::InLine,
     ] {
-        if filter.states.contains(&listed_state(state)) && keys::can_be_listed(&calls.base) {
-            choose(calls, filter, state, &mut chosen).await?;
-        }
+        choose(calls, filter, state, &mut chosen).await?;
     }
     chosen.truncate(filter.limit + 1);
 
@@ -185,15 +190,16 @@ async fn list_by_ids(
 }
 
 /// Adds the keys of the roots in one state that pass a filter, until there are more than its limit.
-async fn choose(
+pub(super) async fn choose(
     calls: &Calls,
     filter: &Filter,
     state: wait::State,
     chosen: &mut Vec<Due>,
 ) -> Result<(), Halt> {
-    let names: Vec<FunctionName> = calls.base.registry.borrow().names().cloned().collect();
-    let names = names.iter().filter(|name| filter.includes(name));
-    let wanted: std::collections::BTreeSet<_> = names.map(|name| Queue::of(state, name)).collect();
+    let wanted = wanted_queues(&calls.base, filter, state);
+    if wanted.is_empty() {
+        return Ok(());
+    }
 
     let mut from = vec![wait::DUE, state as u8];
     let end = end_of(&from);
@@ -212,6 +218,15 @@ async fn choose(
     Ok(())
 }
 
+/// The queues of the roots in one state that may pass a filter.
+pub(super) fn wanted_queues(base: &Base, filter: &Filter, state: wait::State) -> BTreeSet<Queue> {
+    if !filter.states.contains(&listed_state(state)) || !keys::can_be_listed(base) {
+        return BTreeSet::new();
+    }
+    let registry = base.registry.borrow();
+    registry.names().filter(|name| filter.includes(name)).map(|name| Queue::of(state, name)).collect()
+}
+
 const fn listed_state(state: wait::State) -> State {
     match state {
         wait::State::Waiting | wait::State::InLine => State::Waiting,
@@ -221,7 +236,7 @@ const fn listed_state(state: wait::State) -> State {
     }
 }
 
-fn describe(base: &Base, image: &Image) -> ListedRoot {
+pub(super) fn describe(base: &Base, image: &Image) -> ListedRoot {
     // A detached root has no time in its seed.
     let began_ns = image.init.seed.map(|seed| seed.began_ns.max(image.init.provenance.at_ns));
     let began_ns = began_ns.filter(|began_ns| *began_ns > 0);
