@@ -159,6 +159,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::CancelledIsFailed,
     Rule::ListMissesWoken,
     Rule::HoldersCancelledFirst,
+    Rule::ReleaseSplitsKey,
+    Rule::BinaryOfWaiterDropped,
+    Rule::SpawnedIntoOldLine,
+    Rule::EntriesInAnyOrder,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

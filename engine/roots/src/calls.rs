@@ -61,8 +61,8 @@ pub(crate) struct Calls {
     pub(crate) beds: Seats,
     /// The roots that are between attempts.
     rest_table: RestTable,
-    /// Set while the cluster is paused: the inherited roots, which are left alone until then.
-    paused: RefCell<Option<Vec<InstanceId>>>,
+    /// Set while the cluster is paused.
+    paused: RefCell<Option<Pause>>,
     /// The suspended roots of the cluster.
     pub(crate) sleepers: Sleepers,
     /// What the roots in queues need besides.
@@ -85,6 +85,15 @@ pub(crate) struct Calls {
     pub(crate) heir: Cell<Option<NodeId>>,
     /// What this engine has taken over from evicted engines.
     pub(crate) takeovers: RefCell<Takeovers>,
+}
+
+/// What an engine leaves alone while its cluster is paused.
+#[derive(Default)]
+struct Pause {
+    /// The roots that it has inherited.
+    inherited: Vec<InstanceId>,
+    /// The position from which on the members of lines are known to be new.
+    new_from: Option<SeqNum>,
 }
 
 impl Calls {
@@ -128,14 +137,14 @@ impl Calls {
     }
 
     /// Pauses this engine: it wakes no root, follows no schedule, and leaves inherited roots alone. Call this
-    /// before the first turn. Requests of clients are carried out as always.
+    /// before the first turn. Requests of clients are carried out as always, and get their turns in queues.
     pub(crate) fn pause(&self) {
         self.paused.borrow_mut().get_or_insert_default();
     }
 
     /// Ends the pause.
     pub(crate) fn end_pause(&self) {
-        for root in self.paused.take().unwrap_or_default() {
+        for root in self.paused.take().unwrap_or_default().inherited {
             self.take_up_inherited(root);
         }
         self.sleepers.changed.notify();
@@ -148,7 +157,18 @@ impl Calls {
 
     /// The time of the sequencer's clock, if this engine may wake roots and start scheduled ones now.
     pub(crate) fn time_to_wake_ns(&self) -> Option<u64> {
-        self.base.log.sequencer_time_ns().filter(|_| !self.base.is_draining() && !self.is_paused())
+        self.time_for_turns_ns().filter(|_| !self.is_paused())
+    }
+
+    /// The time of the sequencer's clock, if this engine may give turns in queues now.
+    pub(crate) fn time_for_turns_ns(&self) -> Option<u64> {
+        self.base.log.sequencer_time_ns().filter(|_| !self.base.is_draining())
+    }
+
+    /// Whether a pause keeps the root that has entered its line at this position from getting its turn.
+    pub(crate) fn holds_back(&self, entered: SeqNum) -> bool {
+        let is_old = |pause: &Pause| pause.new_from.is_none_or(|from| entered < from);
+        self.paused.borrow().as_ref().is_some_and(is_old)
     }
 
     /// Whether functions run, here or on another engine.
@@ -206,6 +226,9 @@ impl Calls {
     fn note_init(&self, Begun { root, ticket }: Begun, owner: Owner, record: RecordRef<'_>) {
         if let Some(ticket) = ticket {
             queues::note_awake(self, ticket.standing(root, record.seq()));
+            if let Some(pause) = self.paused.borrow_mut().as_mut().filter(|_| self.base.is_caught_up()) {
+                pause.new_from.get_or_insert(record.seq());
+            }
         }
 
         let known = self.roots.borrow().get(&root).cloned();
@@ -246,7 +269,7 @@ impl Calls {
             let took_ns = self.takeovers.borrow_mut().begins(evict, seq, &moved, now_ns);
             self.update_takeover_metrics(took_ns);
             match &mut *self.paused.borrow_mut() {
-                Some(left_alone) => left_alone.extend(moved),
+                Some(pause) => pause.inherited.extend(moved),
                 None => moved.into_iter().for_each(|root| self.take_up_inherited(root)),
             }
         }

@@ -186,13 +186,13 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             answer_later(engine, reply, adopt);
         }
         Command::Deploy(binary, reply) => {
-            answer_later(engine, reply, releasing::deploy(base, *binary));
+            answer_later(engine, reply, releasing::deploy(base, calls, *binary));
         }
         Command::Rollback(rollback, reply) => {
-            answer_later(engine, reply, releasing::roll_back(base, rollback));
+            answer_later(engine, reply, releasing::roll_back(base, calls, rollback));
         }
         Command::Undeploy(function, reply) => {
-            answer_later(engine, reply, releasing::undeploy(base, function));
+            answer_later(engine, reply, releasing::undeploy(base, calls, function));
         }
         Command::ChangeSecret(change, reply) => {
             answer_later(engine, reply, async move { secrets::change(&base, *change).await });

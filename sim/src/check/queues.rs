@@ -1,6 +1,7 @@
 //! Checks queues, record by record.
 //!
 //! - A root gets its turn only when fewer than `at_once` roots that have entered before it are left.
+//! - No delayed start enters its line while an earlier one is known to sleep.
 //! - A root returns a result only after its turn.
 //! - The roots of a line with one holder count without a transaction, and no count is lost.
 //! - The starts under a rate are far enough apart, and none is early.
@@ -10,9 +11,9 @@
 use std::collections::BTreeMap;
 
 use halfmoon_channel::queues::interval_ns;
-use halfmoon_wire::payload::{Body, Entry, Init, Status, Stored};
+use halfmoon_wire::payload::{Body, Entry, Init, Launch, Status, Stored};
 use halfmoon_wire::wait::line::Line;
-use halfmoon_wire::{InstanceId, RecordRef, tag};
+use halfmoon_wire::{InstanceId, RecordRef, SeqNum, tag};
 
 use super::functions::decode;
 use super::waits::Finding;
@@ -29,6 +30,7 @@ pub(crate) const PERIOD_MS: u64 = 20;
 // The rules, in the words in which a violation is reported.
 const IN_ORDER: &str = "roots get their turn in the order of their entry, and within the limit";
 const AFTER_TURN: &str = "a function in a queue runs only after its turn";
+const BY_TIME: &str = "delayed starts enter their line in the order of their times";
 const ALONE: &str = "the holders of a line see each other's writes";
 const RATE_KEPT: &str = "a queue keeps to its rate";
 
@@ -36,6 +38,8 @@ const RATE_KEPT: &str = "a queue keeps to its rate";
 #[derive(Default)]
 pub(crate) struct QueueLedger {
     lines: BTreeMap<Line, Members>,
+    /// The delayed starts that have not been woken: the time of each, and the position of its Suspend.
+    delayed: BTreeMap<InstanceId, (u64, SeqNum)>,
 }
 
 #[derive(Default)]
@@ -50,6 +54,8 @@ struct Members {
     cancelled: i64,
     /// The earliest time of the next start.
     next_ns: u64,
+    /// The delayed starts that have entered, as in [`QueueLedger::delayed`].
+    delayed: Vec<(u64, SeqNum)>,
 }
 
 impl QueueLedger {
@@ -70,7 +76,11 @@ impl QueueLedger {
             return Ok(());
         }
 
+        if let (Body::Suspend { .. }, Some((_, since))) = (&entry.body, self.delayed.get_mut(&entry.instance)) {
+            *since = record.seq();
+        }
         for init in entry.inits() {
+            self.note_if_delayed(init, record)?;
             let is_turn = self.note_init(init)?;
             let is_on_time = paced.is_some_and(|at_ns| at_ns <= record.time_ns());
             if is_turn && init.function.name() == PACED && !is_on_time {
@@ -80,6 +90,22 @@ impl QueueLedger {
         }
         if let Body::Finish { status, result, .. } = &entry.body {
             self.lines.values_mut().try_for_each(|it| it.leave(entry.instance, *status, result))?;
+        }
+        Ok(())
+    }
+
+    /// Notes an Init by which a delayed start begins, or is woken.
+    fn note_if_delayed(&mut self, init: &Init, record: &RecordRef<'_>) -> Result<(), Finding> {
+        if let Launch::Delayed(at_ns) = init.launch {
+            self.delayed.insert(init.root, (at_ns, SeqNum::MAX));
+        } else if let (Some((at_ns, since)), Some(ticket)) = (self.delayed.remove(&init.root), init.ticket())
+            && record.tags().all(|place| place.tag() != tag::cancel(init.root))
+        {
+            let entered = &mut self.lines.entry(ticket.line).or_default().delayed;
+            if let Some((later_ns, _)) = entered.iter().find(|other| other.0 > at_ns && other.1 > since) {
+                return Err((BY_TIME, format!("{} for {at_ns} follows one for {later_ns}", init.root)));
+            }
+            entered.push((at_ns, since));
         }
         Ok(())
     }

@@ -440,6 +440,14 @@ rules! {
     ListMissesWoken,
     /// A cancel of many may end the holders of a line before its waiters.
     HoldersCancelledFirst,
+    /// A release changes the keys of a queue that has calls.
+    ReleaseSplitsKey,
+    /// The binary of a removed function counts as unused while its calls wait in a queue.
+    BinaryOfWaiterDropped,
+    /// A root that old code starts enters the line that its key had under that code.
+    SpawnedIntoOldLine,
+    /// Delayed starts that are overdue enter their line in any order.
+    EntriesInAnyOrder,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

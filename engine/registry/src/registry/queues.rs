@@ -6,7 +6,8 @@ use halfmoon_wire::wait::line::Line;
 use halfmoon_wire::{FunctionName, SeqNum};
 
 use super::Registry;
-use crate::Queue;
+use crate::manifest::{Deploy, Version};
+use crate::{Queue, QueueSpec};
 
 impl Registry {
     /// The queue with this [hash](Line::hash_of_queue).
@@ -18,6 +19,63 @@ impl Registry {
     /// All queues that a function has ever named, with their hashes.
     pub fn queues(&self) -> impl Iterator<Item = (u64, &Queue)> {
         self.queues.iter().map(|(hash, queue)| (*hash, queue))
+    }
+
+    /// The queues whose calls would be in other lines than their successors after a deployment: the hash of
+    /// each, and the change in words. A function that leaves all queues asks for no order any more.
+    #[must_use]
+    pub fn rekeyed_by(&self, deploy: &Deploy) -> Vec<(u64, String)> {
+        let describe = |queue: &QueueSpec| match &queue.by {
+            Some(by) => format!("the queue {} by {by:?}", queue.name),
+            None => format!("the queue {} without a key", queue.name),
+        };
+        let hash_of = |queue: &QueueSpec| Line::hash_of_queue(&deploy.namespace, &queue.name);
+
+        let mut rekeyed = Vec::new();
+        for spec in &deploy.manifest.functions {
+            let Some(new) = spec.queue.as_deref() else { continue };
+            let name = FunctionName::new(&deploy.namespace, &spec.name).ok();
+            let old = match name.and_then(|name| self.last_version(&name)) {
+                Some(own) => own.spec.queue.as_deref().filter(|old| (&old.name, &old.by) != (&new.name, &new.by)),
+                // A new function may take the place of another one, whose input has another form.
+                None => {
+                    let others = self.queue(hash_of(new)).into_iter().flat_map(|it| &it.functions);
+                    let mut declared = others.filter_map(|it| self.function(it, SeqNum::MAX)?.spec.queue.as_deref());
+                    declared.find(|old| old.name == new.name && old.by.is_some() != new.by.is_some())
+                }
+            };
+            rekeyed.extend(old.map(|old| {
+                (hash_of(old), format!("{} would be in {}, in place of {}", spec.name, describe(new), describe(old)))
+            }));
+        }
+        rekeyed
+    }
+
+    /// The last position at which a removed function was deployed, if its binary is still kept. Its calls
+    /// that wait in a queue run as of there.
+    #[must_use]
+    pub fn before_removal(&self, name: &FunctionName) -> Option<SeqNum> {
+        let version = self.last_version(name)?.version;
+        let is_kept = self.function(name, SeqNum::MAX).is_none() && !self.unused.contains(&version);
+        self.removals.get(name)?.last().filter(|_| is_kept).map(|removal| SeqNum(removal.0 - 1))
+    }
+
+    /// The binaries that the waiters of removed functions may run. `removes` says whether the next record
+    /// removes a function, and `has_calls` whether the queue with a hash may have calls.
+    pub fn kept_for_waiters(
+        &self,
+        removes: impl Fn(&FunctionName) -> bool,
+        has_calls: impl Fn(u64) -> bool,
+    ) -> BTreeSet<Version> {
+        let mut positions = BTreeSet::new();
+        for (hash, queue) in self.queues() {
+            // A call may enter up to the moment of the removal.
+            positions.extend(queue.functions.iter().any(&removes).then_some(SeqNum::MAX));
+            let earlier = queue.functions.iter().filter_map(|name| self.before_removal(name));
+            positions.extend(earlier.filter(|_| has_calls(hash)));
+        }
+        let versions_at = |at| self.names().filter_map(move |name| Some(self.function(name, at)?.version));
+        positions.into_iter().flat_map(versions_at).collect()
     }
 
     /// Notes that a function was just deployed, and names this queue.
@@ -44,7 +102,7 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::manifest::{Deploy, Manifest, Protocol, Version};
+    use crate::manifest::{Manifest, Protocol};
     use crate::{Rate, Record};
 
     fn deploy(functions: &str) -> Record {

@@ -5,6 +5,7 @@ mod doors;
 mod show;
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use halfmoon_protocol::Stop;
@@ -12,12 +13,13 @@ use halfmoon_protocol::lines::Head;
 use halfmoon_protocol::queue::{self, Limits, RESERVE_AHEAD_NS, Reserved, Sight};
 use halfmoon_registry::{Function, Queue};
 use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Standing};
-use halfmoon_wire::{InstanceId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::messages::Wait;
 use crate::calls::{Calls, sleepers};
+use crate::tables::releasing::Backlog;
 use doors::{Door, Doors};
 pub(crate) use show::{describe_line, list, status, tidy};
 
@@ -28,6 +30,8 @@ const TRIES_MAX: u32 = 8;
 #[derive(Default)]
 pub(crate) struct Queues {
     doors: Doors,
+    /// When a member of each queue has last begun a run, in ns, by the hash of the queue.
+    last_awake_ns: RefCell<BTreeMap<u64, u64>>,
     survey: RefCell<show::Survey>,
 }
 
@@ -42,6 +46,15 @@ impl Queues {
     /// The keys that stand still, in words.
     pub(crate) fn problems(&self) -> Vec<String> {
         self.survey.borrow().stalls.clone()
+    }
+}
+
+impl Backlog for Calls {
+    fn has_calls(&self, queue: u64, since_ns: u64) -> bool {
+        !self.sleepers.are_counted()
+            || self.sleepers.members().get(&queue).is_some_and(|members| *members != [0, 0])
+            || self.admission.borrow().lines.awake().any(|standing| standing.line.queue == queue)
+            || self.queues.last_awake_ns.borrow().get(&queue).is_some_and(|at_ns| *at_ns >= since_ns)
     }
 }
 
@@ -64,6 +77,20 @@ pub(crate) fn place_anyhow(function: &Function, input: &[u8]) -> Option<Box<Queu
         tracing::warn!(why, "a call that was accepted earlier gets the empty key");
         queue.queuing_with(&function.name, Vec::new())
     })))
+}
+
+/// Moves a root that is about to be started into the line in which a client's request would be now. The code
+/// that starts it may be from before a release that has changed the keys. It stays in its line if its input
+/// lacks the new key, or if it would wait for an ancestor.
+pub(crate) fn place_as_deployed(base: &Base, function: &FunctionName, input: &[u8], queuing: &mut Queuing) {
+    let registry = base.registry.borrow();
+    let queue = registry.function(function, SeqNum::MAX).and_then(|it| it.spec.queue.as_ref());
+    if let Some(Ok(Queuing { ticket: Some(ticket), key, .. })) = queue.map(|it| it.queuing(function, input))
+        && queuing.above.iter().all(|(line, _)| *line != ticket.line)
+        && !broken!(SpawnedIntoOldLine)
+    {
+        (queuing.ticket, queuing.key) = (Some(ticket), key);
+    }
 }
 
 /// Finds out whether a new root may enter a line as a holder. Its function was looked up just now.
@@ -92,6 +119,7 @@ pub(crate) async fn find_entry(calls: &Calls, line: Line, wait: Wait) -> Option<
 pub(crate) fn note_awake(calls: &Calls, standing: Standing) {
     let lines = &mut calls.admission.borrow_mut().lines;
     lines.note_awake(standing);
+    calls.queues.last_awake_ns.borrow_mut().insert(standing.line.queue, calls.base.now_ns());
     let is_here = |root| calls.base.own_horizon(root).is_some();
     let first = lines.awake_in(standing.line).next();
     if standing.member.is_waiter && first.is_some_and(|it| !it.is_waiter && is_here(it.root)) {
@@ -124,8 +152,11 @@ async fn head(calls: &Calls, line: Line, count: usize) -> Result<Head, Halt> {
 pub(crate) async fn clear_mark(calls: &Calls, mark: LineMark) -> Result<(), Halt> {
     let (base, limits) = (&calls.base, limits(&calls.base, mark.line));
     let head = head(calls, mark.line, limits.at_once).await?;
+    if head.members.iter().any(|(member, _)| member.is_waiter && calls.holds_back(member.number)) {
+        return Ok(());
+    }
     // A release may have come while the keys were listed. The mark then stays.
-    let now_ns = calls.time_to_wake_ns().filter(|_| self::limits(base, mark.line) == limits);
+    let now_ns = calls.time_for_turns_ns().filter(|_| self::limits(base, mark.line) == limits);
     let (look, Some(now_ns)) = (Look::new(base), now_ns) else { return Ok(()) };
 
     let sight = Sight { at: look.at(), now_ns, limits, head: &head };

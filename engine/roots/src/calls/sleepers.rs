@@ -8,6 +8,7 @@ mod callers;
 mod census;
 mod children;
 mod deferral;
+mod entries;
 mod failures;
 mod keys;
 mod leftovers;
@@ -54,6 +55,7 @@ pub(crate) struct Sleepers {
     keys: TableKeys,
     pages: RefCell<Pages>,
     census: RefCell<Census>,
+    entrances: entries::Entrances,
     pub(crate) callers: RefCell<Callers>,
     pub(crate) leftovers: RefCell<Leftovers>,
     /// Tells the task that wakes roots that there may be something to do.

@@ -23,6 +23,16 @@ const BINARY_WITHIN_NS: u64 = 60_000_000_000;
 /// The most tries to append a record. A try fails if another record of the registry gets into the log first.
 const TRIES_MAX: u32 = 16;
 
+/// How long a queue has to be without calls before its keys may change, in ns. A request finds its line a
+/// moment before it enters, so a queue with steady traffic must not count as empty between two calls.
+const QUIET_NS: u64 = 1_000_000_000;
+
+/// What a release has to know of the calls in queues.
+pub(crate) trait Backlog {
+    /// Whether the queue with this hash may have calls, or has had some since `since_ns`.
+    fn has_calls(&self, queue: u64, since_ns: u64) -> bool;
+}
+
 /// A request to make a binary's functions available.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DeployBinary {
@@ -75,7 +85,7 @@ pub struct Released {
 pub type Undeployed = Result<Option<SeqNum>, NotDone>;
 
 /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
-pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
+pub(crate) async fn deploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, binary: DeployBinary) -> Deployed {
     let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
     if !base.deployments.are_known() {
         tail_lease::renew(&base).await?;
@@ -105,7 +115,7 @@ pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
         .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))?;
 
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
-    release(&base, horizon, prune, |registry| {
+    release(&base, &*backlog, horizon, prune, |registry| {
         let protocol = protocol.or(registry.namespace(&wanted.namespace)).unwrap_or_default();
         Ok(Deploy { protocol, ..wanted.clone() })
     })
@@ -113,18 +123,18 @@ pub(crate) async fn deploy(base: Rc<Base>, binary: DeployBinary) -> Deployed {
 }
 
 /// Deploys a version again whose binary is kept.
-pub(crate) async fn roll_back(base: Rc<Base>, rollback: Rollback) -> Deployed {
+pub(crate) async fn roll_back(base: Rc<Base>, backlog: Rc<dyn Backlog>, rollback: Rollback) -> Deployed {
     // Deployments that went through another engine a moment ago count, too.
     tail_lease::renew(&base).await?;
     let wanted = kept_deployment(&base.registry.borrow(), &rollback)?;
     prepare_for(&base, &wanted, true).await?;
 
     let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
-    release(&base, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback)).await
+    release(&base, &*backlog, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback)).await
 }
 
 /// Removes a function, unless it is removed already.
-pub(crate) async fn undeploy(base: Rc<Base>, function: FunctionName) -> Undeployed {
+pub(crate) async fn undeploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, function: FunctionName) -> Undeployed {
     tail_lease::renew(&base).await?;
     if base.registry.borrow().function(&function, SeqNum::MAX).is_none() {
         return Ok(base.registry.borrow().last_version(&function).map(|_| base.log.applied()));
@@ -132,7 +142,8 @@ pub(crate) async fn undeploy(base: Rc<Base>, function: FunctionName) -> Undeploy
     base.require_version(REMOVALS, "functions are removed").await?;
 
     let appended = append_to_registry(&base, SeqNum::MAX, |registry| {
-        let unused = registry.unused_without(&function, base.deployments.versions_kept);
+        let mut unused = registry.unused_without(&function, base.deployments.versions_kept);
+        keep_for_waiters(base, &*backlog, &mut unused, |name| *name == function);
         Ok((Record::Undeploy(function.clone()), unused))
     });
     appended.await.map(Some)
@@ -181,6 +192,11 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
     if prune {
         base.require_version(REMOVALS, "functions are removed").await?;
     }
+    if !base.registry.borrow().rekeyed_by(deploy).is_empty() {
+        // The last call may have ended just now.
+        base.executor.sleep(QUIET_NS + QUIET_NS / 4).await;
+        tail_lease::renew(base).await?;
+    }
     if deploy.reach.is_some() {
         walls::raise_for_deployment(base).await.map_err(NotDone::unavailable)?;
     }
@@ -201,6 +217,7 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
 /// Appends the deployment that `wanted` makes for the registry as it is then.
 async fn release(
     base: &Base,
+ backlog: &dyn Backlog,
     horizon: SeqNum,
     prune: bool,
     wanted: impl Fn(&Registry) -> Result<Deploy, NotDone>,
@@ -213,13 +230,37 @@ async fn release(
         let deploy = Deploy { time_s: Some((base.clock_ns)() / 1_000_000_000), removes, ..wanted };
 
         registry.check(&deploy).map_err(NotDone::refused)?;
-        let unused = registry.unused_after(&deploy, base.deployments.versions_kept);
+        check_order(base, backlog, &deploy)?;
+        let mut unused = registry.unused_after(&deploy, base.deployments.versions_kept);
+        keep_for_waiters(base, backlog, &mut unused, |name| {
+            name.namespace() == deploy.namespace && deploy.removes.iter().any(|it| it == name.name())
+        });
         last = Some((deploy.clone(), changes));
         Ok((Record::Deploy(deploy), unused))
     });
     let cursor = appended.await?;
     let (deploy, changes) = last.expect("a record was made before it was appended");
     Ok(Released { cursor, deploy, changes })
+}
+
+/// Refuses a deployment after which the calls of one key could overlap, or pass each other.
+fn check_order(base: &Base, backlog: &dyn Backlog, deploy: &Deploy) -> Result<(), NotDone> {
+    let since_ns = base.now_ns().saturating_sub(QUIET_NS);
+    let mut rekeyed = base.registry.borrow().rekeyed_by(deploy).into_iter();
+    match rekeyed.find(|(queue, _)| backlog.has_calls(*queue, since_ns) && !broken!(ReleaseSplitsKey)) {
+        Some((_, change)) => Err(NotDone::refused(format!(
+            "{change}. That queue has calls, and new ones would not keep their order with them. Stop new \
+             calls, and let the others end or cancel them; `halfmoon queues` shows them"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Takes the binaries off a list of unused ones that calls in queues may still run. A later record names them.
+fn keep_for_waiters(base: &Base, backlog: &dyn Backlog, unused: &mut Vec<Version>, removes: impl Fn(&FunctionName) -> bool) {
+    let has_calls = |queue| backlog.has_calls(queue, base.now_ns().saturating_sub(QUIET_NS));
+    let kept = base.registry.borrow().kept_for_waiters(removes, has_calls);
+    unused.retain(|version| !kept.contains(version) || broken!(BinaryOfWaiterDropped));
 }
 
 /// Appends the record that `make` returns, with the binaries that it names as unused. If another record comes

@@ -17,6 +17,7 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 use super::callees::cut_text;
 use super::{AttemptLost, Plan, Session, Unanswered};
 use crate::base::journal::Recorder;
+use crate::calls::queues::place_as_deployed;
 use crate::calls::sleepers;
 
 impl Session {
@@ -161,6 +162,9 @@ impl Session {
         if queuing.above.len() > queues::ABOVE_MAX {
             return Err(queues::too_many_above(&callee.name));
         }
+        if queue.is_some() {
+ place_as_deployed(&self.calls.base, &callee.name, &input.bytes(), &mut queuing);
+ }
         Ok((queuing != Queuing::default()).then(|| Box::new(queuing)))
     }
 

@@ -184,6 +184,18 @@ impl Page {
         self.drop_surplus();
     }
 
+    pub(super) fn has(&self, key: &[u8]) -> bool {
+        self.keys.contains_key(key)
+    }
+
+    /// Lists up to `max` keys from `from` on and before `end`. `None`: the page does not reach that far.
+    pub(super) fn known(&self, from: &[u8], end: &[u8], max: usize) -> Option<RangePage> {
+        let end = Some(end.min(&self.known_before).to_vec()).filter(|end| *from < **end)?;
+        let mut all = self.keys.range(from.to_vec()..end.clone()).map(|(key, _)| key.clone());
+        let keys = all.by_ref().take(max).collect();
+        Some(RangePage { keys, end: all.next().unwrap_or(end) })
+    }
+
     fn drop_surplus(&mut self) {
         while self.keys.len() > PAGE_KEYS_MAX
             && let Some((last, _)) = self.keys.pop_last()

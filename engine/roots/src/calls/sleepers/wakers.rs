@@ -17,7 +17,7 @@ use halfmoon_wire::{FunctionName, SeqNum, broken};
 
 use super::keys::{can_be_listed, end_of, list, list_patiently};
 use super::pages::{Page, Topic};
-use super::{callers, census};
+use super::{callers, census, entries};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::{Calls, queues, roots};
@@ -100,10 +100,13 @@ async fn survey(calls: Rc<Calls>) {
 /// Starts a task for each key whose time has come, as far as there is room. Returns the time until there may
 /// be more to do, in ns.
 fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
-    let Some(now_ns) = calls.time_to_wake_ns() else { return u64::MAX };
+    let Some(now_ns) = calls.time_for_turns_ns() else { return u64::MAX };
     let mut pause_ns = u64::MAX;
 
     for (topic, page) in &mut calls.sleepers.pages.borrow_mut().all {
+        if calls.is_paused() && *topic != Topic::LineMarks {
+            continue;
+        }
         if let Some((from, end)) = page.begin_fill()
             && calls.base.executor.spawn(fill(Rc::clone(calls), *topic, from.clone(), end)).is_err()
         {
@@ -154,7 +157,7 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
 }
 
 /// How many more roots of a function may be woken now.
-fn room_for(calls: &Calls, function: &FunctionName) -> usize {
+pub(super) fn room_for(calls: &Calls, function: &FunctionName) -> usize {
     if calls.base.long_journals.admits(function) {
         calls.admission.borrow().wakes(function)
     } else {
@@ -172,7 +175,7 @@ async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
 /// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
 async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
     let result = match (Due::parse(&key), Ready::parse(&key), LineMark::parse(&key)) {
-        (Some(due), ..) => wake_at_time(&calls.base, due).await,
+        (Some(due), ..) => wake_at_time(&calls, due).await,
         (_, Some(ready), _) => wake_ready(&calls.base, ready).await,
         (.., Some(mark)) => Box::pin(queues::clear_mark(&calls, mark)).await,
         (None, None, None) => clear_mark(&calls, &key).await,
@@ -185,6 +188,8 @@ async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
     let mut pages = calls.sleepers.pages.borrow_mut();
     let of_line = pages.of(topic).pause_for_line(&key).filter(|_| topic == Topic::LineMarks);
     let pause_ns = |tries| match result {
+        // The mark may be one that stays until the pause ends.
+        Ok(()) if calls.is_paused() => calls.base.backoff_ns(tries).min(LOOK_EVERY_NS),
         Ok(()) => of_line.unwrap_or(SOON_NS),
         Err(_) => calls.base.backoff_ns(tries),
     };
@@ -192,11 +197,17 @@ async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
     calls.sleepers.changed.notify();
 }
 
-async fn wake_at_time(base: &Rc<Base>, due: Due) -> Result<(), Halt> {
-    let look = Look::new(base);
-    match look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) {
-        Some(asleep) => look.wake(base, asleep, Reason::Due).await.map(drop),
-        None => Ok(()),
+async fn wake_at_time(calls: &Calls, due: Due) -> Result<(), Halt> {
+    let (base, look) = (&calls.base, Look::new(&calls.base));
+    let Some(asleep) = look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) else {
+        return Ok(());
+    };
+    match entries::queue_entered_by(base, &look, &asleep.image).filter(|_| !broken!(EntriesInAnyOrder)) {
+        Some(queue) => {
+            drop(look);
+            Box::pin(entries::enter(calls, queue, asleep.image)).await
+        }
+        None => look.wake(base, asleep, Reason::Due).await.map(drop),
     }
 }
 
@@ -288,17 +299,22 @@ impl Look {
     }
 }
 
-/// Lets a root whose function has not begun run what is deployed at the position `at`. If the function is
-/// removed, its attempts fail. A delayed start enters the queue that its function has there.
+/// Lets a root whose function has not begun run what is deployed at the position `at`. A delayed start enters
+/// the queue that its function has there.
+///
+/// If the function is removed, a waiter runs its last version, so that the line goes on. The attempts of any
+/// other root fail.
 pub(crate) fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) {
     if !image.rest.takes_new_version(&image.init) {
         return;
     }
 
     let registry = base.registry.borrow();
-    let function = registry.function(&image.init.function, at);
+    let mut function = registry.function(&image.init.function, at);
     if let Rest::InLine { .. } = image.rest {
-        (image.init.lineage.declared_at, image.init.lineage.spawns_at) = (None, None);
+        let last_at = registry.before_removal(&image.init.function).filter(|_| function.is_none());
+        function = function.or_else(|| registry.function(&image.init.function, last_at?));
+        (image.init.lineage.declared_at, image.init.lineage.spawns_at) = (last_at, last_at);
     } else if let (Stored::Inline(input), 0) = (&image.init.input, image.init.lineage.round) {
         image.init.queuing = function.and_then(|function| queues::place_anyhow(function, input));
     }
