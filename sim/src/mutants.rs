@@ -163,6 +163,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::BinaryOfWaiterDropped,
     Rule::SpawnedIntoOldLine,
     Rule::EntriesInAnyOrder,
+    Rule::UndoWaitsForRate,
+    Rule::DebtUnpaid,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,

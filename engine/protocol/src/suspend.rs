@@ -304,8 +304,8 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
             writes.extend(paced.into_iter().flat_map(Paced::writes));
         }
         Reason::Resumed { current } => {
-            let attempts = image.carried.failures.attempts;
-            image.carried.failures = Failures { attempts, ..Failures::default() };
+            let Failures { attempts, undo_ns, .. } = image.carried.failures;
+            image.carried.failures = Failures { attempts, undo_ns, ..Failures::default() };
             if let Some(current) = current {
                 image.chosen_version = current.then_some(seen_at);
             }

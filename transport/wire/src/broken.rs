@@ -448,6 +448,10 @@ rules! {
     SpawnedIntoOldLine,
     /// Delayed starts that are overdue enter their line in any order.
     EntriesInAnyOrder,
+    /// An attempt that only makes undo calls waits for the rate of its queue.
+    UndoWaitsForRate,
+    /// An attempt that may only undo sends any side effect without waiting for its rate.
+    DebtUnpaid,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

@@ -20,6 +20,8 @@ pub(crate) struct Blame {
     /// Whether each function that has failed has come further than before. Earlier failures do not count
     /// then.
     pub(crate) has_progressed: bool,
+    /// Whether an undo call has failed.
+    pub(crate) is_of_undo: bool,
 }
 
 impl Blame {
@@ -31,7 +33,7 @@ impl Blame {
         has_progressed: bool,
     ) -> Self {
         let (limits, is_of_root) = (limits.unwrap_or(Limits::NONE), limits.is_none());
-        Self { error, after_ns, limits, is_of_root, has_progressed }
+        Self { error, after_ns, limits, is_of_root, has_progressed, is_of_undo: false }
     }
 
     /// Adds a later failure in the same attempt.
@@ -40,6 +42,13 @@ impl Blame {
         self.limits = self.limits.and(later.limits);
         self.is_of_root |= later.is_of_root;
         self.has_progressed &= later.has_progressed;
+        self.is_of_undo |= later.is_of_undo;
+    }
+
+    /// From when on the next attempt may have only undo calls left to make, in ns. Until then, it repeats the
+    /// work that has failed.
+    pub(crate) const fn undo_ns(&self) -> u64 {
+        if self.is_of_undo { 0 } else { self.limits.latest_ns() }
     }
 
     /// All limits that hold, if the root's function has these.

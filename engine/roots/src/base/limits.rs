@@ -107,6 +107,11 @@ impl Limits {
         Some(first_ns.saturating_add(self.time_ns?))
     }
 
+    /// When the side effect that has failed is given up, in ns; `u64::MAX` if it never is.
+    pub(crate) const fn latest_ns(self) -> u64 {
+        self.latest_ns
+    }
+
     /// Whether the function says how often it may be attempted.
     pub(crate) const fn counts_attempts(self) -> bool {
         self.attempts > 0

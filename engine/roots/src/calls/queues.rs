@@ -4,7 +4,7 @@
 mod doors;
 mod show;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
@@ -16,6 +16,7 @@ use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Standing};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
+use crate::base::tree::Tree;
 use crate::base::{Base, Look};
 use crate::calls::messages::Wait;
 use crate::calls::{Calls, sleepers};
@@ -40,6 +41,32 @@ pub(crate) struct Entry {
     /// The position at which the line had room.
     pub(crate) at: SeqNum,
     _door: Option<Door>,
+}
+
+/// What a repeated attempt owes to the rate of its line (L6).
+pub(crate) struct Debt {
+    line: Line,
+    is_paid: Cell<bool>,
+}
+
+impl Debt {
+    pub(crate) const fn new(line: Line) -> Self {
+        Self { line, is_paid: Cell::new(false) }
+    }
+
+    /// Waits until the rate allows the attempt. If that takes long, this returns the time at which the root
+    /// should ask again, by the sequencer's clock.
+    pub(crate) async fn pay(&self, calls: &Calls, tree: &Tree) -> Result<Option<u64>, Halt> {
+        if !self.is_paid.get() && let Some(at_ns) = keep_to_rate(calls, self.line).await? {
+            // Not every root can be suspended. Such a root must not fill the log while it waits.
+            if !tree.must_leave(calls.base.now_ns()) {
+                return Ok(Some(at_ns));
+            }
+            tracing::warn!("an attempt does not wait for its rate, because the log fills up");
+        }
+        self.is_paid.set(true);
+        Ok(None)
+    }
 }
 
 impl Queues {
@@ -166,9 +193,8 @@ pub(crate) async fn clear_mark(calls: &Calls, mark: LineMark) -> Result<(), Halt
     Ok(())
 }
 
-/// Waits until the rate of a line allows a repeated attempt (L6). If that takes long, this returns the time
-/// at which the root should ask again. All times are those of the sequencer's clock.
-pub(crate) async fn keep_to_rate(calls: &Calls, line: Line) -> Result<Option<u64>, Halt> {
+/// Takes the next time that the rate of a line allows, and waits for it. Returns like [`Debt::pay`].
+async fn keep_to_rate(calls: &Calls, line: Line) -> Result<Option<u64>, Halt> {
     let base = &calls.base;
     let Limits { at_once, interval_ns: Some(interval_ns) } = limits(base, line) else {
         return Ok(None);

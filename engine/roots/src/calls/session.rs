@@ -137,6 +137,8 @@ pub(crate) struct Plan {
     pub(crate) cancel: Cancel,
     /// Whether an earlier attempt may have come as far as this one.
     pub(crate) is_repeat: bool,
+    /// Set if the root's attempt has begun without waiting for the rate of its queue.
+    pub(crate) debt: Option<Rc<super::queues::Debt>>,
     /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
     pub(crate) parked_for: Option<Rc<str>>,
     pub(crate) watch: Rc<Watch>,

@@ -113,6 +113,9 @@ pub struct Failures {
     pub first_ns: u64,
     /// Why the last attempt has failed.
     pub error: String,
+    /// From this time on, by the same clock, the next attempt may have only undo calls left to make. Only a
+    /// root in a queue has it. Since version [`REPAIRS`](crate::version::REPAIRS).
+    pub undo_ns: Option<u64>,
 }
 
 impl Image {
@@ -246,15 +249,18 @@ impl Rest {
 impl Carried {
     /// Appends the encoding.
     pub fn encode(&self, out: &mut Writer<'_>) {
-        let Failures { attempts, count, first_ns, error } = &self.failures;
+        let Failures { attempts, count, first_ns, error, undo_ns } = &self.failures;
         out.bytes(&self.journals).u8(self.cancellation as u8);
         out.u32(*attempts).u32(*count).u64(*first_ns).text(error);
 
         // Without this part, earlier releases can read the encoding.
-        if !self.pieces.is_empty() || !self.trail.is_empty() {
+        if !self.pieces.is_empty() || !self.trail.is_empty() || undo_ns.is_some() {
             out.bytes(&self.trail).u32(self::count(&self.pieces));
             for digest in &self.pieces {
                 out.u128(*digest);
+            }
+            if let Some(undo_ns) = undo_ns {
+                out.u64(*undo_ns);
             }
         }
     }
@@ -274,6 +280,7 @@ impl Carried {
                 count: reader.u32()?,
                 first_ns: reader.u64()?,
                 error: reader.text(VALUE_MAX_BYTES)?.to_owned(),
+ undo_ns: None,
             },
             ..Self::default()
         };
@@ -282,7 +289,9 @@ impl Carried {
             carried.trail = reader.bytes(VALUE_MAX_BYTES)?.to_vec();
             let digests = (0..reader.count(PIECES_MAX)?).map(|_| reader.u128());
             carried.pieces = digests.collect::<Result<_, _>>()?;
-            if carried.pieces.is_empty() && carried.trail.is_empty() {
+            if !reader.rest().is_empty() {
+ carried.failures.undo_ns = Some(reader.u64()?);
+ } else if carried.pieces.is_empty() && carried.trail.is_empty() {
                 return Err(reader.invalid_value(0));
             }
         }

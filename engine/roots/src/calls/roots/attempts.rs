@@ -26,7 +26,7 @@ use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::gates::{Arrival, Gate};
-use super::life::{Event, Setback};
+use super::life::{Event, Past, Setback};
 use super::moves::{self, Pressed, wait_until_pressed};
 use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
@@ -55,6 +55,9 @@ pub(super) enum Next {
     /// The attempt has not reached the root's end. The root's life decides what follows.
     After(Setback),
 }
+
+/// An attempt that has passed its gate, and what it still owes to the rate of its queue.
+pub(super) type Passed = (Box<Attempt<EngineOps>>, Option<Rc<queues::Debt>>);
 
 /// How a root leaves this engine.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -378,10 +381,17 @@ fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
     if carried.attempts == 0 {
         return;
     }
-    let for_ns = calls.base.log.sequencer_time_ns().unwrap_or(0).saturating_sub(carried.first_ns);
+    let there_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+ let for_ns = there_ns.saturating_sub(carried.first_ns);
     let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
     let now = circumstances(calls, root);
-    root.life.borrow_mut().carry_over(carried.attempts, failures, carried.error.clone(), now);
+    let undo_ns = match carried.undo_ns {
+        _ if is_inherited(&calls.base, root) => 0,
+        Some(at_ns) => now.now_ns.saturating_add(at_ns.saturating_sub(there_ns)),
+        None => u64::MAX,
+    };
+    let past = Past { attempts: carried.attempts, failures, error: carried.error.clone(), undo_ns };
+    root.life.borrow_mut().carry_over(past, now);
 }
 
 /// Changes a request to the version of the function that is deployed at `cursor`. A root without effects may
@@ -516,8 +526,9 @@ async fn run(
 
     let function = choose_function(&calls.base, root, &mut attempt).await?;
     let gate = arrival(&calls.base, root, &attempt).gate();
+    let mut debt = None;
     if gate != Gate::Open {
-        attempt = Box::pin(pass(calls, root, gate, attempt)).await?;
+        (attempt, debt) = Box::pin(pass(calls, root, gate, attempt)).await?;
     }
     let Some(function) = function else {
         return Box::pin(end_without_function(&calls.base, root, attempt)).await;
@@ -533,7 +544,7 @@ async fn run(
         false => Cancel::Ignored,
     };
     let round = attempt.identity().lineage.round;
-    let plan = Plan { slot, round, ..plan_of(&calls.base, root, function, cancel, watch) };
+    let plan = Plan { slot, round, debt, ..plan_of(&calls.base, root, function, cancel, watch) };
 
     // The future is large. Pinned here, it is not copied.
     let ran = pin!(session::run(calls, &root.tree, plan, attempt));
@@ -580,10 +591,10 @@ async fn pass(
     root: &Root,
     gate: Gate,
     attempt: Box<Attempt<EngineOps>>,
-) -> Result<Box<Attempt<EngineOps>>, AttemptLost> {
+) -> Result<Passed, AttemptLost> {
     let base = &calls.base;
     let suspended = match gate {
-        Gate::Open => return Ok(attempt),
+        Gate::Open => return Ok((attempt, None)),
         Gate::Rate(line) => return Box::pin(turns::keep_to_rate(calls, root, line, attempt)).await,
         Gate::Turn => Box::pin(turns::wait_in_line(base, root, *attempt)).await,
         Gate::Room => Box::pin(surplus::give_way(base, root, *attempt, Deferral::Room)).await,
@@ -611,6 +622,7 @@ fn plan_of(base: &Base, root: &Root, function: Function, cancel: Cancel, watch: 
         step_limits: StepLimits::NONE,
         cancel,
         is_repeat: root.attempts() > 1 || cancel != Cancel::Ignored && is_inherited(base, root),
+        debt: None,
         parked_for: root.life.borrow().parked_for(),
         watch,
     }
@@ -630,7 +642,7 @@ fn after_pressure(base: &Base, root: &Root, pressed: &Pressed) -> AttemptLost {
 }
 
 /// Finds out whether a function that waits has to be told of a request to cancel.
-async fn find_cancel(
+pub(super) async fn find_cancel(
     base: &Base,
     root: &Root,
     attempt: &mut Attempt<EngineOps>,

@@ -46,6 +46,8 @@ pub(crate) struct Life {
     attempts: u32,
     /// What the last failed attempt has counted against. `None`: the limits of the root's function.
     blame: Option<Box<Blame>>,
+    /// See [`Self::undo_ns`].
+    undo_ns: u64,
     /// Set while the root can be told of a request to cancel it, and its attempts know of none: the number of
     /// records that its inbox had when the last attempt began.
     letters_seen: Option<u64>,
@@ -114,6 +116,16 @@ pub(super) struct RetryPlan {
     pub(super) end_ns: Option<u64>,
     /// Whether the root is parked if the next attempt fails.
     pub(super) is_last: bool,
+}
+
+/// The attempts of a root before it was woken.
+pub(super) struct Past {
+    pub(super) attempts: u32,
+    pub(super) failures: Failures,
+    /// Why the last one has failed.
+    pub(super) error: String,
+    /// See [`Life::undo_ns`].
+    pub(super) undo_ns: u64,
 }
 
 /// Something that happens to a root.
@@ -229,19 +241,12 @@ impl Life {
         is_due
     }
 
-    /// Takes over the attempts and the failures with which the root was woken, in its first attempt on this
-    /// engine. `error` is that of the last failure.
-    pub(super) fn carry_over(
-        &mut self,
-        attempts: u32,
-        failures: Failures,
-        error: String,
-        now: Circumstances,
-    ) {
+    /// Takes over what the root was woken with, in its first attempt on this engine.
+    pub(super) fn carry_over(&mut self, Past { attempts, failures, error, undo_ns }: Past, now: Circumstances) {
         if self.attempts > 0 {
             return;
         }
-        self.attempts = attempts;
+        (self.attempts, self.undo_ns) = (attempts, undo_ns);
         if failures.count() == 0 {
             // A person who resumes a parked root clears its error, and one who cancels it does not.
             self.tally.parked_for = (!error.is_empty()).then(|| error.into());
@@ -271,7 +276,10 @@ impl Life {
             }
             (Event::Blamed(blame), Stage::Attempting { .. }) => self.blame = blame,
             (Event::BrokeOff(setback, circumstances), Stage::Attempting { counts, .. }) => {
-                self.attempts += u32::from(*counts && !matches!(setback, Setback::TooEarly(_)));
+                if *counts && !matches!(setback, Setback::TooEarly(_)) {
+                    self.attempts += 1;
+                    self.undo_ns = self.blame.as_ref().map_or(0, |blame| blame.undo_ns());
+                }
                 return self.after_setback(setback, self.with_blame(circumstances));
             }
             (Event::Settled { has_effects, circumstances }, Stage::Settling { after, .. }) => {
@@ -466,6 +474,12 @@ impl Life {
     /// The number of attempts, with the present one.
     pub(super) const fn attempts(&self) -> u32 {
         self.attempts + matches!(self.stage, Stage::Attempting { counts: true, .. }) as u32
+    }
+
+    /// From when on the next attempt may have only undo calls left to make, in ns. It is 0 if nothing says how
+    /// far the last attempt has come, and `u64::MAX` if the next one is sure to repeat other work.
+    pub(super) const fn undo_ns(&self) -> u64 {
+        self.undo_ns
     }
 
     /// Whether an inbox with this many records has a request of which no attempt has known.

@@ -129,6 +129,6 @@ pub(super) async fn defer(base: &Rc<Base>, root: &Root, why: Deferral) -> Result
     let (count, for_ns) = root.life.borrow().failures(base.now_ns());
     let error = root.life.borrow().trouble().filter(|_| count > 0).unwrap_or_default().to_owned();
     let (attempts, first_ns) = (root.attempts(), now_ns.saturating_sub(for_ns));
-    let failures = Failures { attempts, count, first_ns, error };
+    let failures = Failures { attempts, count, first_ns, error, undo_ns: None };
     suspend_for(base, root, why.rest(now_ns), failures, Journals::Whole).await
 }

@@ -17,6 +17,7 @@ use halfmoon_host::sync::give_way;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Start, Started};
 use halfmoon_protocol::suspend::{Reached, Suspension};
+use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{SeqNum, broken};
 
@@ -206,9 +207,14 @@ pub(super) async fn suspend_for(
     let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
     let Started::Run(attempt) = root::start(ops, start).await? else { return Ok(()) };
     // The Suspend would carry the request along, and no attempt would be made for it.
-    let has_failed = matches!(rest, Rest::Retrying { .. } | Rest::Parked);
-    if has_failed && (is_newly_asked(base, root) || !root.life.borrow().is_resting()) {
+    let is_put_off = rest != Rest::SetAside && !root.life.borrow().is_attempted();
+    if is_put_off && (is_newly_asked(base, root) || root.life.borrow().is_due()) {
         return Ok(());
+    }
+    let undo_ns = root.life.borrow().undo_ns();
+    if attempt.ticket().is_some() && undo_ns < u64::MAX && base.log.lane_version() >= REPAIRS {
+        let in_ns = undo_ns.saturating_sub(base.now_ns());
+        failures.undo_ns = base.log.sequencer_time_ns().map(|now_ns| now_ns.saturating_add(in_ns));
     }
     let trail = root.tree.trail.borrow_mut().keep(base);
     let suspension = Suspension {
@@ -234,7 +240,7 @@ fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
     let (count, for_ns) = life.failures(here_ns);
     let (first_ns, error) = (now_ns.saturating_sub(for_ns), life.retry_plan()?.error.clone());
     let at_ns = now_ns + due_ns.saturating_sub(here_ns);
-    Some((Rest::Retrying { at_ns }, Failures { attempts, count, first_ns, error }))
+    Some((Rest::Retrying { at_ns }, Failures { attempts, count, first_ns, error, undo_ns: None }))
 }
 
 /// Lets the callers of a root wait without it, because it is suspended, or runs on another engine.

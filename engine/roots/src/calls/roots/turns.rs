@@ -1,5 +1,7 @@
 //! What the attempts of a root do before its function runs, if that is in a [queue](crate::calls::queues).
 
+use std::rc::Rc;
+
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::{Attempt, Stop};
 use halfmoon_registry::Function;
@@ -7,12 +9,14 @@ use halfmoon_wire::wait::Failures;
 use halfmoon_wire::wait::line::{Line, Queuing};
 use halfmoon_wire::{broken, tag};
 
-use super::attempts::is_inherited;
+use super::attempts::{Passed, find_cancel, is_inherited};
+use super::rest::is_newly_asked;
 use super::{Root, surplus};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::messages::{Invoke, Invoked};
-use crate::calls::session::AttemptLost;
+use crate::calls::session::{AttemptLost, Cancel};
+use crate::calls::queues::Debt;
 use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, queues, sleepers};
 
@@ -70,30 +74,35 @@ pub(super) fn is_repeated(base: &Base, root: &Root) -> bool {
 
 /// Returns a repeated attempt once the rate of its line allows it. The root is suspended if the next possible
 /// time is far off.
+///
+/// An undo call does not wait for the rate of the function that has noted it. So an attempt that may have
+/// nothing else to do begins at once, with a debt. It pays that before any other side effect.
 pub(super) async fn keep_to_rate(
     calls: &Calls,
     root: &Root,
     line: Line,
-    attempt: Box<Attempt<EngineOps>>,
-) -> Result<Box<Attempt<EngineOps>>, AttemptLost> {
-    let base = &calls.base;
-    if !sleepers::can_be_listed(base) {
+    mut attempt: Box<Attempt<EngineOps>>,
+) -> Result<Passed, AttemptLost> {
+    let (base, debt) = (&calls.base, Debt::new(line));
+    let Some(now_ns) = base.log.sequencer_time_ns() else {
         return Err(AttemptLost::Outage("the sequencer has not told its time yet".to_owned()));
+    };
+    if !queues::has_rate(base, line) {
+        return Ok((attempt, None));
     }
-    let Some(at_ns) = queues::keep_to_rate(calls, line).await.map_err(AttemptLost::Stop)? else {
-        return Ok(attempt);
+
+    let undo_in_ns = root.life.borrow().undo_ns().saturating_sub(base.now_ns());
+    let is_asked = find_cancel(base, root, &mut attempt).await? == Cancel::Asked;
+    if (undo_in_ns == 0 || is_asked) && !broken!(UndoWaitsForRate) {
+        return Ok((attempt, (!broken!(DebtUnpaid)).then(|| Rc::new(debt))));
+    }
+    let Some(at_ns) = debt.pay(calls, &root.tree).await.map_err(AttemptLost::Stop)? else {
+        return Ok((attempt, None));
     };
 
-    // Not every root can be suspended. Such a root must not fill the log while it waits.
-    if root.tree.must_leave(base.now_ns()) {
-        tracing::warn!(root = %root.id, "an attempt does not wait for its rate, because the log fills up");
-        return Ok(attempt);
-    }
-
-    if surplus::is_fresh(base, root) {
-        surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns))
-            .await
-            .map_err(AttemptLost::Stop)?;
+    let at_ns = at_ns.min(now_ns.saturating_add(undo_in_ns));
+    if surplus::is_fresh(base, root) && !is_newly_asked(base, root) {
+        surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns)).await.map_err(AttemptLost::Stop)?;
     }
     Err(AttemptLost::TooEarly(at_ns))
 }

@@ -273,6 +273,7 @@ impl Session {
             },
             cancel: self.cancel_of_callee(),
             is_repeat: self.plan.is_repeat,
+            debt: self.plan.debt.clone(),
             parked_for: self.plan.parked_for.clone(),
             watch: Rc::clone(&watch),
         };

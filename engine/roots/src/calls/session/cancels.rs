@@ -55,6 +55,7 @@ impl Session {
         } else if let Operation::KeyNextSpawn { key } = notice {
             self.next_key = Some(key);
         } else if !broken!(UndoNotShielded) {
+            self.plan.watch.is_undoing.set(true);
             self.worker.steps.note_undoing();
             self.plan.cancel = Cancel::Ignored;
             self.attempt.shield();

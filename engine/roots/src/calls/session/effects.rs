@@ -67,7 +67,11 @@ impl Session {
                     if has_try || flight.is_some() {
                         break flight;
                     }
-                    match self.decide(effect, limits, tries).await? {
+                    let decision = self.decide(effect, limits, tries).await?;
+                    if self.plan.debt.is_some() && !matches!(decision, Decision::GiveUp(_)) {
+                        Box::pin(self.keep_to_rate(limits.end_ns(tries))).await?;
+                    }
+                    match decision {
                         Decision::Send => break None,
                         Decision::Try(at_ns) => {
                             Box::pin(self.attempt.try_side_effect(effect, at_ns)).await?
@@ -101,6 +105,17 @@ impl Session {
             Some(root) if root.horizon <= identity.horizon => Ok(()),
             Some(_) | None => Err(Stop::RunLost.into()),
         }
+    }
+
+    /// Waits for the rate that the root's attempt owes, unless this side effect is part of an undo call. It is
+    /// given up at `end_ns`, by the sequencer's clock.
+    async fn keep_to_rate(&mut self, end_ns: u64) -> Result<(), Unanswered> {
+        let Some(debt) = self.plan.debt.take_if(|_| !self.plan.watch.is_undoing.get()) else { return Ok(()) };
+        // This time does not count towards the limits of functions.
+        let _wait = self.tree.begin_reservation_wait(&self.calls.base.executor);
+        let Some(at_ns) = debt.pay(&self.calls, &self.tree).await? else { return Ok(()) };
+        self.worker.journal(|recorder| recorder.pin(Pin::Effect));
+        Err(Unanswered::Attempt(AttemptLost::TooEarly(at_ns.min(end_ns))))
     }
 
     async fn decide(

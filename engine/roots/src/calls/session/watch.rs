@@ -50,6 +50,8 @@ pub(crate) struct Watch {
     /// Whether the function has come further than any earlier attempt. It has if it, a callee that it has
     /// joined, or a caller before it has made a new step.
     has_progressed: Cell<bool>,
+    /// Whether the function makes its undo calls, or is a callee in one.
+    pub(super) is_undoing: Cell<bool>,
 }
 
 /// What a function does.
@@ -110,8 +112,8 @@ impl Work {
 impl Watch {
     /// The watch of a callee that begins now, and declares these limits.
     pub(super) fn of_callee(&self, limits: Option<Limits>) -> Self {
-        let has_progressed = self.has_progressed.clone();
-        Self { limits: limits.or(self.limits), has_progressed, ..Self::default() }
+        let (has_progressed, is_undoing) = (self.has_progressed.clone(), self.is_undoing.clone());
+        Self { limits: limits.or(self.limits), has_progressed, is_undoing, ..Self::default() }
     }
 
     /// Notes that the function has got its worker.
@@ -287,7 +289,9 @@ impl Watch {
                 tree.journals.borrow_mut().note_try_error(slot, error.clone());
             }
         }
-        tree.note_blame(Blame::new(error.clone(), after_ns, limits, self.has_progressed()));
+        let mut blame = Blame::new(error.clone(), after_ns, limits, self.has_progressed());
+ blame.is_of_undo = self.is_undoing.get();
+ tree.note_blame(blame);
         AttemptLost::Blamed(error)
     }
 }
