@@ -51,7 +51,9 @@ impl Invocations {
             Some(InvocationsCommand::List(list)) => &mut list.target,
             Some(InvocationsCommand::Show(show)) => &mut show.target,
             Some(InvocationsCommand::Cancel(cancel)) => &mut cancel.named.target,
-            Some(InvocationsCommand::Dismiss(named) | InvocationsCommand::Retry(named)) => &mut named.target,
+            Some(InvocationsCommand::Dismiss(named) | InvocationsCommand::Retry(named)) => {
+                &mut named.target
+            }
             Some(InvocationsCommand::Resume(resume)) => &mut resume.named.target,
         }
     }

@@ -17,7 +17,8 @@ use serde_json::{Value, from_value};
 use super::print;
 use super::text::{gist, printable};
 use crate::cli::{
-    ChosenInvocations, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target, VersionName,
+    ChosenInvocations, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target,
+    VersionName,
 };
 use crate::client::{print_answer, send};
 
@@ -294,7 +295,9 @@ fn outcome_text(invocation: &Invocation) -> &'static str {
     match end {
         Ok(_) => "had ended",
         Err(error) if error.is_cancelled() => "cancelled",
- Err(error) if error.code == ErrorCode::InDoubt => "has ended in doubt; ask the provider, then `halfmoon invocations dismiss` it",
+        Err(error) if error.code == ErrorCode::InDoubt => {
+            "has ended in doubt; ask the provider, then `halfmoon invocations dismiss` it"
+        }
         Err(_) => "has ended with an error",
     }
 }

@@ -160,11 +160,11 @@ impl From<Problem> for WrittenProblem {
 
 #[cfg(test)]
 impl schemars::JsonSchema for Problem {
-    fn schema_name() -> std::borrow::Cow<'static, str> {
+    fn schema_name() -> String {
         "Problem".into()
     }
 
-    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    fn json_schema(generator: &mut schemars::SchemaGenerator) -> schemars::schema::Schema {
         WrittenProblem::json_schema(generator)
     }
 }

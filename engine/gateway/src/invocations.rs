@@ -196,8 +196,13 @@ async fn try_resume(
         } else {
             format!("{id} runs, and none of its attempts has failed")
         })),
-        Resumed::Waits => Err(Problem::new(ErrorCode::NotParked, format!("{id} waits, and has not failed"))
-            .hint("`--version current`, or ?version=current, moves it to the version that is deployed")),
+        Resumed::Waits => Err(Problem::new(
+            ErrorCode::NotParked,
+            format!("{id} waits, and has not failed"),
+        )
+        .hint(
+            "`--version current`, or ?version=current, moves it to the version that is deployed",
+        )),
         Resumed::SetAside => {
             let why = format!("{id} is set aside, so it cannot go on");
             Err(Problem::new(ErrorCode::NotParked, why)
@@ -312,11 +317,17 @@ pub(super) async fn dismiss(
 }
 
 /// Takes an invocation off the list of failed ones. Any engine can do this, because the list is on disk.
-async fn try_dismiss(context: &Context, id: &str, requester: &Requester) -> Result<Response, Problem> {
+async fn try_dismiss(
+    context: &Context,
+    id: &str,
+    requester: &Requester,
+) -> Result<Response, Problem> {
     let id = whole_id(context, requester, id).await?;
     find(context, requester, id).await?;
     match ask_to_change(context, |reply| Command::Dismiss(id, reply)).await? {
-        Ok(ended @ RootStatus::Ended { .. }) => Ok(answer_status(context, id, ended, ShowQuery::default())),
+        Ok(ended @ RootStatus::Ended { .. }) => {
+            Ok(answer_status(context, id, ended, ShowQuery::default()))
+        }
         Ok(status) => Err(not_failed(id, status)),
         Err(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
     }
@@ -402,7 +413,7 @@ fn answer_status(
                 Ended::Failed(message) => Err(answer::failed(message).error),
                 Ended::InDoubt(message) => Err(answer::in_doubt(message).error),
                 Ended::Cancelled => Err(answer::cancelled().error),
- Ended::CancelledWith(message) => Err(answer::cancelled_with(message).error),
+                Ended::CancelledWith(message) => Err(answer::cancelled_with(message).error),
             };
             Progress::Finished { cursor: cursor.0, end }
         }

@@ -58,7 +58,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 41] = [
+pub(super) const ROUTES: [Route; 42] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),

@@ -101,6 +101,7 @@ impl Fixture {
         let main_thread = thread::spawn(move || {
             while wakes.recv().is_ok() {
                 match main_commands.pop() {
+                    Some(Command::Follow(.., missed)) => drop(missed.send(Ok(Vec::new()))),
                     Some(command) => answer(command),
                     None => return,
                 }

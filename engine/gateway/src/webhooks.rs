@@ -249,7 +249,10 @@ fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
         Invoked::Accepted | Invoked::Running | Invoked::Retrying(_) | Invoked::KnownAs(_) => {
             return Invoked::Unsure("the call has not ended yet".to_owned());
         }
-        Invoked::Ended { ended: Ended::Failed(text) | Ended::InDoubt(text) | Ended::CancelledWith(text), .. }
+        Invoked::Ended {
+            ended: Ended::Failed(text) | Ended::InDoubt(text) | Ended::CancelledWith(text),
+            ..
+        }
         | Invoked::Unsure(text)
         | Invoked::Parked { error: text }
         | Invoked::GaveUp { error: text }

@@ -4,6 +4,7 @@
 //! Workers are threads that run real functions over real channels. A thread cannot be killed, so a killed
 //! worker only loses its channel, and its thread goes on.
 
+mod acts;
 mod backlogs;
 mod batches;
 mod cancelled;
@@ -60,8 +61,8 @@ use halfmoon_protocol::intents::Owner;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{
-    Cancelled, Choice, Command, Consistency, DeployBinary, Ended, Filter, Invoke, Invoked, Listing,
-    Resumed, RootStatus, Wait,
+    Cancelled, Choice, Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke,
+    Invoked, Listing, NotDone, Resumed, RootStatus, Wait,
 };
 use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
@@ -265,18 +266,28 @@ impl TestEngine {
     }
 
     fn deploy(&mut self, manifest: &str, protocol: Option<Protocol>, binary: &[u8]) {
+        self.try_deploy(manifest, protocol, binary).unwrap();
+    }
+
+    fn try_deploy(
+        &mut self,
+        manifest: &str,
+        protocol: Option<Protocol>,
+        binary: &[u8],
+    ) -> Deployed {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
             prune: false,
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,
-            manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
+            manifest: Manifest::parse(manifest.as_bytes())
+                .map_err(|why| NotDone::Refused(why.to_string()))?,
             version: Version::of(binary),
             binary: binary.into(),
         };
         self.carry_out(Command::Deploy(Box::new(deploy), reply));
-        self.answer(deployed).unwrap();
+        self.answer(deployed)
     }
 
     /// An engine that has seen nothing of the log yet.

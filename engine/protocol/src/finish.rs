@@ -250,10 +250,12 @@ impl<O: Ops> Attempt<O> {
         }
 
         // A root that is cancelled has to end even if a fault has given its run a second Init.
-        let of_init = match self.known_init().filter(|_| self.is_root() && ended.status == Status::Cancelled) {
-            Some(after) => Condition::NothingAfter { tag: tag::init(identity.run), after },
-            None => Condition::Length { tag: tag::init(identity.run), length: 1 },
-        };
+        let of_init =
+            match self.known_init().filter(|_| self.is_root() && ended.status == Status::Cancelled)
+            {
+                Some(after) => Condition::NothingAfter { tag: tag::init(identity.run), after },
+                None => Condition::Length { tag: tag::init(identity.run), length: 1 },
+            };
         let mut conditions = vec![
             Condition::Length { tag: tag::step(identity.instance), length: self.log.next },
             of_init,

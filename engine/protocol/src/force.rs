@@ -32,7 +32,8 @@ impl<O: Ops> Attempt<O> {
     async fn skip_steps(&mut self) -> ProtocolResult<(), O> {
         let Identity { root, run, .. } = self.identity;
         let steps = steps_of(&self.ops, root).await.map_err(Stop::Ops)?;
-        let (Some((first, entry, init)), Some(last)) = (last_init(root, &steps), steps.last()) else {
+        let (Some((first, entry, init)), Some(last)) = (last_init(root, &steps), steps.last())
+        else {
             return Ok(());
         };
         if ids::run_of_record(&entry, &init) != run {
@@ -41,7 +42,8 @@ impl<O: Ops> Attempt<O> {
         self.init = InitState::Known(first.seq);
 
         let is_end = Entry::decode(&last.payload).is_ok_and(|entry| {
-            entry.instance == root && matches!(entry.body, Body::Finish { .. } | Body::Suspend { .. })
+            entry.instance == root
+                && matches!(entry.body, Body::Finish { .. } | Body::Suspend { .. })
         });
         self.log = StepLog::at(last.place + u64::from(!is_end));
         self.log.learn([last.clone()]);

@@ -128,25 +128,25 @@ pub struct Identity {
 impl Identity {
     /// The identity of the root with this Init.
     pub(crate) fn of_root(init: Init, run: RunId, horizon: SeqNum) -> Self {
- let root = init.root;
-Self {
-        instance: root,
-        known_as: root,
-        root,
-        run,
-        horizon,
-        function: init.function,
-        version: init.version,
-        mode: init.mode,
-        read_only: init.read_only,
-        trace: init.trace,
-        seed: init.seed,
-        launch: init.launch,
-        provenance: init.provenance,
-        lineage: init.lineage,
-        queuing: init.queuing,
+        let root = init.root;
+        Self {
+            instance: root,
+            known_as: root,
+            root,
+            run,
+            horizon,
+            function: init.function,
+            version: init.version,
+            mode: init.mode,
+            read_only: init.read_only,
+            trace: init.trace,
+            seed: init.seed,
+            launch: init.launch,
+            provenance: init.provenance,
+            lineage: init.lineage,
+            queuing: init.queuing,
+        }
     }
-}
 }
 
 /// How a root began.

@@ -226,7 +226,9 @@ impl Calls {
     fn note_init(&self, Begun { root, ticket }: Begun, owner: Owner, record: RecordRef<'_>) {
         if let Some(ticket) = ticket {
             queues::note_awake(self, ticket.standing(root, record.seq()));
-            if let Some(pause) = self.paused.borrow_mut().as_mut().filter(|_| self.base.is_caught_up()) {
+            if let Some(pause) =
+                self.paused.borrow_mut().as_mut().filter(|_| self.base.is_caught_up())
+            {
                 pause.new_from.get_or_insert(record.seq());
             }
         }

@@ -14,9 +14,9 @@ use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
 
-use crate::base::{Look, secrets};
 pub use crate::base::tree::Appends;
 pub use crate::base::{Ended, NotDone};
+use crate::base::{Look, secrets};
 use crate::calls::history::{self, Known};
 pub use crate::calls::listing::Search;
 pub use crate::calls::messages::{
@@ -73,7 +73,11 @@ pub enum Command {
     Search(Box<(Filter, Search)>, oneshot::Sender<Listing>),
     /// Follow the roots that are suspended or woken from now on. Once the ids in a list have arrived, answer
     /// with the roots that it has missed. The engine holds the log until then.
-    Follow(Box<Filter>, oneshot::Receiver<BTreeSet<InstanceId>>, oneshot::Sender<Result<Vec<ListedRoot>, String>>),
+    Follow(
+        Box<Filter>,
+        oneshot::Receiver<BTreeSet<InstanceId>>,
+        oneshot::Sender<Result<Vec<ListedRoot>, String>>,
+    ),
     /// Choose the suspended roots for a cancel of many. The flag says whether that is by force.
     ChooseToCancel(Box<Filter>, bool, oneshot::Sender<Result<Waves, String>>),
     /// Decide how the table with this full name is logged.
@@ -154,8 +158,8 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             answer_later(engine, reply, async move { requests::cancel(&calls, id, true).await });
         }
         Command::Dismiss(id, reply) => {
- answer_later(engine, reply, async move { requests::dismiss(&calls, id).await });
- }
+            answer_later(engine, reply, async move { requests::dismiss(&calls, id).await });
+        }
         Command::Resolve(request, reply) => {
             answer_later(engine, reply, async move { sleepers::resolve(&base, *request).await });
         }
@@ -170,7 +174,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::Search(wanted, reply) => list(engine, calls, *wanted, reply),
         Command::Follow(filter, listed, reply) => {
             let began = Look::new(&base);
-            answer_later(engine, reply, async move { listing::follow(&calls, &began, &filter, listed).await });
+            answer_later(engine, reply, async move {
+                listing::follow(&calls, &began, &filter, listed).await
+            });
         }
         Command::ChooseToCancel(filter, force, reply) => answer_later(engine, reply, async move {
             sleepers::waves(&calls, &filter, force).await.map_err(|stop| stop.to_string())

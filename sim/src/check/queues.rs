@@ -76,7 +76,9 @@ impl QueueLedger {
             return Ok(());
         }
 
-        if let (Body::Suspend { .. }, Some((_, since))) = (&entry.body, self.delayed.get_mut(&entry.instance)) {
+        if let (Body::Suspend { .. }, Some((_, since))) =
+            (&entry.body, self.delayed.get_mut(&entry.instance))
+        {
             *since = record.seq();
         }
         for init in entry.inits() {
@@ -98,12 +100,18 @@ impl QueueLedger {
     fn note_if_delayed(&mut self, init: &Init, record: &RecordRef<'_>) -> Result<(), Finding> {
         if let Launch::Delayed(at_ns) = init.launch {
             self.delayed.insert(init.root, (at_ns, SeqNum::MAX));
-        } else if let (Some((at_ns, since)), Some(ticket)) = (self.delayed.remove(&init.root), init.ticket())
+        } else if let (Some((at_ns, since)), Some(ticket)) =
+            (self.delayed.remove(&init.root), init.ticket())
             && record.tags().all(|place| place.tag() != tag::cancel(init.root))
         {
             let entered = &mut self.lines.entry(ticket.line).or_default().delayed;
-            if let Some((later_ns, _)) = entered.iter().find(|other| other.0 > at_ns && other.1 > since) {
-                return Err((BY_TIME, format!("{} for {at_ns} follows one for {later_ns}", init.root)));
+            if let Some((later_ns, _)) =
+                entered.iter().find(|other| other.0 > at_ns && other.1 > since)
+            {
+                return Err((
+                    BY_TIME,
+                    format!("{} for {at_ns} follows one for {later_ns}", init.root),
+                ));
             }
             entered.push((at_ns, since));
         }

@@ -410,7 +410,12 @@ fn add_invocations(document: &mut Document) {
         .answer::<FlatInvocation>(202, "The invocation has ended now, or is about to.")
         .add();
     document
-        .request(("post", path::DISMISS), "dismiss", "cancel", "Take an invocation off the list of failed ones")
+        .request(
+            ("post", path::DISMISS),
+            "dismiss",
+            "cancel",
+            "Take an invocation off the list of failed ones",
+        )
         .id()
         .answer::<FlatInvocation>(200, "The invocation is not listed any more.")
         .errors(&[NotFailed])

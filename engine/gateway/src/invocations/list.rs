@@ -40,7 +40,8 @@ const STATES: [RootState; 7] = [
 ];
 
 /// The states of invocations that have not ended.
-const UNFINISHED: [RootState; 4] = [RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked];
+const UNFINISHED: [RootState; 4] =
+    [RootState::Running, RootState::Waiting, RootState::Retrying, RootState::Parked];
 
 pub(crate) async fn list(
     State(context): State<Arc<Context>>,
@@ -105,7 +106,9 @@ async fn with_missed(
     let (tell, listed) = oneshot::channel();
     let missed = ask_ahead(context, |reply| Command::Follow(filter.clone().into(), listed, reply))?;
     let (mut list, mut ids) = (list.await?, BTreeSet::new());
-    list.invocations.retain(|it| !UNFINISHED.contains(&it.state) || it.id.parse().ok().is_none_or(|id| ids.insert(id)));
+    list.invocations.retain(|it| {
+        !UNFINISHED.contains(&it.state) || it.id.parse().ok().is_none_or(|id| ids.insert(id))
+    });
 
     tell.send(ids).ok();
     list.invocations.extend(missed.await?.map_err(without_sleepers)?);
@@ -116,7 +119,11 @@ fn without_sleepers(why: String) -> Problem {
     Problem::unavailable(format!("the suspended invocations cannot be listed: {why}"))
 }
 
-async fn list_here(context: &Context, filter: &Filter, time: TimeQuery) -> Result<Listing, Problem> {
+async fn list_here(
+    context: &Context,
+    filter: &Filter,
+    time: TimeQuery,
+) -> Result<Listing, Problem> {
     let search = search_for(time);
     let command = |reply| match search == Search::default() {
         true => Command::List(filter.clone().into(), reply),
@@ -133,7 +140,8 @@ async fn list_everywhere(
     time: TimeQuery,
     requester: &Requester,
 ) -> Result<Invocations, Problem> {
-    let Listing { mut listed, mut more, mut unfinished, .. } = list_here(context, &filter, time).await?;
+    let Listing { mut listed, mut more, mut unfinished, .. } =
+        list_here(context, &filter, time).await?;
 
     // If an engine does not answer, its invocations are missing from the list. The log says how many
     // unfinished ones it has, and the client is told this number.

@@ -38,7 +38,9 @@ enum Act {
     Resume(Option<ResumeVersion>),
     /// Resumes one that had failed when it was listed.
     ResumeFailed(Option<ResumeVersion>),
-    Cancel { force: bool },
+    Cancel {
+        force: bool,
+    },
     Dismiss,
 }
 
@@ -59,10 +61,13 @@ pub(crate) async fn resume_many(
     if query.states.is_empty() {
         query.states = vec![RootState::Retrying, RootState::Parked];
     }
-    let Invocations { invocations, more, unanswered } = gather(&context, &query, TimeQuery::default(), &requester).await?;
-    let wave = invocations.into_iter().map(|listed| match matches!(listed.state, RootState::Retrying | RootState::Parked) {
-        true => (listed.id, Act::ResumeFailed(version.clone())),
-        false => (listed.id, Act::Resume(version.clone())),
+    let Invocations { invocations, more, unanswered } =
+        gather(&context, &query, TimeQuery::default(), &requester).await?;
+    let wave = invocations.into_iter().map(|listed| {
+        match matches!(listed.state, RootState::Retrying | RootState::Parked) {
+            true => (listed.id, Act::ResumeFailed(version.clone())),
+            false => (listed.id, Act::Resume(version.clone())),
+        }
     });
     let handled = Handled { invocations: Vec::new(), more, unanswered };
     Ok(handle_all(&context, vec![wave.collect()], handled, &requester).await)
@@ -75,10 +80,14 @@ pub(crate) async fn cancel_many(
     requester: Requester,
 ) -> Result<Response, Problem> {
     let (force, query) = (is_forced(query)?, list_query(selection, &requester)?);
-    let (chosen, Invocations { invocations: others, more, unanswered }) = gather_to_cancel(&context, &query, force, &requester).await?;
+    let (chosen, Invocations { invocations: others, more, unanswered }) =
+        gather_to_cancel(&context, &query, force, &requester).await?;
 
-    let wave = |ids: &[InstanceId], act: Act| ids.iter().map(|id| (id.to_string(), act.clone())).collect::<Wave>();
-    let [waiters, ancestors, mut last] = chosen.unfinished.map(|ids| wave(&ids, Act::Cancel { force }));
+    let wave = |ids: &[InstanceId], act: Act| {
+        ids.iter().map(|id| (id.to_string(), act.clone())).collect::<Wave>()
+    };
+    let [waiters, ancestors, mut last] =
+        chosen.unfinished.map(|ids| wave(&ids, Act::Cancel { force }));
     // Whoever names the state `failed` means to take those calls off the list.
     last.extend(wave(&chosen.failed, Act::Dismiss));
     last.extend(others.into_iter().map(|listed| (listed.id, Act::Cancel { force })));
@@ -109,13 +118,19 @@ fn list_query(
 }
 
 /// Handles one wave after the other, as far as one request may, and adds the invocations to `handled`.
-async fn handle_all(context: &Arc<Context>, waves: Vec<Wave>, mut handled: Handled, requester: &Requester) -> Response {
+async fn handle_all(
+    context: &Arc<Context>,
+    waves: Vec<Wave>,
+    mut handled: Handled,
+    requester: &Requester,
+) -> Response {
     let (began, mut seen) = (Instant::now(), BTreeSet::new());
     'waves: for mut wave in waves {
         wave.retain(|(id, _)| seen.insert(id.clone()));
         // No wave begins while the cluster may not have taken a request of an earlier one.
         let mut errors = handled.invocations.iter().filter_map(|it| it.error.as_ref());
-        let is_held_up = errors.any(|error| matches!(error.code, ErrorCode::Unavailable | ErrorCode::Unknown));
+        let is_held_up =
+            errors.any(|error| matches!(error.code, ErrorCode::Unavailable | ErrorCode::Unknown));
         let room = if is_held_up { 0 } else { LISTED_MAX - handled.invocations.len() };
         handled.more |= wave.len() > room;
         wave.truncate(room);
@@ -125,7 +140,8 @@ async fn handle_all(context: &Arc<Context>, waves: Vec<Wave>, mut handled: Handl
                 handled.more = true;
                 break 'waves;
             }
-            let start = |(id, act)| tokio::spawn(handle(Arc::clone(context), id, act, requester.clone()));
+            let start =
+                |(id, act)| tokio::spawn(handle(Arc::clone(context), id, act, requester.clone()));
             let tasks: Vec<_> = some.iter().cloned().map(start).collect();
             for ((id, _), task) in some.iter().zip(tasks) {
                 let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
@@ -138,7 +154,12 @@ async fn handle_all(context: &Arc<Context>, waves: Vec<Wave>, mut handled: Handl
 }
 
 /// Handles one invocation. Returns the error, if there is one.
-async fn handle(context: Arc<Context>, id: String, act: Act, requester: Requester) -> Option<halfmoon_api::Problem> {
+async fn handle(
+    context: Arc<Context>,
+    id: String,
+    act: Act,
+    requester: Requester,
+) -> Option<halfmoon_api::Problem> {
     match act {
         Act::Dismiss => error_of(try_dismiss(&context, &id, &requester).await).await,
         Act::ResumeFailed(version) => resume_failed(&context, &id, version, &requester).await,

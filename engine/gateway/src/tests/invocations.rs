@@ -22,7 +22,7 @@ fn the_status_of_a_root_is_shown() {
         RootStatus::Ended { ended: Ended::Returned(b"[1]".to_vec().into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Returned(vec![0xff].into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Failed("no".into()), cursor: SeqNum(5) },
- RootStatus::Ended { ended: Ended::CancelledWith("no".into()), cursor: SeqNum(5) },
+        RootStatus::Ended { ended: Ended::CancelledWith("no".into()), cursor: SeqNum(5) },
     ]);
     let fixture = Fixture::new(move |command| {
         let Command::Status(id, reply) = command else { panic!("{command:?}") };
@@ -140,7 +140,13 @@ fn a_cancel_of_many_ends_no_holder_while_a_waiter_is_left() {
     let fixture = Fixture::new(move |command| {
         if let Command::ChooseToCancel(_, false, reply) = command {
             let unfinished = [3, 2, 1].map(|id| vec![InstanceId(id)]);
-            reply.send(Ok(halfmoon_roots::command::Waves { unfinished, failed: vec![InstanceId(5)], more: false })).unwrap();
+            reply
+                .send(Ok(halfmoon_roots::command::Waves {
+                    unfinished,
+                    failed: vec![InstanceId(5)],
+                    more: false,
+                }))
+                .unwrap();
         } else if let Command::List(_, reply) = command {
             let listed = vec![listed(3, 0, 0), listed(4, 0, 0)];
             reply.send(Listing { listed, ..Listing::default() }).unwrap();

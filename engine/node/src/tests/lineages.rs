@@ -67,7 +67,7 @@ impl TestEngine {
         self.answer(changed).unwrap();
     }
 
-    fn undeploy(&mut self, function: &str) {
+    pub(super) fn undeploy(&mut self, function: &str) {
         let function = FunctionName::parse(function, DEFAULT_NAMESPACE).unwrap();
         let (reply, removed) = oneshot::channel();
         self.carry_out(Command::Undeploy(function, reply));

@@ -3,16 +3,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use halfmoon::{App, Error, Function, Queue};
+use halfmoon::{App, Error, Function, Limits, Queue};
 use halfmoon_api::queues::{self, QueuesQuery};
-use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, RootStatus, Wait};
+use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, NotDone, RootStatus, Wait};
 use halfmoon_wire::broken::Broken;
-use halfmoon_wire::version::WAITING;
+use halfmoon_wire::version::{REPAIRS, WAITING};
 use halfmoon_wire::{InstanceId, wait};
 use tokio::sync::oneshot;
 
-use super::providers::Provider;
-use super::suspended::app_with;
+use super::launches::HOUR_NS;
+use super::providers::{Provider, tries};
+use super::suspended::{HEIR, app_with};
 use super::{Gate, TestEngine, assert_found, keyed, returned};
 
 const KEYED: Queue = Queue::new("q").by("/0");
@@ -25,8 +26,12 @@ struct Begun(Arc<Mutex<Vec<String>>>);
 impl Begun {
     /// A function `f` that notes its input. A call with the number 1 then waits at the gate.
     fn function(&self, gate: &Gate) -> Function {
+        self.named("f", gate)
+    }
+
+    fn named(&self, name: &str, gate: &Gate) -> Function {
         let (begun, gate) = (self.clone(), gate.clone());
-        let function = Function::new("f", move |_, input| {
+        let function = Function::new(name, move |_, input| {
             let (key, number): (String, u32) = serde_json::from_slice(input)?;
             begun.0.lock().unwrap().push(format!("{key}{number}"));
             if number == 1 {
@@ -193,6 +198,158 @@ fn a_rate_counts_retries_and_holds_no_root_meanwhile() {
 }
 
 #[test]
+fn an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it() {
+    let minute = Duration::from_secs(60);
+    for (limits, is_cancelled) in
+        [(tries(1), false), (tries(9), true), (Limits::new().retry_for(minute), false)]
+    {
+        let (pay, refund) = (Provider::away(), Provider::away_for(minute));
+        let paying = pay.clone();
+        let function = Function::new("f", move |ctx, _| {
+            ctx.undo("refund", "");
+            paying.charge(ctx.limit_next(limits))
+        });
+        let app = app_with(function.waits().queue(KEYED.rate(1, HOUR)));
+        let mut engine =
+            TestEngine::with_version(app.function_with(refund.function("refund")), REPAIRS);
+        let id = engine.enter("a", 1);
+        engine.until("the request", |_| pay.requests() == 1);
+
+        // The undo call fails, too. Its root is suspended, and does not wait for the rate then either.
+        for minutes in 0..3 {
+            engine.until("a rest", |engine| engine.inner.unfinished() == 0);
+            if is_cancelled && minutes == 0 {
+                engine.cancel(id);
+            }
+            engine.pass(HOUR_NS / 30);
+            engine.go_on_for(Duration::from_millis(300));
+        }
+        engine.until("a rest", |engine| engine.inner.unfinished() == 0);
+        assert!(pay.requests() == 1 && refund.requests() >= 2, "{limits:?}: {}", refund.requests());
+    }
+}
+
+#[test]
+fn a_function_that_goes_on_after_its_last_try_waits_for_the_rate() {
+    let provider = Provider::refusing(1);
+    let paying = provider.clone();
+    let function =
+        Function::new("f", move |ctx, _| match paying.charge(ctx.limit_next(tries(1))) {
+            Err(Error::InDoubt(_)) => paying.charge(ctx),
+            other => other,
+        });
+    let mut engine =
+        TestEngine::with_version(app_with(function.queue(KEYED.rate(1, HOUR))), REPAIRS);
+    let id = engine.enter("a", 1);
+    engine.until("a rest", |engine| provider.requests() > 0 && engine.inner.unfinished() == 0);
+    assert_eq!(provider.requests(), 1);
+
+    engine.pass(2 * HOUR_NS);
+    assert_eq!((engine.end_of(id), provider.requests()), (Ended::Returned("receipt".into()), 2));
+}
+
+#[test]
+fn a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls() {
+    let (mut engine, begun, gate, calls) = with_line();
+    let changes = [
+        ("f", Queue::new("q").by("/1")),
+        ("f", Queue::new("other").by("/0")),
+        ("renamed", Queue::new("q")),
+        ("f", Queue::new("q")),
+    ];
+    let manifests =
+        changes.map(|(name, queue)| app_with(begun.named(name, &gate).queue(queue)).manifest());
+    for manifest in &manifests {
+        let Err(NotDone::Refused(why)) = engine.try_deploy(manifest, None, b"new") else {
+            panic!("{manifest}")
+        };
+        assert!(why.contains("in place of the queue q by \"/0\""), "{why}");
+    }
+
+    gate.open();
+    engine.end_of(calls[3]);
+    engine.deploy(&manifests[0], None, b"new");
+}
+
+#[test]
+fn old_code_spawns_into_the_line_that_a_key_has_now() {
+    let (begun, gate) = (Begun::default(), Gate::default());
+    let app = |queue| {
+        let spawner = Function::new("spawner", |ctx, input| {
+            ctx.promise("promises", "p", None)?;
+            ctx.spawn("f", input).map(|_| Vec::new())
+        });
+        app_with(begun.function(&gate).queue(queue)).function_with(spawner.waits())
+    };
+    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let spawner = engine.start_with("spawner", r#"["a",2]"#);
+    engine.deploy(&app(KEYED).manifest(), None, b"new");
+    engine.enter("a", 1);
+    engine.resolve("promises", b"go");
+    engine.end_of(spawner);
+    engine.go_on_for(Duration::from_millis(100));
+
+    assert_eq!(engine.counted(|m| &m.suspended_waiting), 1);
+    gate.open();
+    engine.until("both calls", |_| begun.all() == "a1 a2");
+}
+
+#[test]
+fn the_waiters_of_a_removed_function_run_its_last_version() {
+    let (mut engine, begun, gate, calls) = with_line();
+    let is_kept = |engine: &mut TestEngine, binary: &[u8]| {
+        engine.deploy(&App::new().function("mark", |_, _| Ok(Vec::new())).manifest(), None, binary);
+        engine.ask(Command::ListVersions).versions.len() > 1
+    };
+    engine.undeploy("f");
+    assert!(is_kept(&mut engine, b"second"));
+
+    gate.open();
+    assert_eq!((engine.end_of(calls[3]), &*begun.all()), (done(), "a1 a2 a3 a4"));
+    engine.go_on_for(Duration::from_secs(2));
+    assert!(!is_kept(&mut engine, b"third"));
+}
+
+#[test]
+fn overdue_starts_of_all_functions_enter_in_the_order_of_their_times() {
+    let (begun, gate, count) = (Begun::default(), Gate::new_open(), 70);
+    let app = app_with(begun.function(&gate).queue(KEYED));
+    let mut engine =
+        TestEngine::with_waits(app.function_with(begun.named("g", &gate).queue(KEYED)));
+    let first_ns = engine.world.log.borrow().clock_ns + HOUR_NS;
+    for number in (0..count).rev() {
+        let function = keyed(if number % 3 == 0 { "g" } else { "f" }, "", b"").function;
+        let start_at_ns = Some(first_ns + u64::from(number));
+        engine.call(Invoke { wait: Wait::Accepted, function, start_at_ns, ..request("a", number) });
+    }
+    engine.trim_once_suspended();
+
+    engine.world.log.borrow_mut().clock_ns += 2 * HOUR_NS;
+    let mut engine = engine.replaced_by(HEIR);
+    let in_order: Vec<_> = (0..count).map(|number| format!("a{number}")).collect();
+    engine.until("all calls", |_| begun.0.lock().unwrap().len() == in_order.len());
+    assert_eq!(begun.all(), in_order.join(" "));
+}
+
+#[test]
+fn in_a_paused_cluster_only_new_calls_get_their_turns() {
+    let begun = Begun::default();
+    let function = begun.function(&Gate::new_open()).queue(KEYED.rate(1, HOUR));
+    let mut engine = TestEngine::with_waits(app_with(function));
+    let [first, old] = [1, 2].map(|number| engine.enter("a", number));
+    engine.end_of(first);
+    engine.until_waiting(1);
+
+    engine.inner.pause();
+    engine.pass(2 * HOUR_NS);
+    let new = engine.enter("b", 1);
+    engine.go_on_for(Duration::from_secs(1));
+    assert_eq!((engine.end_of(new), &*begun.all()), (done(), "a1 b1"));
+    engine.inner.end_pause();
+    assert_eq!(engine.end_of(old), done());
+}
+
+#[test]
 fn an_input_without_its_key_is_refused_and_nothing_is_recorded() {
     let function = Begun::default().function(&Gate::default());
     let mut engine = TestEngine::with_waits(app_with(function.queue(KEYED)));
@@ -227,6 +384,21 @@ fn a_queue_is_not_deployed_before_all_nodes_know_queues() {
 fn each_planted_bug_is_found() {
     assert_found(&[
         (Broken::RetryIgnoresRate, a_rate_counts_retries_and_holds_no_root_meanwhile),
+        (
+            Broken::UndoWaitsForRate,
+            an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it,
+        ),
+        (Broken::DebtUnpaid, a_function_that_goes_on_after_its_last_try_waits_for_the_rate),
+        (
+            Broken::ReleaseSplitsKey,
+            a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls,
+        ),
+        (Broken::SpawnedIntoOldLine, old_code_spawns_into_the_line_that_a_key_has_now),
+        (Broken::BinaryOfWaiterDropped, the_waiters_of_a_removed_function_run_its_last_version),
+        (
+            Broken::EntriesInAnyOrder,
+            overdue_starts_of_all_functions_enter_in_the_order_of_their_times,
+        ),
         (Broken::AncestorsForgotten, a_call_cannot_wait_for_an_ancestor),
     ]);
 }

@@ -36,16 +36,30 @@ impl Registry {
             let Some(new) = spec.queue.as_deref() else { continue };
             let name = FunctionName::new(&deploy.namespace, &spec.name).ok();
             let old = match name.and_then(|name| self.last_version(&name)) {
-                Some(own) => own.spec.queue.as_deref().filter(|old| (&old.name, &old.by) != (&new.name, &new.by)),
+                Some(own) => own
+                    .spec
+                    .queue
+                    .as_deref()
+                    .filter(|old| (&old.name, &old.by) != (&new.name, &new.by)),
                 // A new function may take the place of another one, whose input has another form.
                 None => {
                     let others = self.queue(hash_of(new)).into_iter().flat_map(|it| &it.functions);
-                    let mut declared = others.filter_map(|it| self.function(it, SeqNum::MAX)?.spec.queue.as_deref());
-                    declared.find(|old| old.name == new.name && old.by.is_some() != new.by.is_some())
+                    let mut declared = others
+                        .filter_map(|it| self.function(it, SeqNum::MAX)?.spec.queue.as_deref());
+                    declared
+                        .find(|old| old.name == new.name && old.by.is_some() != new.by.is_some())
                 }
             };
             rekeyed.extend(old.map(|old| {
-                (hash_of(old), format!("{} would be in {}, in place of {}", spec.name, describe(new), describe(old)))
+                (
+                    hash_of(old),
+                    format!(
+                        "{} would be in {}, in place of {}",
+                        spec.name,
+                        describe(new),
+                        describe(old)
+                    ),
+                )
             }));
         }
         rekeyed
@@ -74,7 +88,8 @@ impl Registry {
             let earlier = queue.functions.iter().filter_map(|name| self.before_removal(name));
             positions.extend(earlier.filter(|_| has_calls(hash)));
         }
-        let versions_at = |at| self.names().filter_map(move |name| Some(self.function(name, at)?.version));
+        let versions_at =
+            |at| self.names().filter_map(move |name| Some(self.function(name, at)?.version));
         positions.into_iter().flat_map(versions_at).collect()
     }
 

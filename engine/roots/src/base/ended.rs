@@ -26,7 +26,13 @@ impl Ended {
     pub(crate) fn with_error(marked: &[u8]) -> Self {
         let (error, kind) = ErrorKind::split(marked);
         let error = String::from_utf8_lossy(error).into_owned();
-        if kind.is_in_doubt() { Self::InDoubt(error) } else if kind.is_cancelled() && !broken!(CancelledIsFailed) { Self::CancelledWith(error) } else { Self::Failed(error) }
+        if kind.is_in_doubt() {
+            Self::InDoubt(error)
+        } else if kind.is_cancelled() && !broken!(CancelledIsFailed) {
+            Self::CancelledWith(error)
+        } else {
+            Self::Failed(error)
+        }
     }
 }
 

@@ -176,7 +176,9 @@ impl Trail {
         };
         let outcome = match ended {
             Ended::Returned(result) if self.has_reads => Outcome::result(result),
-            Ended::Failed(error) | Ended::InDoubt(error) | Ended::CancelledWith(error) => Outcome::error(error.as_bytes()),
+            Ended::Failed(error) | Ended::InDoubt(error) | Ended::CancelledWith(error) => {
+                Outcome::error(error.as_bytes())
+            }
             Ended::Returned(_) | Ended::Cancelled => None,
         };
         self.push(Step { outcome, ..Step::of_root(StepKind::End, detail, at_ns) });

@@ -57,7 +57,9 @@ impl Debt {
     /// Waits until the rate allows the attempt. If that takes long, this returns the time at which the root
     /// should ask again, by the sequencer's clock.
     pub(crate) async fn pay(&self, calls: &Calls, tree: &Tree) -> Result<Option<u64>, Halt> {
-        if !self.is_paid.get() && let Some(at_ns) = keep_to_rate(calls, self.line).await? {
+        if !self.is_paid.get()
+            && let Some(at_ns) = keep_to_rate(calls, self.line).await?
+        {
             // Not every root can be suspended. Such a root must not fill the log while it waits.
             if !tree.must_leave(calls.base.now_ns()) {
                 return Ok(Some(at_ns));
@@ -81,7 +83,12 @@ impl Backlog for Calls {
         !self.sleepers.are_counted()
             || self.sleepers.members().get(&queue).is_some_and(|members| *members != [0, 0])
             || self.admission.borrow().lines.awake().any(|standing| standing.line.queue == queue)
-            || self.queues.last_awake_ns.borrow().get(&queue).is_some_and(|at_ns| *at_ns >= since_ns)
+            || self
+                .queues
+                .last_awake_ns
+                .borrow()
+                .get(&queue)
+                .is_some_and(|at_ns| *at_ns >= since_ns)
     }
 }
 
@@ -109,10 +116,16 @@ pub(crate) fn place_anyhow(function: &Function, input: &[u8]) -> Option<Box<Queu
 /// Moves a root that is about to be started into the line in which a client's request would be now. The code
 /// that starts it may be from before a release that has changed the keys. It stays in its line if its input
 /// lacks the new key, or if it would wait for an ancestor.
-pub(crate) fn place_as_deployed(base: &Base, function: &FunctionName, input: &[u8], queuing: &mut Queuing) {
+pub(crate) fn place_as_deployed(
+    base: &Base,
+    function: &FunctionName,
+    input: &[u8],
+    queuing: &mut Queuing,
+) {
     let registry = base.registry.borrow();
     let queue = registry.function(function, SeqNum::MAX).and_then(|it| it.spec.queue.as_ref());
-    if let Some(Ok(Queuing { ticket: Some(ticket), key, .. })) = queue.map(|it| it.queuing(function, input))
+    if let Some(Ok(Queuing { ticket: Some(ticket), key, .. })) =
+        queue.map(|it| it.queuing(function, input))
         && queuing.above.iter().all(|(line, _)| *line != ticket.line)
         && !broken!(SpawnedIntoOldLine)
     {

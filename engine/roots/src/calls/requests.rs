@@ -4,12 +4,14 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use halfmoon_channel::ErrorKind;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Cancel};
+use halfmoon_wire::wait::Image;
 use halfmoon_wire::{InstanceId, broken, tag};
 use tokio::sync::oneshot;
 
-use crate::base::{Base, Ended, Look, NotDone, client_end, tail_lease};
+use crate::base::{Base, Look, NotDone, client_end, tail_lease};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, queues, sleepers};
@@ -140,11 +142,8 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::NotDone(NotDone::Unavailable(why)),
-        RootStatus::Ended { ended: Ended::InDoubt(_), .. } if !broken!(CancelDismissesDoubt) => {
-            return Cancelled::Ended(status);
-        }
         RootStatus::Ended { .. } => {
-            let unlisted = unlist(&calls.base, [asked, id]).await;
+            let unlisted = unlist(&calls.base, [asked, id], broken!(CancelDismissesDoubt)).await;
             return unlisted.map_or_else(Cancelled::NotDone, |()| Cancelled::Ended(status));
         }
         RootStatus::Running { .. }
@@ -182,14 +181,25 @@ pub(crate) async fn dismiss(calls: &Rc<Calls>, asked: InstanceId) -> Result<Root
     tail_lease::renew(&calls.base).await?;
     let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
     if let RootStatus::Ended { .. } = status {
-        unlist(&calls.base, [asked, id]).await?;
+        unlist(&calls.base, [asked, id], true).await?;
     }
     Ok(status)
 }
 
-async fn unlist(base: &Rc<Base>, roots: [InstanceId; 2]) -> Result<(), NotDone> {
+async fn unlist(
+    base: &Rc<Base>,
+    roots: [InstanceId; 2],
+    even_in_doubt: bool,
+) -> Result<(), NotDone> {
+    let is_in_doubt =
+        |image: &Image| ErrorKind::split_text(&image.carried.failures.error).1.is_in_doubt();
     for id in BTreeSet::from(roots) {
-        sleepers::dismiss_failure(base, id).await?;
+        if sleepers::find_failure(base, id)
+            .await?
+            .is_some_and(|it| even_in_doubt || !is_in_doubt(&it))
+        {
+            sleepers::dismiss_failure(base, id).await?;
+        }
     }
     Ok(())
 }

@@ -43,11 +43,11 @@ pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::{can_be_listed, list as list_keys};
 use leftovers::Leftovers;
 pub(crate) use missed::missed;
-pub(crate) use waves::waves;
 use pages::{Pages, Topic};
 pub(crate) use requests::{can_be_told, cancel, resolve, resume, wake_moved};
 pub(crate) use show::{counts, list, status, total};
 pub(crate) use wakers::{serve, take_deployed_version};
+pub(crate) use waves::waves;
 
 /// What an engine knows of the sleepers.
 #[derive(Default)]

@@ -85,7 +85,11 @@ pub struct Released {
 pub type Undeployed = Result<Option<SeqNum>, NotDone>;
 
 /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
-pub(crate) async fn deploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, binary: DeployBinary) -> Deployed {
+pub(crate) async fn deploy(
+    base: Rc<Base>,
+    backlog: Rc<dyn Backlog>,
+    binary: DeployBinary,
+) -> Deployed {
     let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
     if !base.deployments.are_known() {
         tail_lease::renew(&base).await?;
@@ -123,18 +127,27 @@ pub(crate) async fn deploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, binary: Dep
 }
 
 /// Deploys a version again whose binary is kept.
-pub(crate) async fn roll_back(base: Rc<Base>, backlog: Rc<dyn Backlog>, rollback: Rollback) -> Deployed {
+pub(crate) async fn roll_back(
+    base: Rc<Base>,
+    backlog: Rc<dyn Backlog>,
+    rollback: Rollback,
+) -> Deployed {
     // Deployments that went through another engine a moment ago count, too.
     tail_lease::renew(&base).await?;
     let wanted = kept_deployment(&base.registry.borrow(), &rollback)?;
     prepare_for(&base, &wanted, true).await?;
 
     let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
-    release(&base, &*backlog, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback)).await
+    release(&base, &*backlog, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback))
+        .await
 }
 
 /// Removes a function, unless it is removed already.
-pub(crate) async fn undeploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, function: FunctionName) -> Undeployed {
+pub(crate) async fn undeploy(
+    base: Rc<Base>,
+    backlog: Rc<dyn Backlog>,
+    function: FunctionName,
+) -> Undeployed {
     tail_lease::renew(&base).await?;
     if base.registry.borrow().function(&function, SeqNum::MAX).is_none() {
         return Ok(base.registry.borrow().last_version(&function).map(|_| base.log.applied()));
@@ -143,7 +156,7 @@ pub(crate) async fn undeploy(base: Rc<Base>, backlog: Rc<dyn Backlog>, function:
 
     let appended = append_to_registry(&base, SeqNum::MAX, |registry| {
         let mut unused = registry.unused_without(&function, base.deployments.versions_kept);
-        keep_for_waiters(base, &*backlog, &mut unused, |name| *name == function);
+        keep_for_waiters(&base, &*backlog, &mut unused, |name| *name == function);
         Ok((Record::Undeploy(function.clone()), unused))
     });
     appended.await.map(Some)
@@ -217,7 +230,7 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
 /// Appends the deployment that `wanted` makes for the registry as it is then.
 async fn release(
     base: &Base,
- backlog: &dyn Backlog,
+    backlog: &dyn Backlog,
     horizon: SeqNum,
     prune: bool,
     wanted: impl Fn(&Registry) -> Result<Deploy, NotDone>,
@@ -233,7 +246,8 @@ async fn release(
         check_order(base, backlog, &deploy)?;
         let mut unused = registry.unused_after(&deploy, base.deployments.versions_kept);
         keep_for_waiters(base, backlog, &mut unused, |name| {
-            name.namespace() == deploy.namespace && deploy.removes.iter().any(|it| it == name.name())
+            name.namespace() == deploy.namespace
+                && deploy.removes.iter().any(|it| it == name.name())
         });
         last = Some((deploy.clone(), changes));
         Ok((Record::Deploy(deploy), unused))
@@ -247,7 +261,9 @@ async fn release(
 fn check_order(base: &Base, backlog: &dyn Backlog, deploy: &Deploy) -> Result<(), NotDone> {
     let since_ns = base.now_ns().saturating_sub(QUIET_NS);
     let mut rekeyed = base.registry.borrow().rekeyed_by(deploy).into_iter();
-    match rekeyed.find(|(queue, _)| backlog.has_calls(*queue, since_ns) && !broken!(ReleaseSplitsKey)) {
+    match rekeyed
+        .find(|(queue, _)| backlog.has_calls(*queue, since_ns) && !broken!(ReleaseSplitsKey))
+    {
         Some((_, change)) => Err(NotDone::refused(format!(
             "{change}. That queue has calls, and new ones would not keep their order with them. Stop new \
              calls, and let the others end or cancel them; `halfmoon queues` shows them"
@@ -257,7 +273,12 @@ fn check_order(base: &Base, backlog: &dyn Backlog, deploy: &Deploy) -> Result<()
 }
 
 /// Takes the binaries off a list of unused ones that calls in queues may still run. A later record names them.
-fn keep_for_waiters(base: &Base, backlog: &dyn Backlog, unused: &mut Vec<Version>, removes: impl Fn(&FunctionName) -> bool) {
+fn keep_for_waiters(
+    base: &Base,
+    backlog: &dyn Backlog,
+    unused: &mut Vec<Version>,
+    removes: impl Fn(&FunctionName) -> bool,
+) {
     let has_calls = |queue| backlog.has_calls(queue, base.now_ns().saturating_sub(QUIET_NS));
     let kept = base.registry.borrow().kept_for_waiters(removes, has_calls);
     unused.retain(|version| !kept.contains(version) || broken!(BinaryOfWaiterDropped));

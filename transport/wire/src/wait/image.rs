@@ -280,7 +280,7 @@ impl Carried {
                 count: reader.u32()?,
                 first_ns: reader.u64()?,
                 error: reader.text(VALUE_MAX_BYTES)?.to_owned(),
- undo_ns: None,
+                undo_ns: None,
             },
             ..Self::default()
         };
@@ -290,8 +290,8 @@ impl Carried {
             let digests = (0..reader.count(PIECES_MAX)?).map(|_| reader.u128());
             carried.pieces = digests.collect::<Result<_, _>>()?;
             if !reader.rest().is_empty() {
- carried.failures.undo_ns = Some(reader.u64()?);
- } else if carried.pieces.is_empty() && carried.trail.is_empty() {
+                carried.failures.undo_ns = Some(reader.u64()?);
+            } else if carried.pieces.is_empty() && carried.trail.is_empty() {
                 return Err(reader.invalid_value(0));
             }
         }

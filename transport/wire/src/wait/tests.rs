@@ -25,7 +25,8 @@ fn image_of(rest: Rest) -> Image {
         lineage: Default::default(),
         queuing: None,
     };
-    let failures = Failures { attempts: 3, count: 2, first_ns: 9, error: "away".to_owned(), undo_ns: None };
+    let failures =
+        Failures { attempts: 3, count: 2, first_ns: 9, error: "away".to_owned(), undo_ns: None };
     Image {
         init,
         run: RunId(5),

@@ -325,7 +325,9 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
     root.run.set(None);
     let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(&root.tree));
     let started = match root::start(ops, next_start(&calls.base, root)).await {
-        Err(stop) if root.life.borrow().is_ending() => Box::pin(salvage(&calls.base, root, stop)).await,
+        Err(stop) if root.life.borrow().is_ending() => {
+            Box::pin(salvage(&calls.base, root, stop)).await
+        }
         started => started,
     };
     match started {
@@ -382,7 +384,7 @@ fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
         return;
     }
     let there_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
- let for_ns = there_ns.saturating_sub(carried.first_ns);
+    let for_ns = there_ns.saturating_sub(carried.first_ns);
     let failures = Failures::carried_over(carried.count, for_ns, calls.base.now_ns());
     let now = circumstances(calls, root);
     let undo_ns = match carried.undo_ns {

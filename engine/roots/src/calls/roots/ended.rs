@@ -42,7 +42,9 @@ impl EndedRoots {
         self.forget_call_with_key(root.id);
         let bytes = match &root.ended {
             Ended::Returned(result) => result.len(),
-            Ended::Failed(error) | Ended::InDoubt(error) | Ended::CancelledWith(error) => error.len(),
+            Ended::Failed(error) | Ended::InDoubt(error) | Ended::CancelledWith(error) => {
+                error.len()
+            }
             Ended::Cancelled => 0,
         };
         if bytes > ENDED_MAX_BYTES {

@@ -242,7 +242,11 @@ impl Life {
     }
 
     /// Takes over what the root was woken with, in its first attempt on this engine.
-    pub(super) fn carry_over(&mut self, Past { attempts, failures, error, undo_ns }: Past, now: Circumstances) {
+    pub(super) fn carry_over(
+        &mut self,
+        Past { attempts, failures, error, undo_ns }: Past,
+        now: Circumstances,
+    ) {
         if self.attempts > 0 {
             return;
         }

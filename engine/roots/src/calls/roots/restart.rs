@@ -53,7 +53,10 @@ pub(crate) async fn newest_root(calls: &Rc<Calls>, mut id: InstanceId) -> Newest
         let may_be_restarted = matches!(
             status,
             RootStatus::Ended {
-                ended: Ended::Failed(_) | Ended::InDoubt(_) | Ended::Cancelled | Ended::CancelledWith(_),
+                ended: Ended::Failed(_)
+                    | Ended::InDoubt(_)
+                    | Ended::Cancelled
+                    | Ended::CancelledWith(_),
                 ..
             } | RootStatus::Unknown
         );

@@ -15,8 +15,8 @@ use super::{Root, surplus};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::messages::{Invoke, Invoked};
-use crate::calls::session::{AttemptLost, Cancel};
 use crate::calls::queues::Debt;
+use crate::calls::session::{AttemptLost, Cancel};
 use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, queues, sleepers};
 
@@ -102,7 +102,9 @@ pub(super) async fn keep_to_rate(
 
     let at_ns = at_ns.min(now_ns.saturating_add(undo_in_ns));
     if surplus::is_fresh(base, root) && !is_newly_asked(base, root) {
-        surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns)).await.map_err(AttemptLost::Stop)?;
+        surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns))
+            .await
+            .map_err(AttemptLost::Stop)?;
     }
     Err(AttemptLost::TooEarly(at_ns))
 }

@@ -98,7 +98,9 @@ impl Session {
             return error;
         }
         match ErrorKind::split(&error.bytes()) {
-            (text, ErrorKind::Plain) if text.len() <= TEXT_MAX_BYTES => ErrorKind::Cancelled.mark(text.to_vec()).into(),
+            (text, ErrorKind::Plain) if text.len() <= TEXT_MAX_BYTES => {
+                ErrorKind::Cancelled.mark(text.to_vec()).into()
+            }
             _ => error,
         }
     }

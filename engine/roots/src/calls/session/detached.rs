@@ -163,8 +163,8 @@ impl Session {
             return Err(queues::too_many_above(&callee.name));
         }
         if queue.is_some() {
- place_as_deployed(&self.calls.base, &callee.name, &input.bytes(), &mut queuing);
- }
+            place_as_deployed(&self.calls.base, &callee.name, &input.bytes(), &mut queuing);
+        }
         Ok((queuing != Queuing::default()).then(|| Box::new(queuing)))
     }
 

@@ -290,8 +290,8 @@ impl Watch {
             }
         }
         let mut blame = Blame::new(error.clone(), after_ns, limits, self.has_progressed());
- blame.is_of_undo = self.is_undoing.get();
- tree.note_blame(blame);
+        blame.is_of_undo = self.is_undoing.get();
+        tree.note_blame(blame);
         AttemptLost::Blamed(error)
     }
 }

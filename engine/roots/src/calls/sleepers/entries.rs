@@ -74,12 +74,15 @@ pub(super) async fn enter(calls: &Calls, queue: u64, image: Image) -> Result<(),
 /// The earliest delayed starts of a queue that are due. Other sleepers of its functions are passed over.
 async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<Asleep>, Halt> {
     let base = &calls.base;
-    let functions = base.registry.borrow().queue(queue).map(|it| it.functions.clone()).unwrap_or_default();
+    let functions =
+        base.registry.borrow().queue(queue).map(|it| it.functions.clone()).unwrap_or_default();
     let (now_ns, mut after) = (base.log.sequencer_time_ns().unwrap_or(0), (0, InstanceId(0)));
     loop {
         let mut keys = Vec::new();
         for function in &functions {
-            keys.extend(due_after(calls, Queue::of(State::Waiting, function), after, now_ns).await?);
+            keys.extend(
+                due_after(calls, Queue::of(State::Waiting, function), after, now_ns).await?,
+            );
         }
         keys.sort_by_key(|due| (due.at_ns, due.root));
         keys.truncate(BATCH_MAX);
@@ -87,7 +90,9 @@ async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<
         after = (last.at_ns, last.root);
 
         let mut entries = Vec::new();
-        for (due, found) in keys.iter().zip(join_all(keys.iter().map(|due| look.find(due.root))).await) {
+        for (due, found) in
+            keys.iter().zip(join_all(keys.iter().map(|due| look.find(due.root))).await)
+        {
             entries.extend(found?.filter(|Asleep { image, .. }| {
                 image.due() == *due && queue_entered_by(base, look, image) == Some(queue)
             }));
@@ -99,12 +104,18 @@ async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<
 }
 
 /// The first keys of a function's sleepers that are due, after this time and root: a batch, or all of them.
-async fn due_after(calls: &Calls, queue: Queue, (at_ns, root): (u64, InstanceId), now_ns: u64) -> Result<Vec<Due>, Halt> {
+async fn due_after(
+    calls: &Calls,
+    queue: Queue,
+    (at_ns, root): (u64, InstanceId),
+    now_ns: u64,
+) -> Result<Vec<Due>, Halt> {
     let behind = |at_ns, root| end_of(&Due { queue, at_ns, root, engine: NodeId(u32::MAX) }.key());
     let (mut from, end) = (behind(at_ns, root), behind(now_ns, InstanceId(u128::MAX)));
     let mut keys = Vec::new();
     while from < end && keys.len() < BATCH_MAX {
-        let known = calls.sleepers.pages.borrow_mut().of(Topic::Times(queue)).known(&from, &end, BATCH_MAX);
+        let known =
+            calls.sleepers.pages.borrow_mut().of(Topic::Times(queue)).known(&from, &end, BATCH_MAX);
         let page = match known {
             Some(page) => page,
             None => list(calls, &from, &end).await.map_err(Stop::Ops)?,

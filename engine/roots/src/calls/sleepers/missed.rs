@@ -23,7 +23,8 @@ pub(crate) async fn missed(
     listed: &BTreeSet<InstanceId>,
 ) -> Result<Vec<ListedRoot>, Halt> {
     let base = &calls.base;
-    let states = State::ALL.into_iter().filter(|state| *state != State::Failed && !broken!(ListMissesWoken));
+    let states =
+        State::ALL.into_iter().filter(|state| *state != State::Failed && !broken!(ListMissesWoken));
     let wanted: BTreeSet<_> = states.flat_map(|state| wanted_queues(base, filter, state)).collect();
 
     // Of each root: the position of its last Suspend or Wake, and whether it is awake.
@@ -33,7 +34,9 @@ pub(crate) async fn missed(
             && filter.includes_id(root)
             && !listed.contains(&root)
         {
-            changed.entry(root).or_insert_with(|| (seq, base.intents.borrow().find(root).is_some()));
+            changed
+                .entry(root)
+                .or_insert_with(|| (seq, base.intents.borrow().find(root).is_some()));
         }
     });
 

@@ -8,8 +8,8 @@ use std::sync::atomic::Ordering;
 use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
 use halfmoon_protocol::{Stop, failure};
-use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 use halfmoon_wire::InstanceId;
+use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 
 use super::Deferral;
 use super::keys::{self, end_of};
@@ -224,7 +224,11 @@ pub(super) fn wanted_queues(base: &Base, filter: &Filter, state: wait::State) ->
         return BTreeSet::new();
     }
     let registry = base.registry.borrow();
-    registry.names().filter(|name| filter.includes(name)).map(|name| Queue::of(state, name)).collect()
+    registry
+        .names()
+        .filter(|name| filter.includes(name))
+        .map(|name| Queue::of(state, name))
+        .collect()
 }
 
 const fn listed_state(state: wait::State) -> State {

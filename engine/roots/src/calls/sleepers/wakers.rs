@@ -202,7 +202,9 @@ async fn wake_at_time(calls: &Calls, due: Due) -> Result<(), Halt> {
     let Some(asleep) = look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) else {
         return Ok(());
     };
-    match entries::queue_entered_by(base, &look, &asleep.image).filter(|_| !broken!(EntriesInAnyOrder)) {
+    match entries::queue_entered_by(base, &look, &asleep.image)
+        .filter(|_| !broken!(EntriesInAnyOrder))
+    {
         Some(queue) => {
             drop(look);
             Box::pin(entries::enter(calls, queue, asleep.image)).await

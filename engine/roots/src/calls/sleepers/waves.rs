@@ -24,9 +24,11 @@ const SEARCHED_MAX: usize = 10_000;
 pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result<Waves, Halt> {
     use wait::State::{Failed, InLine, Parked, Retrying, Waiting};
     let mut waves = [awake_waiters(calls, filter), Vec::new(), Vec::new()];
-    let has_waiters = !calls.sleepers.are_counted() || calls.sleepers.members().values().any(|[_, waiters]| *waiters > 0);
+    let has_waiters = !calls.sleepers.are_counted()
+        || calls.sleepers.members().values().any(|[_, waiters]| *waiters > 0);
 
-    let (searched, mut keys, mut failed) = (Filter { limit: SEARCHED_MAX, ..filter.clone() }, Vec::new(), Vec::new());
+    let (searched, mut keys, mut failed) =
+        (Filter { limit: SEARCHED_MAX, ..filter.clone() }, Vec::new(), Vec::new());
     for state in [InLine, Parked, Retrying, Waiting] {
         choose(calls, &searched, state, &mut keys).await?;
     }
@@ -35,7 +37,9 @@ pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result
     for some in keys.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(&calls.base);
         let find = async |due: &Due| match look.find(due.root).await? {
-            Some(asleep) if force || is_news(&asleep.image) => wave_of(&look, asleep.image).await.map(Some),
+            Some(asleep) if force || is_news(&asleep.image) => {
+                wave_of(&look, asleep.image).await.map(Some)
+            }
             Some(_) | None => Ok(None),
         };
         for (due, wave) in some.iter().zip(join_all(some.iter().map(find)).await) {
