@@ -179,6 +179,17 @@ const ELSEWHERE: &[Rule] = &[
     Rule::MovedRootIsDue,
     Rule::AnyStepPins,
     Rule::MovesBehindLog,
+    // `engine/node/src/tests/kinds.rs`, `equivalence.rs`, `inputs.rs` and `rounds.rs`
+    Rule::DeclarationDecides,
+    Rule::LogForgetsKind,
+    Rule::ParentToldFirst,
+    Rule::CancelStartsChild,
+    Rule::OrphanUnlisted,
+    Rule::UndoChildNotShielded,
+    Rule::UndoInheritsLimits,
+    Rule::InputsNotCompared,
+    Rule::InputsNotCarried,
+    Rule::RoundNotTold,
     // `engine/gateway/src/tokens.rs`
     Rule::InvokeAllowsCancel,
     // `engine/node/src/tests/rounds.rs`, `keys.rs` and `lineages.rs`

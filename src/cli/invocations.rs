@@ -157,6 +157,11 @@ pub(crate) struct InvocationsResume {
     #[arg(long, value_enum)]
     pub(crate) version: Option<VersionName>,
 
+    /// Resume with the version that is deployed now, even where it gives other inputs to calls and spawns
+    /// that were made before. Those are not made again: their results count for the new inputs.
+    #[arg(long, conflicts_with = "version")]
+    pub(crate) accept_inputs: bool,
+
     #[command(flatten)]
     pub(crate) named: ChosenInvocations,
 }

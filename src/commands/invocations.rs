@@ -48,7 +48,8 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
                 VersionName::Current => ResumeVersion::Current,
                 VersionName::Recorded => ResumeVersion::Recorded,
             });
-            let query = ResumeQuery { version };
+            let accepting = options.accept_inputs.then_some(ResumeVersion::CurrentWithOtherInputs);
+            let query = ResumeQuery { version: accepting.or(version) };
             let named = &options.named;
             if named.ids.is_empty() {
                 return many::handle_all(named, |all| Request::resume_many(all, &query), "resumed");

@@ -36,6 +36,9 @@ words! {
         Current = "current",
         /// The version that the invocation began with.
         Recorded = "recorded",
+        /// The version that is deployed now, even where it gives other inputs to calls and spawns that an
+        /// earlier version has made. Those are not made again.
+        CurrentWithOtherInputs = "current-with-other-inputs",
     }
 }
 

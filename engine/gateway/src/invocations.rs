@@ -215,6 +215,7 @@ fn choice_of(version: Option<&ResumeVersion>) -> Result<Option<Choice>, Problem>
         None => Ok(None),
         Some(ResumeVersion::Current) => Ok(Some(Choice::Current)),
         Some(ResumeVersion::Recorded) => Ok(Some(Choice::Recorded)),
+        Some(ResumeVersion::CurrentWithOtherInputs) => Ok(Some(Choice::CurrentWithOtherInputs)),
         Some(other) => {
             let other = other.as_str();
             Err(Problem::bad_request(format!("version: {other:?} is not known"))

@@ -9,13 +9,16 @@ mod batches;
 mod cancelled;
 mod contention;
 mod effects;
+mod equivalence;
 mod failing;
 mod flights;
 mod greedy;
 mod histories;
 mod inherited;
+mod inputs;
 mod kept;
 mod keys;
+mod kinds;
 mod large_values;
 mod launches;
 mod lineages;
@@ -265,9 +268,19 @@ impl TestEngine {
     }
 
     fn deploy(&mut self, manifest: &str, protocol: Option<Protocol>, binary: &[u8]) {
+        self.deploy_with(manifest, protocol, binary, false);
+    }
+
+    fn deploy_with(
+        &mut self,
+        manifest: &str,
+        protocol: Option<Protocol>,
+        binary: &[u8],
+        prune: bool,
+    ) {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
-            prune: false,
+            prune,
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,

@@ -206,8 +206,12 @@ impl<O: Ops> Attempt<O> {
         Ok(())
     }
 
-    const fn differs_from_batch(&self, now: &'static str) -> Fault {
-        Fault::NotDeterministic { place: self.log.next.saturating_sub(1), recorded: "a write", now }
+    fn differs_from_batch(&self, now: &'static str) -> Fault {
+        Fault::NotDeterministic {
+            place: self.log.next.saturating_sub(1),
+            recorded: "a write",
+            now: now.into(),
+        }
     }
 
     /// The position for a log-free read within a batch. `None`: there is no batch, or it has ended here.

@@ -162,7 +162,7 @@ impl<O: Ops> Attempt<O> {
     pub(crate) fn pass_checkpoint(&mut self) -> ProtocolResult<(), O> {
         if !self.is_at_checkpoint() {
             let (place, recorded) = (self.log.next, "something else, before a checkpoint,");
-            let now = "another operation";
+            let now = "another operation".into();
             return Err(Fault::NotDeterministic { place, recorded, now }.into());
         }
         self.go_on_after_checkpoint();
@@ -225,6 +225,11 @@ impl<O: Ops> Attempt<O> {
             return None;
         }
         last.history.times.get(&self.cursor_moves).copied()
+    }
+
+    /// Whether the last checkpoint has the outcome of a callee with this number.
+    pub(crate) fn has_call_before_checkpoint(&self, call: u32) -> bool {
+        self.last_checkpoint.as_ref().is_some_and(|last| last.history.calls.contains_key(&call))
     }
 
     /// The outcome of a call that was made before the last checkpoint. `None`: this call comes after it.

@@ -11,6 +11,8 @@
 //!   a second call.
 //! - H5. The seed and the names of such a root follow from the name that it would have without a key. So two
 //!   calls with one key share nothing, and a restored cluster repeats the same call (N1).
+//! - H6. A call keeps the way in which it was begun, whatever is deployed since. A detached root would get the
+//!   id of the callee whose place it takes, and would do that one's work again.
 
 use halfmoon_wire::limits::TXN_WRITES_MAX;
 use halfmoon_wire::wait::{self, child};
@@ -21,13 +23,35 @@ use crate::change::{self, Writes};
 use crate::ops::Value as _;
 use crate::payload::{Body, Init, Launch, Lineage, Seed, Stored};
 use crate::root::{self, Request, Requested};
-use crate::step_log::{Logged, store};
+use crate::step_log::{Logged, parse, store};
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, Order, ProtocolResult, Refused, fence,
+    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, Order, ProtocolResult, Refused, Stop, fence,
     halfmoon_read, ids, watch,
 };
 
 impl<O: Ops> Attempt<O> {
+    /// How an earlier attempt has launched the next call, if the log has it as a detached root (H6).
+    pub fn launch_of_next_call(&self) -> ProtocolResult<Option<Launch>, O> {
+        // An Init or a checkpoint may stand before the step.
+        for record in self.log.ahead().take(2) {
+            if let Some(init) = parse(record)?.body.detached()
+                && init.root == self.name_of_call(self.calls)
+            {
+                return Ok(Some(init.launch));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Whether the log shows that an earlier attempt has begun the next call as a callee (H6).
+    pub async fn is_next_call_callee(&self) -> ProtocolResult<bool, O> {
+        let callee = ids::callee(self.identity.run, self.identity.instance, self.calls);
+        match self.ops.stream(tag::step(callee)).await.map_err(Stop::Ops)?.first() {
+            Some(first) => Ok(parse(first)?.instance == callee),
+            None => Ok(self.has_call_before_checkpoint(self.calls)),
+        }
+    }
+
     /// Begins a detached call: a function runs as a root of its own. Returns the id of that root.
     ///
     /// The Init of the new root is in a step of this instance. So an engine finds the root among the
@@ -55,7 +79,7 @@ impl<O: Ops> Attempt<O> {
             && let Some(step) = self.replay().await?
         {
             let Some(init) = step.body.detached() else {
-                return self.nondeterministic(&step.body, "the start of a detached root");
+                return self.nondeterministic(&step.body, "a spawn or a call");
             };
             return Ok(init.root);
         }
@@ -63,7 +87,7 @@ impl<O: Ops> Attempt<O> {
         let init = self.init_of_detached(callee, call, request).await?;
         let step = self.step(async |_, _| Ok(start_of(init.clone()))).await?;
         if step.body.detached().is_none_or(|init| init.root != callee) {
-            return self.nondeterministic(&step.body, "the start of a detached root");
+            return self.nondeterministic(&step.body, "a spawn or a call");
         }
 
         Ok(callee)
@@ -122,7 +146,7 @@ impl<O: Ops> Attempt<O> {
         }
         match step.body.detached() {
             Some(init) if init.root == root => Ok(()),
-            Some(_) | None => self.nondeterministic(&step.body, "the start of a detached root"),
+            Some(_) | None => self.nondeterministic(&step.body, "a spawn or a call"),
         }
     }
 
@@ -229,8 +253,17 @@ pub async fn is_running_child<O: Ops>(
     child: InstanceId,
     at: SeqNum,
 ) -> ProtocolResult<bool, O> {
-    let written = halfmoon_read::last_written(ops, &object_of(parent, child), at).await?;
-    Ok(written.and_then(|written| written.value).is_some_and(|value| value.len_bytes() == 0))
+    let state = state_of_child(ops, &object_of(parent, child), at).await?;
+    Ok(state.is_some_and(|value| value.len_bytes() == 0))
+}
+
+/// The value of a child's [object](child) at the position `at`.
+pub async fn state_of_child<O: Ops>(
+    ops: &O,
+    object: &Object,
+    at: SeqNum,
+) -> ProtocolResult<Option<O::Value>, O> {
+    Ok(halfmoon_read::last_written(ops, object, at).await?.and_then(|written| written.value))
 }
 
 /// Deletes the objects of children, by their keys in the wait table (H3). `horizon` is that of the parent, so

@@ -68,8 +68,8 @@ pub enum Fault {
         place: u64,
         /// The kind of the record.
         recorded: &'static str,
-        /// The kind of the operation.
-        now: &'static str,
+        /// The operation, in words.
+        now: Box<str>,
     },
     /// A side effect has another name than the one that an earlier attempt has recorded at its place.
     #[error("step {place} was {recorded} in an earlier attempt and is {now} in this one")]
@@ -81,6 +81,10 @@ pub enum Fault {
         /// The side effect of this attempt, in words.
         now: Box<str>,
     },
+    /// This version of a function cannot go on with a call that another one has begun. The text says why,
+    /// and what a person can do.
+    #[error("{0}")]
+    OtherCall(Box<str>),
     /// A record does not parse.
     #[error("the record at {seq} does not parse")]
     Corrupt {

@@ -140,23 +140,22 @@ impl<O: Ops> Finish<O> {
 
     /// Has this root listed as failed, because no client has got its error. Returns false if somebody knows
     /// of it anyway: a parent, or the person who has cancelled it. That person does not know of a side effect
-    /// that is in doubt.
+    /// that is in doubt. A child is still listed if its parent turns out to have ended.
     ///
     /// `is_readable` says whether the engine knows that all nodes can read a Finish with writes. A seed shows
     /// that, too. But a root has none if the root that has started it began before an upgrade.
     pub fn list_as(&mut self, failure: Failure, is_readable: bool) -> bool {
         let Attempt { identity, carried, .. } = &*self.attempt;
-        let is_known = matches!(identity.launch, Launch::ChildOf(_))
-            || carried.cancellation == Cancellation::Told && !failure.is_in_doubt;
+        let is_known = carried.cancellation == Cancellation::Told && !failure.is_in_doubt;
         let is_readable = is_readable || identity.seed.is_some();
         self.failure = (!is_known && is_readable).then(|| Box::new(failure));
-        !is_known
+        !is_known && !matches!(identity.launch, Launch::ChildOf(_))
     }
 
-    /// Whether the Finish lists the root as failed.
+    /// Whether the Finish lists the root as failed, whatever has become of other roots.
     #[must_use]
     pub const fn is_listed(&self) -> bool {
-        self.failure.is_some()
+        self.failure.is_some() && !matches!(self.attempt.identity.launch, Launch::ChildOf(_))
     }
 
     /// The initial cursor of the root.
@@ -227,7 +226,7 @@ impl<O: Ops> Attempt<O> {
         &self,
         ended: &Ended<O::Value>,
         repeats_init: bool,
-        failure: Option<&Failure>,
+        mut failure: Option<&Failure>,
         trail: &[u8],
     ) -> ProtocolResult<(Append, bool), O> {
         let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
@@ -255,13 +254,14 @@ impl<O: Ops> Attempt<O> {
         ];
 
         let at = self.ops.applied();
-        let mut writes = match (identity.launch, failure) {
-            (Launch::ChildOf(parent), _) => {
-                Box::pin(self.writes_for_parent(parent, ended, at)).await?
-            }
-            (_, Some(failure)) => Box::pin(self.writes_of_failure(failure, at)).await?,
-            (_, None) => Writes::new(),
-        };
+        let mut writes = Writes::new();
+        if let Launch::ChildOf(parent) = identity.launch {
+            writes = Box::pin(self.writes_for_parent(parent, ended, at)).await?;
+            failure.take_if(|_| !writes.is_empty() || halfmoon_wire::broken!(OrphanUnlisted));
+        }
+        if let Some(failure) = failure {
+            writes = Box::pin(self.writes_of_failure(failure, at)).await?;
+        }
         conditions.extend(writes.first().map(|(object, _)| change::unchanged(object, at)));
         let marks_line = match self.ticket() {
             Some(ticket) => {

@@ -70,7 +70,7 @@ impl Positions {
             Launch::Delayed(_) => (None, None),
         };
         let caused_at = Some(self.caused_at);
-        Lineage { first_run: None, declared_at, spawns_at, caused_at, round: 0 }
+        Lineage { declared_at, spawns_at, caused_at, ..Lineage::default() }
     }
 }
 

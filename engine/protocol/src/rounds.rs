@@ -9,14 +9,19 @@
 //!   cancel it that was not told.
 //! - K4. The objects of a round's children are deleted before its Suspend, on the condition that the place
 //!   of that is still free. Otherwise, a slow attempt would delete those of the next round.
+//! - K5. A function that has yet to be told of a cancel is told in place of that Suspend, by the step of a
+//!   wait. Otherwise, no cancel would end a loop that never waits.
 
 use halfmoon_wire::wait::{Cancellation, Rest};
 use halfmoon_wire::{Condition, InstanceId, tag};
 
-use crate::payload::Lineage;
+use crate::payload::{Body, Lineage, Waited};
 use crate::root::Identity;
 use crate::suspend::Suspension;
 use crate::{Attempt, Ops, ProtocolResult, Stop, ids};
+
+/// The step that tells a function of a cancel.
+const TOLD: Body = Body::Waited(Waited::Cancelled);
 
 impl Identity {
     /// The name from which the instance's random numbers follow (K2).
@@ -27,14 +32,35 @@ impl Identity {
 }
 
 impl<O: Ops> Attempt<O> {
-    /// Comes to the place at which this round ends. Returns the condition that it has not ended yet (K4).
-    pub async fn reach_end_of_round(&mut self) -> ProtocolResult<Condition, O> {
+    /// Whether the function is told of a cancel at the end of its round (K5). `is_readable` says whether all
+    /// engines expect that step there.
+    pub async fn is_told_at_end_of_round(&mut self, is_readable: bool) -> ProtocolResult<bool, O> {
+        self.prepare_end_of_round().await?;
+        let is_due = is_readable && self.cancellation().await? == Cancellation::Asked;
+        if !is_due && self.peek()?.is_none() {
+            return Ok(false);
+        }
+
+        let step = self.step(async |_, _| Ok(TOLD)).await?;
+        if step.body != TOLD {
+            return self.nondeterministic(&step.body, "the end of a round");
+        }
+        self.note_told();
+        Ok(true)
+    }
+
+    async fn prepare_end_of_round(&mut self) -> ProtocolResult<(), O> {
         self.end_batch().await?;
         self.check_may_wait()?;
         if self.is_before_checkpoint() && self.peek()?.is_none() {
             self.pass_checkpoint()?;
         }
-        self.ensure_init().await?;
+        self.ensure_init().await.map(drop)
+    }
+
+    /// Comes to the place at which this round ends. Returns the condition that it has not ended yet (K4).
+    pub async fn reach_end_of_round(&mut self) -> ProtocolResult<Condition, O> {
+        self.prepare_end_of_round().await?;
         self.check_round_is_over().await?;
         Ok(Condition::Length { tag: tag::step(self.identity.root), length: self.log.next })
     }
@@ -52,6 +78,7 @@ impl<O: Ops> Attempt<O> {
             spawns_at: None,
             caused_at: Some(self.positions().caused_at),
             round: lineage.round + 1,
+            terms: lineage.terms,
         };
         self.input.value = input;
         if broken!(RoundsAlike) {
@@ -76,6 +103,8 @@ impl<O: Ops> Attempt<O> {
     /// Stops the attempt if another one has made a further step.
     async fn check_round_is_over(&mut self) -> ProtocolResult<(), O> {
         match self.replay().await? {
+            // A rival was told. The next attempt replays that.
+            Some(step) if step.body == TOLD => Err(Stop::RunLost),
             Some(step) => self.nondeterministic(&step.body, "the end of a round"),
             None => Ok(()),
         }

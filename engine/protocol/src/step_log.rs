@@ -332,7 +332,8 @@ impl<O: Ops> Attempt<O> {
         now: &'static str,
     ) -> ProtocolResult<T, O> {
         let place = self.log.next.saturating_sub(1);
-        Err(Fault::NotDeterministic { place, recorded: recorded.description(), now }.into())
+        Err(Fault::NotDeterministic { place, recorded: recorded.description(), now: now.into() }
+            .into())
     }
 }
 

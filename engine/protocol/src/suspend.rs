@@ -94,6 +94,8 @@ pub enum Reason {
         /// Whether the root runs the version that is deployed now, or the one that it began with. `None`:
         /// that stays as it is.
         current: Option<bool>,
+        /// Whether the current version may give other inputs to the calls that it replays.
+        accepts_inputs: bool,
     },
 }
 
@@ -303,7 +305,10 @@ pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolRe
             conditions.extend(paced.into_iter().flat_map(|paced| paced.conditions(seen_at)));
             writes.extend(paced.into_iter().flat_map(Paced::writes));
         }
-        Reason::Resumed { current } => {
+        Reason::Resumed { current, accepts_inputs } => {
+            if accepts_inputs {
+                image.init.lineage.terms.inputs_accepted_at = seen_at;
+            }
             let attempts = image.carried.failures.attempts;
             image.carried.failures = Failures { attempts, ..Failures::default() };
             if let Some(current) = current {

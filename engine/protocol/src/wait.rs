@@ -2,7 +2,8 @@
 //! [suspended](crate::suspend).
 //!
 //! - Z1. The outcome of a wait is one step. The attempt looks at the end of the log. A request to cancel
-//!   wins, then the first condition in the list, then the deadline.
+//!   wins, then the first condition in the list, then the deadline. The driver may keep the request for a
+//!   later operation, and a Suspend then carries it.
 //! - Z2. The step of a timeout has two conditions. The sequencer's clock has reached the deadline, and no
 //!   watched object was written since the look. So no timer fires early, and no order expires after its
 //!   payment was acknowledged.
@@ -54,14 +55,17 @@ impl<O: Ops> Attempt<O> {
 
     /// Returns the outcome of a wait, or suspends the root ([`Stop::Asleep`]). `now_ns` is the time of the
     /// sequencer's clock, as far as the engine knows. `suspension` is `None` if the journal is too long.
-    pub async fn wait(
+    ///
+    /// If there is a request to cancel, `tells` says whether that is the outcome at a position.
+    pub async fn wait<E: From<Stop<O::Value, O::Error>>>(
         &mut self,
         wait: &Wait,
         mut now_ns: u64,
         suspension: impl Fn() -> Option<Suspension>,
-    ) -> ProtocolResult<Waited, O> {
+        mut tells: impl AsyncFnMut(SeqNum) -> Result<bool, E>,
+    ) -> Result<Waited, E> {
         self.end_batch().await?;
-        self.check_may_wait()?;
+        self.check_may_wait().map_err(Stop::Refused)?;
         self.before_step().await?;
 
         let step = loop {
@@ -78,7 +82,12 @@ impl<O: Ops> Attempt<O> {
             }
 
             let at = self.ops.applied();
-            let (outcome, conditions) = match self.look(wait, at, now_ns).await? {
+            let is_asked = self.cancellation().await? == Cancellation::Asked && !self.is_shielded;
+            let found = match is_asked && tells(at).await? {
+                true => Some((Waited::Cancelled, Vec::new())),
+                false => self.look(wait, at, now_ns).await?,
+            };
+            let (outcome, conditions) = match found {
                 Some(found) => found,
                 None => match suspension() {
                     Some(suspension) => {
@@ -98,7 +107,7 @@ impl<O: Ops> Attempt<O> {
         };
 
         let Body::Waited(outcome) = step.body else {
-            return self.nondeterministic(&step.body, "a wait");
+            return Ok(self.nondeterministic(&step.body, "a wait")?);
         };
         if outcome == Waited::Cancelled {
             self.note_told();
@@ -125,16 +134,11 @@ impl<O: Ops> Attempt<O> {
 
     /// The outcome of a wait at the position `at`, with the conditions of its step (Z1, Z2).
     async fn look(
-        &mut self,
+        &self,
         wait: &Wait,
         at: SeqNum,
         now_ns: u64,
     ) -> ProtocolResult<Option<(Waited, Vec<Condition>)>, O> {
-        self.read_inbox().await?;
-        if self.carried.cancellation == Cancellation::Asked && !self.is_shielded {
-            return Ok(Some((Waited::Cancelled, Vec::new())));
-        }
-
         for (index, (object, seen)) in (0..).zip(&wait.conditions) {
             let value = halfmoon_read::read_at(self, object, at).await?;
             if digest(value.map(|value| value.to_vec()).as_deref()) != *seen {

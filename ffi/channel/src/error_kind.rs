@@ -3,6 +3,8 @@
 //! The kind is a suffix of the error's bytes. So it is logged and kept wherever the error is, and it passes
 //! through a caller of an earlier release that quotes the error. A plain error usually has no suffix.
 
+use halfmoon_wire::wait::child;
+
 /// The kind of an error with which a function or a side effect has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
@@ -12,7 +14,7 @@ pub enum ErrorKind {
     Expected,
     /// A side effect was given up, and may have happened.
     InDoubt,
-    /// The function was told of a cancel at a side effect. Its caller is told by this error.
+    /// The function was told of a cancel. Its caller is told by this error.
     Cancelled,
     /// Both of the last two.
     CancelledInDoubt,
@@ -67,6 +69,19 @@ impl ErrorKind {
     pub fn split(marked: &[u8]) -> (&[u8], Self) {
         let split = |kind: Self| Some((marked.strip_suffix(kind.suffix().as_bytes())?, kind));
         Self::ALL.into_iter().find_map(split).unwrap_or((marked, Self::Plain))
+    }
+
+    /// The kind of the error in the object of a child. `None`: the child runs, or has a result.
+    #[must_use]
+    pub fn of_child(value: &[u8]) -> Option<Self> {
+        Some(match Self::split(child::parse_end(value)?.err()?) {
+            // Nothing has marked the error if the function has not run, or has an earlier SDK.
+            (error, Self::Plain) if error == child::CANCELLED.as_bytes() => Self::Cancelled,
+            (error, Self::InDoubt) if error == child::CANCELLED.as_bytes() => {
+                Self::CancelledInDoubt
+            }
+            (_, kind) => kind,
+        })
     }
 
     /// [`Self::split`] for a text.

@@ -8,6 +8,7 @@
 mod crashes;
 mod declarations;
 mod effects;
+mod failures;
 mod journal;
 mod launch;
 mod operations;
@@ -24,8 +25,9 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 
 use self::crashes::Trial;
 use self::declarations::Declarations;
+use self::failures::{Attempts, Retries};
 use self::journal::{Entry, Kept};
-use self::operations::{OwnedOperation, copy_operation, describe, send};
+use self::operations::{OwnedOperation, copy_operation, describe, is_progress, send};
 use self::queues::{Line, LineId};
 use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
@@ -101,8 +103,6 @@ pub enum FakeError {
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the engine sleeps before it checks whether the worker still lives.
 const LIFE_CHECK_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
-/// Attempts of an instance before it is parked.
-const ATTEMPTS_MAX: u32 = 4;
 /// The time at the beginning of the log, in ns since 1970.
 const TIME_AT_START_NS: u64 = 1_700_000_000_000_000_000;
 
@@ -137,8 +137,8 @@ pub struct FakeEngine {
     declared: Declarations,
     /// What functions have logged.
     lines: Vec<(Level, String)>,
-    /// Instances that were spawned and have not run yet.
-    spawned: Vec<Instance>,
+    /// The roots that run next: those that were spawned, and parked ones that were cancelled.
+    spawned: Vec<Ready>,
     /// The id of the last instance.
     last_instance: u128,
     /// The next attempt that reaches the operation with this number is interrupted.
@@ -154,6 +154,10 @@ pub struct FakeEngine {
     /// The time that has passed on the virtual clock, in ns.
     passed_ns: u64,
     sleepers: Vec<Sleeper>,
+    /// The roots that have failed too often, by their ids.
+    parked: BTreeMap<u128, Ready>,
+    /// The parent of each child that has not ended.
+    parents: BTreeMap<u128, u128>,
     /// The instances whose start is delayed, each with its time, in ns since 1970.
     delayed: Vec<(u64, Instance)>,
     /// The calls that are in queues.
@@ -178,6 +182,8 @@ struct Instance {
     line: Option<LineId>,
     /// Whether a parent joins the instance.
     is_child: bool,
+    /// The limits that a child has got for its side effects.
+    limits: StepLimits,
     /// Those of a child's ancestors that are in queues: their functions, and their lines.
     above: Vec<(String, LineId)>,
 }
@@ -203,15 +209,6 @@ impl From<Instance> for Ready {
     }
 }
 
-/// The attempts of an instance since its beginning, or since its last wait.
-#[derive(Clone, Default)]
-struct Attempts {
-    made: u32,
-    /// How many of them count against [`ATTEMPTS_MAX`].
-    counted: u32,
-    last_failure: String,
-}
-
 /// One attempt under way.
 struct Attempt<'a> {
     journal: &'a mut Journal,
@@ -224,6 +221,8 @@ struct Attempt<'a> {
     early_end: Option<AttemptEnd>,
     /// The limits for side effects without any of their own.
     inherited_limits: StepLimits,
+    /// The limits that the function declares, or else its nearest caller.
+    retries: Option<Retries>,
     /// The limits that the function has set for its next operation.
     next_limits: StepLimits,
     /// The key that it has set for its next operation.
@@ -278,6 +277,8 @@ struct Caller<'a> {
     transaction: Option<&'a mut Transaction>,
     /// The limits for side effects without any of their own.
     limits: StepLimits,
+    /// The limits of the nearest function that declares some.
+    retries: Option<Retries>,
     /// The root of the tree, if a cancel may reach the instance.
     cancelled_with: Option<u128>,
 }
@@ -336,6 +337,8 @@ impl FakeEngine {
             steps: 0,
             passed_ns: 0,
             sleepers: Vec::new(),
+            parked: BTreeMap::new(),
+            parents: BTreeMap::new(),
             delayed: Vec::new(),
             queues: BTreeMap::new(),
             cancelled: BTreeMap::new(),
@@ -399,7 +402,16 @@ impl FakeEngine {
     fn new_instance(&mut self, function: &str, input: Vec<u8>, line: Option<LineId>) -> Instance {
         self.last_instance += 1;
         let (id, function) = (self.last_instance, function.to_owned());
-        Instance { id, function, input, round: 0, line, is_child: false, above: Vec::new() }
+        Instance {
+            id,
+            function,
+            input,
+            round: 0,
+            line,
+            is_child: false,
+            limits: StepLimits::NONE,
+            above: Vec::new(),
+        }
     }
 
     /// Attempts an instance until it has a result, or waits.
@@ -410,7 +422,9 @@ impl FakeEngine {
         mut caller: Caller<'_>,
         mut attempts: Attempts,
     ) -> Result<Run, FakeError> {
-        while attempts.counted < ATTEMPTS_MAX {
+        let declared = self.declared.function(&instance.function).unwrap_or_default();
+        caller.retries = declared.retries.or(caller.retries);
+        loop {
             (attempts.made, self.attempts) = (attempts.made + 1, self.attempts + 1);
             let mut worker = self.worker()?;
             let end = self.attempt(&mut worker, instance, attempts.made, journal, &mut caller)?;
@@ -422,23 +436,24 @@ impl FakeEngine {
                 AttemptEnd::Ended(ended) => return Ok(Run::Ended(ended)),
                 AttemptEnd::Waits(request) => return Ok(Run::Waits(request)),
                 AttemptEnd::NextRound(input) => return Ok(Run::NextRound(input)),
-                // No rate counts the next attempt, so that a planned crash changes no time.
+                // No rate and no limit counts the next attempt, so that a planned crash changes nothing.
                 AttemptEnd::Unwound => {
                     journal.effect.forget_try();
-                    attempts.counted += 1;
                     continue;
                 }
                 AttemptEnd::Retry { why, after_ms } => (why, after_ms),
                 AttemptEnd::Failed(why) => (why, 0),
             };
-            let has_limits = self.pause_after_try(&mut journal.effect, &why, after_ms);
-            attempts.counted += u32::from(!has_limits);
-            attempts.last_failure = why;
-            if attempts.counted < ATTEMPTS_MAX && !self.begin_retry(instance, caller.depth > 0) {
+            journal.effect.may_be_sent |= !journal.has_ended;
+            let goes_on = self.pause_after_try(&mut journal.effect, &why, after_ms)
+                || self.count_failure(&mut attempts, caller.retries, journal.progress, after_ms);
+            if !goes_on {
+                return Err(FakeError::Parked { attempts: attempts.counted, text: why });
+            }
+            if !self.begin_retry(instance, caller.depth > 0) {
                 return Ok(Run::Retries(attempts));
             }
         }
-        Err(FakeError::Parked { attempts: ATTEMPTS_MAX, text: attempts.last_failure })
     }
 
     /// An idle worker, or a new one.
@@ -465,7 +480,7 @@ impl FakeEngine {
             function: &instance.function,
             instance: instance.id,
             attempt: number,
-            time_limit_ms: 0,
+            time_limit_ms: caller.limits.timeout_ms,
             input,
         })?;
 
@@ -487,6 +502,7 @@ impl FakeEngine {
             is_read_only: caller.is_read_only || declared.is_read_only,
             early_end: None,
             inherited_limits: caller.limits,
+            retries: caller.retries,
             next_limits: StepLimits::NONE,
             next_key: None,
             cancelled_with: caller.cancelled_with,
@@ -551,6 +567,9 @@ impl FakeEngine {
             Request::Finish(finish) => Ok(Some(match handle_finish(worker, finish)? {
                 AttemptEnd::Ended(_) if self.crashes_now() => AttemptEnd::Unwound,
                 AttemptEnd::Ended(ended) => AttemptEnd::Ended(attempt.end(ended)?),
+                AttemptEnd::Unwound if !attempt.is_over => {
+                    AttemptEnd::Failed("the function unwound by itself".to_owned())
+                }
                 end @ (AttemptEnd::Waits(_)
                 | AttemptEnd::NextRound(_)
                 | AttemptEnd::Unwound
@@ -576,9 +595,8 @@ impl FakeEngine {
         id: u64,
         operation: OwnedOperation,
     ) -> Result<OwnedOutcome, FakeError> {
-        // No call fails for long enough to be cancelled.
-        if let OwnedOperation::Ending { .. } = operation {
-            return Ok(OwnedOutcome::Done);
+        if let Some(outcome) = self.stop(attempt, &operation) {
+            return Ok(outcome);
         }
 
         let index = attempt.operations;
@@ -622,6 +640,7 @@ impl FakeEngine {
         }
 
         let kept = Kept::of(&operation, attempt.transaction.is_some());
+        let is_progress = is_progress(&operation);
         let outcome = self.execute(attempt, operation)?;
         (attempt.next_limits, attempt.next_key) = (StepLimits::NONE, None);
         if attempt.is_over {
@@ -631,6 +650,8 @@ impl FakeEngine {
         // operations within a transaction.
         if outcome != OwnedOutcome::Go && attempt.transaction.is_none() {
             self.steps += 1;
+            attempt.journal.progress += usize::from(is_progress);
+            attempt.journal.effect.may_be_sent &= !is_progress;
         }
         attempt
             .journal

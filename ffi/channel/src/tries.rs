@@ -4,10 +4,6 @@
 use crate::ErrorKind;
 use crate::limits::TEXT_MAX_BYTES;
 
-/// Why limits on the call of a child are refused.
-pub const NOT_FOR_CHILD: &str = "a call of a function that waits cannot have limits, nor can one of \
-                                 a function in a queue; set them on the side effects in that function";
-
 /// The most characters of a side effect's name that its error has.
 const NAME_MAX_CHARS: usize = 64;
 
@@ -39,6 +35,12 @@ impl StepLimits {
     #[must_use]
     pub fn or(self, inherited: Self) -> Self {
         if self == Self::NONE { inherited } else { self }
+    }
+
+    /// How long one try may take, in ms, in a function that has this timeout.
+    #[must_use]
+    pub const fn timeout_ms_or(self, of_function_ms: u64) -> u64 {
+        if self.timeout_ms > 0 { self.timeout_ms } else { of_function_ms }
     }
 
     /// Whether the side effect is given up at some point. Otherwise, the limits of its function apply.

@@ -64,7 +64,7 @@ impl Ctx {
     }
 
     /// The time that the function may take, anew after each side effect, wait or call; `None` if it has no
-    /// limit.
+    /// limit. If its caller has set a timeout for its side effects, this is that timeout.
     #[must_use]
     pub const fn time_limit(&self) -> Option<Duration> {
         self.ops.time_limit

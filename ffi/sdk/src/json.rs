@@ -102,8 +102,7 @@ impl Value {
     /// # Errors
     /// [`Error::Form`] if the value is not JSON of that type.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(self)
-            .map_err(|why| Error::Form { wanted: "JSON value of this type", why: why.to_string() })
+        serde_json::from_slice(self).map_err(|why| self.form_error("JSON value of this type", why))
     }
 }
 

@@ -24,11 +24,12 @@ pub(crate) mod outside;
 mod scans;
 pub(crate) mod secrets;
 pub(crate) mod transactions;
+mod unjoined;
 pub(crate) mod waits;
 
 use std::time::Duration;
 
-use halfmoon_channel::{Answer, Operation, Refusal};
+use halfmoon_channel::{Answer, Refusal};
 
 use crate::link::Link;
 use crate::{Error, Function, Limits, Result};
@@ -40,15 +41,12 @@ pub(crate) struct Ops {
     pub(crate) attempt: u32,
     /// The time that this attempt may take.
     pub(crate) time_limit: Option<Duration>,
-    /// The ids of calls that were begun and not joined yet, the oldest first.
-    begun_calls: Vec<u64>,
+    unjoined: unjoined::Unjoined,
     /// Whether the function is declared to wait, so that a callee may become a child.
-    pub(crate) waits: bool,
+    waits: bool,
     /// If the function is batched: the tables that have taken a write of this attempt. They are few, because
     /// the program declares each.
     pub(crate) written_tables: Option<Vec<String>>,
-    /// The children that were started and not joined yet, the oldest first.
-    children: Vec<children::Child>,
     /// The name that the function has given to its next side effect.
     effect_name: Option<Vec<u8>>,
     /// Whether this attempt has begun a side effect.
@@ -58,7 +56,7 @@ pub(crate) struct Ops {
     /// The idempotency key that the function has given to its next spawn.
     spawn_key: Option<Vec<u8>>,
     /// The calls to make if the function fails, in the order in which they were noted.
-    undos: Vec<errors::Undo>,
+    undos: Vec<errors::Call>,
     /// The limits that the function has set for its next side effect or call.
     next_limits: Limits,
     /// What decides the kind of the function's error.
@@ -72,10 +70,9 @@ impl Ops {
             instance: 0,
             attempt: 0,
             time_limit: None,
-            begun_calls: Vec::new(),
+            unjoined: unjoined::Unjoined::NONE,
             waits: false,
             written_tables: None,
-            children: Vec::new(),
             effect_name: None,
             has_begun_effect: false,
             is_in_effect: false,
@@ -91,8 +88,7 @@ impl Ops {
         self.instance = instance;
         self.attempt = attempt;
         self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
-        self.begun_calls.clear();
-        self.children.clear();
+        self.unjoined = unjoined::Unjoined::NONE;
         self.effect_name = None;
         self.has_begun_effect = false;
         self.is_in_effect = false;
@@ -106,16 +102,6 @@ impl Ops {
     pub(crate) fn declare(&mut self, function: &Function) {
         self.waits = function.waits;
         self.written_tables = function.is_batched.then(Vec::new);
-    }
-
-    /// Joins the calls that the function has begun and not joined, and waits for all answers.
-    pub(crate) async fn join_all_begun(&mut self) -> Result<()> {
-        for call in std::mem::take(&mut self.begun_calls) {
-            if self.link.end_reason().is_none() {
-                self.link.send(&Operation::Join { call }).await?;
-            }
-        }
-        self.link.settle().await
     }
 
     /// Refuses an operation that the engine does not know yet.

@@ -12,6 +12,7 @@ use halfmoon_channel::{
 use crate::app::Handler;
 use crate::link::{Link, Port, ready};
 use crate::ops::Ops;
+use crate::value::RESULT;
 use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 
 /// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
@@ -221,12 +222,15 @@ pub(crate) async fn conclude(
     ops: &mut Ops,
     mut outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
+    if let Ok(Err(error @ Error::Form { wanted: RESULT, .. })) = &mut outcome {
+        *error = Error::retry(format!("a call has succeeded, but {error}"));
+    }
     if ops.may_be_stopped(&outcome) && Box::pin(ops.is_stopped(&outcome)).await? {
         outcome = Ok(Err(Error::Cancelled));
     }
     settle(ops).await?;
     let returned = match outcome {
-        Ok(Ok(result)) if ops.waits => match Box::pin(ops.join_children(Ok(result))).await {
+        Ok(Ok(result)) if ops.has_unjoined() => match Box::pin(ops.join_rest(Ok(result))).await {
             Err(error) => Err(Box::pin(ops.fail(error)).await),
             joined => joined,
         },
@@ -240,7 +244,7 @@ pub(crate) async fn conclude(
 /// Waits for everything that is under way. Only a broken channel is an error here. If the attempt is over,
 /// `finish` reports that.
 async fn settle(ops: &mut Ops) -> Result<(), WorkerError> {
-    let joined = ops.join_all_begun().await;
+    let joined = ops.join_callees().await;
     // If a call could not be joined, other requests may still be unanswered.
     let settled = ops.link.settle().await;
     match joined.and(settled) {

@@ -1,5 +1,6 @@
 //! Values that a function gets from the engine.
 
+use std::any::type_name;
 use std::fmt;
 use std::ops::Deref;
 
@@ -7,20 +8,44 @@ use halfmoon_channel::{AlignedBytes, Received};
 
 use crate::{Error, Result};
 
+/// What an [`Error::Form`] about the result of a call has wanted.
+pub(crate) const RESULT: &str = "result for its caller";
+
 /// The bytes of a value, without a copy.
 ///
 /// A long value is in memory that this process shares with the engine. Dropping the value gives that memory
 /// back. Long values begin at a multiple of 64 bytes, short ones at a multiple of 8.
-pub struct Value(Received);
+///
+/// If the result of a call does not have the form that you ask for, the call has still succeeded. So if your
+/// function returns that [`Error::Form`], nothing is undone: it is attempted again, until it is parked.
+pub struct Value {
+    bytes: Received,
+    /// Whether the value is the result of a call.
+    is_result: bool,
+}
 
 impl Value {
     pub(crate) const fn new(received: Received) -> Self {
-        Self(received)
+        Self { bytes: received, is_result: false }
     }
 
     /// A value in this process's own memory.
     pub(crate) fn copy_of(bytes: &[u8]) -> Self {
-        Self(Received::Owned(AlignedBytes::copy_of(bytes)))
+        Self::new(Received::Owned(AlignedBytes::copy_of(bytes)))
+    }
+
+    /// This value, as the result of a call.
+    pub(crate) const fn into_result(mut self) -> Self {
+        self.is_result = true;
+        self
+    }
+
+    /// The error if this value does not have the form that is wanted.
+    pub(crate) fn form_error(&self, wanted: &'static str, why: impl fmt::Display) -> Error {
+        match self.is_result {
+            true => Error::Form { wanted: RESULT, why: format!("it is no {wanted}: {why}") },
+            false => Error::Form { wanted, why: why.to_string() },
+        }
     }
 
     /// The value as a `T`, without a copy.
@@ -28,7 +53,7 @@ impl Value {
     /// # Errors
     /// [`Error::Form`] if the value does not have the length of a `T`, or if `T` needs a higher alignment.
     pub fn view<T: bytemuck::AnyBitPattern>(&self) -> Result<&T> {
-        bytemuck::try_from_bytes(self).map_err(form_error::<T>)
+        bytemuck::try_from_bytes(self).map_err(|why| self.form_error(type_name::<T>(), why))
     }
 
     /// The value as a sequence of `T`, without a copy.
@@ -37,7 +62,7 @@ impl Value {
     /// [`Error::Form`] if the value's length is not a multiple of that of a `T`, or if `T` needs a higher
     /// alignment.
     pub fn views<T: bytemuck::AnyBitPattern>(&self) -> Result<&[T]> {
-        bytemuck::try_cast_slice(self).map_err(form_error::<T>)
+        bytemuck::try_cast_slice(self).map_err(|why| self.form_error(type_name::<T>(), why))
     }
 
     /// The value as text.
@@ -45,29 +70,24 @@ impl Value {
     /// # Errors
     /// [`Error::Form`] if the value is not UTF-8.
     pub fn text(&self) -> Result<&str> {
-        std::str::from_utf8(self)
-            .map_err(|why| Error::Form { wanted: "text", why: why.to_string() })
+        std::str::from_utf8(self).map_err(|why| self.form_error("text", why))
     }
 
     /// The value's offset in the shared memory's arena, in bytes; `None` if it is in the process's own
     /// memory.
     #[must_use]
     pub fn arena_offset(&self) -> Option<u32> {
-        match &self.0 {
+        match &self.bytes {
             Received::Owned(_) => None,
             Received::InArena(value) => Some(value.arena_offset()),
         }
     }
 }
 
-fn form_error<T>(why: bytemuck::PodCastError) -> Error {
-    Error::Form { wanted: std::any::type_name::<T>(), why: why.to_string() }
-}
-
 impl Deref for Value {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 }
 

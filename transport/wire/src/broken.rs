@@ -303,6 +303,26 @@ rules! {
     CancelSendsAgain,
     /// A cancel reaches an undo call.
     UndoNotShielded,
+    /// A call that was begun goes on as its function is declared now.
+    DeclarationDecides,
+    /// Only journals say how a call was begun, so an heir does not know.
+    LogForgetsKind,
+    /// A parent is told of a cancel before the child that it joins has ended.
+    ParentToldFirst,
+    /// A child runs although its parent was cancelled before.
+    CancelStartsChild,
+    /// A child that fails after the end of its parent is not listed.
+    OrphanUnlisted,
+    /// A cancel reaches an undo call that is a child.
+    UndoChildNotShielded,
+    /// The limits of a call hold for its undo calls, too.
+    UndoInheritsLimits,
+    /// Another version gets the results of calls that had other inputs.
+    InputsNotCompared,
+    /// A suspended root forgets the inputs of its calls.
+    InputsNotCarried,
+    /// A loop is not told of a cancel at the end of its round.
+    RoundNotTold,
     /// A root moves to the end of the log without its side effects that run.
     FlightDropped,
     /// An heir takes its journals to be whole if the root waits for a pinned callee, whatever the others do.

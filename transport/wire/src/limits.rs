@@ -72,3 +72,7 @@ pub const SHORT_SLEEP_NS: u64 = 100_000_000;
 /// A smaller difference is usual, because the clocks of two sequencers differ a little, and clocks are
 /// adjusted. In that case, the time in the log stands still until the clock has caught up.
 pub const CLOCK_WRONG_NS: u64 = 1_000_000_000;
+
+/// The most calls and spawns of one tree whose inputs are remembered for another version. They take 3 MiB of
+/// an engine's memory.
+pub const STARTS_MAX: usize = 100_000;

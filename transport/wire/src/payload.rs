@@ -3,12 +3,15 @@
 //! A payload has the full names of the objects and instances that it is about. Two names may have the same
 //! tag, so a reader that finds a record through a tag also compares the names.
 
+mod terms;
+
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
 use crate::wait::line::{Queuing, Ticket};
 use crate::{
     DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
     tag,
 };
+pub use terms::{Role, Terms};
 
 /// The name of a payload in error messages.
 const WHAT: &str = "protocol entry";
@@ -21,6 +24,9 @@ const INIT_LIKELY_BYTES: usize = 256;
 
 /// The same for a write, apart from its value, and for the rest of a payload.
 const PART_LIKELY_BYTES: usize = 96;
+
+/// A fence, for errors. Few functions ask for one by that name.
+pub const FENCE_IN_WORDS: &str = "a fence (part of `after`, `sleep` or `read_latest`)";
 
 /// The longest name of a function, in bytes.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
@@ -105,6 +111,10 @@ const CHILD: u8 = 32;
 const PROVENANCE: u8 = 64;
 /// A flag of an Init: it ends with the root's lineage, and with what it says about queues.
 const LINEAGE: u8 = 128;
+/// A flag after a lineage: what the Init says about queues follows.
+const QUEUING: u8 = 1;
+/// A flag after a lineage: the Init ends with the root's terms.
+const TERMS: u8 = 2;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -291,6 +301,8 @@ pub struct Lineage {
     pub caused_at: Option<SeqNum>,
     /// How often the function has begun anew, with another input.
     pub round: u64,
+    /// What its parent or a person has decided about the root.
+    pub terms: Terms,
 }
 
 /// An Init: the part of a record that begins a root.
@@ -578,7 +590,10 @@ impl Init {
         }
         if flags & LINEAGE != 0 {
             self.lineage.encode(out);
-            out.option(self.queuing.as_ref(), |out, queuing| queuing.encode(out));
+            let terms = Some(self.lineage.terms).filter(|terms| *terms != Terms::default());
+            out.u8(self.queuing.as_ref().map_or(0, |_| QUEUING) | terms.map_or(0, |_| TERMS));
+            self.queuing.iter().for_each(|queuing| queuing.encode(out));
+            terms.iter().for_each(|terms| terms.encode(out));
         }
     }
 
@@ -633,8 +648,14 @@ impl Init {
         }
         if flags & LINEAGE != 0 {
             init.lineage = Lineage::decode(reader)?;
-            init.queuing = reader.option(Queuing::decode)?.map(Box::new);
-            if init.lineage == Lineage::default() && init.queuing.is_none() {
+            let parts = reader.u8()?;
+            if parts & QUEUING != 0 {
+                init.queuing = Some(Box::new(Queuing::decode(reader)?));
+            }
+            if parts & TERMS != 0 {
+                init.lineage.terms = Terms::decode(reader)?;
+            }
+            if parts > QUEUING | TERMS || parts == 0 && init.lineage == Lineage::default() {
                 return Err(reader.invalid_value(u64::from(flags)));
             }
         }
@@ -667,6 +688,7 @@ impl Lineage {
             spawns_at: reader.option(Reader::seq)?,
             caused_at: reader.option(Reader::seq)?,
             round: reader.u64()?,
+            terms: Terms::default(),
         })
     }
 }
@@ -873,9 +895,9 @@ impl Body {
             Self::WriteDone { .. } => "the end of a write",
             Self::Commit { .. } | Self::TooManyConflicts { .. } => "a transaction",
             Self::SideEffect { .. } | Self::Try { .. } | Self::GivenUp(_) => "a side effect",
-            Self::Fence => "a fence",
+            Self::Fence => FENCE_IN_WORDS,
             Self::Select { .. } => "a wait for the first of several calls",
-            Self::Detached(_) | Self::KeyTaken { .. } => "the start of a detached root",
+            Self::Detached(_) | Self::KeyTaken { .. } => "a spawn",
             Self::CallIntent { .. } => "the start of a call",
             Self::CallDone { .. } => "the end of a call",
             Self::Begin => "the start of a callee",
@@ -887,7 +909,7 @@ impl Body {
             Self::Import { .. } => "an import",
             Self::Waited(_) => "a wait",
             Self::Page { .. } => "a scan or a read of many objects",
-            Self::Start { .. } => "the start of a child",
+            Self::Start { .. } => "a call of a function that waits or is in a queue",
             Self::Suspend { .. } => "a suspension",
             Self::Ask => "a request to cancel at a wait",
             Self::Change { .. } => "a change from outside",

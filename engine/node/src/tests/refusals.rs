@@ -1,7 +1,8 @@
 //! One list of small programs, which runs on a real engine and on the engine for tests. Both have to refuse
-//! the same operations, with the same code and the same words.
+//! the same operations, with the same code and the same words, and to send side effects equally often.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use halfmoon::testing::{self, FakeEngine, FakeError};
@@ -92,6 +93,7 @@ const PLAIN: Declare = |function| function;
 const READ_ONLY: Declare = Function::read_only;
 const WAITS: Declare = Function::waits;
 const ONCE: Declare = |function| function.max_attempts(1);
+const WAITS_ONCE: Declare = |function| ONCE(function).waits();
 
 const PASSES: &str = "passes";
 const PARKED: &str = "parked: ";
@@ -259,17 +261,50 @@ const LIMITS: &[Program] = &[
     ("tries_used_up", PLAIN, |ctx| fail_twice(ctx.limit_next(TWO_TRIES)), GIVEN_UP),
     ("fails_at_first", PLAIN, fail_twice, PASSES),
     ("tries_of_callee", PLAIN, |ctx| call(ctx.limit_next(TWO_TRIES), "fails_at_first"), GIVEN_UP),
+    ("child_fails_at_first", WAITS, fail_twice, PASSES),
     (
-        "limits_on_child",
+        "tries_of_child",
         WAITS,
-        |ctx| call(ctx.limit_next(TWO_TRIES), "child"),
-        "NotAllowed: a call of a function that waits cannot have limits",
+        |ctx| call(ctx.limit_next(TWO_TRIES), "child_fails_at_first"),
+        GIVEN_UP,
     ),
     (
         "timeout_too_long",
         PLAIN,
         |ctx| effect(ctx.limit_next(Limits::new().timeout(Duration::from_secs(24 * 3600 + 1))), 0),
         "TooLong: the timeout of a side effect is 24 hours at most",
+    ),
+];
+
+/// A program that is parked is then cancelled, and its undo calls count among its sends.
+const FAILURES: &[Program] = &[
+    ("once", ONCE, fail_twice, "parked: try 1 fails"),
+    ("ten_times", |it| it.max_attempts(10), |ctx| fail_until(ctx, 5), PASSES),
+    ("for_long", |it| it.retry_for(Duration::from_secs(3600)), |ctx| fail_until(ctx, 5), PASSES),
+    ("briefly", |it| it.retry_for(Duration::from_millis(1)), fail_twice, "parked: try 2 fails"),
+    ("once_above", ONCE, |ctx| call(ctx, "fails_at_first"), "parked: try 1 fails"),
+    ("once_below", PLAIN, |ctx| call(ctx, "once"), "parked: try 1 fails"),
+    (
+        "gets_on",
+        |it| it.max_attempts(2),
+        |ctx| (1..4).try_for_each(|last| fail_until(ctx, last)),
+        PASSES,
+    ),
+    ("send", PLAIN, |ctx| fail_until(ctx, 0), PASSES),
+    ("undone_at_effect", WAITS_ONCE, |ctx| with_undo(ctx, fail_twice), PARKED),
+    ("undone_at_bug", WAITS_ONCE, |ctx| with_undo(ctx, |_| Err(Error::retry("a bug"))), PARKED),
+    (
+        "undoing_callee",
+        ONCE,
+        |ctx| fail_until(ctx, 0).and_then(|()| with_undo(ctx, fail_twice)),
+        PARKED,
+    ),
+    ("undone_in_callee", WAITS, |ctx| with_undo(ctx, |ctx| call(ctx, "undoing_callee")), PARKED),
+    (
+        "result_of_other_type",
+        ONCE,
+        |ctx| with_undo(ctx, |ctx| ctx.call("send", "")?.view::<u8>().map(drop)),
+        "parked: a call has succeeded, but",
     ),
 ];
 
@@ -282,12 +317,7 @@ const QUEUES: &[Program] = &[
     ("queued_callee", PLAIN, |ctx| call(ctx, "queued"), "NotAllowed: queued is in a queue, so"),
     ("queued_in_transaction", WAITS, |ctx| inside(ctx, "queued"), IN_TRANSACTION),
     ("queued_without_key", PLAIN, |ctx| spawn(ctx, "keyed"), "NotAllowed: keyed is in the queue"),
-    (
-        "queued_with_limits",
-        WAITS,
-        |ctx| call(ctx.limit_next(TWO_TRIES), "queued"),
-        "NotAllowed: a call of a function that waits",
-    ),
+    ("queued_with_limits", WAITS, |ctx| call(ctx.limit_next(TWO_TRIES), "queued"), PASSES),
     (
         "queued_below_itself",
         |it| it.waits().queue(QUEUE),
@@ -300,15 +330,36 @@ const TWO_TRIES: Limits = Limits::new().max_attempts(2);
 
 /// Makes a side effect that fails in the first two attempts.
 fn fail_twice(ctx: &mut Ctx) -> Result<()> {
+    fail_until(ctx, 2)
+}
+
+/// How often [`fail_until`] has sent its side effect.
+static SENDS: AtomicU32 = AtomicU32::new(0);
+
+/// Makes a side effect that fails up to the attempt with this number.
+fn fail_until(ctx: &mut Ctx, last: u32) -> Result<()> {
     let attempt = ctx.attempt();
     let send = || {
-        if attempt > 2 { Ok(Vec::new()) } else { Err(Error::retry(format!("try {attempt} fails"))) }
+        SENDS.fetch_add(1, Ordering::Relaxed);
+        if attempt > last {
+            Ok(Vec::new())
+        } else {
+            Err(Error::retry(format!("try {attempt} fails")))
+        }
     };
     ctx.try_side_effect(send).map(drop)
 }
 
+/// Notes an undo call, which a cancel has to bring about.
+fn with_undo(ctx: &mut Ctx, body: Body) -> Result<()> {
+    ctx.undo("send", "");
+    ctx.fence()?;
+    body(ctx)
+        .map_err(|error| if let Error::Cancelled = error { Error::expected("off") } else { error })
+}
+
 fn programs() -> impl Iterator<Item = Program> {
-    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS, QUEUES]
+    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS, FAILURES, QUEUES]
         .into_iter()
         .flatten()
         .copied()
@@ -441,7 +492,7 @@ fn hold_too_much(ctx: &mut Ctx) -> Result<()> {
 /// Gets answers of every kind. The journal then has `excess` bytes more than the most that can be kept.
 fn fill_journal(ctx: &mut Ctx, excess: usize) -> Result<()> {
     /// The bytes of the journal, apart from the results of the side effects.
-    const OTHER_BYTES: usize = 626;
+    const OTHER_BYTES: usize = 747;
 
     ctx.secret(SECRET.0)?;
     ctx.write("plain", "k", "v")?;
@@ -514,10 +565,12 @@ fn real_engine() -> TestEngine {
 fn end_on_real(engine: &mut TestEngine, program: &str) -> String {
     let request = keyed(program, "key", b"");
     let (id, mut answer) = (request.id, engine.invoke(request));
-    let (mut end, mut is_cancelled) = (None, false);
+    let (mut end, mut is_cancelled, mut is_parked) = (None, false, false);
     engine.until(program, |engine| {
         let status = engine.status(id);
-        end = match (answer.try_recv(), status) {
+        let answer = answer.try_recv();
+        is_parked = matches!(answer, Ok(Invoked::Parked { .. }));
+        end = match (answer, status) {
             (Ok(Invoked::Ended { ended, .. }), _) | (_, RootStatus::Ended { ended, .. }) => {
                 Some(match ended {
                     Ended::Returned(text) => String::from_utf8(text.into()).unwrap(),
@@ -542,12 +595,22 @@ fn end_on_real(engine: &mut TestEngine, program: &str) -> String {
         };
         end.is_some()
     });
+    if is_parked {
+        engine.cancel(id);
+        engine.end_of(id);
+    }
     end.unwrap()
 }
 
 fn end_in_memory(engine: &mut FakeEngine, program: &str) -> String {
+    // A call that is parked at once does not return its id.
+    let next_id = engine.start("nothing", b"").unwrap() + 1;
     let id = match engine.start(program, b"") {
-        Err(FakeError::Parked { text, .. }) => return format!("{PARKED}{text}"),
+        Err(FakeError::Parked { text, .. }) => {
+            engine.cancel(next_id).unwrap();
+            assert!(engine.result(next_id).is_some(), "{program} stays parked");
+            return format!("{PARKED}{text}");
+        }
         started => started.unwrap(),
     };
     engine.advance(Duration::from_secs(1)).unwrap();
@@ -570,7 +633,12 @@ fn the_engine_for_tests_refuses_what_a_real_engine_refuses() {
 
     let (mut ends, mut wrong) = (Vec::new(), Vec::new());
     for (name, _, _, expected) in programs() {
-        let (real, in_memory) = (end_on_real(&mut real, name), end_in_memory(&mut in_memory, name));
+        let with_sends = |end| (end, SENDS.swap(0, Ordering::Relaxed));
+        let (real, real_sends) = with_sends(end_on_real(&mut real, name));
+        let (in_memory, sends) = with_sends(end_in_memory(&mut in_memory, name));
+        if sends != real_sends {
+            wrong.push(format!("{name} sends {real_sends} times, and {sends} times in memory"));
+        }
         // A cluster adds how its operator mends what has parked a call.
         let do_agree =
             real == in_memory || real.starts_with(PARKED) && real.starts_with(&in_memory);

@@ -7,8 +7,11 @@ use halfmoon::{Error, Function};
 use halfmoon_roots::command::{Choice, Ended, Invoked, RootStatus};
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::payload::Body;
+use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::wait;
 
+use super::kinds::cancelled;
+use super::providers::Provider;
 use super::suspended::app_with;
 use super::{TestEngine, assert_found, keyed, returned};
 
@@ -57,13 +60,35 @@ fn a_cancel_that_was_not_told_reaches_a_later_round() {
         }
         ctx.sleep(Duration::from_secs(2)).map(|()| Vec::new())
     });
-    let mut engine = TestEngine::with_waits(app_with(function.waits()));
+    // With this version, the end of a round tells nobody. With a later one, a cancel may just miss it.
+    let mut engine = TestEngine::with_version(app_with(function.waits()), LINEAGES);
     let id = engine.start();
     engine.until_at_gate(&gate, 1);
 
     engine.cancel(id);
     gate.open();
     assert_eq!(engine.end_of(id), Ended::Failed("the call was cancelled".to_owned()));
+}
+
+#[test]
+fn a_loop_that_never_waits_is_told_at_the_end_of_its_round() {
+    // The undo call fails once, so the end of the round is replayed.
+    let (mail, recall) = (Provider::slow(), Provider::refusing(1));
+    let sending = mail.clone();
+    let function = Function::new("f", move |ctx, input| {
+        ctx.undo("recall", "");
+        sending.charge(ctx)?;
+        if input == b"in" { Err(Error::next_round("last")) } else { Ok(Vec::new()) }
+    });
+    let app = app_with(function.waits()).function_with(recall.function("recall"));
+    let mut engine = TestEngine::with_waits(app);
+    let id = engine.start();
+    engine.until_at_gate(&mail.gate, 1);
+
+    engine.cancel(id);
+    mail.gate.open();
+    assert_eq!(engine.end_of(id), cancelled());
+    assert_eq!((mail.requests(), recall.requests()), (1, 2));
 }
 
 #[test]
@@ -83,5 +108,8 @@ fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again()
 
 #[test]
 fn each_planted_bug_is_found() {
-    assert_found(&[(Broken::RoundForgetsCancel, a_cancel_that_was_not_told_reaches_a_later_round)]);
+    assert_found(&[
+        (Broken::RoundForgetsCancel, a_cancel_that_was_not_told_reaches_a_later_round),
+        (Broken::RoundNotTold, a_loop_that_never_waits_is_told_at_the_end_of_its_round),
+    ]);
 }

@@ -12,7 +12,7 @@ use halfmoon_roots::command::{
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::LINEAGES;
+use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -40,7 +40,7 @@ fn order() -> App {
 impl TestEngine {
     /// An engine in a cluster whose nodes all know suspended roots.
     pub(super) fn with_waits(app: App) -> Self {
-        Self::with_version(app, LINEAGES)
+        Self::with_version(app, REPAIRS)
     }
 
     /// An engine in a cluster in which this lane version is active.
@@ -52,7 +52,7 @@ impl TestEngine {
     pub(super) fn with_long_values(app: App) -> Self {
         let mut world = World::new();
         (0..3).for_each(|node| world.node(node).staging_bytes = 2 * PIECE_BYTES);
-        Self::deployed_in(world, app, LINEAGES)
+        Self::deployed_in(world, app, REPAIRS)
     }
 
     fn deployed_in(mut world: World, app: App, version: u16) -> Self {

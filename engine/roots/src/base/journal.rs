@@ -20,10 +20,13 @@
 //!   *stops* the function. It has the number of its undo calls. Every later attempt ends there, and makes
 //!   just these calls, whether it fails again or not. The journals are whole, so no attempt has done anything
 //!   beyond that place. A function is not stopped where it may have sent a side effect: it is told there.
+//! - J8. Beside the journals, a tree keeps its [starts]: how each call and spawn was begun, and with which
+//!   input. Another version has to repeat those that have had an effect.
 
 mod kept;
 mod recorder;
 mod room;
+mod starts;
 #[cfg(test)]
 mod tests;
 
@@ -31,12 +34,14 @@ use halfmoon_channel::Refusal;
 use halfmoon_host::operation::Operation;
 pub(crate) use halfmoon_wire::limits::JOURNALS_MAX_BYTES;
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
+use halfmoon_wire::payload::FENCE_IN_WORDS;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
 pub(crate) use kept::{CallResult, Journals, Pin, Slot};
 pub(crate) use recorder::{Recorder, Replay};
 pub(crate) use room::{Room, TakenRoom};
+pub(crate) use starts::{Difference, Start, Way};
 
 /// The room with which a journal begins. It is enough for most functions.
 const JOURNAL_FIRST_BYTES: usize = 512;
@@ -123,9 +128,9 @@ impl Kind {
             Self::End => "the end of a transaction",
             Self::Call => "a call",
             Self::Join => "the end of a call",
-            Self::Spawn => "the start of a detached root",
+            Self::Spawn => "a spawn",
             Self::SideEffect => "a side effect",
-            Self::Fence => "a fence",
+            Self::Fence => FENCE_IN_WORDS,
             Self::Wait => "a wait",
             Self::Cancel => "a request to cancel a child",
             Self::Stop => "the end of a cancelled function",
@@ -227,6 +232,18 @@ impl Journal {
     fn push_stop(&mut self, undos: u32) {
         let stop = Asked { kind: Kind::Stop, names: undos.into() };
         self.push(stop, Some(Recorded::Done), usize::MAX);
+    }
+
+    /// Whether the function has done nothing but look, and begin callees.
+    fn only_looks(&self) -> bool {
+        let mut entries = &self.bytes[..];
+        while let Ok((asked, answer, rest)) = first_entry(entries) {
+            if !asked.kind.only_looks() && asked.kind != Kind::Fence && answer != Recorded::Begun {
+                return false;
+            }
+            entries = rest;
+        }
+        !self.is_cut
     }
 
     /// Parses the entries of a whole journal.

@@ -202,6 +202,8 @@ pub enum Choice {
     Current,
     /// The version that the root began with.
     Recorded,
+    /// Like `Current`, and that version may give other inputs to the calls and spawns that it replays.
+    CurrentWithOtherInputs,
 }
 
 /// The answer to [`Command::Resume`](crate::command::Command::Resume).

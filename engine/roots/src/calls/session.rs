@@ -6,10 +6,12 @@ mod answers;
 mod batches;
 mod callees;
 mod cancels;
+mod children;
 mod declined;
 mod detached;
 mod effects;
 mod operations;
+mod starts;
 mod steps;
 mod stores;
 mod unjoined;
@@ -21,7 +23,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use halfmoon_channel::tries::StepLimits;
-use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
+use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
@@ -29,8 +31,10 @@ use halfmoon_host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest,
 use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
+use halfmoon_protocol::payload::Role;
 use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
 use halfmoon_registry::Function;
+use halfmoon_wire::wait::child;
 use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 use crate::base::Base;
@@ -44,6 +48,7 @@ use answers::RecordedWorker;
 pub(crate) use batches::Wary;
 use callees::{Call, Handles};
 pub(crate) use cancels::Cancel;
+use children::Children;
 use declined::changes_something;
 use effects::BegunEffect;
 use steps::Steps;
@@ -146,6 +151,7 @@ struct Session {
     /// Calls that the function has begun and not joined, by the id of the request that began each.
     callees: BTreeMap<u64, Call>,
     handles: Handles,
+    children: Children,
     /// The bytes of the inputs of the callees that run.
     input_bytes: usize,
     /// The side effect that the function was told to make, until it has sent the result.
@@ -208,6 +214,14 @@ pub(crate) async fn run(
     mut plan: Plan,
     mut attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
+    let terms = attempt.identity().lineage.terms;
+    if terms.role == Role::Cancelled {
+        let error = ErrorKind::Cancelled.mark(child::CANCELLED.into());
+        return Box::pin(attempt.finish(Err(error.into()))).await.map_err(AttemptLost::Stop);
+    }
+    plan.step_limits = plan.step_limits.or(children::limits_in(terms));
+    tree.journals.borrow_mut().accept_inputs_at(terms.inputs_accepted_at);
+
     let batching = batches::choose(calls, tree, &plan);
     let batched = (batching != Batching::Off).then(|| plan.function.name.clone());
     attempt.set_batching(batching);
@@ -262,6 +276,7 @@ async fn run_on_worker(
         attempt,
         callees: BTreeMap::new(),
         handles: Handles::default(),
+        children: Children::default(),
         input_bytes: 0,
         begun_effect: None,
         flight: None,
@@ -351,7 +366,7 @@ impl Session {
             function: &self.plan.function.name,
             instance: self.attempt.identity().known_as,
             attempt: self.plan.attempt_number,
-            time_limit_ms: limit_ms,
+            time_limit_ms: self.plan.step_limits.timeout_ms_or(limit_ms),
             input: self.attempt.input(),
             tree: &self.tree.notes,
         };
@@ -520,7 +535,7 @@ impl Session {
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
-            Finished::Failed(value) => Err(value),
+            Finished::Failed(error) => Err(self.children.with_doubt(error)),
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
             }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::queues::{Line, LineId};
 use super::waiting::Sleeper;
-use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Objects};
+use super::{Attempt, Ended, FakeEngine, FakeError, Instance, Objects, Ready};
 use crate::message::Level;
 
 /// The most bytes of a value that an error shows.
@@ -26,12 +26,14 @@ pub(super) struct Trial {
 struct State {
     objects: Objects,
     lines: Vec<(Level, String)>,
-    spawned: Vec<Instance>,
+    spawned: Vec<Ready>,
     last_instance: u128,
     conflicts: u32,
     steps: u64,
     passed_ns: u64,
     sleepers: Vec<Sleeper>,
+    parked: BTreeMap<u128, Ready>,
+    parents: BTreeMap<u128, u128>,
     delayed: Vec<(u64, Instance)>,
     queues: BTreeMap<LineId, Line>,
     cancelled: BTreeMap<u128, bool>,
@@ -112,6 +114,8 @@ impl FakeEngine {
             steps: self.steps,
             passed_ns: self.passed_ns,
             sleepers: self.sleepers.clone(),
+            parked: self.parked.clone(),
+            parents: self.parents.clone(),
             delayed: self.delayed.clone(),
             queues: self.queues.clone(),
             cancelled: self.cancelled.clone(),
@@ -129,6 +133,8 @@ impl FakeEngine {
             steps: self.steps,
             passed_ns: self.passed_ns,
             sleepers: self.sleepers,
+            parked: self.parked,
+            parents: self.parents,
             delayed: self.delayed,
             queues: self.queues,
             cancelled: self.cancelled,

@@ -6,6 +6,7 @@ use std::io;
 use serde_json::{Deserializer, Value};
 
 use super::FakeEngine;
+use super::failures::Retries;
 use crate::queues;
 
 /// The functions and tables of a program.
@@ -25,6 +26,7 @@ pub(super) struct Declarations {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Function {
     pub(super) is_read_only: bool,
+    pub(super) retries: Option<Retries>,
 }
 
 /// A queue, as one of its functions declares it.
@@ -113,7 +115,10 @@ impl Declarations {
 
 impl Function {
     fn of(declared: &Value) -> Self {
-        Self { is_read_only: declared["read_only"] == true }
+        let limit = |name: &str| declared[name].as_u64().filter(|limit| *limit > 0);
+        let (attempts, for_ms) = (limit("max_attempts"), limit("retry_for_ms"));
+        let retries = attempts.or(for_ms).map(|_| Retries { attempts, for_ms });
+        Self { is_read_only: declared["read_only"] == true, retries }
     }
 }
 

@@ -17,8 +17,8 @@ pub(super) struct Effect {
     error: Option<String>,
     /// Its limits, while a try is under way that counts against them.
     running: Option<StepLimits>,
-    /// Whether its call was cancelled between two attempts. It is then not sent again, even without limits.
-    pub(super) is_stopped: bool,
+    /// Whether an attempt has failed in it. After a cancel, it is then not sent again, even without limits.
+    pub(super) may_be_sent: bool,
 }
 
 impl Effect {
@@ -38,11 +38,11 @@ impl FakeEngine {
         let (limits, now_ns) = (attempt.next_limits.or(attempt.inherited_limits), self.now_ns());
         let effect = &mut attempt.journal.effect;
         let was_told = attempt.cancelled_with.and_then(|root| self.cancelled.get_mut(&root));
-        let is_told_here = limits != StepLimits::NONE || effect.is_stopped;
+        let is_told_here = limits != StepLimits::NONE || effect.may_be_sent;
         if let Some(was_told @ false) = was_told.filter(|_| is_told_here) {
             *was_told = true;
             let effect = std::mem::take(effect);
-            let error = tries::cancelled(effect.tries.count > 0 || effect.is_stopped);
+            let error = tries::cancelled(effect.tries.count > 0 || effect.may_be_sent);
             return OwnedOutcome::Refused(Refusal::Cancelled, error);
         }
         if now_ns >= limits.end_ns(effect.tries) {
@@ -68,11 +68,16 @@ impl FakeEngine {
         effect.error = Some(why.to_owned());
 
         let so_far_ns = self.now_ns().saturating_sub(effect.tries.first_ns);
-        let pause_ns = match after_ms {
-            0 => so_far_ns.clamp(PAUSE_MS * 1_000_000, PAUSE_MAX_MS * 1_000_000),
-            _ => after_ms.saturating_mul(1_000_000),
-        };
+        let pause_ns = pause_ns(so_far_ns, after_ms);
         self.passed_ns += pause_ns.min(limits.end_ns(effect.tries).saturating_sub(self.now_ns()));
         true
+    }
+}
+
+/// The pause after failures that have gone on for `so_far_ns`, in ns. The function asks for `after_ms`, or 0.
+pub(super) fn pause_ns(so_far_ns: u64, after_ms: u64) -> u64 {
+    match after_ms {
+        0 => so_far_ns.clamp(PAUSE_MS * 1_000_000, PAUSE_MAX_MS * 1_000_000),
+        _ => after_ms.saturating_mul(1_000_000),
     }
 }

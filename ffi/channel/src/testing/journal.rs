@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use halfmoon_wire::Refused;
-use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES};
+use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES, STARTS_MAX};
 
 use super::OwnedOutcome;
 use super::effects::Effect;
@@ -22,6 +22,8 @@ const LENGTH_BYTES: usize = 4;
 const CALLEE_BYTES: usize = 17;
 /// The bytes of a sealed secret without its name and its value.
 const SECRET_BYTES: usize = 65;
+/// The bytes before the list of calls and spawns, and those of each.
+const STARTS_BYTES: (usize, usize) = (21, 25);
 
 /// The operations of an instance and their outcomes, in order.
 #[derive(Clone, Default, Debug)]
@@ -44,6 +46,16 @@ pub struct Journal {
     suspended_at: usize,
     /// The lengths of the secrets that the function has read, by their names.
     secrets: BTreeMap<String, usize>,
+    /// The number of its operations that were no reads. A function that makes a further one has got on.
+    pub(super) progress: usize,
+    /// The id and the journal of the callee in which the call was parked.
+    pub(super) parked_callee: Option<Box<(u128, Self)>>,
+    /// Set if a cancel has stopped the function: the number of entries before that, and of its undo calls.
+    stop: Option<(usize, u32)>,
+    /// Whether this attempt's function has said that it has ended outside of a side effect.
+    pub(super) has_ended: bool,
+    /// Whether the function has begun its undo calls.
+    pub(super) is_undoing: bool,
 }
 
 /// An operation that an attempt has done.
@@ -62,6 +74,7 @@ pub(super) enum Kept {
     Answer,
     /// The operation is a call. If a callee has run, its result is kept beside the entry.
     Call,
+    Spawn,
 }
 
 impl Kept {
@@ -71,6 +84,7 @@ impl Kept {
             OwnedOperation::Random => Self::Nothing,
             _ if is_in_transaction => Self::Answer,
             OwnedOperation::Call { .. } | OwnedOperation::CallBegin { .. } => Self::Call,
+            OwnedOperation::Spawn { .. } | OwnedOperation::SpawnAt { .. } => Self::Spawn,
             OwnedOperation::Join { .. } => Self::Nothing,
             _ => Self::Answer,
         }
@@ -120,6 +134,7 @@ impl Journal {
     pub(super) fn rewind(&mut self) {
         self.next = 0;
         self.draws = 0;
+        self.has_ended = false;
         self.outstanding.clear();
 
         // A transaction that has not ended begins anew.
@@ -169,6 +184,27 @@ impl Journal {
         }
     }
 
+    /// Stops the function here, with this many undo calls. Returns false if an earlier attempt got further.
+    pub(super) fn stop_with(&mut self, undos: u32) -> bool {
+        if self.next < self.entries.len() || self.effect.may_be_sent {
+            return false;
+        }
+        self.next = self.open_transaction.take().unwrap_or(self.next);
+        self.entries.truncate(self.next);
+        self.stop = Some((self.next, undos));
+        true
+    }
+
+    /// The number of the function's undo calls, if it is stopped where this attempt stands.
+    pub(super) fn stop_here(&self) -> Option<u32> {
+        self.stop.filter(|(at, _)| *at == self.next).map(|(_, undos)| undos)
+    }
+
+    /// Whether the call was parked in an undo call.
+    pub(super) fn is_parked_in_undo(&self) -> bool {
+        self.is_undoing || self.parked_callee.as_ref().is_some_and(|it| it.1.is_parked_in_undo())
+    }
+
     /// The number of calls that were begun and not joined.
     pub(super) fn outstanding(&self) -> usize {
         self.outstanding.len()
@@ -193,7 +229,12 @@ impl Journal {
         let entries: usize = self.entries.iter().map(Entry::kept_bytes).sum();
         let secrets = self.secrets.iter().map(|(name, len)| SECRET_BYTES + name.len() + len);
         let new_callees = self.entries[self.suspended_at..].iter().filter_map(Entry::callee_result);
-        ROOT_BYTES + entries + secrets.sum::<usize>() > JOURNALS_MAX_BYTES
+        let starts = self.entries.iter().filter(|it| matches!(it.kept, Kept::Call | Kept::Spawn));
+        let starts = match starts.count().min(STARTS_MAX) {
+            0 => 0,
+            count => STARTS_BYTES.0 + count * STARTS_BYTES.1,
+        };
+        ROOT_BYTES + entries + starts + secrets.sum::<usize>() > JOURNALS_MAX_BYTES
             || new_callees.count() > CALLEES_MAX
     }
 
@@ -212,6 +253,7 @@ impl Journal {
     /// is the description of a `SideEffectBegin`, for the case that this attempt has left that operation out.
     pub(super) fn record_side_effect(&mut self, begin: String, result: Vec<u8>) {
         (self.effects, self.effect) = (self.effects + 1, Effect::default());
+        self.progress += 1;
         let outcome = OwnedOutcome::Value(result);
         if let Some(last) = self.entries.last_mut()
             && last.outcome == OwnedOutcome::Go

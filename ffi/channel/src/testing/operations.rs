@@ -4,8 +4,8 @@ use halfmoon_wire::{Refused, scan};
 
 use super::refusals::{Reason, own_name};
 use super::{
-    Attempt, AttemptEnd, Attempts, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
-    Run, Transaction, Worker,
+    Attempt, Attempts, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run,
+    Transaction, Worker,
 };
 use crate::engine::{ChannelError, SendError};
 use crate::message::{Data, EndReason, Refusal};
@@ -68,6 +68,12 @@ pub(super) fn describe(operation: &OwnedOperation) -> String {
         String::from_utf8_lossy(bytes).into_owned()
     };
     format!("{:?}", operation.clone().map(|name| name, shown, shown))
+}
+
+/// Whether a function has got on once this operation has an outcome. Its failures then count anew.
+pub(super) const fn is_progress(operation: &OwnedOperation) -> bool {
+    use OperationOf::{Fence, Now, Random, Read, ReadMany, Scan};
+    !matches!(operation, Read { .. } | ReadMany { .. } | Scan { .. } | Fence | Now | Random)
 }
 
 /// Answers an operation.
@@ -137,7 +143,7 @@ impl FakeEngine {
             | OwnedOperation::CallBegin { function, input }
                 if self.becomes_child(&function) =>
             {
-                self.start_child(attempt.instance, &function, input)
+                self.start_child(attempt, &function, input)
             }
             OwnedOperation::Call { function, input } => self.call(attempt, &function, input)?,
             OwnedOperation::CallBegin { function, input } => {
@@ -170,7 +176,7 @@ impl FakeEngine {
                 OwnedOutcome::Done
             }
             OwnedOperation::Shield => self.shield(attempt),
-            OwnedOperation::NextRound { input } => attempt.end_early(AttemptEnd::NextRound(input)),
+            OwnedOperation::NextRound { input } => self.end_round(attempt, input),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
             OwnedOperation::Random => {
@@ -231,15 +237,21 @@ impl FakeEngine {
         function: &str,
         input: Vec<u8>,
     ) -> Result<OwnedOutcome, FakeError> {
-        let callee = self.new_instance(own_name(function), input, attempt.instance.line.clone());
+        let new = self.new_instance(own_name(function), input, attempt.instance.line.clone());
+        let parked = attempt.journal.parked_callee.take();
+        let (id, mut journal) = parked.map_or((new.id, Journal::default()), |parked| *parked);
+        let callee = Instance { id, ..new };
         let caller = Caller {
             depth: attempt.depth + 1,
             is_read_only: attempt.is_read_only,
             limits: attempt.next_limits.or(attempt.inherited_limits),
+            retries: attempt.retries,
             cancelled_with: attempt.cancelled_with,
             transaction: attempt.transaction.as_mut(),
         };
-        Ok(match self.run(&callee, &mut Journal::default(), caller, Attempts::default())? {
+        let run = self.run(&callee, &mut journal, caller, Attempts::default());
+        attempt.journal.parked_callee = run.is_err().then(|| Box::new((id, journal)));
+        Ok(match run? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),
             Run::Ended(Ended::Failed(bytes)) => OwnedOutcome::CalleeFailed(bytes),
             Run::Waits(_) | Run::NextRound(_) | Run::Retries(_) => return Err(FakeError::Waits),

@@ -100,7 +100,7 @@ impl FakeEngine {
                 let line = self.queues.entry(id).or_insert_with(|| Line::new(queue));
                 line.waiting.push_back(instance);
             }
-            None => self.spawned.push(instance),
+            None => self.spawned.push(instance.into()),
         }
     }
 
@@ -176,10 +176,7 @@ impl FakeEngine {
                 Holder::Retries(ready) if !ready.instance.hears_cancel(&self.declared) => {
                     return true;
                 }
-                Holder::Retries(mut ready) if !was_told => {
-                    ready.journal.effect.is_stopped = true;
-                    Holder::Stopped(ready)
-                }
+                Holder::Retries(ready) if !was_told => Holder::Stopped(ready),
                 same @ (Holder::Busy | Holder::Retries(_) | Holder::Stopped(_)) => same,
             };
         }

@@ -17,7 +17,6 @@ use super::queues::LineId;
 use super::{Attempt, FakeEngine, OwnedOutcome};
 use crate::limits::TEXT_MAX_BYTES;
 use crate::message::Refusal;
-use crate::tries::{self, StepLimits};
 use crate::{many, queues};
 
 /// What may stand before the name of a function. The program counts as deployed in this namespace.
@@ -260,9 +259,6 @@ impl FakeEngine {
                 ),
                 Some(false) | None => queues::caller_must_wait(callee),
             }));
-        }
-        if attempt.next_limits != StepLimits::NONE {
-            return Err(Reason::not_allowed(tries::NOT_FOR_CHILD));
         }
         check_input(input)?;
 

@@ -12,11 +12,12 @@ use super::{
     Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
     OwnedOutcome, Ready, Run, TIME_AT_START_NS,
 };
+use crate::ErrorKind;
 use crate::message::{EndReason, Refusal};
-use crate::{ErrorKind, tries};
+use crate::tries::{self, StepLimits};
 
 /// The error of a call that a cancel ends without telling its function.
-const CANCELLED: &[u8] = b"the call was cancelled";
+const CANCELLED: &[u8] = child::CANCELLED.as_bytes();
 
 /// An instance that waits.
 #[derive(Clone)]
@@ -64,8 +65,8 @@ impl FakeEngine {
         self.run_all()
     }
 
-    /// Cancels an instance that waits. Its function is told so, and goes on. A delayed start never begins,
-    /// and nor does a call that waits for its turn in a queue. A parked call in a queue ends at once.
+    /// Cancels an instance that waits or is parked. If its function is declared to wait, it is told so, and
+    /// goes on. A delayed start never begins, and nor does a call that waits for its turn in a queue.
     pub fn cancel(&mut self, id: u128) -> Result<(), FakeError> {
         if self.delayed.extract_if(.., |(_, instance)| instance.id == id).count() > 0 {
             self.end(id, Ended::Failed(CANCELLED.to_vec()));
@@ -76,10 +77,49 @@ impl FakeEngine {
 
     /// Notes that a root is cancelled, and runs nothing.
     pub(super) fn ask_to_cancel(&mut self, id: u128) {
+        let is_repeated = self.cancelled.contains_key(&id);
         self.cancelled.entry(id).or_insert(false);
-        if self.cancel_in_queue(id) {
+        let ends_now = match self.parked.get(&id) {
+            Some(parked) if !parked.instance.hears_cancel(&self.declared) => true,
+            Some(parked) if is_repeated || parked.journal.is_parked_in_undo() => false,
+            Some(_) => {
+                self.hold(id, Holder::Busy);
+                self.spawned.extend(self.parked.remove(&id));
+                false
+            }
+            None => self.cancel_in_queue(id),
+        };
+        if ends_now {
             self.end(id, Ended::Failed(CANCELLED.to_vec()));
+        } else if let Some(sleeper) = self.sleepers.iter().find(|it| it.instance.id == id) {
+            self.pass_cancel_on(id, &sleeper.request.clone());
         }
+    }
+
+    /// Whether the function of a root has yet to be told of a cancel.
+    fn is_to_be_told(&self, id: u128) -> bool {
+        self.cancelled.get(&id) == Some(&false)
+    }
+
+    /// Passes the cancel of a root on to its children, the newest first, if it waits for one of them.
+    fn pass_cancel_on(&mut self, id: u128, request: &[u8]) {
+        if self.is_to_be_told(id)
+            && Request::decode(request).is_ok_and(|it| is_join(&it.conditions))
+        {
+            let children = self.parents.iter().rev().filter(|(_, parent)| **parent == id);
+            for child in children.map(|(child, _)| *child).collect::<Vec<_>>() {
+                self.ask_to_cancel(child);
+            }
+        }
+    }
+
+    /// Ends a round, unless the function is told of a cancel there.
+    pub(super) fn end_round(&mut self, attempt: &mut Attempt<'_>, input: Vec<u8>) -> OwnedOutcome {
+        if !self.is_to_be_told(attempt.instance.id) {
+            return attempt.end_early(AttemptEnd::NextRound(input));
+        }
+        self.cancelled.insert(attempt.instance.id, true);
+        OwnedOutcome::Refused(Refusal::Cancelled, child::CANCELLED.to_owned())
     }
 
     /// The time of the virtual clock, in ns since 1970.
@@ -106,14 +146,19 @@ impl FakeEngine {
         while let Some(Ready { instance, mut journal, attempts }) = self.next_to_run() {
             let id = instance.id;
             let cancelled_with = instance.hears_cancel(&self.declared).then_some(id);
-            let caller = Caller { cancelled_with, ..Caller::default() };
+            let caller = Caller { cancelled_with, limits: instance.limits, ..Caller::default() };
             let run = self.run(&instance, &mut journal, caller, attempts);
+            if let Err(FakeError::Parked { .. }) = run {
+                self.parked
+                    .insert(id, Ready { journal: journal.clone(), ..instance.clone().into() });
+            }
             match run.inspect_err(|_| self.hold(id, Holder::Parked))? {
                 Run::Ended(ended) => self.end(id, ended),
                 Run::Waits(request) => self.sleepers.push(Sleeper { instance, journal, request }),
                 Run::NextRound(input) => {
                     self.cancelled.retain(|other, was_told| *other != id || !*was_told);
-                    self.spawned.push(Instance { input, round: instance.round + 1, ..instance });
+                    self.spawned
+                        .push(Instance { input, round: instance.round + 1, ..instance }.into());
                 }
                 Run::Retries(attempts) => {
                     self.hold(id, Holder::Retries(Box::new(Ready { instance, journal, attempts })));
@@ -131,7 +176,7 @@ impl FakeEngine {
         queued.sort_by_key(|(at_ns, _)| *at_ns);
         queued.into_iter().chain(free).for_each(|(_, instance)| self.enter(instance));
 
-        self.spawned.pop().map(Ready::from).or_else(|| self.take_turn()).or_else(|| {
+        self.spawned.pop().or_else(|| self.take_turn()).or_else(|| {
             let is_due = |sleeper: &Sleeper| {
                 self.outcome_of(sleeper.instance.id, &sleeper.request).is_some()
             };
@@ -144,6 +189,8 @@ impl FakeEngine {
     /// Notes how a root has ended, also for its parent if it is a child.
     fn end(&mut self, id: u128, ended: Ended) {
         self.leave(id);
+        self.parked.remove(&id);
+        self.parents.remove(&id);
         if let Some(object) = self.objects.get_mut(&child_object(id)) {
             *object = match &ended {
                 Ended::Returned(result) => child::encode_end(Status::Returned, result),
@@ -163,7 +210,8 @@ impl FakeEngine {
 
     /// Lets no cancel reach an instance or its callees any more.
     pub(super) fn shield(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
-        attempt.cancelled_with = None;
+        (attempt.cancelled_with, attempt.inherited_limits) = (None, StepLimits::NONE);
+        attempt.journal.is_undoing = true;
         self.cancelled.insert(attempt.instance.id, true);
         OwnedOutcome::Done
     }
@@ -177,19 +225,31 @@ impl FakeEngine {
     /// Answers the call of a function that waits, or is in a queue.
     pub(super) fn start_child(
         &mut self,
-        parent: &Instance,
+        attempt: &Attempt<'_>,
         function: &str,
         input: Vec<u8>,
     ) -> OwnedOutcome {
         let instance = self.new_root(function, input);
         let id = instance.id;
         self.objects.insert(child_object(id), child::RUNNING.to_vec());
-        self.enter(Instance { is_child: true, above: parent.above_child(), ..instance });
+        let (parent, limits) = (attempt.instance, attempt.next_limits.or(attempt.inherited_limits));
+        if self.is_to_be_told(parent.id) {
+            self.end(id, Ended::Failed(CANCELLED.to_vec()));
+        } else {
+            self.parents.insert(id, parent.id);
+            self.enter(Instance {
+                is_child: true,
+                limits,
+                above: parent.above_child(),
+                ..instance
+            });
+        }
         OwnedOutcome::Instance(id)
     }
 
     /// Carries out a wait. If it has no outcome yet, the attempt ends.
     pub(super) fn wait_for(&mut self, attempt: &mut Attempt<'_>, request: Vec<u8>) -> OwnedOutcome {
+        self.pass_cancel_on(attempt.instance.id, &request);
         let Some(outcome) = self.outcome_of(attempt.instance.id, &request) else {
             if !self.is_short_sleep(&request) {
                 if attempt.journal.is_too_long() {
@@ -199,8 +259,8 @@ impl FakeEngine {
             }
             return attempt.end_early(AttemptEnd::Waits(request));
         };
-        if let Some(was_told) = self.cancelled.get_mut(&attempt.instance.id) {
-            *was_told = true;
+        if let OwnedOutcome::Refused(..) = outcome {
+            self.cancelled.insert(attempt.instance.id, true);
         }
         outcome
     }
@@ -216,12 +276,16 @@ impl FakeEngine {
 
     /// The outcome that the wait of an instance has now, if it has one.
     fn outcome_of(&self, id: u128, request: &[u8]) -> Option<OwnedOutcome> {
-        if self.cancelled.get(&id) == Some(&false) {
-            return Some(OwnedOutcome::Refused(Refusal::Cancelled, tries::cancelled(false)));
-        }
-
         let Request { conditions, deadline_ns } = Request::decode(request).ok()?;
         let holds = |until: &Until<'_>| digest(self.object(until.table, until.key)) != until.seen;
+        if self.is_to_be_told(id) {
+            let ended = conditions.iter().find(|until| until.table == child::TABLE && holds(until));
+            let kind = ended.and_then(|it| ErrorKind::of_child(self.object(it.table, it.key)?));
+            if !is_join(&conditions) || kind.is_some_and(ErrorKind::is_cancelled) {
+                return Some(OwnedOutcome::Refused(Refusal::Cancelled, tries::cancelled(false)));
+            }
+        }
+
         match (0..).zip(&conditions).find(|(_, until)| holds(until)) {
             Some((index, _)) => Some(OwnedOutcome::Value(vec![index])),
             None => (deadline_ns? <= self.now_ns()).then_some(OwnedOutcome::Absent),
@@ -235,6 +299,11 @@ impl Attempt<'_> {
         (self.is_over, self.early_end) = (true, Some(end));
         OwnedOutcome::Ended(EndReason::Superseded)
     }
+}
+
+/// Whether a wait is for the end of a child.
+fn is_join(conditions: &[Until<'_>]) -> bool {
+    conditions.iter().any(|until| until.table == child::TABLE)
 }
 
 fn child_object(id: u128) -> Object {

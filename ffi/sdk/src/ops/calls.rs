@@ -6,6 +6,7 @@ use halfmoon_channel::limits::{IDEMPOTENCY_KEY_MAX_BYTES, INPUT_MAX_BYTES};
 use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
 
 use super::children::Child;
+use super::unjoined::Handle;
 use super::waits::time_ns;
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -14,7 +15,8 @@ use crate::link::ready;
 use crate::{Ctx, Error, Result, Value};
 
 /// A call that was begun with [`Ctx::begin_call`]. Give it to [`Ctx::join`] to get its result. If you do not
-/// join the call, your function still waits for it before it ends, and the call's result is dropped.
+/// join the call, your function still waits for it before it ends, and the call's result is dropped. If it
+/// ends in doubt, it is listed as failed, or your function ends in doubt.
 #[must_use = "join it to get its result"]
 #[derive(Debug)]
 pub struct Pending {
@@ -92,10 +94,13 @@ impl Ops {
         if self.waits
             && let Answer::Instance(child) = self.link.answer(id).await?
         {
-            pending.child = Some(self.note_child(child));
-        } else {
-            self.begun_calls.push(id);
+            pending.child = Some(child.to_be_bytes());
         }
+        self.unjoined.begin(
+            pending.child.map_or(Handle::Callee(id), Handle::Child),
+            function,
+            input,
+        );
         Ok(pending)
     }
 
@@ -132,7 +137,7 @@ impl Ops {
         if pending.child.is_some() {
             return Ok(pending.id);
         }
-        self.begun_calls.retain(|id| *id != pending.id);
+        self.unjoined.join(Handle::Callee(pending.id));
         self.link.send(&Operation::Join { call: pending.id }).await
     }
 
@@ -149,11 +154,10 @@ impl Ops {
     /// Waits for the result of a callee: the answer to the request `id`.
     async fn callee_result(&mut self, function: &str, id: u64) -> Result<Value> {
         match self.link.answer(id).await? {
-            Answer::Value(value) => Ok(Value::new(value)),
+            Answer::Value(value) => Ok(Value::new(value).into_result()),
             Answer::CalleeFailed(error) => Err(self.met.of_callee(function, &error, false)),
             Answer::Instance(child) => {
-                let child = self.note_child(child);
-                Box::pin(self.join_child(function, child)).await
+                Box::pin(self.join_child(function, child.to_be_bytes())).await
             }
             other => Err(unexpected("a call", &other)),
         }
@@ -196,8 +200,8 @@ impl Ctx {
         ready(self.ops.join(pending))
     }
 
-    /// Waits for the results of several calls. They are in the order of `pending`. If this call is cancelled
-    /// meanwhile, the whole returns [`Error::Cancelled`].
+    /// Waits for the results of several calls. They are in the order of `pending`. If a cancel ends one of
+    /// them, the whole returns [`Error::Cancelled`].
     pub fn join_all(
         &mut self,
         pending: impl IntoIterator<Item = Pending>,

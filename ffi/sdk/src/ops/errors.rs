@@ -10,8 +10,8 @@ use super::{Ops, unexpected};
 use crate::serve::RunOutcome;
 use crate::{Error, Limits, Result};
 
-/// A call that makes up for something, if the function fails.
-pub(crate) struct Undo {
+/// A call that is kept for later: to make up for something, or to be listed as failed.
+pub(crate) struct Call {
     pub(super) function: String,
     pub(super) input: Vec<u8>,
 }
@@ -23,21 +23,42 @@ pub(super) struct Met {
     doubt: bool,
     /// Whether such an error has told of a cancel.
     cancel: bool,
+    /// Whether a wait has told of one. Only a root waits, so no caller has to learn that from an expected error.
+    cancel_at_wait: bool,
     /// The digests of the callees' errors that were expected, as the function would pass them on.
     expected: BTreeSet<u128>,
 }
 
 impl Met {
     pub(super) const NOTHING: Self =
-        Self { doubt: false, cancel: false, expected: BTreeSet::new() };
+        Self { doubt: false, cancel: false, cancel_at_wait: false, expected: BTreeSet::new() };
+
+    pub(super) const fn is_told(&self) -> bool {
+        self.cancel || self.cancel_at_wait
+    }
+
+    /// The error that tells the function of a cancel.
+    pub(super) const fn tell(&mut self) -> Error {
+        self.cancel = true;
+        Error::Cancelled
+    }
+
+    /// The same at a wait.
+    pub(super) const fn tell_at_wait(&mut self) -> Error {
+        self.cancel_at_wait = true;
+        Error::Cancelled
+    }
+
+    pub(super) const fn note_doubt(&mut self) {
+        self.doubt = true;
+    }
 
     /// The error for the function, if the engine has refused a side effect with this code and this text.
     pub(super) fn refusal(&mut self, code: Refusal, text: String) -> Error {
         let (cause, kind) = ErrorKind::split_text(&text);
         self.doubt |= kind.is_in_doubt();
         if code == Refusal::Cancelled {
-            self.cancel = true;
-            Error::Cancelled
+            self.tell()
         } else if kind.is_in_doubt() {
             Error::InDoubt(cause.to_owned())
         } else {
@@ -45,8 +66,8 @@ impl Met {
         }
     }
 
-    /// The error for the function, if a callee has ended with this one. A child is cancelled by itself, and
-    /// not together with its parent.
+    /// The error for the function, if a callee has ended with this one. A child may be cancelled by itself.
+    /// If its parent is cancelled, the wait for the child has told of that.
     pub(super) fn of_callee(&mut self, function: &str, marked: &[u8], is_child: bool) -> Error {
         let (error, kind) = ErrorKind::split(marked);
         let error = Error::Callee { function: function.to_owned(), error: error.to_vec() };
@@ -56,8 +77,7 @@ impl Met {
         }
 
         if kind.is_cancelled() && !is_child {
-            self.cancel = true;
-            Error::Cancelled
+            self.tell()
         } else if kind.is_in_doubt() {
             Error::InDoubt(error.to_string())
         } else {
@@ -72,7 +92,8 @@ impl Met {
         let error = error.into_bytes();
         let is_expected =
             is_own_expected || !is_in_doubt && self.expected.contains(&digest(Some(&error)));
-        let kind = match (self.cancel, is_expected, is_in_doubt) {
+        let is_cancelled = self.cancel || self.cancel_at_wait && !is_expected;
+        let kind = match (is_cancelled, is_expected, is_in_doubt) {
             (true, false, true) => ErrorKind::CancelledInDoubt,
             (true, ..) => ErrorKind::Cancelled,
             (false, true, _) => ErrorKind::Expected,
@@ -130,10 +151,7 @@ impl Ops {
     pub(crate) async fn end_with_error(&mut self, error: Error) -> Error {
         let error = match error {
             Error::NextRound(input) => self.begin_next_round(input).await,
-            error if self.waits => {
-                self.join_children(Err(error)).await.err().unwrap_or(Error::Cancelled)
-            }
-            error => error,
+            error => self.join_rest(Err(error)).await.err().unwrap_or(Error::Cancelled),
         };
         self.fail(error).await
     }
@@ -150,14 +168,18 @@ impl Ops {
     /// Returns why the function goes no further. Usually, that is because its attempt has ended.
     async fn begin_next_round(&mut self, input: Vec<u8>) -> Error {
         let asked = async {
-            let input = self.join_children(Ok(input)).await?;
+            let input = self.join_rest(Ok(input)).await?;
             self.need_new_engine("rounds")?;
             let payload = self.link.payload(&input).await?;
             let id =
                 self.link.send_payload(payload, |input| Operation::NextRound { input }).await?;
             self.link.answer(id).await
         };
-        asked.await.map_or_else(|error| error, |answer| unexpected("the next round", &answer))
+        match asked.await {
+            Ok(answer) => unexpected("the next round", &answer),
+            Err(Error::Refused { code: Refusal::Cancelled, .. }) => self.met.tell_at_wait(),
+            Err(error) => error,
+        }
     }
 
     /// Calls the functions of `undo`, the last one first. One that fails does not keep the others from being
@@ -184,15 +206,20 @@ impl Ops {
         Ok(())
     }
 
-    /// Has an undo call listed as failed. An older engine cannot do that, but makes the same step.
-    async fn report_not_undone(
+    async fn report_not_undone(&mut self, undo: &Call, error: &Error) -> Result<()> {
+        self.link.log(Level::Error, &format!("{} has undone nothing: {error}", undo.function))?;
+        self.list_as_failed(undo, &error.to_string(), ErrorKind::Plain).await
+    }
+
+    /// Has a call listed as failed. An older engine cannot do that, but makes the same step.
+    pub(super) async fn list_as_failed(
         &mut self,
-        Undo { function, input }: &Undo,
-        error: &Error,
+        Call { function, input }: &Call,
+        error: &str,
+        kind: ErrorKind,
     ) -> Result<()> {
-        self.link.log(Level::Error, &format!("{function} has undone nothing: {error}"))?;
-        let error = error.to_string();
-        let error = &error.as_bytes()[..error.len().min(KEY_MAX_BYTES)];
+        let len = error.len().min(KEY_MAX_BYTES - ErrorKind::SUFFIX_MAX_BYTES);
+        let error = &kind.mark(error.as_bytes()[..len].to_vec())[..];
 
         let listed = async {
             if !self.link.knows_step_limits() {

@@ -79,7 +79,7 @@ impl Ops {
 /// Limits.
 impl Ctx {
     /// Sets the limits of the next side effect or SQL step. If a call comes first, they are for each side
-    /// effect below it that has none. A call of a function that waits or is in a queue is refused with them.
+    /// effect below it that has none. They are not for undo calls.
     ///
     /// ```no_run
     /// # use halfmoon::{Ctx, Limits, Result};

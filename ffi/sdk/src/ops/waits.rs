@@ -7,7 +7,7 @@ use halfmoon_channel::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES};
 use halfmoon_channel::wait::{self, CONDITIONS_MAX, child, digest};
 use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
 
-use super::errors::Undo;
+use super::errors::Call;
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
@@ -126,7 +126,7 @@ impl Ops {
             Ok(Answer::Value(index)) if index.len() == 1 => Ok(Some(index[0].into())),
             Ok(Answer::Absent) => Ok(None),
             Ok(other) => Err(unexpected("a wait", &other)),
-            Err(Error::Refused { code: Refusal::Cancelled, .. }) => Err(Error::Cancelled),
+            Err(Error::Refused { code: Refusal::Cancelled, .. }) => Err(self.met.tell_at_wait()),
             Err(error) => Err(error),
         }
     }
@@ -147,7 +147,7 @@ impl Ops {
     }
 
     fn undo(&mut self, function: &str, input: &[u8]) {
-        self.undos.push(Undo { function: function.to_owned(), input: input.to_vec() });
+        self.undos.push(Call { function: function.to_owned(), input: input.to_vec() });
     }
 }
 

@@ -347,14 +347,9 @@ fn an_input_without_its_key_is_refused() {
 #[test]
 fn a_call_into_a_queue_is_refused_for_the_first_of_its_faults() {
     type Body = fn(&mut Ctx) -> Result<Vec<u8>>;
-    let cases: [(bool, Body, &str); 7] = [
+    let cases: [(bool, Body, &str); 6] = [
         (false, |ctx| not_allowed(ctx.call("quick", "")), "quick is in a queue, so its caller"),
         (false, |ctx| not_allowed(ctx.call("slow", "")), "slow is declared to wait, so its caller"),
-        (
-            true,
-            |ctx| not_allowed(ctx.limit_next(Limits::new().max_attempts(1)).call("quick", "")),
-            "cannot have limits",
-        ),
         (
             true,
             |ctx| not_allowed(ctx.call("quick", vec![0; INPUT_MAX_BYTES + 1])),

@@ -48,6 +48,13 @@ fn init(root: u128) -> Init {
                 spawns_at: Some(SeqNum(4)),
                 caused_at: Some(SeqNum(2)),
                 round: 3,
+                terms: super::Terms {
+                    role: super::Role::Undo,
+                    max_attempts: 2,
+                    retry_for_ms: 3,
+                    timeout_ms: 4,
+                    inputs_accepted_at: SeqNum(5),
+                },
             },
             _ => Lineage::default(),
         },

@@ -16,6 +16,9 @@ pub const TABLE: &str = "halfmoon.children";
 /// The value while the child runs.
 pub const RUNNING: &[u8] = &[];
 
+/// The error of a call that a cancel has ended.
+pub const CANCELLED: &str = "the call was cancelled";
+
 /// The object of a root's child. `key` is the key in [`TABLE`]. Without one, the result is the prefix of all
 /// children of the root.
 #[must_use]
@@ -27,7 +30,7 @@ pub fn object(parent: InstanceId, key: &[u8]) -> Object {
 #[must_use]
 pub fn encode_end(status: Status, result: &[u8]) -> Vec<u8> {
     let (has_failed, result) = match status {
-        Status::Cancelled | Status::Parked => (true, &b"the call was cancelled"[..]),
+        Status::Cancelled | Status::Parked => (true, CANCELLED.as_bytes()),
         _ if result.len() >= VALUE_MAX_BYTES => (true, &b"the result is too long for a child"[..]),
         Status::Returned => (false, result),
         Status::Failed => (true, result),

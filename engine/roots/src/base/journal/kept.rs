@@ -7,6 +7,7 @@
 //!            slot u128 | 3 | name | entries u32 | sealed   a secret of the instance before (J5)
 //!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
 //!            slot u128 | 5                          the instance before may have sent a side effect (J7)
+//!            slot u128 | 6 | count u32 | starts     the starts of the instance before (J8)
 //! ```
 
 use std::borrow::Cow;
@@ -19,9 +20,11 @@ use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
+use halfmoon_wire::version::{LINEAGES, REPAIRS};
 use halfmoon_wire::wait::digest;
-use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, Writer, broken};
+use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
+use super::starts::Starts;
 use super::{JOURNALS_MAX_BYTES, Journal};
 
 /// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
@@ -99,8 +102,11 @@ pub(crate) struct Journals {
     result_bytes: usize,
     /// The most bytes of the root's journal in the present attempt, and also of the callees' results.
     pub(super) max_bytes: usize,
-    /// Whether all nodes can read what lane version 8 has added to journals.
-    has_lineages: bool,
+    /// The active lane version. It says which parts of the encoding all nodes can read.
+    lane_version: u16,
+    pub(super) starts: Starts,
+    /// The position of the last version whose other inputs a person has accepted.
+    inputs_accepted_at: SeqNum,
     /// The number of functions that run, and whose journals are not here yet.
     pub(super) running: usize,
     /// Whether two attempts have done different things, so that neither journal has all that was done.
@@ -139,20 +145,30 @@ impl Journals {
     /// Prepares for another run, which has carried these encoded journals over. No attempt gets past the
     /// beginning of that run. So what was seen before it is of no use.
     pub(crate) fn begin_run(&mut self, run: RunId, woken: &[u8]) -> Result<(), DecodeError> {
-        let (run, (woken, errors), running) = (Some(run), decode(woken)?, self.running);
-        *self = Self { run, woken, errors, running, ..Self::default() };
+        let Self { running, inputs_accepted_at, .. } = *self;
+        *self = Self { run: Some(run), running, inputs_accepted_at, ..decode(woken)? };
         Ok(())
     }
 
     /// Prepares for an attempt whose journals may have this many bytes. Before lane version 8, they have to
     /// fit into an image.
-    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, has_lineages: bool) {
-        self.has_lineages = has_lineages;
+    pub(crate) fn begin_attempt(&mut self, max_bytes: usize, lane_version: u16) {
+        self.lane_version = lane_version;
         self.max_bytes = max_bytes.min(self.encoded_max_bytes());
     }
 
     const fn encoded_max_bytes(&self) -> usize {
-        if self.has_lineages { JOURNALS_MAX_BYTES } else { PIECE_BYTES }
+        if self.lane_version >= LINEAGES { JOURNALS_MAX_BYTES } else { PIECE_BYTES }
+    }
+
+    /// Lets the version that was chosen at this position give other inputs to its starts (J8).
+    pub(crate) fn accept_inputs_at(&mut self, chosen_at: SeqNum) {
+        self.inputs_accepted_at = self.inputs_accepted_at.max(chosen_at);
+    }
+
+    /// Whether the version that is declared at this position may do that.
+    pub(crate) fn are_inputs_accepted(&self, declared_at: SeqNum) -> bool {
+        self.inputs_accepted_at == declared_at
     }
 
     /// Whether a function is to be stopped (J7).
@@ -216,6 +232,14 @@ impl Journals {
         };
         let mut callees = (0..unended.journal.calls).map(|number| slot.callee(number));
         stands && (broken!(OnePinIsEnough) || callees.all(has_stopped))
+    }
+
+    /// Whether a callee is known to have had no effect. One that has ended has had one on its caller.
+    pub(super) fn has_only_looked(&self, slot: Slot) -> bool {
+        let Some(Kept::Unended(callee)) = self.callee(slot) else { return false };
+        !(callee.lacks_effect || callee.may_have_sent || callee.tries.count > 0)
+            && callee.journal.only_looks()
+            && (0..callee.journal.calls).all(|number| self.has_only_looked(slot.callee(number)))
     }
 
     /// What is kept of a callee. `None`: it has never run.
@@ -302,7 +326,7 @@ impl Journals {
             entries.to_mut().push_stop(undos);
         }
         out.u128(slot.0).u8(0).u128(known_as.0).bytes(&entries.bytes);
-        if unended.may_have_sent && self.has_lineages && !broken!(SendingNotCarried) {
+        if unended.may_have_sent && self.lane_version >= LINEAGES && !broken!(SendingNotCarried) {
             out.u128(slot.0).u8(5);
         }
         for (name, ReadSecret { entries, sealed }) in secrets {
@@ -312,6 +336,10 @@ impl Journals {
         if tries.count > 0 && !broken!(TriesNotCarried) {
             let error = self.errors.get(&slot).map_or("", String::as_str);
             out.u128(slot.0).u8(4).u32(tries.count).u64(tries.first_ns).text(error);
+        }
+        let has_starts = !self.starts.of(slot).is_empty() && !broken!(InputsNotCarried);
+        if has_starts && self.lane_version >= REPAIRS {
+            self.starts.encode(slot, out.u128(slot.0).u8(6));
         }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
@@ -375,11 +403,9 @@ impl Unended {
     }
 }
 
-/// What a root was woken with, and the errors of its tries.
-type Decoded = (BTreeMap<Slot, Kept>, BTreeMap<Slot, String>);
-
-fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
-    let mut errors = BTreeMap::new();
+/// Parses what a root was woken with.
+fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
+    let (mut errors, mut starts) = (BTreeMap::new(), Starts::default());
     let (mut all, mut reader) = (BTreeMap::new(), Reader::new(bytes, "journals of a root"));
     while !reader.rest().is_empty() {
         let slot = Slot(reader.u128()?);
@@ -417,6 +443,10 @@ fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
                 unended.may_have_sent = true;
                 continue;
             }
+            6 => {
+                starts.decode(slot, &mut reader)?;
+                continue;
+            }
             kind @ (1 | 2) => {
                 let bytes = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
                 Kept::Ended(CallResult { has_failed: kind == 2, bytes })
@@ -425,5 +455,5 @@ fn decode(bytes: &[u8]) -> Result<Decoded, DecodeError> {
         };
         all.insert(slot, kept);
     }
-    Ok((all, errors))
+    Ok(Journals { woken: all, errors, starts, ..Journals::default() })
 }

@@ -7,10 +7,13 @@ use std::rc::Rc;
 use bytes::Bytes;
 use halfmoon_channel::tries::Tries;
 use halfmoon_protocol::suspend::Reached;
+use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{InstanceId, broken};
 
 use super::kept::{ReadSecret, Unended};
-use super::{Asked, Journal, Journals, Kind, Pin, Recorded, Slot, first_entry};
+use super::{
+    Asked, Difference, Journal, Journals, Kind, Pin, Recorded, Slot, Start, Way, first_entry,
+};
 
 /// The most bytes of a callee's journal. Thousands of callees may run at once.
 const CALLEE_MAX_BYTES: usize = 256 * 1024;
@@ -31,6 +34,12 @@ pub(crate) struct Recorder {
     before_transaction: Option<(usize, u32, bool)>,
     /// The same before the batch that the log does not have yet (J4).
     before_batch: Option<(usize, u32, bool)>,
+    /// The call or spawn that has no answer yet (J8).
+    start: Option<Start>,
+    /// The way of that call or spawn, if it is replayed.
+    replayed_way: Option<Way>,
+    /// The number of calls and spawns that have an answer.
+    starts: usize,
 }
 
 /// What the journal of a woken instance says about an operation.
@@ -65,6 +74,9 @@ impl Recorder {
             ahead_after: None,
             before_transaction: None,
             before_batch: None,
+            start: None,
+            starts: 0,
+            replayed_way: None,
         }
     }
 
@@ -76,13 +88,15 @@ impl Recorder {
         }
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
+        (self.start, self.replayed_way) = (None, None);
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
         let mut entries = self.ahead.clone();
-        while let Ok((recorded, _, rest)) = first_entry(&entries) {
+        while let Ok((recorded, answer, rest)) = first_entry(&entries) {
             let rest = entries.slice_ref(rest);
             if recorded.answers(asked) {
                 self.ahead_after = Some(rest);
+                self.replayed_way = Some(Way::of(asked.kind, Some(answer)));
                 return Replay::Entry(entries);
             }
             if recorded.kind == Kind::Stop && broken!(StopPassed) {
@@ -103,6 +117,63 @@ impl Recorder {
             self.ahead = Bytes::new();
         }
         Replay::New
+    }
+
+    /// Notes that the operation which was asked for is this start, and compares it with the one that another
+    /// version has made here (J8). `accepts_input` says whether a person lets the input differ.
+    pub(crate) fn begin_start(
+        &mut self,
+        now: Start,
+        version: Version,
+        accepts_input: bool,
+    ) -> Result<(), Difference> {
+        self.start = (!self.is_in_transaction()).then_some(now);
+        let Some(earlier) = self.earlier_start().filter(|it| it.binds(version)) else {
+            return Ok(());
+        };
+        let Some(difference) = earlier.difference(now) else { return Ok(()) };
+
+        let mut all = self.all.borrow_mut();
+        let is_free = earlier.way == Way::Callee
+            && all.has_only_looked(self.slot.callee(self.own.journal.calls));
+        match all.starts.find(self.slot, self.starts).filter(|_| difference == Difference::Input) {
+            Some(earlier) if is_free => *earlier = now,
+            Some(earlier) if accepts_input => earlier.accept(version),
+            Some(_) | None => return Err(difference),
+        }
+        Ok(())
+    }
+
+    fn earlier_start(&self) -> Option<Start> {
+        self.start.and_then(|_| self.all.borrow().starts.of(self.slot).get(self.starts).copied())
+    }
+
+    /// The way in which an earlier attempt has made the start that was asked for. A refusal counts only if
+    /// further starts have followed it, because their numbers depend on it.
+    pub(crate) fn earlier_way(&self) -> Option<Way> {
+        if let Some(way) = self.replayed_way {
+            return Some(way);
+        }
+        let (earlier, all) = (self.earlier_start()?, self.all.borrow());
+        let is_same = earlier.function == self.start?.function;
+        let counts =
+            all.starts.of(self.slot)[self.starts..].iter().any(|it| it.way != Way::Refused);
+        (is_same && counts).then_some(earlier.way)
+    }
+
+    /// The number of the next call or spawn, from 1.
+    pub(crate) const fn next_start(&self) -> usize {
+        self.starts + 1
+    }
+
+    /// Whether a function that ends now leaves out a start of another version which has had an effect (J8).
+    pub(crate) fn leaves_start_out(&self, version: Version) -> bool {
+        let (all, mut callees) = (self.all.borrow(), self.own.journal.calls..);
+        all.starts.of(self.slot).iter().skip(self.starts).any(|start| {
+            let callee = if start.way == Way::Callee { callees.next() } else { None };
+            start.binds(version)
+                && !callee.is_some_and(|it| all.has_only_looked(self.slot.callee(it)))
+        })
     }
 
     /// Notes that the function has ended outside of a side effect, and has noted this many undo calls.
@@ -205,6 +276,11 @@ impl Recorder {
     /// Records the answer to the operation that was asked for. `None`: the answer is too long.
     pub(crate) fn record(&mut self, answer: Option<Recorded<'_>>) {
         let Some(asked) = self.asked.take() else { return };
+        if let Some(mut start) = self.start.take() {
+            start.way = Way::of(asked.kind, answer);
+            self.all.borrow_mut().starts.note(self.slot, self.starts, start);
+            self.starts += 1;
+        }
         if let Some(ahead) = self.ahead_after.take() {
             self.ahead = ahead;
         } else if asked.kind == Kind::SideEffect {

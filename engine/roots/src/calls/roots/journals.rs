@@ -54,7 +54,9 @@ pub(super) async fn begin(
         let begun = journals.borrow_mut().begin_run(identity.run, &woken);
         begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
     }
-    journals.borrow_mut().begin_attempt(max_bytes(root, attempt, function), base.has_lineages());
+    journals
+        .borrow_mut()
+        .begin_attempt(max_bytes(root, attempt, function), base.log.lane_version());
     Ok(Some(Slot::ROOT))
 }
 

@@ -261,14 +261,18 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
     let choice = choice.unwrap_or(Choice::Current);
     let changes_version = match choice {
         Choice::Current => calls.base.deployments.last.get() > root.positions.get().earliest(),
+        Choice::CurrentWithOtherInputs => true,
         Choice::Recorded => root.is_version_chosen.get(),
     };
     if changes_version {
         // The choice goes into the log, so that an engine that takes the root over runs the same version.
         let ops = calls.base.ops();
-        let is_current = choice == Choice::Current;
-        if let Err(stop) = root::choose_version(&ops, root.id, is_current).await {
-            return Resumed::NotDone(stop.into());
+        match root::choose_version(&ops, root.id, choice != Choice::Recorded).await {
+            Ok(at) if choice == Choice::CurrentWithOtherInputs => {
+                root.tree.journals.borrow_mut().accept_inputs_at(at)
+            }
+            Ok(_) => {}
+            Err(stop) => return Resumed::NotDone(stop.into()),
         }
     }
 

@@ -11,7 +11,8 @@ use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Fault, Stop};
-use halfmoon_wire::broken;
+use halfmoon_wire::wait::child;
+use halfmoon_wire::{InstanceId, broken};
 
 use super::steps::Steps;
 use super::{Session, Unanswered};
@@ -128,12 +129,16 @@ impl Session {
         let effect_name = self.begun_effect.as_ref().and_then(|begun| begun.name.as_deref());
         let replay = self.worker.journal(|recorder| {
             let asked = Asked::of(operation, effect_name);
-            let replay = recorder.ask(asked, self.plan.is_version_chosen);
-            if replay == Replay::New && may_have_effect(operation, recorder) {
-                recorder.begin_effect();
-            }
-            (replay, asked)
+            (recorder.ask(asked, self.plan.is_version_chosen), asked)
         });
+        if let Some((replay @ (Replay::New | Replay::Entry(_)), _)) = &replay {
+            self.compare_start(operation)?;
+            self.worker.journal(|recorder| {
+                if *replay == Replay::New && may_have_effect(operation, recorder) {
+                    recorder.begin_effect();
+                }
+            });
+        }
 
         // A draw has no entry, so it does not show how far the function has come.
         if self.is_replaying && !self.has_entries_ahead() && !matches!(operation, Operation::Random)
@@ -154,10 +159,16 @@ impl Session {
                 Ok(false)
             }
             Some((Replay::Entry(entry), Some(asked))) => {
-                if asked.kind == Kind::Call
-                    && matches!(Recorder::answer_in(&entry), Some(Recorded::Instance(_)))
-                {
-                    self.tree.has_children.set(true);
+                match (operation, Recorder::answer_in(&entry)) {
+                    (_, Some(Recorded::Instance(child))) if asked.kind == Kind::Call => {
+                        self.note_child(InstanceId(child));
+                    }
+                    (Operation::Read { table, key }, Some(Recorded::Value(state)))
+                        if table == child::TABLE =>
+                    {
+                        self.note_state_of_child(key, state);
+                    }
+                    _ => {}
                 }
                 let is_answered = self.reply_recorded(id, &entry)?;
                 if is_answered && matches!(asked.kind, Kind::Call | Kind::Spawn) {
@@ -170,11 +181,7 @@ impl Session {
                 Ok(true)
             }
             Some((Replay::Differs { number, recorded }, Some(asked))) => {
-                let now = match asked.kind == recorded {
-                    true => "one with other names",
-                    false => asked.kind.description(),
-                };
-                Err(differs(number, recorded, now).into())
+                Err(differs(number, recorded, &in_words(operation, asked.kind, recorded)).into())
             }
         }
     }
@@ -217,8 +224,8 @@ impl Session {
         let left_out =
             self.worker.journal(|recorder| recorder.left_out(self.plan.is_version_chosen));
         match left_out.flatten() {
-            Some((number, recorded)) => Err(differs(number, recorded, "the end of the instance")),
-            None => Ok(()),
+            Some((number, recorded)) => Err(differs(number, recorded, "the end of the function")),
+            None => self.check_starts_repeated(),
         }
     }
 
@@ -267,10 +274,28 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
     }
 }
 
-fn differs(number: u32, recorded: Kind, now: &'static str) -> crate::base::ops::Halt {
+/// An operation of the kind `now` as its function has written it, where the journal has another one.
+fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> String {
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation has a name")]
+    let name = match operation {
+        Operation::Call { function, .. }
+        | Operation::CallBegin { function, .. }
+        | Operation::Spawn { function, .. }
+        | Operation::SpawnAt { function, .. } => format!(" of {function}"),
+        Operation::Read { table, key } | Operation::Write { table, key, .. } => {
+            format!(" of {table}/{}", key.escape_ascii())
+        }
+        Operation::NamedEffectBegin { name } => format!(" named \"{}\"", name.escape_ascii()),
+        _ => String::new(),
+    };
+    let other = if now == recorded { ", which is another one," } else { "" };
+    format!("{}{name}{other}", now.description())
+}
+
+fn differs(number: u32, recorded: Kind, now: &str) -> crate::base::ops::Halt {
     Stop::Fault(Fault::NotDeterministic {
         place: number.into(),
         recorded: recorded.description(),
-        now,
+        now: now.into(),
     })
 }

@@ -21,7 +21,7 @@ use halfmoon_wire::{FunctionName, SeqNum, broken};
 use super::unjoined::Unjoined;
 use super::watch::Doing;
 use super::{AttemptLost, Plan, Session, Unanswered, Watch, run, wait_and_send_init};
-use crate::base::journal::{CallResult, Pin, Recorded, Slot};
+use crate::base::journal::{CallResult, Pin, Recorded, Slot, Way};
 use crate::base::limits::Limits;
 use crate::base::ops::EngineOps;
 use crate::base::tree::{Awaited, Tree};
@@ -103,10 +103,13 @@ impl Session {
         id: u64,
         function: &str,
         declared_at: SeqNum,
-    ) -> Result<Option<Function>, WorkerLost> {
+    ) -> Result<Option<Function>, Unanswered> {
         match self.find_callee(function, declared_at) {
             Ok(callee) => Ok(Some(callee)),
-            Err((code, why)) => self.refuse(id, code, cut_text(&why)).map(|()| None),
+            Err(_) if self.is_begun() => Err(self
+                .at_start(format!("has begun {function}, which is removed or out of its reach now"))
+                .into()),
+            Err((code, why)) => Ok(self.refuse(id, code, cut_text(&why)).map(|()| None)?),
         }
     }
 
@@ -159,9 +162,10 @@ impl Session {
         if broken!(CallerToldFirst) && self.is_to_be_told().await? {
             return Ok(self.refuse(id, Refusal::Cancelled, "").map(|()| None)?);
         }
-        let declared_at = self.plan.positions.declared_at;
-        let Some(callee) = self.callee(id, function, declared_at)? else { return Ok(None) };
-        if callee.spec.waits || callee.spec.queue.is_some() {
+        let Some((callee, way)) = self.choose_way(id, function, &input).await? else {
+            return Ok(None);
+        };
+        if way == Way::Child {
             return Box::pin(self.start_child(id, &callee, input)).await.map(|()| None);
         }
 
@@ -240,6 +244,14 @@ impl Session {
         Ok(())
     }
 
+    /// The limits for the side effects of the next callee or child.
+    pub(super) fn limits_of_callee(&self) -> StepLimits {
+        match broken!(LimitsNotInherited) {
+            true => StepLimits::NONE,
+            false => self.next_limits.or(self.plan.step_limits),
+        }
+    }
+
     /// Runs a callee in a task of its own.
     fn spawn_callee(
         &mut self,
@@ -266,11 +278,7 @@ impl Session {
             invocations_max: None,
             is_last: false,
             trace: self.plan.trace,
-            step_limits: if broken!(LimitsNotInherited) {
-                StepLimits::NONE
-            } else {
-                self.next_limits.or(self.plan.step_limits)
-            },
+            step_limits: self.limits_of_callee(),
             cancel: self.cancel_of_callee(),
             is_repeat: self.plan.is_repeat,
             watch: Rc::clone(&watch),

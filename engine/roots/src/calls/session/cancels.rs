@@ -2,7 +2,7 @@
 //!
 //! A function is told at a wait, or at a side effect. That is one with limits, or one that an earlier attempt
 //! may have sent. Any other side effect is made, so a healthy call does not stop between two of them. A
-//! callee that is told passes that on to its caller with its error.
+//! callee that is told passes that on to its caller with its error, and so does a [child](super::children).
 //!
 //! A function that fails anywhere else cannot be told. It is stopped, and only its undo calls are made (J7 in
 //! the journals).
@@ -22,8 +22,10 @@ use crate::base::ops::Halt;
 /// Whether a function is told of a request to cancel its root.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cancel {
-    /// It is not: its root does not wait, or it was told before, or it is part of an undo call.
+    /// It is not: its root does not wait, or it was told before.
     Ignored,
+    /// It is not, because it makes its undo calls, or is part of one.
+    Shielded,
     /// It is, but no request is known.
     Possible,
     /// There is a request.
@@ -55,8 +57,11 @@ impl Session {
             self.next_key = Some(key);
         } else if !broken!(UndoNotShielded) {
             self.worker.steps.note_undoing();
-            self.plan.cancel = Cancel::Ignored;
+            self.plan.cancel = Cancel::Shielded;
             self.attempt.shield();
+            if !broken!(UndoInheritsLimits) {
+                self.plan.step_limits = tries::StepLimits::NONE;
+            }
         }
         self.worker.shared().reply(id, &Answer::Done)
     }
@@ -89,7 +94,7 @@ impl Session {
 
     /// Notes if the last answer has told the function of a cancel.
     pub(super) fn note_if_told(&mut self) {
-        if self.worker.has_told.take() {
+        if self.worker.has_told.take() && self.plan.cancel != Cancel::Shielded {
             self.plan.cancel = Cancel::Ignored;
             self.attempt.note_told();
         }
@@ -106,13 +111,14 @@ impl Session {
     /// Whether the function has yet to be told of a request to cancel.
     pub(super) async fn is_to_be_told(&mut self) -> Result<bool, Halt> {
         Ok(match self.plan.cancel {
-            Cancel::Ignored => false,
+            Cancel::Ignored | Cancel::Shielded => false,
             Cancel::Possible => self.attempt.cancellation().await? == Cancellation::Asked,
             Cancel::Asked => true,
         })
     }
 
-    /// Lists an undo call that has failed, so that a person sees it and can start it again.
+    /// Lists an undo call that has failed, or a call in doubt that the function has not joined. So a person
+    /// sees it, and can start it again.
     pub(super) async fn list_not_undone(
         &mut self,
         id: u64,
@@ -127,7 +133,9 @@ impl Session {
         })?;
 
         let mut call = self.request_for(&callee, input, Launch::Plain, Lineage::default());
-        call.provenance.caller.insert_str(0, "undo in ");
+        if self.plan.cancel == Cancel::Shielded {
+            call.provenance.caller.insert_str(0, "undo in ");
+        }
         let (engine, error) =
             (self.calls.base.me.engine, String::from_utf8_lossy(error).into_owned());
         let failure = Failure { engine, attempts: 1, error, is_in_doubt: false, trail: Vec::new() };

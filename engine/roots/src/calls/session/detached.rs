@@ -1,13 +1,12 @@
 //! The roots that a function starts: those that it spawns, and its children.
 
 use halfmoon_channel::limits::IDEMPOTENCY_KEY_MAX_BYTES;
-use halfmoon_channel::tries::{self, StepLimits};
 use halfmoon_channel::{Outcome as Answer, Refusal, queues};
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Input;
 use halfmoon_protocol::lineage::Positions;
-use halfmoon_protocol::payload::{Launch, Lineage, Provenance};
+use halfmoon_protocol::payload::{Launch, Lineage, Provenance, Role};
 use halfmoon_protocol::root::Request;
 use halfmoon_protocol::{Mode, Refused, ids};
 use halfmoon_registry::Function;
@@ -15,9 +14,7 @@ use halfmoon_wire::wait::line::Queuing;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use super::callees::cut_text;
-use super::{AttemptLost, Plan, Session, Unanswered};
-use crate::base::journal::Recorder;
-use crate::calls::sleepers;
+use super::{Plan, Session, Unanswered};
 
 impl Session {
     /// Starts a function that no caller waits for.
@@ -30,6 +27,7 @@ impl Session {
     ) -> Result<(), Unanswered> {
         let spawns_at = self.spawns_at(function);
         let Some(callee) = self.callee(id, function, spawns_at)? else { return Ok(()) };
+        self.check_spawn(function).await?;
         let lineage = Positions { spawns_at, ..self.plan.positions }.passed_on(launch);
         self.start_root(id, &callee, input, launch, lineage).await
     }
@@ -50,35 +48,8 @@ impl Session {
         if is_left_behind { positions.declared_at } else { positions.spawns_at }
     }
 
-    /// Answers the call of a function that waits or is in a queue: it becomes a child, and the caller gets
-    /// its id.
-    pub(super) async fn start_child(
-        &mut self,
-        id: u64,
-        callee: &Function,
-        input: Value,
-    ) -> Result<(), Unanswered> {
-        if !self.plan.function.spec.waits {
-            let text = match callee.spec.waits {
-                true => format!(
-                    "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
-                    callee.name
-                ),
-                false => queues::caller_must_wait(&callee.name),
-            };
-            return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&text))?);
-        }
-
-        if self.next_limits != StepLimits::NONE {
-            return Ok(self.refuse(id, Refusal::NotAllowed, tries::NOT_FOR_CHILD)?);
-        }
-        self.tree.has_children.set(true);
-        self.worker.journal(Recorder::begin_effect);
-        let launch = Launch::ChildOf(self.attempt.identity().root);
-        self.start_root(id, callee, input, launch, self.plan.positions.passed_on(launch)).await
-    }
-
-    async fn start_root(
+    /// Starts a spawned root or a child, and answers with its id.
+    pub(super) async fn start_root(
         &mut self,
         id: u64,
         callee: &Function,
@@ -90,7 +61,9 @@ impl Session {
             return Ok(());
         }
         let queuing = match self.queuing_for(callee, &input, launch) {
-            Ok(queuing) => queuing,
+            Ok(queuing) => queuing.filter(|_| lineage.terms.role != Role::Cancelled),
+            // The step is replayed, and has the line that was declared then.
+            Err(_) if self.is_begun() => None,
             Err(why) => return Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&why))?),
         };
         let key = self.next_key.take().filter(|_| !matches!(launch, Launch::ChildOf(_)));
@@ -112,6 +85,9 @@ impl Session {
             None => self.attempt.call_detached(request.clone()).await?,
         };
         self.worker.steps.note_started(&callee.name, root);
+        if let Launch::ChildOf(_) = launch {
+            self.note_child(root);
+        }
         if request.mode == Mode::Unlogged {
             // Nothing is in the log, so no other engine starts the root.
             self.tree.note_effect();
@@ -121,7 +97,7 @@ impl Session {
     }
 
     /// The lines of a root that this function starts, or why the root is refused.
-    fn queuing_for(
+    pub(super) fn queuing_for(
         &self,
         callee: &Function,
         input: &Value,
@@ -201,16 +177,6 @@ impl Session {
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
             lineage,
             queuing: None,
-        }
-    }
-
-    /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.
-    pub(super) async fn cancel_child(&self, id: u64, child: u128) -> Result<(), Unanswered> {
-        let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
-        let parent = self.attempt.identity().root;
-        match sleepers::cancel_child(&self.calls.base, parent, InstanceId(child)).await {
-            Ok(()) => Ok(self.worker.reply(id, &Answer::Done)?),
-            Err(why) => Err(Unanswered::Attempt(AttemptLost::Outage(why))),
         }
     }
 }

@@ -176,7 +176,7 @@ impl Session {
                 Some(CancelSign::Letter(inbox(), self.attempt.began()))
             }
             Cancel::Asked if is_stopped_by_cancel => Some(CancelSign::Known),
-            Cancel::Ignored | Cancel::Possible | Cancel::Asked => None,
+            Cancel::Ignored | Cancel::Shielded | Cancel::Possible | Cancel::Asked => None,
         };
         self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns, cancelled_by });
     }

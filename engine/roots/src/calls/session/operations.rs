@@ -93,7 +93,7 @@ impl Session {
 
     async fn read(&mut self, id: u64, table: &str, key: &[u8]) -> Result<(), Unanswered> {
         count(&self.calls.base.metrics.reads_total);
-        let Some((spec, key)) = self.readable(table, key) else {
+        let Some((spec, full_key)) = self.readable(table, key) else {
             return Ok(self.refuse_undeclared(id, table)?);
         };
 
@@ -101,8 +101,11 @@ impl Session {
         // then goes back to here, so that the two reads count as one.
         let progress_before = self.attempt.progress();
         let began_ns = self.calls.base.now_ns();
-        let has_room = match self.attempt.read(&spec, &key).await {
+        let has_room = match self.attempt.read(&spec, &full_key).await {
             Ok(Some(value)) => {
+                if table == child::TABLE {
+                    self.note_state_of_child(key, &value.bytes());
+                }
                 self.measure_read(&spec, value.len_bytes(), began_ns);
                 self.worker.reply_value(id, &value, ValueAnswer::Value)?
             }

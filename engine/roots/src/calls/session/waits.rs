@@ -8,8 +8,10 @@ use halfmoon_protocol::payload::Waited;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_protocol::wait::Wait;
 use halfmoon_protocol::{Object, Stop};
+use halfmoon_wire::broken;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
-use halfmoon_wire::wait::{Failures, Request, Until};
+use halfmoon_wire::version::REPAIRS;
+use halfmoon_wire::wait::{Failures, Request, Until, child};
 
 use super::callees::cut_text;
 use super::watch::Doing;
@@ -23,6 +25,7 @@ impl Session {
     /// Answers a wait with its outcome, unless the root is suspended.
     pub(super) async fn wait(&mut self, id: u64, request: &Value) -> Result<(), Unanswered> {
         let Some(wait) = self.parse_wait(id, request)? else { return Ok(()) };
+        self.check_is_root()?;
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
         self.worker.steps.note_wait(&wait);
 
@@ -43,14 +46,19 @@ impl Session {
             Some(Suspension { journals: Some(journals), trail, ..rest.clone() })
         };
 
-        let waited = self.attempt.wait(&wait, now_ns, suspension).await;
-        if let Err(Stop::Asleep) = waited {
+        let (base, root) = (&self.calls.base, self.attempt.identity().root);
+        let tells = async |at| {
+            let _under_way = self.tree.begin_operation(base.now_ns());
+            Box::pin(self.children.tell_of_cancel(base, root, &wait, at)).await
+        };
+        let waited = self.attempt.wait(&wait, now_ns, suspension, tells).await;
+        if let Err(Unanswered::Stop(Stop::Asleep)) = waited {
             count(&self.calls.base.metrics.suspensions_total);
         }
         Ok(self.reply_waited(id, waited?)?)
     }
 
-    /// Ends this round of the root's function (K1 to K4 in the protocols).
+    /// Ends this round of the root's function (K1 to K5 in the protocols).
     pub(super) async fn next_round(&mut self, id: u64, input: Value) -> Result<(), Unanswered> {
         if !self.plan.function.spec.waits {
             return Ok(self.refuse(id, Refusal::NotAllowed, DOES_NOT_WAIT)?);
@@ -58,10 +66,15 @@ impl Session {
         if self.refuses_input(id, &input)? {
             return Ok(());
         }
+        self.check_is_root()?;
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
         self.time_for_new_records("functions have rounds")?;
         self.check_replayed()?;
 
+        let can_be_told = self.calls.base.log.lane_version() >= REPAIRS && !broken!(RoundNotTold);
+        if self.attempt.is_told_at_end_of_round(can_be_told).await? {
+            return Ok(self.refuse(id, Refusal::Cancelled, child::CANCELLED)?);
+        }
         let is_last_round = self.attempt.reach_end_of_round().await?;
         self.attempt.ops().complete_puts().await.map_err(Stop::Ops)?;
         if self.tree.has_children.get() {
@@ -100,7 +113,8 @@ impl Session {
     fn parse_wait(&self, id: u64, request: &Value) -> Result<Option<Wait>, WorkerLost> {
         let refuse =
             |text: &str| self.refuse(id, Refusal::NotAllowed, cut_text(text)).map(|()| None);
-        if !self.plan.function.spec.waits {
+        // Another version may have started a child, which this one has to join.
+        if !self.plan.function.spec.waits && !self.children.exist() {
             return refuse(DOES_NOT_WAIT);
         }
 

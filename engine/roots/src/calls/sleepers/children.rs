@@ -7,7 +7,7 @@ use halfmoon_wire::wait::child;
 use halfmoon_wire::{Condition, InstanceId, SeqNum};
 
 use super::keys::{end_of, list};
-use super::requests;
+use super::requests::{By, cancel_by};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::Calls;
@@ -21,7 +21,7 @@ pub(crate) async fn cancel_child(
     let look = Look::new(base);
     let is_running = detached::is_running_child(&look.ops, parent, child, look.at()).await;
     if is_running.map_err(|stop| stop.to_string())? {
-        requests::cancel(base, child, false).await.map_err(|why| why.to_string())?;
+        cancel_by(base, child, By::Parent).await.map_err(|why| why.to_string())?;
     }
     Ok(())
 }

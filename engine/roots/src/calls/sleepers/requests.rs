@@ -5,12 +5,13 @@ use std::rc::Rc;
 
 use halfmoon_host::value::Value;
 use halfmoon_protocol::lineage::Positions;
-use halfmoon_protocol::payload::{Init, Launch};
+use halfmoon_protocol::payload::{Init, Launch, Role};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
 use halfmoon_protocol::{Object, watch};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::InstanceId;
+use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Cancellation, Image, Rest};
 
 use crate::base::ops::Halt;
@@ -27,27 +28,46 @@ pub(crate) async fn cancel(
     id: InstanceId,
     force: bool,
 ) -> Result<Cancel, NotDone> {
-    let how = base.append_until_first(TRIES_MAX, || try_cancel(base, id, force)).await?;
+    cancel_by(base, id, if force { By::Force } else { By::Person }).await
+}
+
+/// Who cancels a root. Only force and its own parent reach a part of an undo call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum By {
+    Person,
+    Parent,
+    Force,
+}
+
+pub(super) async fn cancel_by(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Cancel, NotDone> {
+    let how = base.append_until_first(TRIES_MAX, || try_cancel(base, id, by)).await?;
     how.ok_or_else(|| NotDone::unavailable("the invocation was woken or suspended at each try"))
 }
 
 /// `None`: the root was woken or suspended meanwhile.
-async fn try_cancel(base: &Rc<Base>, id: InstanceId, force: bool) -> Result<Option<Cancel>, Halt> {
+async fn try_cancel(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Option<Cancel>, Halt> {
+    let is_shielded = |init: &Init| by == By::Person && init.lineage.terms.role == Role::Undo;
     let how_for = |init: Option<&Init>| match init {
         Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
         Some(init) if init.ticket().is_some_and(|ticket| !ticket.has_turn) => Cancel::AtOnce,
-        Some(init) if !force && can_be_told(base, init) => Cancel::AtWait,
+        Some(init) if by != By::Force && can_be_told(base, init) => Cancel::AtWait,
         Some(_) | None => Cancel::AtOnce,
     };
 
     let look = Look::new(base);
     let Some(asleep) = look.find(id).await? else {
         let beginning = root::beginning(&look.ops, id).await?;
+        if beginning.as_ref().is_some_and(|beginning| is_shielded(&beginning.init)) {
+            return Ok(Some(Cancel::AtWait));
+        }
         let how = how_for(beginning.as_ref().map(|beginning| &beginning.init));
         return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
     };
 
     let Image { rest, init, carried, .. } = &asleep.image;
+    if is_shielded(init) {
+        return Ok(Some(Cancel::AtWait));
+    }
     let has_not_begun = matches!(rest, Rest::Delayed { .. }) && init.lineage.round == 0;
     let how = how_for((*rest != Rest::SetAside && !has_not_begun).then_some(init));
 
@@ -99,8 +119,12 @@ async fn try_resume(
     let current = match choice.unwrap_or(Choice::Current) {
         Choice::Current => (last_deployment > Positions::of(image).earliest()).then_some(true),
         Choice::Recorded => Some(false),
+        Choice::CurrentWithOtherInputs => Some(true),
     };
-    Ok(match look.wake(base, asleep, Reason::Resumed { current }).await? {
+    // Before that lane version, no image has inputs to compare.
+    let accepts_inputs =
+        choice == Some(Choice::CurrentWithOtherInputs) && base.log.lane_version() >= REPAIRS;
+    Ok(match look.wake(base, asleep, Reason::Resumed { current, accepts_inputs }).await? {
         Woke::Yes => Resumed::Yes,
         Woke::Early | Woke::Lost => Resumed::NotDone(NotDone::unavailable(
             "the next attempt has just begun; send the request again",

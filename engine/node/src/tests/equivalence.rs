@@ -1,0 +1,334 @@
+//! Random sagas, and random acts of people who repair them. Each saga runs once for each [`Kind`] of the
+//! functions that it calls, and releases change that kind. An audit of the provider's books demands the same
+//! of all: the saga is done, wholly undone, or listed as in doubt, and nothing has happened twice.
+//!
+//! `HALFMOON_SAGAS` sets the number of sagas, and `HALFMOON_FIRST_SAGA` the first one's seed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use halfmoon::{App, Ctx, Error, Function, Limits, Result, Uuid};
+use halfmoon_roots::command::{Choice, Command, Ended, RootStatus, State};
+use halfmoon_wire::InstanceId;
+use halfmoon_wire::broken::Broken;
+use halfmoon_wire::wait::digest;
+use tokio::sync::oneshot;
+
+use super::kinds::{Kind, LONG};
+use super::{BINARY, Gate, TestEngine, assert_found};
+
+const SAGAS_DEFAULT: u64 = 24;
+const UNFINISHED: [State; 4] = [State::Running, State::Waiting, State::Retrying, State::Parked];
+/// The pause that the provider asks for. It is so short that a call stays on its engine.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// A function that makes payments, one after another.
+#[derive(Clone, Copy, Debug)]
+struct Saga {
+    payments: u8,
+    /// Whether it notes each refund before its payment, or after it.
+    notes_first: bool,
+    /// Whether it gives limits to its calls. A payment that fails is then retried, and otherwise parked.
+    has_limits: bool,
+    /// Whether it leaves its last payment unjoined.
+    leaves_last: bool,
+    /// The payment that has the trouble.
+    troubled: u8,
+    trouble: Trouble,
+}
+
+/// What the provider does until all acts are over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Trouble {
+    /// It takes its time for the charge.
+    Slow,
+    /// It makes the charge, and its answers are lost.
+    Silent,
+    /// It declines the charge, and is away for refunds.
+    NoRefunds,
+}
+
+/// What a person, or bad luck, does meanwhile.
+#[derive(Clone, Copy, Debug)]
+enum Act {
+    Cancel,
+    CancelAll,
+    ResumeAll(Choice),
+    /// Deploys the called functions with this kind, and resumes all calls.
+    Release(Kind),
+    Rollback,
+    /// Removes the function that pays.
+    Prune,
+    Trim,
+    Kill,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Request {
+    Reserve,
+    Charge,
+    Refund,
+}
+
+/// What the provider has noted of one request for one payment.
+#[derive(Clone, Default, Debug)]
+struct Booking {
+    keys: BTreeSet<Uuid>,
+    answers: u32,
+    is_made: bool,
+}
+
+struct Provider {
+    saga: Saga,
+    books: Mutex<BTreeMap<(u8, Request), Booking>>,
+    has_had_trouble: AtomicBool,
+    is_mended: AtomicBool,
+    slowness: Gate,
+}
+
+impl Provider {
+    fn send(&self, ctx: &mut Ctx, payment: u8, request: Request) -> Result<Vec<u8>> {
+        let key = ctx.uuid()?;
+        match &*ctx.try_side_effect(|| self.answer(payment, request, key))? {
+            b"declined" => Err(Error::expected("declined")),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    fn answer(&self, payment: u8, request: Request, key: Uuid) -> Result<Vec<u8>> {
+        let is_troubled = (payment, request) == (self.saga.troubled, Request::Charge);
+        let is_mended = self.is_mended.load(Ordering::SeqCst);
+        let (is_made, is_answered) = match self.saga.trouble {
+            Trouble::Silent if is_troubled => (true, is_mended),
+            Trouble::NoRefunds if is_troubled => (false, true),
+            Trouble::NoRefunds if request == Request::Refund => (is_mended, is_mended),
+            Trouble::Slow | Trouble::Silent | Trouble::NoRefunds => (true, true),
+        };
+
+        let mut books = self.books.lock().map_err(Error::retry)?;
+        let booking = books.entry((payment, request)).or_default();
+        booking.keys.insert(key);
+        booking.is_made |= is_made;
+        booking.answers += u32::from(is_answered);
+        drop(books);
+
+        let is_slow = is_troubled && self.saga.trouble == Trouble::Slow;
+        self.has_had_trouble.fetch_or(is_slow || !is_answered, Ordering::SeqCst);
+        if is_slow {
+            self.slowness.pass();
+        }
+        match is_answered {
+            true => Ok(if is_made { "made" } else { "declined" }.into()),
+            false => Err(Error::retry_after(PAUSE, "no answer")),
+        }
+    }
+
+    /// The program whose called functions have this kind. `None`: it lacks the one that pays.
+    fn app(self: &Arc<Self>, kind: Option<Kind>) -> App {
+        let (saga, paying, refunding) = (self.saga, Arc::clone(self), Arc::clone(self));
+        let pay = Function::new("pay", move |ctx, payment| {
+            paying.send(ctx, payment[0], Request::Reserve)?;
+            paying.send(ctx, payment[0], Request::Charge)
+        });
+        let refund =
+            Function::new("refund", move |ctx, it| refunding.send(ctx, it[0], Request::Refund));
+        let app = App::new()
+            .function_with(Kind::Waits.of(Function::new("f", move |ctx, _| saga.run(ctx))))
+            .function_with(kind.unwrap_or(Kind::Plain).of(refund));
+        kind.map(|kind| kind.of(pay.max_attempts(1))).into_iter().fold(app, App::function_with)
+    }
+
+    /// What is wrong with the books of a saga that has ended like this.
+    fn flaw(&self, end: &Ended, listed: usize, kills: u32) -> Option<&'static str> {
+        let books = self.books.lock().unwrap();
+        let is_made =
+            |payment, request| books.get(&(payment, request)).is_some_and(|it| it.is_made);
+        let is_kept =
+            |payment| is_made(payment, Request::Charge) && !is_made(payment, Request::Refund);
+        let kept = (0..self.saga.payments).filter(|payment| is_kept(*payment)).count();
+        let (is_done, is_in_doubt) =
+            (matches!(end, Ended::Returned(_)), matches!(end, Ended::InDoubt(_)));
+        // A saga that does not join a payment does not learn if only that one is cancelled.
+        let wanted = usize::from(self.saga.payments - u8::from(self.saga.leaves_last));
+
+        if books.values().any(|it| it.keys.len() > 1 || it.answers > 1 + kills) {
+            Some("something has happened twice")
+        } else if books.iter().any(|((_, request), it)| *request == Request::Refund && !it.is_made)
+        {
+            Some("a refund was given up")
+        } else if listed == 0 && (is_in_doubt || books.values().any(|it| it.answers == 0)) {
+            Some("a doubt is not listed")
+        } else if is_done && kept < wanted {
+            Some("it is not wholly done")
+        } else if !is_done && kept > usize::from(is_in_doubt && !self.saga.notes_first) {
+            Some("it is not wholly undone")
+        } else {
+            None
+        }
+    }
+}
+
+impl Saga {
+    fn run(self, ctx: &mut Ctx) -> Result<Vec<u8>> {
+        for payment in 0..self.payments {
+            if self.notes_first {
+                ctx.undo("refund", [payment]);
+            }
+            if self.has_limits {
+                ctx.limit_next(Limits::new().retry_for(100 * LONG));
+            }
+            match self.leaves_last && payment + 1 == self.payments {
+                true => drop(ctx.begin_call("pay", [payment])?),
+                false => drop(ctx.call("pay", [payment])?),
+            }
+            if !self.notes_first {
+                ctx.undo("refund", [payment]);
+            }
+        }
+        Ok(Vec::new())
+    }
+}
+
+fn draw(seed: u64) -> (Saga, Vec<Act>) {
+    let mut draws =
+        (0_u64..).map(|index| digest(Some(&[seed, index].map(u64::to_le_bytes).concat())));
+    let mut below = |end: u8| u8::try_from((draws.next().unwrap() >> 1) % u128::from(end)).unwrap();
+
+    let trouble = [Trouble::Slow, Trouble::Silent, Trouble::NoRefunds][usize::from(below(3))];
+    // A refund needs a payment before the one that is declined.
+    let troubled = below(2) + u8::from(trouble == Trouble::NoRefunds);
+    let saga = Saga {
+        payments: troubled + 1 + below(2),
+        notes_first: below(2) == 0,
+        has_limits: below(2) == 0,
+        leaves_last: trouble != Trouble::NoRefunds && below(4) == 0,
+        troubled,
+        trouble,
+    };
+    let acts = (0..=below(4)).map(|_| match below(12) {
+        0 | 1 => Act::Cancel,
+        2 => Act::CancelAll,
+        3 => Act::ResumeAll(Choice::Current),
+        4 => Act::ResumeAll(Choice::Recorded),
+        5 => Act::Rollback,
+        6 => Act::Prune,
+        7 => Act::Trim,
+        8 => Act::Kill,
+        other => Act::Release(Kind::ALL[usize::from(other - 9)]),
+    });
+    (saga, acts.collect())
+}
+
+impl TestEngine {
+    /// Sends a request, and drops its answer: its call may have ended, or may run.
+    fn request<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) {
+        let (reply, answer) = oneshot::channel();
+        self.carry_out(command(reply));
+        self.answer(answer);
+    }
+
+    fn cancel_all(&mut self, ids: Vec<InstanceId>) {
+        ids.into_iter().for_each(|id| self.request(|reply| Command::Cancel(id, reply)));
+    }
+
+    fn resume_all(&mut self, states: &[State], choice: Choice) {
+        for id in self.ids_in(states) {
+            self.request(|reply| Command::Resume(id, Some(choice), reply));
+        }
+    }
+}
+
+fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
+    let (books, has_had_trouble, is_mended, slowness) = Default::default();
+    let provider = Arc::new(Provider { saga, books, has_had_trouble, is_mended, slowness });
+    let mut engine = TestEngine::with_waits(provider.app(Some(kind)));
+    let (id, mut kills) = (engine.start(), 0);
+    engine.until("the trouble", |_| provider.has_had_trouble.load(Ordering::SeqCst));
+    if saga.trouble == Trouble::Silent && !saga.has_limits {
+        engine.until("the parking", |engine| engine.inner.unfinished() == 0);
+    }
+
+    for (number, act) in (0..).zip(acts) {
+        match *act {
+            Act::Cancel => engine.cancel_all(vec![id]),
+            Act::CancelAll => {
+                let all = engine.ids_in(&UNFINISHED);
+                engine.cancel_all(all);
+            }
+            Act::ResumeAll(choice) => engine.resume_all(&UNFINISHED, choice),
+            Act::Release(kind) => {
+                engine.deploy(&provider.app(Some(kind)).manifest(), None, &[number]);
+                engine.resume_all(&UNFINISHED, Choice::Current);
+            }
+            Act::Rollback => engine.deploy(&engine.app.manifest(), None, BINARY),
+            Act::Prune => engine.deploy_with(&provider.app(None).manifest(), None, &[number], true),
+            Act::Trim if engine.inner.unfinished() == 0 => engine.trim_once_suspended(),
+            Act::Kill if kills == 0 => (engine, kills) = (engine.killed(), 1),
+            Act::Trim | Act::Kill => {}
+        }
+        engine.go_on_for(PAUSE / 4);
+    }
+
+    provider.is_mended.store(true, Ordering::SeqCst);
+    provider.slowness.open();
+    let mut choices = [Choice::Current, Choice::Recorded].into_iter().cycle().take(20);
+    engine.until("the end of all calls", |engine| {
+        engine.rounds(10);
+        if !engine.ids_in(&[State::Parked]).is_empty() {
+            engine.resume_all(&[State::Parked], choices.next().expect("a call stays parked"));
+        }
+        matches!(engine.status(id), RootStatus::Ended { .. })
+            && engine.ids_in(&UNFINISHED).is_empty()
+    });
+
+    let (end, listed) = (engine.end_of(id), engine.count_listed());
+    if let Some(flaw) = provider.flaw(&end, listed, kills) {
+        panic!("{flaw}: {end:?}, {listed} listed, {:#?}", provider.books);
+    }
+}
+
+#[test]
+fn each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases() {
+    let setting = |name| std::env::var(name).ok().map(|number| number.parse().unwrap());
+    let first = setting("HALFMOON_FIRST_SAGA").unwrap_or(0);
+    for seed in first..first + setting("HALFMOON_SAGAS").unwrap_or(SAGAS_DEFAULT) {
+        let (saga, acts) = draw(seed);
+        for kind in Kind::ALL {
+            let passed = std::panic::catch_unwind(|| run_and_audit(saga, &acts, kind)).is_ok();
+            assert!(passed, "saga {seed}, {kind:?}: {saga:?}, {acts:?}");
+        }
+    }
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    const fn with(trouble: Trouble) -> Saga {
+        Saga {
+            payments: 2,
+            notes_first: false,
+            has_limits: false,
+            leaves_last: false,
+            troubled: 1,
+            trouble,
+        }
+    }
+    let bugs: [(Broken, fn()); 3] = [
+        (Broken::DeclarationDecides, || {
+            run_and_audit(
+                with(Trouble::Silent),
+                &[Act::Trim, Act::Release(Kind::Queued)],
+                Kind::Plain,
+            );
+        }),
+        (Broken::ParentToldFirst, || {
+            run_and_audit(with(Trouble::Slow), &[Act::Cancel], Kind::Queued)
+        }),
+        (Broken::UndoChildNotShielded, || {
+            run_and_audit(with(Trouble::NoRefunds), &[Act::CancelAll], Kind::Queued);
+        }),
+    ];
+    bugs.iter().for_each(|(_, without_bug)| without_bug());
+    assert_found(&bugs);
+}

@@ -1,0 +1,195 @@
+//! Calls and spawns that an earlier attempt has begun, perhaps with another version of the program.
+//!
+//! The record decides: a call goes on in the way in which it was begun (H6 in the protocols), and another
+//! version has to repeat its input (J8 in the journals). Where that cannot be, the root is parked. An error
+//! would let the function undo its work while the call stays half done.
+
+use std::fmt::Display;
+
+use halfmoon_channel::{Refusal, queues};
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::payload::Launch;
+use halfmoon_protocol::{Fault, Stop};
+use halfmoon_registry::Function;
+use halfmoon_wire::{broken, tag};
+
+use super::callees::cut_text;
+use super::{Session, Unanswered};
+use crate::base::journal::{Difference, Start, Way};
+use crate::base::ops::Halt;
+
+/// The most bytes of an input that an error shows.
+const SHOWN_MAX_BYTES: usize = 80;
+
+impl Session {
+    /// Stops the attempt if the operation is a call or a spawn, and another version has made another one.
+    pub(super) fn compare_start(&self, operation: &Operation) -> Result<(), Halt> {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation starts a function")]
+        let (way, function, input) = match operation {
+            Operation::Call { function, input } | Operation::CallBegin { function, input } => {
+                (Way::Callee, function, input)
+            }
+            Operation::Spawn { function, input } | Operation::SpawnAt { function, input, .. } => {
+                (Way::Spawned, function, input)
+            }
+            _ => return Ok(()),
+        };
+
+        let (version, key) = (self.plan.function.version, self.next_key.as_deref());
+        let accepts =
+            self.tree.journals.borrow().are_inputs_accepted(self.plan.positions.declared_at);
+        let compared = self.worker.journal(|recorder| {
+            let start = Start::new(way, function, &input.bytes(), key, version);
+            recorder.begin_start(start, version, accepts)
+        });
+        let Some(Err(difference)) = compared else {
+            // The SDK looks for the id of a child in the answer to a `CallBegin` only if its function waits.
+            let is_blind =
+                matches!(operation, Operation::CallBegin { .. }) && !self.plan.function.spec.waits;
+            return match is_blind && self.remembered_way() == Some(Way::Child) {
+                true => Err(self.at_start(format!(
+                    "has begun {function} as a child, and has to be declared to wait"
+                ))),
+                false => Ok(()),
+            };
+        };
+
+        let (input, verb) = (input.bytes(), if way == Way::Spawned { "spawns" } else { "calls" });
+        let input = String::from_utf8_lossy(&input[..input.len().min(SHOWN_MAX_BYTES)]);
+        let earlier = match difference {
+            Difference::Way if way == Way::Spawned => "has made a call",
+            Difference::Way => "has made a spawn",
+            Difference::Function => "has named another function",
+            Difference::Input => {
+                "has given another input. If both mean the same work, `resume --accept-inputs` lets the \
+                 earlier one count for it"
+            }
+        };
+        Err(self
+            .at_start(format!("{verb} {function} with `{input}`, where another version {earlier}")))
+    }
+
+    /// Checks that a function which ends has repeated the calls and spawns of other versions.
+    pub(super) fn check_starts_repeated(&self) -> Result<(), Halt> {
+        match self.worker.journal(|recorder| recorder.leaves_start_out(self.plan.function.version))
+        {
+            Some(true) => Err(self.at_start("ends, where another version has made one")),
+            Some(false) | None => Ok(()),
+        }
+    }
+
+    /// Finds the function of a call, and whether it runs as a callee or as a child. Returns `None` if the call
+    /// is refused; the function is told so.
+    pub(super) async fn choose_way(
+        &self,
+        id: u64,
+        function: &str,
+        input: &Value,
+    ) -> Result<Option<(Function, Way)>, Unanswered> {
+        let declared_at = self.plan.positions.declared_at;
+        let Some(callee) = self.callee(id, function, declared_at)? else { return Ok(None) };
+        let needs_root = callee.spec.waits || callee.spec.queue.is_some();
+        let caller_waits = self.plan.function.spec.waits;
+
+        let mut earlier = self.remembered_way();
+        if earlier.is_none() && self.may_have_other_version() {
+            earlier = Box::pin(self.logged_way()).await?;
+            // A call that is refused takes no number, so the log may show the one after it.
+            let launch = Launch::ChildOf(self.attempt.identity().root);
+            let is_allowed = || caller_waits && self.queuing_for(&callee, input, launch).is_ok();
+            if earlier.is_some() && needs_root && !is_allowed() {
+                return Err(self
+                    .at_start(format!("may have begun {function}, and cannot call it now"))
+                    .into());
+            }
+        }
+
+        let why = match earlier {
+            Some(way @ (Way::Callee | Way::Child)) => return Ok(Some((callee, way))),
+            Some(Way::Spawned) => {
+                return Err(self.at_start(format!("calls {function} in place of a spawn")).into());
+            }
+            _ if callee.spec.waits && !caller_waits => format!(
+                "{} is declared to wait, so its caller has to be declared so, too; or spawn it",
+                callee.name
+            ),
+            _ if needs_root && !caller_waits => queues::caller_must_wait(&callee.name),
+            Some(Way::Refused) if self.may_have_other_version() => {
+                format!("the call of {function} was refused in an earlier attempt")
+            }
+            Some(Way::Refused) | None => {
+                return Ok(Some((callee, if needs_root { Way::Child } else { Way::Callee })));
+            }
+        };
+        Ok(self.refuse(id, Refusal::NotAllowed, cut_text(&why)).map(|()| None)?)
+    }
+
+    /// Stops the attempt if a spawn would take the place of a callee.
+    pub(super) async fn check_spawn(&self, function: &str) -> Result<(), Halt> {
+        let mut earlier = self.remembered_way();
+        if earlier.is_none() && self.may_have_other_version() {
+            earlier = Box::pin(self.logged_way()).await?;
+        }
+        match earlier {
+            Some(Way::Callee | Way::Child) => {
+                Err(self.at_start(format!("spawns {function} in place of a call")))
+            }
+            Some(Way::Spawned | Way::Refused) | None => Ok(()),
+        }
+    }
+
+    /// Whether an earlier attempt has begun the call or spawn that the function asks for.
+    pub(super) fn is_begun(&self) -> bool {
+        self.remembered_way().is_some_and(|way| way != Way::Refused)
+    }
+
+    /// How the next call or spawn was begun, according to the journals.
+    fn remembered_way(&self) -> Option<Way> {
+        self.worker
+            .journal(|recorder| recorder.earlier_way())?
+            .filter(|_| !broken!(DeclarationDecides))
+    }
+
+    /// The same according to the log, which is all that an heir has.
+    async fn logged_way(&self) -> Result<Option<Way>, Halt> {
+        let is_forgotten = broken!(DeclarationDecides) || broken!(LogForgetsKind);
+        if self.attempt.has_open_transaction() || is_forgotten {
+            return Ok(None);
+        }
+        Ok(match self.attempt.launch_of_next_call()? {
+            Some(Launch::ChildOf(_)) => Some(Way::Child),
+            Some(Launch::Plain | Launch::Delayed(_)) => Some(Way::Spawned),
+            None => self.attempt.is_next_call_callee().await?.then_some(Way::Callee),
+        })
+    }
+
+    /// Whether an earlier attempt of this run may have seen another deployment.
+    fn may_have_other_version(&self) -> bool {
+        let choices = || self.calls.base.log.tag_len(tag::resume(self.attempt.identity().root));
+        self.plan.is_version_chosen || self.plan.is_repeat && choices() > 0
+    }
+
+    /// Stops a callee that needs a root of its own, because its version is declared to wait.
+    pub(super) fn check_is_root(&self) -> Result<(), Halt> {
+        if self.is_root() {
+            return Ok(());
+        }
+        let name = &self.plan.function.name;
+        Err(parked(format!(
+            "{name} was begun by a version that does not wait, and so cannot wait now"
+        )))
+    }
+
+    /// Parks the root for what the function does at its next call or spawn.
+    pub(super) fn at_start(&self, what: impl Display) -> Halt {
+        let number = self.worker.journal(|recorder| recorder.next_start());
+        let place = number.map(|number| format!("at its call or spawn number {number}, "));
+        parked(format!("{}{} {what}", place.unwrap_or_default(), self.plan.function.name))
+    }
+}
+
+fn parked(why: String) -> Halt {
+    let advice = ". `resume --version recorded` goes on with the version that the call began with";
+    Stop::Fault(Fault::OtherCall((why + advice).into()))
+}
