@@ -52,7 +52,8 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
                 VersionName::Current => ResumeVersion::Current,
                 VersionName::Recorded => ResumeVersion::Recorded,
             });
-            let query = ResumeQuery { version };
+            let accepting = options.accept_inputs.then_some(ResumeVersion::CurrentWithOtherInputs);
+            let query = ResumeQuery { version: accepting.or(version) };
             let named = &options.named;
             if named.are_many() {
                 if query.version.is_some() && named.state.is_empty() && !named.target.json {

@@ -338,7 +338,9 @@ pub fn requested(root: InstanceId, payload: &[u8]) -> Option<Requested> {
 
 /// How a root began. `None`: the log has no Init of the root, and storage nodes keep nothing of it.
 pub async fn beginning<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<Beginning>, O> {
-    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
+    let mut steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
+    // People ask this about a root with a damaged step, too.
+    steps.retain(|step| Entry::decode(&step.payload).is_ok());
     let (init, checkpoint) = match last_init(root, &steps)? {
         Some(LastInit::Shown(shown)) => (shown.init, shown.checkpoint),
         Some(LastInit::Trimmed(_)) | None => match kept_root::find(ops, root).await? {

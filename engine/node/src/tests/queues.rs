@@ -260,7 +260,7 @@ fn a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls() {
     let manifests =
         changes.map(|(name, queue)| app_with(begun.named(name, &gate).queue(queue)).manifest());
     for manifest in &manifests {
-        let Err(NotDone::Refused(why)) = engine.try_deploy(manifest, None, b"new") else {
+        let Err(NotDone::Refused(why)) = engine.deploy_with(manifest, None, b"new", false) else {
             panic!("{manifest}")
         };
         assert!(why.contains("in place of the queue q by \"/0\""), "{why}");

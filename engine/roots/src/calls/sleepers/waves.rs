@@ -7,6 +7,7 @@
 
 use futures_util::future::join_all;
 use halfmoon_channel::queues::ABOVE_MAX;
+use halfmoon_wire::payload::Role;
 use halfmoon_wire::wait::{self, Cancellation, Due, Image, Rest};
 use halfmoon_wire::{InstanceId, broken, tag};
 
@@ -73,7 +74,8 @@ fn awake_waiters(calls: &Calls, filter: &Filter) -> Vec<InstanceId> {
 
 /// Whether a cancel without force changes anything for a suspended root.
 fn is_news(image: &Image) -> bool {
-    image.carried.cancellation == Cancellation::None || image.rest == Rest::SetAside
+    image.init.lineage.terms.role != Role::Undo
+        && (image.carried.cancellation == Cancellation::None || image.rest == Rest::SetAside)
 }
 
 /// The wave of a suspended root, from 0.
