@@ -81,7 +81,7 @@ fn force_ends_a_call_whatever_its_stream_has() {
         let asked = engine.ask(|reply| Command::ForceCancel(id, reply));
         assert!(matches!(asked, Cancelled::Asked(_)), "{kind}: {asked:?}");
         engine.go_on_for(Duration::from_millis(200));
-        assert_eq!(engine.inner.unfinished(), 0, "{kind}");
+        assert_eq!(engine.inner.unfinished_of_cluster(), 0, "{kind}");
         assert_eq!(engine.end_of(id), Ended::Cancelled, "{kind}");
         provider.gate.open();
     }
