@@ -272,7 +272,8 @@ fn check_order(base: &Base, backlog: &dyn Backlog, deploy: &Deploy) -> Result<()
     }
 }
 
-/// Takes the binaries off a list of unused ones that calls in queues may still run. A later record names them.
+/// Takes the binaries off a list of unused ones that calls in queues may still run.
+/// A later record names them.
 fn keep_for_waiters(
     base: &Base,
     backlog: &dyn Backlog,

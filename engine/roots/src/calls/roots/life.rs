@@ -480,8 +480,8 @@ impl Life {
         self.attempts + matches!(self.stage, Stage::Attempting { counts: true, .. }) as u32
     }
 
-    /// From when on the next attempt may have only undo calls left to make, in ns. It is 0 if nothing says how
-    /// far the last attempt has come, and `u64::MAX` if the next one is sure to repeat other work.
+    /// From when on the next attempt may have only undo calls left to make, in ns. It is 0 if nothing says
+    /// how far the last attempt has come, and `u64::MAX` if the next one is sure to repeat other work.
     pub(super) const fn undo_ns(&self) -> u64 {
         self.undo_ns
     }

@@ -107,8 +107,8 @@ impl Session {
         }
     }
 
-    /// Waits for the rate that the root's attempt owes, unless this side effect is part of an undo call. It is
-    /// given up at `end_ns`, by the sequencer's clock.
+    /// Waits for the rate that the root's attempt owes, unless this side effect is part of an undo call. It
+    /// is given up at `end_ns`, by the sequencer's clock.
     async fn keep_to_rate(&mut self, end_ns: u64) -> Result<(), Unanswered> {
         let Some(debt) = self.plan.debt.take_if(|_| !self.plan.watch.is_undoing.get()) else {
             return Ok(());

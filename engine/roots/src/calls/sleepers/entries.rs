@@ -1,5 +1,5 @@
-//! Wakes the delayed starts of functions in queues. Such a Wake is the root's entry into its line, so those of
-//! one line have to be in the order of their times, also if many are overdue.
+//! Wakes the delayed starts of functions in queues. Such a Wake is the root's entry into its line, so those
+//! of one line have to be in the order of their times, also if many are overdue.
 //!
 //! An engine wakes such a root only once all earlier ones of its line are awake. All engines keep to that, so
 //! it does not matter which of them is faster.
