@@ -90,6 +90,7 @@ function explanation(call, acts, promises) {
     retrying: "The last attempt has failed",
     parked: "The call is parked, until somebody resumes or cancels it",
     failed: error?.code === "in_doubt" ? "A side effect may have happened" : "The call has failed",
+    ...(error?.cancelled ? { cancelled: "The function was told of a cancel" } : {}),
   });
   const isError = state in titles;
   const sentence = state === "waiting" ? `The call ${why}` : why.charAt(0).toUpperCase() + why.slice(1);

@@ -121,9 +121,13 @@ pub(super) fn router(
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, mut handler } in ROUTES {
         // A front end cancels where it calls. Without tokens, everybody could.
-        if route_set == RouteSet::Calls && path == path::CANCEL && context.tokens.is_some() {
-            handler = || post(invocations::cancel_without_force);
-        } else if route_set == RouteSet::Calls && !is_call {
+        let is_for_front_end = [path::CANCEL, path::DISMISS].contains(&path);
+        let is_call_address = route_set == RouteSet::Calls;
+        if is_call_address && is_for_front_end && context.tokens.is_some() {
+            if path == path::CANCEL {
+                handler = || post(invocations::cancel_without_force);
+            }
+        } else if is_call_address && !is_call {
             router = router.route(path, any(only_for_administration));
             continue;
         }
