@@ -11,8 +11,8 @@
 //!   a second call.
 //! - H5. The seed and the names of such a root follow from the name that it would have without a key. So two
 //!   calls with one key share nothing, and a restored cluster repeats the same call (N1).
-//! - H6. A call keeps the way in which it was begun, whatever is deployed since. A detached root would get the
-//!   id of the callee whose place it takes, and would do that one's work again.
+//! - H6. A call keeps the way in which it was begun, whatever is deployed since. A detached root would get
+//!   the id of the callee whose place it takes, and would do that one's work again.
 
 use halfmoon_wire::limits::TXN_WRITES_MAX;
 use halfmoon_wire::wait::{self, child};

@@ -39,7 +39,7 @@ class Provider(ThreadingTCPServer):
         self.answers: Counter[tuple[str, ...]] = Counter()
         self.made: set[tuple[str, ...]] = set()
 
-    def flaw(self, name: str, end: str, is_listed: bool) -> str | None:
+    def flaw(self, name: str, end: str) -> str | None:
         requests = [it for it in self.keys if it[0] == name]
         kept = [
             it for it in "01" if (name, it, "charge") in self.made and (name, it, "refund") not in self.made
@@ -48,8 +48,8 @@ class Provider(ThreadingTCPServer):
             return "something has happened twice"
         if any(it[2] == "refund" and it not in self.made for it in requests):
             return "a refund was given up"
-        if not is_listed and (end == "in doubt" or not all(self.answers[it] for it in requests)):
-            return "a doubt is not listed"
+        if end != "in doubt" and not all(self.answers[it] for it in requests):
+            return "a doubt is lost"
         allowed = {"done": [["0", "1"]], "in doubt": [[], ["1"]]}.get(end, [[]])
         return None if kept in allowed else "it is half done"
 
@@ -133,9 +133,7 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
         return not cluster.ask("invocations")["invocations"]
 
     until(have_ended)
-    failed = cluster.ask("invocations", "--state=failed", "--limit=1000")["invocations"]
-    listed = {it["id"] for it in failed if it.get("unnoticed")}
-    flaws = []
+    ends = {}
     for name, id in (call for saga in sagas for call in saga.items()):
         try:
             assert client.find("buy", key=name).result(timeout=TIMEOUT_S) is None
@@ -144,9 +142,15 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
             end = "in doubt"
         except hm.Fail as failure:
             end = str(failure)
-        if flaw := provider.flaw(name, end, id in listed):
-            flaws.append(f"{name}, {provider.troubles[name]}, {end}: {flaw}")
-    return flaws
+        ends[id] = (name, end)
+
+    def are_doubts_listed() -> bool:
+        failed = cluster.ask("invocations", "--state=failed", "--limit=1000")["invocations"]
+        listed = {it["id"] for it in failed if it.get("unnoticed")}
+        return all(id in listed for id, (_, end) in ends.items() if end == "in doubt")
+
+    until(are_doubts_listed)
+    return [f"{name}, {end}: {flaw}" for name, end in ends.values() if (flaw := provider.flaw(name, end))]
 
 
 def test_each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases(tmp_path: Path) -> None:

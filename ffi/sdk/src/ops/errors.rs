@@ -23,7 +23,8 @@ pub(super) struct Met {
     doubt: bool,
     /// Whether such an error has told of a cancel.
     cancel: bool,
-    /// Whether a wait has told of one. Only a root waits, so no caller has to learn that from an expected error.
+    /// Whether a wait has told of one. Only a root waits, so no caller has to learn that from an
+    /// expected error.
     cancel_at_wait: bool,
     /// The digests of the callees' errors that were expected, as the function would pass them on.
     expected: BTreeSet<u128>,

@@ -1,6 +1,6 @@
 //! The calls that a function has begun and not joined. It ends only after them.
 //!
-//! Their results and errors are dropped, with two exceptions. A cancel of one of them is told to the function.
+//! Their results and errors are dropped, with two exceptions. The function is told if one is cancelled.
 //! And doubt is never lost: it goes upwards with the function's error, or the call is listed as failed.
 
 use halfmoon_channel::wait::child;
@@ -11,7 +11,8 @@ use super::children::Child;
 use super::errors::Call;
 use crate::{Error, Result};
 
-/// The most bytes of inputs that are kept for the list. If a further call ends in doubt, its caller does, too.
+/// The most bytes of inputs that are kept for the list. If a further call ends in doubt, its caller
+/// does, too.
 const INPUTS_MAX_BYTES: usize = 4 * 1024 * 1024;
 
 /// How a call is joined.
@@ -121,8 +122,8 @@ impl Ops {
         !running.is_empty() || !in_doubt.is_empty() || *is_cancelled
     }
 
-    /// Waits for the children that the function has not joined, now that it has `returned` and its callees are
-    /// joined. If it has failed, or is cancelled meanwhile, they are cancelled first. Returns how it ends.
+    /// Waits for the children that the function has not joined, now that it has `returned` and its callees
+    /// are joined. If it has failed, or is cancelled meanwhile, they are cancelled first. Returns its end.
     pub(crate) async fn join_rest(&mut self, mut returned: Result<Vec<u8>>) -> Result<Vec<u8>> {
         if std::mem::take(&mut self.unjoined.is_cancelled) && !self.met.is_told() {
             returned = returned.and(Err(self.met.tell()));

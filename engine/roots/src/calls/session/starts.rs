@@ -79,8 +79,8 @@ impl Session {
         }
     }
 
-    /// Finds the function of a call, and whether it runs as a callee or as a child. Returns `None` if the call
-    /// is refused; the function is told so.
+    /// Finds the function of a call, and whether it runs as a callee or as a child. Returns `None` if the
+    /// call is refused; the function is told so.
     pub(super) async fn choose_way(
         &self,
         id: u64,
