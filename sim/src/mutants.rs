@@ -150,8 +150,21 @@ const ELSEWHERE: &[Rule] = &[
     Rule::FailureRewarded,
     Rule::NoOwnBeds,
     Rule::QueuedTakesAnySeat,
-    // `engine/node/src/tests/queues.rs`
+    // `engine/node/src/tests/queues.rs` and `acts.rs`
     Rule::RetryIgnoresRate,
+    Rule::ForceReplays,
+    Rule::ForceNeedsStart,
+    Rule::CancelNeedsFunction,
+    Rule::CancelDismissesDoubt,
+    Rule::CancelledIsFailed,
+    Rule::ListMissesWoken,
+    Rule::HoldersCancelledFirst,
+    Rule::ReleaseSplitsKey,
+    Rule::BinaryOfWaiterDropped,
+    Rule::SpawnedIntoOldLine,
+    Rule::EntriesInAnyOrder,
+    Rule::UndoWaitsForRate,
+    Rule::DebtUnpaid,
     Rule::AncestorsForgotten,
     // `engine/node/src/tests/suspended.rs`
     Rule::HeirSuspends,
@@ -179,6 +192,17 @@ const ELSEWHERE: &[Rule] = &[
     Rule::MovedRootIsDue,
     Rule::AnyStepPins,
     Rule::MovesBehindLog,
+    // `engine/node/src/tests/kinds.rs`, `equivalence.rs`, `inputs.rs` and `rounds.rs`
+    Rule::DeclarationDecides,
+    Rule::LogForgetsKind,
+    Rule::ParentToldFirst,
+    Rule::CancelStartsChild,
+    Rule::OrphanUnlisted,
+    Rule::UndoChildNotShielded,
+    Rule::UndoInheritsLimits,
+    Rule::InputsNotCompared,
+    Rule::InputsNotCarried,
+    Rule::RoundNotTold,
     // `engine/gateway/src/tokens.rs`
     Rule::InvokeAllowsCancel,
     // `engine/node/src/tests/rounds.rs`, `keys.rs` and `lineages.rs`

@@ -36,6 +36,9 @@ words! {
         Current = "current",
         /// The version that the invocation began with.
         Recorded = "recorded",
+        /// The version that is deployed now, even where it gives other inputs to calls and spawns that an
+        /// earlier version has made. Those are not made again.
+        CurrentWithOtherInputs = "current-with-other-inputs",
     }
 }
 
@@ -246,7 +249,7 @@ pub struct Selection {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Handled {
-    /// The invocations, the oldest first.
+    /// The invocations, in the order in which they were handled.
     pub invocations: Vec<HandledInvocation>,
     /// Whether the request has left some out. It handles at most 1000.
     pub more: bool,
@@ -306,7 +309,7 @@ pub struct ListedInvocation {
     /// The idempotency key, if the request had one, and where known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
-    /// Whether the invocation has failed unnoticed. It stays listed until it is retried or cancelled.
+    /// Whether the invocation has failed unnoticed. It stays listed until it is retried or dismissed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unnoticed: bool,
 }

@@ -58,7 +58,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 41] = [
+pub(super) const ROUTES: [Route; 42] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -73,6 +73,7 @@ pub(super) const ROUTES: [Route; 41] = [
     route(POST, path::RESUME, InNamespace(Right::Admin), || post(invocations::resume)),
     route(POST, path::CANCEL, InNamespace(Right::Cancel), || post(invocations::cancel)),
     route(POST, path::RESUME_MANY, InNamespace(Right::Admin), || post(invocations::resume_many)),
+    route(POST, path::DISMISS, InNamespace(Right::Cancel), || post(invocations::dismiss)),
     route(POST, path::CANCEL_MANY, InNamespace(Right::Admin), || post(invocations::cancel_many)),
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
     route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),
@@ -120,9 +121,13 @@ pub(super) fn router(
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, mut handler } in ROUTES {
         // A front end cancels where it calls. Without tokens, everybody could.
-        if route_set == RouteSet::Calls && path == path::CANCEL && context.tokens.is_some() {
-            handler = || post(invocations::cancel_without_force);
-        } else if route_set == RouteSet::Calls && !is_call {
+        let is_for_front_end = [path::CANCEL, path::DISMISS].contains(&path);
+        let is_call_address = route_set == RouteSet::Calls;
+        if is_call_address && is_for_front_end && context.tokens.is_some() {
+            if path == path::CANCEL {
+                handler = || post(invocations::cancel_without_force);
+            }
+        } else if is_call_address && !is_call {
             router = router.route(path, any(only_for_administration));
             continue;
         }

@@ -4,18 +4,22 @@
 //! Workers are threads that run real functions over real channels. A thread cannot be killed, so a killed
 //! worker only loses its channel, and its thread goes on.
 
+mod acts;
 mod backlogs;
 mod batches;
 mod cancelled;
 mod contention;
 mod effects;
+mod equivalence;
 mod failing;
 mod flights;
 mod greedy;
 mod histories;
 mod inherited;
+mod inputs;
 mod kept;
 mod keys;
+mod kinds;
 mod large_values;
 mod launches;
 mod lineages;
@@ -60,8 +64,8 @@ use halfmoon_protocol::intents::Owner;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{
-    Cancelled, Choice, Command, Consistency, DeployBinary, Ended, Filter, Invoke, Invoked, Listing,
-    Resumed, RootStatus, Wait,
+    Cancelled, Choice, Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke,
+    Invoked, Listing, NotDone, Resumed, RootStatus, Wait,
 };
 use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
@@ -265,18 +269,29 @@ impl TestEngine {
     }
 
     fn deploy(&mut self, manifest: &str, protocol: Option<Protocol>, binary: &[u8]) {
+        self.deploy_with(manifest, protocol, binary, false).unwrap();
+    }
+
+    fn deploy_with(
+        &mut self,
+        manifest: &str,
+        protocol: Option<Protocol>,
+        binary: &[u8],
+        prune: bool,
+    ) -> Deployed {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
-            prune: false,
+            prune,
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,
-            manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
+            manifest: Manifest::parse(manifest.as_bytes())
+                .map_err(|why| NotDone::Refused(why.to_string()))?,
             version: Version::of(binary),
             binary: binary.into(),
         };
         self.carry_out(Command::Deploy(Box::new(deploy), reply));
-        self.answer(deployed).unwrap();
+        self.answer(deployed)
     }
 
     /// An engine that has seen nothing of the log yet.

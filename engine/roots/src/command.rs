@@ -2,6 +2,7 @@
 
 mod queue;
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use halfmoon_api::functions::{Functions, Schedules, Versions};
@@ -13,14 +14,14 @@ use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
 
-use crate::base::secrets;
 pub use crate::base::tree::Appends;
 pub use crate::base::{Ended, NotDone};
+use crate::base::{Look, secrets};
 use crate::calls::history::{self, Known};
 pub use crate::calls::listing::Search;
 pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
-    Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait,
+    Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait, Waves,
 };
 use crate::calls::{Calls, listing, queues, requests, roots, schedules, sleepers, webhooks};
 use crate::engine::Engine;
@@ -58,6 +59,8 @@ pub enum Command {
     Cancel(InstanceId, oneshot::Sender<Cancelled>),
     /// Cancel a root at once, even if its function waits.
     ForceCancel(InstanceId, oneshot::Sender<Cancelled>),
+    /// Take a root that has ended off the list of failed ones. The answer is its state.
+    Dismiss(InstanceId, oneshot::Sender<Result<RootStatus, NotDone>>),
     /// Give a promise a value, unless it has one.
     Resolve(Box<Resolve>, oneshot::Sender<Resolved>),
     /// Read or write the objects of a table.
@@ -68,6 +71,15 @@ pub enum Command {
     List(Box<Filter>, oneshot::Sender<Listing>),
     /// List the roots of a period, or the newest.
     Search(Box<(Filter, Search)>, oneshot::Sender<Listing>),
+    /// Follow the roots that are suspended or woken from now on. Once the ids in a list have arrived, answer
+    /// with the roots that it has missed. The engine holds the log until then.
+    Follow(
+        Box<Filter>,
+        oneshot::Receiver<BTreeSet<InstanceId>>,
+        oneshot::Sender<Result<Vec<ListedRoot>, String>>,
+    ),
+    /// Choose the suspended roots for a cancel of many. The flag says whether that is by force.
+    ChooseToCancel(Box<Filter>, bool, oneshot::Sender<Result<Waves, String>>),
     /// Decide how the table with this full name is logged.
     SetTable(String, LoggingPolicy, oneshot::Sender<Result<(), NotDone>>),
     /// Make this cluster the owner of the external table with this full name. The answer is its era.
@@ -145,6 +157,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::ForceCancel(id, reply) => {
             answer_later(engine, reply, async move { requests::cancel(&calls, id, true).await });
         }
+        Command::Dismiss(id, reply) => {
+            answer_later(engine, reply, async move { requests::dismiss(&calls, id).await });
+        }
         Command::Resolve(request, reply) => {
             answer_later(engine, reply, async move { sleepers::resolve(&base, *request).await });
         }
@@ -157,6 +172,15 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         }
         Command::List(filter, reply) => list(engine, calls, (*filter, Search::default()), reply),
         Command::Search(wanted, reply) => list(engine, calls, *wanted, reply),
+        Command::Follow(filter, listed, reply) => {
+            let began = Look::new(&base);
+            answer_later(engine, reply, async move {
+                listing::follow(&calls, &began, &filter, listed).await
+            });
+        }
+        Command::ChooseToCancel(filter, force, reply) => answer_later(engine, reply, async move {
+            sleepers::waves(&calls, &filter, force).await.map_err(|stop| stop.to_string())
+        }),
         Command::SetTable(table, policy, reply) => {
             answer_later(engine, reply, async move { switching::set(&base, &table, policy).await });
         }
@@ -168,13 +192,13 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             answer_later(engine, reply, adopt);
         }
         Command::Deploy(binary, reply) => {
-            answer_later(engine, reply, releasing::deploy(base, *binary));
+            answer_later(engine, reply, releasing::deploy(base, calls, *binary));
         }
         Command::Rollback(rollback, reply) => {
-            answer_later(engine, reply, releasing::roll_back(base, rollback));
+            answer_later(engine, reply, releasing::roll_back(base, calls, rollback));
         }
         Command::Undeploy(function, reply) => {
-            answer_later(engine, reply, releasing::undeploy(base, function));
+            answer_later(engine, reply, releasing::undeploy(base, calls, function));
         }
         Command::ChangeSecret(change, reply) => {
             answer_later(engine, reply, async move { secrets::change(&base, *change).await });
@@ -211,11 +235,7 @@ fn list(
     (filter, search): (Filter, Search),
     reply: oneshot::Sender<Listing>,
 ) {
-    if filter.with_suspended {
-        answer_later(engine, reply, async move { listing::list(&calls, &filter, &search).await });
-    } else {
-        reply.send(listing::list_with(&calls, &filter, &search, Vec::new())).ok();
-    }
+    answer_later(engine, reply, async move { listing::list(&calls, &filter, &search).await });
 }
 
 /// Starts a task that sends the answer to a command. If there is no room for the task, `reply` is dropped.

@@ -303,6 +303,26 @@ rules! {
     CancelSendsAgain,
     /// A cancel reaches an undo call.
     UndoNotShielded,
+    /// A call that was begun goes on as its function is declared now.
+    DeclarationDecides,
+    /// Only journals say how a call was begun, so an heir does not know.
+    LogForgetsKind,
+    /// A parent is told of a cancel before the child that it joins has ended.
+    ParentToldFirst,
+    /// A child runs although its parent was cancelled before.
+    CancelStartsChild,
+    /// A child that fails after the end of its parent is not listed.
+    OrphanUnlisted,
+    /// A cancel reaches an undo call that is a child.
+    UndoChildNotShielded,
+    /// The limits of a call hold for its undo calls, too.
+    UndoInheritsLimits,
+    /// Another version gets the results of calls that had other inputs.
+    InputsNotCompared,
+    /// A suspended root forgets the inputs of its calls.
+    InputsNotCarried,
+    /// A loop is not told of a cancel at the end of its round.
+    RoundNotTold,
     /// A root moves to the end of the log without its side effects that run.
     FlightDropped,
     /// An heir takes its journals to be whole if the root waits for a pinned callee, whatever the others do.
@@ -426,6 +446,32 @@ rules! {
     QueuedTakesAnySeat,
     /// A repeated attempt does not count towards the rate of its queue.
     RetryIgnoresRate,
+    /// A root that is cancelled by force ends only if its steps can be replayed.
+    ForceReplays,
+    /// A root that is cancelled by force ends only if all of its records can be read.
+    ForceNeedsStart,
+    /// A cancel does not end a child whose function is removed.
+    CancelNeedsFunction,
+    /// A request to cancel takes a root that is in doubt off the list.
+    CancelDismissesDoubt,
+    /// A root whose function passes its cancel on counts as failed.
+    CancelledIsFailed,
+    /// A list lacks the roots that are suspended or woken while it is made.
+    ListMissesWoken,
+    /// A cancel of many may end the holders of a line before its waiters.
+    HoldersCancelledFirst,
+    /// A release changes the keys of a queue that has calls.
+    ReleaseSplitsKey,
+    /// The binary of a removed function counts as unused while its calls wait in a queue.
+    BinaryOfWaiterDropped,
+    /// A root that old code starts enters the line that its key had under that code.
+    SpawnedIntoOldLine,
+    /// Delayed starts that are overdue enter their line in any order.
+    EntriesInAnyOrder,
+    /// An attempt that only makes undo calls waits for the rate of its queue.
+    UndoWaitsForRate,
+    /// An attempt that may only undo sends any side effect without waiting for its rate.
+    DebtUnpaid,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
     /// A request to cancel from before a root began cuts its side effects short.

@@ -22,6 +22,7 @@ fn the_status_of_a_root_is_shown() {
         RootStatus::Ended { ended: Ended::Returned(b"[1]".to_vec().into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Returned(vec![0xff].into()), cursor: SeqNum(5) },
         RootStatus::Ended { ended: Ended::Failed("no".into()), cursor: SeqNum(5) },
+        RootStatus::Ended { ended: Ended::CancelledWith("no".into()), cursor: SeqNum(5) },
     ]);
     let fixture = Fixture::new(move |command| {
         let Command::Status(id, reply) = command else { panic!("{command:?}") };
@@ -39,7 +40,11 @@ fn the_status_of_a_root_is_shown() {
 
     let failed = show().json();
     assert_eq!(failed["status"], "finished");
-    assert_eq!(failed["error"]["message"], "no");
+    assert_eq!(failed["error"], json!({ "code": "function_failed", "message": "no" }));
+
+    let told = show().json()["error"].take();
+    assert_eq!((&told["code"], &told["cancelled"]), (&json!("function_failed"), &json!(true)));
+    assert!(serde_json::from_value::<halfmoon_api::Problem>(told).unwrap().is_cancelled());
 }
 
 #[test]
@@ -127,6 +132,44 @@ fn resuming_many_does_not_fail_for_those_whose_next_attempt_has_just_begun() {
     let handled = fixture.send("POST", "/v1/invocations/resume?function=f", "", "").json();
     let have_failed = [0, 1, 2, 3].map(|index| handled["invocations"][index]["error"].is_object());
     assert_eq!(have_failed, [false, false, false, true], "{handled}");
+}
+
+#[test]
+fn a_cancel_of_many_ends_no_holder_while_a_waiter_is_left() {
+    let is_log_away = Mutex::new(true);
+    let fixture = Fixture::new(move |command| {
+        if let Command::ChooseToCancel(_, false, reply) = command {
+            let unfinished = [3, 2, 1].map(|id| vec![InstanceId(id)]);
+            reply
+                .send(Ok(halfmoon_roots::command::Waves {
+                    unfinished,
+                    failed: vec![InstanceId(5)],
+                    more: false,
+                }))
+                .unwrap();
+        } else if let Command::List(_, reply) = command {
+            let listed = vec![listed(3, 0, 0), listed(4, 0, 0)];
+            reply.send(Listing { listed, ..Listing::default() }).unwrap();
+        } else if let Command::Status(_, reply) = command {
+            let (function, error) = ("f".to_owned(), "failed".to_owned());
+            reply.send(RootStatus::Parked { function, attempts: 1, error }).unwrap();
+        } else if let Command::Dismiss(InstanceId(5), reply) = command {
+            let ended = Ended::InDoubt(String::new());
+            reply.send(Ok(RootStatus::Ended { ended, cursor: SeqNum(5) })).unwrap();
+        } else if let Command::Cancel(InstanceId(1..5), reply) = command {
+            let outcome = match std::mem::take(&mut *is_log_away.lock().unwrap()) {
+                true => Cancelled::NotDone(NotDone::Unavailable("the log is away".into())),
+                false => Cancelled::Asked(None),
+            };
+            reply.send(outcome).unwrap();
+        }
+    });
+
+    let cancel = || fixture.send("POST", "/v1/invocations/cancel?function=f", "", "").json();
+    let first = cancel();
+    assert_eq!((first["invocations"].as_array().unwrap().len(), &first["more"]), (1, &json!(true)));
+    let handled = [3, 2, 1, 5, 4].map(|id| json!({ "id": InstanceId(id).to_string() }));
+    assert_eq!(cancel(), json!({ "invocations": handled, "more": false, "unanswered": [] }));
 }
 
 #[test]

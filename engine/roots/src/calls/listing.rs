@@ -1,15 +1,16 @@
 //! Lists the roots of an engine, with the state of each.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use halfmoon_wire::{FunctionName, InstanceId};
+use tokio::sync::oneshot;
 
-use crate::base::Base;
 use crate::base::trail::Requested;
-use crate::calls::messages::{Filter, ListedRoot, Listing, State};
+use crate::base::{Base, Ended, Look};
+use crate::calls::messages::{Filter, ListedRoot, Listing, Retry, RootStatus, State};
 use crate::calls::roots::Root;
 use crate::calls::{Calls, sleepers};
 
@@ -17,6 +18,12 @@ use crate::calls::{Calls, sleepers};
 const SEARCHED_FOR_PERIOD_MAX: usize = 10_000;
 /// The same for a search for the newest. The web page repeats that one, so it costs no more than a long list.
 const SEARCHED_FOR_NEWEST_MAX: usize = 1000;
+
+/// How long a list waits to learn where the log ends, in ns. People need lists while the log is away, too.
+const TAIL_WITHIN_NS: u64 = 500_000_000;
+
+/// The most bytes of a function's error that a list has.
+const ERROR_MAX_BYTES: usize = 1024;
 
 /// How the roots of a list are chosen by their age. The default is the oldest.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -47,6 +54,12 @@ impl Search {
 
 /// The roots of this engine and the suspended ones that pass a filter and a search.
 pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) -> Listing {
+    if !filter.with_suspended {
+        // Whoever lists the sleepers may know already that this engine has woken one.
+        see_tail(&calls.base).await;
+        return list_with(calls, filter, search, Vec::new());
+    }
+
     let limit = filter.limit.max(match search {
         Search { ages_ms: Some(_), .. } => SEARCHED_FOR_PERIOD_MAX,
         Search { newest_first: true, .. } => SEARCHED_FOR_NEWEST_MAX,
@@ -66,8 +79,24 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter, search: &Search) ->
     Listing { more: more || listing.more, ..listing }
 }
 
+/// Waits until a list is made that has begun after the look `began`, and finds the roots that it has missed.
+pub(crate) async fn follow(
+    calls: &Calls,
+    began: &Look,
+    filter: &Filter,
+    listed: oneshot::Receiver<BTreeSet<InstanceId>>,
+) -> Result<Vec<ListedRoot>, String> {
+    let listed = listed.await.map_err(|closed| closed.to_string())?;
+    see_tail(&calls.base).await;
+    sleepers::missed(calls, began, filter, &listed).await.map_err(|stop| stop.to_string())
+}
+
+async fn see_tail(base: &Base) {
+    base.executor.timeout_at(base.now_ns() + TAIL_WITHIN_NS, base.log.catch_up()).await.ok();
+}
+
 /// The roots of this engine that pass a filter and a search, together with these suspended ones.
-pub(crate) fn list_with(
+fn list_with(
     calls: &Calls,
     filter: &Filter,
     search: &Search,
@@ -79,7 +108,7 @@ pub(crate) fn list_with(
     let intents = calls.base.intents.borrow();
 
     // A root whose caller has the answer is left out, even if its end is still being logged.
-    let has_answered = |root: &Root| root.parked().is_none() && root.end().is_some();
+    let has_answered = |root: &Root| root.end().is_some();
     // But a root that is looked for by its id has to be found at any moment.
     let here = roots.values().filter(|root| filter.ids.is_some() || !has_answered(root));
     let here = here.map(|root| describe(&calls.base, root, now_ns));
@@ -129,33 +158,52 @@ pub(crate) fn passes(filter: &Filter, root: &ListedRoot) -> bool {
     }
 }
 
+/// What a list says of any root in this state.
+pub(crate) fn row(status: RootStatus) -> ListedRoot {
+    let plain = |(state, error)| ListedRoot { state, error, ..ListedRoot::default() };
+    match status {
+        RootStatus::Running { trouble, .. } => plain((State::Running, trouble)),
+        RootStatus::Elsewhere { .. } | RootStatus::Unknown => plain((State::Running, None)),
+        RootStatus::Unavailable(why) => plain((State::Running, Some(why))),
+        RootStatus::Waiting { what, next_in_ms, .. } => {
+            ListedRoot { next_in_ms, ..plain((State::Waiting, Some(what))) }
+        }
+        RootStatus::Retrying(Retry { error, next_in_ms, ends_in_ms, .. }) => {
+            ListedRoot { next_in_ms, ends_in_ms, ..plain((State::Retrying, Some(error))) }
+        }
+        RootStatus::Parked { error, .. } => plain((State::Parked, Some(error))),
+        RootStatus::Ended { ended, .. } => plain(state_after(&ended)),
+    }
+}
+
+/// The state and the error with which a root is listed after this end.
+pub(crate) fn state_after(ended: &Ended) -> (State, Option<String>) {
+    let cut = |error: &str| {
+        let mut ends = (0..=error.len().min(ERROR_MAX_BYTES)).rev();
+        ends.find_map(|end| error.get(..end)).unwrap_or_default().to_owned()
+    };
+    match ended {
+        Ended::Returned(_) => (State::Succeeded, None),
+        Ended::Failed(error) => (State::Failed, Some(cut(error))),
+        Ended::InDoubt(error) => (State::Failed, Some(format!("in doubt: {}", cut(error)))),
+        Ended::Cancelled => (State::Cancelled, None),
+        Ended::CancelledWith(error) => (State::Cancelled, Some(cut(error))),
+    }
+}
+
 /// Describes a root that has begun here.
 fn describe(base: &Base, root: &Root, now_ns: u64) -> ListedRoot {
-    let (parked, retry) = (root.parked(), root.retry(now_ns));
-    let state = if parked.is_some() {
-        State::Parked
-    } else if retry.is_some() {
-        State::Retrying
-    } else {
-        State::Running
-    };
     let trail = root.tree.trail.borrow();
     let request = trail.request.as_ref();
     let age_here_ms = age_ms(base, root.began_ns, request.and_then(Requested::started_ns));
     ListedRoot {
         id: root.id.to_string(),
-        state,
         function: root.function_text(),
         age_ms: age_in_log_ms(base, root.id).map_or(age_here_ms, |ms| ms.max(age_here_ms)),
-        attempts: root.attempts.get(),
-        error: parked
-            .or_else(|| retry.as_ref().map(|retry| retry.error.clone()))
-            .or_else(|| root.trouble(now_ns)),
-        next_in_ms: retry.as_ref().and_then(|retry| retry.next_in_ms),
-        ends_in_ms: retry.as_ref().and_then(|retry| retry.ends_in_ms),
+        attempts: root.attempts(),
         engine: base.me.engine.0,
         key: request.and_then(Requested::key),
-        ..ListedRoot::default()
+        ..row(root.status(now_ns))
     }
 }
 

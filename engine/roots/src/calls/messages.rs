@@ -202,6 +202,8 @@ pub enum Choice {
     Current,
     /// The version that the root began with.
     Recorded,
+    /// Like `Current`, and that version may give other inputs to the calls and spawns that it replays.
+    CurrentWithOtherInputs,
 }
 
 /// The answer to [`Command::Resume`](crate::command::Command::Resume).
@@ -211,6 +213,8 @@ pub enum Resumed {
     Yes,
     /// None of the root's attempts here has failed, so there is nothing to resume.
     Runs,
+    /// The root's function waits, and the request names no version.
+    Waits,
     /// The root is set aside, so it can only be cancelled.
     SetAside,
     /// The engine does not have the root.
@@ -318,4 +322,17 @@ pub struct Listing {
     pub unfinished: BTreeMap<u32, u64>,
     /// Why the suspended roots are missing, if they are.
     pub trouble: Option<String>,
+}
+
+/// The answer to [`Command::ChooseToCancel`](crate::command::Command::ChooseToCancel). If it has more roots
+/// than the limit, only the first ones are sure to be in their order.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Waves {
+    /// The roots to cancel. Each wave has to be done before the next one begins. Roots that are awake and not
+    /// named here belong to the last one.
+    pub unfinished: [Vec<InstanceId>; 3],
+    /// The roots to take off the list of failed ones.
+    pub failed: Vec<InstanceId>,
+    /// Whether there are too many suspended roots to look at all of them.
+    pub more: bool,
 }

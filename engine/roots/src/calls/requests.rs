@@ -4,12 +4,14 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use halfmoon_channel::ErrorKind;
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Cancel};
-use halfmoon_wire::{InstanceId, tag};
+use halfmoon_wire::wait::Image;
+use halfmoon_wire::{InstanceId, broken, tag};
 use tokio::sync::oneshot;
 
-use crate::base::{Base, Look, NotDone, client_end};
+use crate::base::{Base, Look, NotDone, client_end, tail_lease};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, queues, sleepers};
@@ -133,19 +135,16 @@ pub(crate) async fn resume(calls: &Rc<Calls>, id: InstanceId, choice: Option<Cho
 }
 
 /// Logs a request to cancel the newest root of the invocation `id`, if that root exists and has not ended.
-/// An invocation that has ended is no longer listed as failed.
+/// An invocation that has ended is no longer listed as failed, unless it is in doubt. Whoever cancels it may
+/// not know that: the request may be a repeated one, or may have come a moment late.
 pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) -> Cancelled {
     let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
     match status {
         RootStatus::Unknown => return Cancelled::Unknown,
         RootStatus::Unavailable(why) => return Cancelled::NotDone(NotDone::Unavailable(why)),
-        ended @ RootStatus::Ended { .. } => {
-            for id in BTreeSet::from([asked, id]) {
-                if let Err(stop) = sleepers::dismiss_failure(&calls.base, id).await {
-                    return Cancelled::NotDone(stop.into());
-                }
-            }
-            return Cancelled::Ended(ended);
+        RootStatus::Ended { .. } => {
+            let unlisted = unlist(&calls.base, [asked, id], broken!(CancelDismissesDoubt)).await;
+            return unlisted.map_or_else(Cancelled::NotDone, |()| Cancelled::Ended(status));
         }
         RootStatus::Running { .. }
         | RootStatus::Waiting { .. }
@@ -165,6 +164,7 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
             return Cancelled::Asked(Some(root.note_cancel(calls)));
         }
         Some(root) => root.note_asked(calls),
+        None if how == Cancel::AtOnce && calls.is_paused() => calls.take_up_inherited(id),
         None => {}
     }
     if calls.base.own_horizon(id).is_none() {
@@ -173,6 +173,35 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
     let (reply, end) = oneshot::channel();
     sleepers::keep_caller(calls, id, reply);
     Cancelled::Asked(Some(end))
+}
+
+/// Takes the invocation `asked` off the list of failed ones, if it has ended. Returns its state.
+pub(crate) async fn dismiss(calls: &Rc<Calls>, asked: InstanceId) -> Result<RootStatus, NotDone> {
+    // The invocation may have been listed through another engine a moment ago.
+    tail_lease::renew(&calls.base).await?;
+    let Newest { id, status, .. } = roots::newest_root(calls, asked).await;
+    if let RootStatus::Ended { .. } = status {
+        unlist(&calls.base, [asked, id], true).await?;
+    }
+    Ok(status)
+}
+
+async fn unlist(
+    base: &Rc<Base>,
+    roots: [InstanceId; 2],
+    even_in_doubt: bool,
+) -> Result<(), NotDone> {
+    let is_in_doubt =
+        |image: &Image| ErrorKind::split_text(&image.carried.failures.error).1.is_in_doubt();
+    for id in BTreeSet::from(roots) {
+        if sleepers::find_failure(base, id)
+            .await?
+            .is_some_and(|it| even_in_doubt || !is_in_doubt(&it))
+        {
+            sleepers::dismiss_failure(base, id).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Answers once the newest root of the invocation `id` has ended, is parked, or waits long for its next
@@ -194,23 +223,8 @@ fn remembered(calls: &Calls, id: InstanceId, has_key: bool) -> Option<RootStatus
 fn status_here(calls: &Calls, id: InstanceId) -> Option<RootStatus> {
     let Some(root) = calls.roots.borrow().get(&id).cloned() else {
         // The key of a remembered root may belong to a later call by now. So the log comes first for those.
-        return remembered(calls, id, false);
+        // And a root whose Finish the log has not taken has to stay within reach of a cancel.
+        return remembered(calls, id, false).filter(|_| calls.base.own_horizon(id).is_none());
     };
-
-    let function = root.function_text();
-    let attempts = root.attempts.get();
-    if let Some(error) = root.parked() {
-        let function = function.unwrap_or_default();
-        return Some(RootStatus::Parked { function, attempts, error });
-    }
-
-    // The caller may have its answer while the end is still being logged. That answer stands.
-    if let Some((ended, cursor)) = root.end() {
-        return Some(RootStatus::Ended { ended, cursor });
-    }
-    if let Some(retry) = root.retry(calls.base.now_ns()) {
-        return Some(RootStatus::Retrying(retry));
-    }
-    let trouble = root.trouble(calls.base.now_ns());
-    Some(RootStatus::Running { function, attempts, here: true, trouble })
+    Some(root.status(calls.base.now_ns()))
 }

@@ -6,10 +6,12 @@ mod answers;
 mod batches;
 mod callees;
 mod cancels;
+mod children;
 mod declined;
 mod detached;
 mod effects;
 mod operations;
+mod starts;
 mod steps;
 mod stores;
 mod unjoined;
@@ -21,7 +23,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use halfmoon_channel::tries::StepLimits;
-use halfmoon_channel::{EndReason, Outcome as Answer, Refusal};
+use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
@@ -29,21 +31,25 @@ use halfmoon_host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest,
 use halfmoon_protocol::batch::Batching;
 use halfmoon_protocol::finish::Ending;
 use halfmoon_protocol::lineage::Positions;
-use halfmoon_protocol::{Attempt, HOLD_MAX_NS, Refused, Stop};
+use halfmoon_protocol::payload::Role;
+use halfmoon_protocol::{Attempt, Refused, Stop};
 use halfmoon_registry::Function;
+use halfmoon_wire::wait::child;
 use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 use crate::base::Base;
 use crate::base::flights::InFlight;
+use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
-use crate::base::tree::{Awaited, Pressure, Tree};
+use crate::base::tree::{Awaited, Tree};
 use crate::calls::Calls;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
 use callees::{Call, Handles};
 pub(crate) use cancels::Cancel;
+use children::Children;
 use declined::changes_something;
 use effects::BegunEffect;
 use steps::Steps;
@@ -78,6 +84,8 @@ pub(crate) enum AttemptLost {
     Retry { error: String, after_ns: Option<u64> },
     /// `Failed` or `Retry`, once it is noted in the tree's [blame](crate::base::blame).
     Blamed(String),
+    /// The root belongs to another engine, and only that one may go on from here.
+    Elsewhere,
     /// The root [moves](super::roots) to the end of the log.
     Moves,
     /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
@@ -94,6 +102,7 @@ impl AttemptLost {
             Self::Stop(stop) => stop.to_string(),
             Self::NoWorker(error) => error.to_string(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
+            Self::Elsewhere => "another engine has the call".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
             Self::TooEarly(_) => "the call waits for the rate of its queue".to_owned(),
             Self::Outage(why)
@@ -133,6 +142,10 @@ pub(crate) struct Plan {
     pub(crate) cancel: Cancel,
     /// Whether an earlier attempt may have come as far as this one.
     pub(crate) is_repeat: bool,
+    /// Set if the root's attempt has begun without waiting for the rate of its queue.
+    pub(crate) debt: Option<Rc<super::queues::Debt>>,
+    /// Set if only a request to cancel has ended the root's parking: the error for which it was parked.
+    pub(crate) parked_for: Option<Rc<str>>,
     pub(crate) watch: Rc<Watch>,
 }
 
@@ -146,6 +159,7 @@ struct Session {
     /// Calls that the function has begun and not joined, by the id of the request that began each.
     callees: BTreeMap<u64, Call>,
     handles: Handles,
+    children: Children,
     /// The bytes of the inputs of the callees that run.
     input_bytes: usize,
     /// The side effect that the function was told to make, until it has sent the result.
@@ -208,6 +222,14 @@ pub(crate) async fn run(
     mut plan: Plan,
     mut attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
+    let terms = attempt.identity().lineage.terms;
+    if terms.role == Role::Cancelled {
+        let error = ErrorKind::Cancelled.mark(child::CANCELLED.into());
+        return Box::pin(attempt.finish(Err(error.into()))).await.map_err(AttemptLost::Stop);
+    }
+    plan.step_limits = plan.step_limits.or(children::limits_in(terms));
+    tree.journals.borrow_mut().accept_inputs_at(terms.inputs_accepted_at);
+
     let batching = batches::choose(calls, tree, &plan);
     let batched = (batching != Batching::Off).then(|| plan.function.name.clone());
     attempt.set_batching(batching);
@@ -262,6 +284,7 @@ async fn run_on_worker(
         attempt,
         callees: BTreeMap::new(),
         handles: Handles::default(),
+        children: Children::default(),
         input_bytes: 0,
         begun_effect: None,
         flight: None,
@@ -351,7 +374,7 @@ impl Session {
             function: &self.plan.function.name,
             instance: self.attempt.identity().known_as,
             attempt: self.plan.attempt_number,
-            time_limit_ms: limit_ms,
+            time_limit_ms: self.plan.step_limits.timeout_ms_or(limit_ms),
             input: self.attempt.input(),
             tree: &self.tree.notes,
         };
@@ -451,17 +474,14 @@ impl Session {
         }
     }
 
-    /// Asks for a checkpoint of the root if one is due. One is due if the root has kept the log from being
-    /// trimmed for [`HOLD_MAX_NS`]. One is also due in the last attempt before the root would be parked,
-    /// because a parked root may wait for a very long time. And one is due if the log fills up.
+    /// Asks for a checkpoint of the root if its hold on the log calls for one. One is also due in the last
+    /// attempt before the root would be parked, because a parked root may wait for a very long time.
     fn want_checkpoint_if_due(&mut self) {
         let now_ns = self.calls.base.now_ns();
-        let since_ns = self.tree.held_since_ns().max(self.checkpoint_wanted_ns);
-        let holds_for_long = now_ns.saturating_sub(since_ns) >= HOLD_MAX_NS;
-        let may_be_parked = self.plan.is_last && self.checkpoint_wanted_ns == 0;
-        let is_pressed = self.tree.pressure.get() > Pressure::None
-            && self.checkpoint_wanted_ns <= self.tree.held_since_ns();
-        if self.is_root() && (holds_for_long || may_be_parked || is_pressed) {
+        let wanted_ns = self.checkpoint_wanted_ns;
+        let advice = self.tree.hold().advice(Activity::Operating { wanted_ns }, now_ns);
+        let may_be_parked = self.plan.is_last && wanted_ns == 0;
+        if self.is_root() && (advice == Advice::Checkpoint || may_be_parked) {
             self.checkpoint_wanted_ns = now_ns;
             self.attempt.want_checkpoint();
         }
@@ -520,7 +540,7 @@ impl Session {
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
-            Finished::Failed(value) => Err(value),
+            Finished::Failed(error) => Err(self.children.with_doubt(error)),
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
             }
@@ -564,7 +584,7 @@ impl Session {
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }
-        Ok(result)
+        Ok(result.map_err(|error| self.marked_if_told(error)))
     }
 
     /// Ends a cancelled instance whose function has ended.

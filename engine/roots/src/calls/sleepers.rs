@@ -7,13 +7,17 @@
 mod callers;
 mod census;
 mod children;
+mod deferral;
+mod entries;
 mod failures;
 mod keys;
 mod leftovers;
+mod missed;
 mod pages;
 mod requests;
 mod show;
 mod wakers;
+mod waves;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -34,13 +38,16 @@ use crate::tables::table_keys::TableKeys;
 pub(crate) use callers::{Callers, keep_caller};
 use census::Census;
 pub(crate) use children::{cancel_child, forget_children};
+pub(crate) use deferral::Deferral;
 pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::{can_be_listed, list as list_keys};
 use leftovers::Leftovers;
+pub(crate) use missed::missed;
 use pages::{Pages, Topic};
 pub(crate) use requests::{can_be_told, cancel, resolve, resume, wake_moved};
 pub(crate) use show::{counts, list, status, total};
 pub(crate) use wakers::{serve, take_deployed_version};
+pub(crate) use waves::waves;
 
 /// What an engine knows of the sleepers.
 #[derive(Default)]
@@ -48,6 +55,7 @@ pub(crate) struct Sleepers {
     keys: TableKeys,
     pages: RefCell<Pages>,
     census: RefCell<Census>,
+    entrances: entries::Entrances,
     pub(crate) callers: RefCell<Callers>,
     pub(crate) leftovers: RefCell<Leftovers>,
     /// Tells the task that wakes roots that there may be something to do.

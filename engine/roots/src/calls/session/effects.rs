@@ -17,8 +17,8 @@ use super::cancels::{Cancel, cancelled};
 use super::watch::{CancelSign, Doing};
 use super::{AttemptLost, Session, Unanswered, next_message_of, place_in_tree, unwind};
 use crate::base::flights::{Flight, InFlight, Position};
+use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Pin, Recorded, Recorder};
-use crate::base::tree::Pressure;
 
 /// A side effect that the function makes now.
 pub(super) struct BegunEffect {
@@ -67,7 +67,11 @@ impl Session {
                     if has_try || flight.is_some() {
                         break flight;
                     }
-                    match self.decide(effect, limits, tries).await? {
+                    let decision = self.decide(effect, limits, tries).await?;
+                    if self.plan.debt.is_some() && !matches!(decision, Decision::GiveUp(_)) {
+                        Box::pin(self.keep_to_rate(limits.end_ns(tries))).await?;
+                    }
+                    match decision {
                         Decision::Send => break None,
                         Decision::Try(at_ns) => {
                             Box::pin(self.attempt.try_side_effect(effect, at_ns)).await?
@@ -97,10 +101,23 @@ impl Session {
         let (base, identity) = (&self.calls.base, self.attempt.identity());
         match base.intents.borrow().find(identity.root) {
             _ if identity.mode == Mode::Unlogged || broken!(RivalSendsEffect) => Ok(()),
-            Some(root) if root.owner != base.me => Err(Stop::Asleep.into()),
+            Some(root) if root.owner != base.me => Err(Unanswered::Attempt(AttemptLost::Elsewhere)),
             Some(root) if root.horizon <= identity.horizon => Ok(()),
             Some(_) | None => Err(Stop::RunLost.into()),
         }
+    }
+
+    /// Waits for the rate that the root's attempt owes, unless this side effect is part of an undo call. It
+    /// is given up at `end_ns`, by the sequencer's clock.
+    async fn keep_to_rate(&mut self, end_ns: u64) -> Result<(), Unanswered> {
+        let Some(debt) = self.plan.debt.take_if(|_| !self.plan.watch.is_undoing.get()) else {
+            return Ok(());
+        };
+        // This time does not count towards the limits of functions.
+        let _wait = self.tree.begin_reservation_wait(&self.calls.base.executor);
+        let Some(at_ns) = debt.pay(&self.calls, &self.tree).await? else { return Ok(()) };
+        self.worker.journal(|recorder| recorder.pin(Pin::Effect));
+        Err(Unanswered::Attempt(AttemptLost::TooEarly(at_ns.min(end_ns))))
     }
 
     async fn decide(
@@ -118,8 +135,8 @@ impl Session {
             return Ok(Decision::GiveUp(cancelled(may_be_sent)));
         }
         // The side effect has reached the limits of its function, and the cancel is not for it.
-        if let Some(error) = self.tree.parked_for.borrow().clone().filter(|_| is_unsure) {
-            return Err(Unanswered::Attempt(AttemptLost::Failed(error)));
+        if let Some(error) = self.plan.parked_for.as_deref().filter(|_| is_unsure) {
+            return Err(Unanswered::Attempt(AttemptLost::Failed(error.to_owned())));
         }
         if !limits.can_give_up() {
             return Ok(Decision::Send);
@@ -176,7 +193,7 @@ impl Session {
                 Some(CancelSign::Letter(inbox(), self.attempt.began()))
             }
             Cancel::Asked if is_stopped_by_cancel => Some(CancelSign::Known),
-            Cancel::Ignored | Cancel::Possible | Cancel::Asked => None,
+            Cancel::Ignored | Cancel::Shielded | Cancel::Possible | Cancel::Asked => None,
         };
         self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns, cancelled_by });
     }
@@ -240,8 +257,8 @@ impl Session {
                 return Ok(next?);
             }
 
-            let held_ns = self.calls.base.now_ns().saturating_sub(self.tree.held_since_ns());
-            if self.tree.pressure.get() > Pressure::None || held_ns >= HOLD_MAX_NS {
+            let sending = Activity::Sending { max_ns: HOLD_MAX_NS };
+            if self.tree.hold().advice(sending, self.calls.base.now_ns()) == Advice::Checkpoint {
                 self.attempt.checkpoint_in_side_effect().await?;
                 self.note_reached();
             }
