@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::run::{Output, cargo, succeeds, target, tee};
 
@@ -22,12 +22,6 @@ const RELEASED: &[&str] = &[
 
 /// The variable that names the command which `tests/cluster` runs.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
-
-/// The headers for a build with RDMA, and their packages.
-const HEADERS: &[(&str, &str)] = &[
-    ("/usr/include/infiniband/verbs.h", "libibverbs-dev"),
-    ("/usr/include/rdma/rdma_cma.h", "librdmacm-dev"),
-];
 
 /// Builds `halfmoon` with optimizations, and returns its path.
 pub fn program() -> anyhow::Result<PathBuf> {
@@ -77,27 +71,10 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
     Ok(target().join("debug/halfmoon-faults"))
 }
 
-/// Builds the programs with the profile `checks`, and with RDMA if this machine can do that. Returns
-/// their folder.
+/// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
     let mut command = cargo();
     command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
-    command.args(lack_for_rdma().is_none().then_some("--features=halfmoon-cli/rdma"));
     anyhow::ensure!(succeeds(&mut command)?, "the programs do not build");
     Ok(target().join("checks"))
-}
-
-/// Says what this machine lacks for a build with RDMA.
-#[must_use]
-pub fn lack_for_rdma() -> Option<String> {
-    if let Some((file, package)) = HEADERS.iter().find(|(file, _)| !Path::new(file).exists()) {
-        return Some(format!("{file} is missing (package {package})"));
-    }
-    if std::env::var_os("LIBCLANG_PATH").is_some() {
-        return None;
-    }
-
-    let mut folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
-    let has_library = folders.any(|folder| folder.path().join("lib/libclang.so.1").exists());
-    (!has_library).then(|| "libclang is missing (package libclang-dev)".to_owned())
 }

@@ -9,7 +9,6 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::build::lack_for_rdma;
 use crate::run::{cargo, has, must_run, root, succeeds, target};
 
 /// Programs that are needed, and the packages that have them on Debian.
@@ -27,8 +26,8 @@ pub(crate) struct Arguments {
     /// commit, or the present time if something is not committed]
     #[arg(long)]
     version: Option<String>,
-    /// Build a program that has only TCP. That needs no headers, and no libclang
-    #[arg(long)]
+    /// Has no effect, and stays for scripts that name it
+    #[arg(long, hide = true)]
     without_rdma: bool,
     /// Build nothing, and make only the package `halfmoon`, with this program
     #[arg(long, conflicts_with = "without_rdma")]
@@ -49,13 +48,12 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
         return Ok(true);
     }
 
-    if let Some(lack) = lack_for_rdma().filter(|_| !arguments.without_rdma) {
-        anyhow::bail!("{lack}; --without-rdma makes packages without it");
+    if arguments.without_rdma {
+        println!("--without-rdma has no effect: every build has RDMA, and needs nothing for it");
     }
     let mut build = cargo();
     build.args(["build", "--profile=dist", "--quiet", "--package", "halfmoon-cli"]);
     build.args(["--package", "halfmoon-c"]);
-    build.args((!arguments.without_rdma).then_some("--features=halfmoon-cli/rdma"));
     if !succeeds(&mut build)? {
         return Ok(false);
     }

@@ -1,11 +1,12 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `python`, `docs`, `deb`, `wheels`.
+//! `monitoring`, `hosts`, `python`, `docs`, `deb`, `wheels`, `bindings`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command line tool")]
 
+mod bindings;
 pub mod build;
 mod ci;
 mod cost;
@@ -67,6 +68,8 @@ enum Command {
     Deb(deb::Arguments),
     /// Make the wheels of the Python SDK and of the command
     Wheels(python::Arguments),
+    /// Make the bindings of libibverbs again, which are in the repository
+    Bindings,
 }
 
 /// Runs the command on the command line.
@@ -84,6 +87,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
             tally
         }
         Command::Ci(arguments) => return ci::run(&arguments),
+        Command::Bindings => bindings::command()?,
         Command::Tidy => tidy::run()?,
         Command::Python => {
             let tally = python::run()?;

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use self::Suite::{AllTests, Ci, CiAll, QuickTests};
 use crate::run::{Tally, side_by_side};
-use crate::{build, ci, cost, faults, hosts, page, python, sim, site, test, tidy};
+use crate::{bindings, build, ci, cost, faults, hosts, page, python, sim, site, test, tidy};
 
 /// The nice value of a process that runs only if no other one wants to.
 const LOWEST_PRIORITY: i32 = 19;
@@ -72,6 +72,7 @@ const IN_IDLE_TIME: &[Stage] = &[
     Stage(Ci, "in idle time: the pages of the site", site::check),
     Stage(Ci, "in idle time: ansible-lint", hosts::lint),
     Stage(Ci, "in idle time: eslint and tsc", page::lint),
+    Stage(Ci, "in idle time: bindings", bindings::check),
     Stage(Ci, "in idle time: sim", sim::short),
     Stage(Ci, "in idle time: cost", cost::run),
 ];

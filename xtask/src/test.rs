@@ -30,12 +30,8 @@ pub(crate) struct Arguments {
     /// Run only the tests of this package, again without the other layers
     #[arg(long, short)]
     package: Option<String>,
-    /// Run the unit and integration tests with the command built for RDMA. They have to pass without an
-    /// adapter, and with or without libibverbs
-    #[arg(long, conflicts_with = "package")]
-    rdma: bool,
     /// Also run the slow tests, those of Python, and whole clusters under faults. Some of these need root
-    #[arg(long, conflicts_with_all = ["filter", "package", "rdma"])]
+    #[arg(long, conflicts_with_all = ["filter", "package"])]
     all: bool,
 }
 
@@ -50,7 +46,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     if arguments.all {
         return stages::run(Suite::QuickTests..=Suite::AllTests, None);
     }
-    if arguments.filter.is_none() && arguments.package.is_none() && !arguments.rdma {
+    if arguments.filter.is_none() && arguments.package.is_none() {
         let tally = stages::run(Suite::QuickTests..=Suite::QuickTests, None)?;
         println!("left out, and run by `cargo xtask test --all`:");
         for group in slow::SUMMARY {
@@ -63,7 +59,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     let names = arguments.filter.as_deref();
     tally.stage("unit and integration tests", || cargo_tests(arguments, names, None))?;
-    if arguments.filter.is_none() && !arguments.rdma {
+    if arguments.filter.is_none() {
         tally.stage("doctests", || doc_tests(arguments))?;
     }
     Ok(tally)
@@ -94,10 +90,6 @@ pub(crate) fn all_doctests() -> anyhow::Result<Tally> {
 fn packages(arguments: &Arguments) -> Vec<&str> {
     match &arguments.package {
         Some(package) => vec!["--package", package],
-        // The transport's own tests need an adapter, and `cargo xtask rdma` runs them.
-        None if arguments.rdma => {
-            vec!["--workspace", "--features=halfmoon-cli/rdma", "--exclude=halfmoon-rdma"]
-        }
         None => vec!["--workspace"],
     }
 }
