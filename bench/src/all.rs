@@ -181,6 +181,7 @@ fn run_parts(
     let mut all = Vec::new();
     if let Some(address) = arguments.other_host {
         say(format!("bench transport, to {address}"));
+        arguments.settings.rdma.choose();
         let quick = ["--rounds=2", "--size=64,16384"];
         let options = if arguments.quick { &quick[..] } else { &[] };
         all.push(transport::results(&parse_options(&[&["--json"], options].concat())?, address));

@@ -17,7 +17,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail};
 use halfmoon_rdma::Choice;
 use halfmoon_reactor::{Options, Polling, Reactor};
 use halfmoon_transport::{Carrier, LocalNet, Transport};
@@ -159,9 +159,10 @@ impl Measured {
         let reactor = Reactor::shared(options(polling))?;
         let wire = halfmoon_rdma::wire(reactor.clone(), transport.choice());
         let mut end = End::dial(reactor, wire, address)?;
-        let carrier = end.carrier();
-        let is_rdma = carrier == Some(Carrier::Rdma);
-        ensure!(is_rdma == (transport == TransportKind::Rdma), "the lane goes over {carrier:?}");
+        if let (TransportKind::Rdma, Some(Carrier::Tcp(why))) = (transport, end.carrier()) {
+            let failure = end.transport().last_failure().map(|failure| format!("; {failure}"));
+            bail!("the lane goes over TCP ({}): {why}{}", why.name(), failure.unwrap_or_default());
+        }
         self.add_round(&mut end, plan)
     }
 
@@ -207,8 +208,9 @@ impl Measured {
         end.send_small(RATE_MESSAGES)?;
         self.rates_per_s.push(per_second(RATE_MESSAGES, begin));
 
+        let source = end.large_source()?;
         let begin = Instant::now();
-        let bytes = end.write_large(LARGE_WRITES)?;
+        let bytes = end.write_large(&source, LARGE_WRITES)?;
         self.bandwidths_per_s.push(per_second(bytes, begin));
         Ok(())
     }

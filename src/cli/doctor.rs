@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use halfmoon_cluster::paths;
-use halfmoon_cluster::settings::Transport;
+use halfmoon_cluster::settings::{RdmaSettings, Transport};
 
 #[derive(Debug, Args)]
 pub(crate) struct Doctor {
@@ -28,4 +28,7 @@ pub(crate) struct Doctor {
     #[arg(long, value_enum, ignore_case = true, default_value_t = Transport::Auto,
         env = "HALFMOON_TRANSPORT")]
     pub(crate) transport: Transport,
+
+    #[command(flatten)]
+    pub(crate) rdma: RdmaSettings,
 }

@@ -82,10 +82,13 @@ impl Finding {
 
 pub(crate) fn run(options: &Doctor) -> anyhow::Result<ExitCode> {
     let files = Files::new(Path::new("/"));
-    let devices = rdma::devices(&files);
+    options.rdma.choose();
+    let mut devices = rdma::devices(&files);
+    rdma::add_infiniband_addresses(&mut devices, &halfmoon_rdma::routes());
     let (listen, transport) = (options.listen, options.transport);
     let mut findings = rdma::findings(&devices, &rdma::library(), listen, transport);
     findings.extend(rdma::congestion(&files, &devices));
+    findings.extend(rdma::numa(&files, &devices));
     findings.extend(host::findings(&files, rdma::is_expected(&devices, transport)));
     findings.push(host::io_uring());
     let directory = existing_directory(Layout::new(options.data_dir.clone())?.root());

@@ -11,7 +11,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::ValueEnum;
 use halfmoon_cluster::output::print;
-use halfmoon_cluster::settings::PollingName;
+use halfmoon_cluster::settings::{PollingName, RdmaSettings};
+use halfmoon_rdma::Route;
 use halfmoon_reactor::Polling;
 use serde_json::{Value, json};
 
@@ -61,6 +62,9 @@ pub struct Arguments {
     /// Wait here for one run with `--other-host`, and be its other end.
     #[arg(long, value_name = "ADDRESS:PORT", conflicts_with = "other_host")]
     serve: Option<SocketAddr>,
+
+    #[command(flatten)]
+    rdma: RdmaSettings,
 
     /// The address at which the other end listens.
     #[arg(long, hide = true, default_value_t = LOCALHOST)]
@@ -114,6 +118,8 @@ struct Report {
     rows: Vec<Row>,
     /// The name of each requested transport that this machine lacks, with the reason.
     skipped: Vec<(&'static str, String)>,
+    /// The port that lanes over RDMA use on this machine.
+    route: Option<Route>,
     /// The figures of perftest, the usual benchmark for RDMA, or the reason why it did not run.
     perftest: Result<perftest::Perftest, String>,
     /// Whether each end had a processor of its own.
@@ -123,6 +129,7 @@ struct Report {
 }
 
 pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
+    options.rdma.choose();
     if let Some(peer) = options.peer {
         if let Some(processor) = options.processor {
             pin(processor);
@@ -131,7 +138,7 @@ pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(address) = options.serve {
-        other_host::serve(address, print)?;
+        other_host::serve(address, &options.rdma, print)?;
         return Ok(ExitCode::SUCCESS);
     }
 
@@ -185,10 +192,7 @@ fn serve_as_peer(
     match peer {
         PeerName::Raw => raw::serve(polling, host, sizes, print),
         PeerName::Tcp => serve(TransportKind::Tcp, polling, host, print),
-        PeerName::Rdma => {
-            let host = halfmoon_rdma::address().map_err(anyhow::Error::msg)?;
-            serve(TransportKind::Rdma, polling, host, print)
-        }
+        PeerName::Rdma => serve(TransportKind::Rdma, polling, host, print),
     }
 }
 
@@ -210,6 +214,18 @@ fn pin(processor: usize) {
     }
 }
 
+/// The address and the port of this machine's end of lanes over RDMA, or why there are no such lanes.
+fn adapter(other_host: Option<&OtherHost>) -> Result<(IpAddr, Route), String> {
+    let local = match other_host {
+        Some(OtherHost { lacks_rdma: Some(why), .. }) => {
+            return Err(format!("on the other host: {why}"));
+        }
+        Some(host) => host.local,
+        None => halfmoon_rdma::address()?,
+    };
+    Ok((local, halfmoon_rdma::route(local).map_err(|why| format!("{local}: {why}"))?))
+}
+
 fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Result<Report> {
     let pings_max =
         other_host.as_ref().map(|host| PINGS_WITHIN.div_duration_f64(host.round_trip) as usize);
@@ -221,10 +237,7 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
     let wants = |name: MeasuredTransport| {
         options.transport.contains(&name) || options.transport.contains(&MeasuredTransport::All)
     };
-    let adapter = match other_host.as_ref().and_then(|host| host.lacks_rdma.as_ref()) {
-        Some(why) => Err(format!("on the other host: {why}")),
-        None => halfmoon_rdma::address(),
-    };
+    let adapter = adapter(other_host.as_ref());
 
     // Plain sockets are always measured.
     let mut transports = vec![None];
@@ -265,6 +278,7 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
             }
             row.measure(
                 &plan,
+                &options.rdma,
                 processors.map(|(_, peer_processor)| peer_processor),
                 other_host.as_mut(),
             )
@@ -279,14 +293,14 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
         rustix::thread::sched_setaffinity(None, &allowed).ok();
     }
 
-    let perftest = adapter.and_then(|address| {
+    let route = adapter.as_ref().ok().map(|(_, route)| route.clone());
+    let perftest = adapter.and_then(|(address, route)| {
         if other_host.is_some() {
             return Err("it is run only within one machine".to_owned());
         }
-        let device = halfmoon_rdma::device_of(address).ok_or("no device has the address")?;
-        perftest::run(&device, address)
+        perftest::run(&route, address)
     });
-    Ok(Report { rows, skipped, perftest, pinned, pings: plan.pings })
+    Ok(Report { rows, skipped, route, perftest, pinned, pings: plan.pings })
 }
 
 impl Row {
@@ -294,6 +308,7 @@ impl Row {
     fn measure(
         &mut self,
         plan: &Plan,
+        rdma: &RdmaSettings,
         processor: Option<usize>,
         other_host: Option<&mut OtherHost>,
     ) -> anyhow::Result<()> {
@@ -307,7 +322,13 @@ impl Row {
         let (address, _own_peer) = if let Some(host) = other_host {
             (host.start_peer(*transport, *polling, sizes)?, None)
         } else {
-            let peer = Peer::start(*transport, *polling, sizes, LOCALHOST, processor)?;
+            let host = match transport {
+                Some(TransportKind::Rdma) => {
+                    halfmoon_rdma::address().map_err(anyhow::Error::msg)?
+                }
+                Some(TransportKind::Local | TransportKind::Tcp) | None => LOCALHOST,
+            };
+            let peer = Peer::start(*transport, *polling, sizes, host, rdma, processor)?;
             (peer.address.clone(), Some(peer))
         };
         match transport {
@@ -372,6 +393,7 @@ impl Report {
             "pings": self.pings,
             "small_message_bytes": RATE_BYTES,
             "ends_on_processors_of_their_own": self.pinned,
+            "rdma_port": self.route.as_ref().map(|route| route.port.to_string()),
             "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
             "skipped": self
                 .skipped
@@ -389,6 +411,7 @@ impl Report {
     fn summary(&self) -> Vec<String> {
         let mut lines =
             vec!["plain sockets are the floor; one way is half of a round trip".to_owned()];
+        lines.extend(self.route_line());
         lines.extend(self.skipped.iter().map(|(name, why)| format!("{name}: skipped: {why}")));
         lines
     }
@@ -443,6 +466,7 @@ impl Report {
                 .push("both ends share one processor: spinning is slower than sleeping".to_owned());
         }
 
+        lines.extend(self.route_line());
         for (transport, why) in &self.skipped {
             lines.push(format!("{transport}: skipped: {why}"));
         }
@@ -454,6 +478,11 @@ impl Report {
             Err(why) => format!("perftest: skipped: {why}"),
         });
         lines
+    }
+
+    fn route_line(&self) -> Option<String> {
+        let Route { port, packet_bytes, .. } = self.route.as_ref()?;
+        Some(format!("rdma: the port is {port}, with packets of up to {packet_bytes} bytes"))
     }
 
     fn delay_line(&self, row: &Row, delays: &Delays) -> String {
@@ -517,12 +546,13 @@ mod tests {
             std::thread::spawn(move || raw::serve(Polling::Sleeping, LOCALHOST, 1, announce));
         rows[0].measured.add_raw(Polling::Sleeping, &addresses.recv().unwrap(), &plan).unwrap();
         peer.join().unwrap().unwrap();
-        rows[1].measure(&plan, None, None).unwrap();
+        rows[1].measure(&plan, &RdmaSettings::default(), None, None).unwrap();
 
         let skipped = vec![("rdma", "there is none".to_owned())];
         let report = Report {
             rows,
             skipped,
+            route: None,
             perftest: Err("no device".to_owned()),
             pinned: false,
             pings: plan.pings,

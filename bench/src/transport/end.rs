@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use halfmoon_reactor::SharedReactor;
 use halfmoon_transport::{
-    Access, Carrier, Endpoint, EndpointOptions, Event, HeapMemory, LaneId, RegionId, RemoteSpan,
-    SendError, Source, Token, Transport,
+    Access, Carrier, DownReason, Endpoint, EndpointOptions, Event, HeapMemory, LaneId, RegionId,
+    RemoteSpan, SendError, Source, Token, Transport,
 };
 
 /// The longest message whose delay is measured.
@@ -23,6 +23,8 @@ const LARGE_BYTES: usize = 1 << 20;
 const LARGE_IN_FLIGHT_MAX: usize = 8;
 /// How long the other end may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// The longest wait between two turns. A transport checks its deadlines only in a turn.
+const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The first byte of a message that the other end has to send back.
 const ECHO: u8 = 0;
@@ -53,7 +55,15 @@ enum Arrival {
     /// There is room for messages again.
     Room,
     /// The lane is down.
-    Down,
+    Down(DownReason),
+}
+
+impl Arrival {
+    /// Fails if this is the end of the lane.
+    fn check_up(&self) -> anyhow::Result<()> {
+        let Self::Down(reason) = self else { return Ok(()) };
+        bail!("the lane to the other end is down: {reason}")
+    }
 }
 
 impl<T: Transport> End<T> {
@@ -99,6 +109,10 @@ impl<T: Transport> End<T> {
         &self.address
     }
 
+    pub(super) fn transport(&self) -> &T {
+        self.endpoint.transport()
+    }
+
     pub(super) fn carrier(&self) -> Option<Carrier> {
         self.endpoint.transport().carrier(self.lane?)
     }
@@ -111,7 +125,7 @@ impl<T: Transport> End<T> {
                 match arrival {
                     Arrival::Up(lane, _) => self.lane = Some(lane),
                     Arrival::Echo(message) => to_send.push_back(message),
-                    Arrival::Down => return Ok(()),
+                    Arrival::Down(_) => return Ok(()),
                     Arrival::Written | Arrival::Room => {}
                 }
             }
@@ -134,14 +148,18 @@ impl<T: Transport> End<T> {
     /// Measures the round-trip time of a message, `pings` times. Returns half of each time, in ns.
     pub(super) fn delays(&mut self, bytes: usize, pings: usize) -> anyhow::Result<Vec<u64>> {
         let lane = self.lane.context("there is no lane to the other end")?;
-        let message = vec![ECHO; bytes];
+        let mut message: Vec<u8> = (ECHO..=250).cycle().take(bytes).collect();
         let mut times = Vec::with_capacity(pings);
         for _ in 0..pings {
+            // Each message differs from the one before, in each of its packets.
+            message.iter_mut().skip(1).step_by(256).for_each(|byte| *byte = byte.wrapping_add(1));
             let begin = Instant::now();
             self.endpoint.send(lane, &[&message])?;
             self.endpoint.flush();
-            self.next(&|arrival| matches!(arrival, Arrival::Echo(_)))?;
+            let echo = self.next(&|arrival| matches!(arrival, Arrival::Echo(_)))?;
             times.push(u64::try_from(begin.elapsed().as_nanos() / 2).unwrap_or(u64::MAX));
+            let is_same = matches!(echo, Arrival::Echo(echo) if echo == message);
+            anyhow::ensure!(is_same, "a message of {bytes} bytes has come back changed");
         }
         Ok(times)
     }
@@ -163,10 +181,21 @@ impl<T: Transport> End<T> {
         self.next(&|arrival| matches!(arrival, Arrival::Echo(_))).map(drop)
     }
 
-    /// Makes large writes, several at once. Returns their total size when all are in place.
-    pub(super) fn write_large(&mut self, writes: usize) -> anyhow::Result<usize> {
+    /// Memory for large writes. It is exposed, like that of a worker, so an adapter sends from it directly.
+    pub(super) fn large_source(&mut self) -> anyhow::Result<Arc<HeapMemory>> {
         let lane = self.lane.context("there is no lane to the other end")?;
         let memory = Arc::new(HeapMemory::new(LARGE_BYTES));
+        self.endpoint.expose(memory.clone(), Access::Lane(lane))?;
+        Ok(memory)
+    }
+
+    /// Makes large writes, several at once. Returns their total size when all are in place.
+    pub(super) fn write_large(
+        &mut self,
+        memory: &Arc<HeapMemory>,
+        writes: usize,
+    ) -> anyhow::Result<usize> {
+        let lane = self.lane.context("there is no lane to the other end")?;
         let target = RemoteSpan { region: self.region, offset: 0 };
         let (mut posted, mut done) = (0, 0);
         while done < writes {
@@ -181,7 +210,7 @@ impl<T: Transport> End<T> {
             self.endpoint.flush();
 
             let arrivals = self.turn()?;
-            anyhow::ensure!(!arrivals.contains(&Arrival::Down), "the other end went away");
+            arrivals.iter().try_for_each(Arrival::check_up)?;
             done += arrivals.iter().filter(|arrival| **arrival == Arrival::Written).count();
         }
         Ok(writes * LARGE_BYTES)
@@ -192,7 +221,7 @@ impl<T: Transport> End<T> {
         let lane = self.lane.context("there is no lane to the other end")?;
         self.endpoint.close(lane);
         self.endpoint.flush();
-        self.next(&|arrival| *arrival == Arrival::Down).map(drop)
+        self.next(&|arrival| matches!(arrival, Arrival::Down(_))).map(drop)
     }
 
     /// Waits for an arrival that is wanted, and skips all others.
@@ -203,7 +232,7 @@ impl<T: Transport> End<T> {
                 if is_wanted(&arrival) {
                     return Ok(arrival);
                 }
-                anyhow::ensure!(arrival != Arrival::Down, "the other end went away");
+                arrival.check_up()?;
             }
         }
         bail!("the other end did not answer in time")
@@ -224,10 +253,10 @@ impl<T: Transport> End<T> {
             Event::Message { .. } => {}
             Event::Written { .. } => arrivals.push(Arrival::Written),
             Event::Room { .. } => arrivals.push(Arrival::Room),
-            Event::Down { .. } => arrivals.push(Arrival::Down),
+            Event::Down { reason, .. } => arrivals.push(Arrival::Down(reason)),
         });
         if arrivals.is_empty() && !turn.more {
-            self.reactor.borrow_mut().wait(ANSWER_WITHIN)?;
+            self.reactor.borrow_mut().wait(WAIT_MAX)?;
         }
         Ok(arrivals)
     }

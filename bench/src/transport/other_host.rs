@@ -2,10 +2,11 @@
 //! measurement. `--other-host` asks for that, with one line of JSON for each request and each answer.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use halfmoon_cluster::settings::RdmaSettings;
 use halfmoon_reactor::Polling;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -31,7 +32,9 @@ struct Request {
 /// The connection to a machine that serves.
 pub(super) struct OtherHost {
     connection: BufReader<TcpStream>,
-    /// Why that machine has no adapter for RDMA, if it has none.
+    /// The address from which this machine reaches it.
+    pub(super) local: IpAddr,
+    /// Why that machine cannot use RDMA at its address.
     pub(super) lacks_rdma: Option<String>,
     /// How long the connection took to come up.
     pub(super) round_trip: Duration,
@@ -44,10 +47,11 @@ impl OtherHost {
             format!("cannot reach `halfmoon bench transport --serve` at {address}")
         })?;
         let round_trip = began.elapsed();
+        let local = stream.local_addr()?.ip();
 
         let mut connection = BufReader::new(stream);
         let lacks_rdma = receive(&mut connection)?.context("the other host has gone away")?;
-        Ok(Self { connection, lacks_rdma, round_trip })
+        Ok(Self { connection, local, lacks_rdma, round_trip })
     }
 
     /// Has the other machine start a peer. Returns the address at which that listens.
@@ -66,14 +70,18 @@ impl OtherHost {
 }
 
 /// Serves one run of the benchmark. `announce` gets the address at which this process listens.
-pub(super) fn serve(address: SocketAddr, announce: impl FnOnce(&str)) -> anyhow::Result<()> {
+pub(super) fn serve(
+    address: SocketAddr,
+    rdma: &RdmaSettings,
+    announce: impl FnOnce(&str),
+) -> anyhow::Result<()> {
     let listener =
         TcpListener::bind(address).with_context(|| format!("cannot listen at {address}"))?;
     announce(&listener.local_addr()?.to_string());
     let (stream, _) = listener.accept()?;
     let host = stream.local_addr()?.ip();
     let mut connection = BufReader::new(stream);
-    send(&mut connection, &halfmoon_rdma::address().err())?;
+    send(&mut connection, &halfmoon_rdma::route(host).err().map(|why| format!("{host}: {why}")))?;
 
     let mut peer = None;
     while let Some(Request { transport, polling, sizes }) = receive(&mut connection)? {
@@ -82,7 +90,7 @@ pub(super) fn serve(address: SocketAddr, announce: impl FnOnce(&str)) -> anyhow:
         anyhow::ensure!(sizes <= SIZES_MAX, "{sizes} sizes are more than {SIZES_MAX}");
         // The last peer may still spin.
         drop(peer.take());
-        let started = peer.insert(Peer::start(transport, polling, sizes, host, None)?);
+        let started = peer.insert(Peer::start(transport, polling, sizes, host, rdma, None)?);
         send(&mut connection, &started.address)?;
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
+use halfmoon_cluster::settings::RdmaSettings;
 use halfmoon_reactor::Polling;
 
 use super::TransportKind;
@@ -17,12 +18,13 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Starts the process. It listens at `host`, or for RDMA on its adapter.
+    /// Starts the process. It listens at `host`.
     pub(super) fn start(
         transport: Option<TransportKind>,
         polling: Polling,
         sizes: usize,
         host: IpAddr,
+        rdma: &RdmaSettings,
         processor: Option<usize>,
     ) -> anyhow::Result<Self> {
         let name = transport.map_or("raw", TransportKind::name);
@@ -32,6 +34,7 @@ impl Peer {
             .args(["bench", "transport", "--peer", name, "--polling", polling.name()])
             .args(["--size", &sizes, "--host", &host.to_string()])
             .args(processor.iter().flat_map(|index| ["--processor".to_owned(), index.to_string()]))
+            .args(rdma.arguments())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()

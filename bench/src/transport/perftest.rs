@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use halfmoon_rdma::Route;
 use serde::Serialize;
 
 /// How long a client may take.
@@ -40,18 +41,18 @@ pub struct Perftest {
     pub bandwidth_mib_per_s: f64,
 }
 
-/// Runs perftest on a device, between two processes of this machine.
+/// Runs perftest on a port, between two processes of this machine.
 ///
 /// # Errors
 /// Perftest could not run. The error is a message for the report.
-pub fn run(device: &str, address: IpAddr) -> Result<Perftest, String> {
+pub fn run(route: &Route, address: IpAddr) -> Result<Perftest, String> {
     let not_understood = || "cannot parse its output".to_owned();
     let small_writes = Writes { bytes: "64", count: "1000" };
-    let output = run_pair("ib_write_lat", small_writes, device, address)?;
+    let output = run_pair("ib_write_lat", small_writes, route, address)?;
     let delay_us = figure(&output, &DELAY).ok_or_else(not_understood)?;
 
     let large_writes = Writes { bytes: "1048576", count: "500" };
-    let output = run_pair("ib_write_bw", large_writes, device, address)?;
+    let output = run_pair("ib_write_bw", large_writes, route, address)?;
     let bandwidth_mib_per_s = figure(&output, &BANDWIDTH).ok_or_else(not_understood)?;
     Ok(Perftest { delay_us, bandwidth_mib_per_s })
 }
@@ -77,7 +78,7 @@ fn figure(output: &str, column: &Column) -> Option<f64> {
 fn run_pair(
     program: &str,
     writes: Writes,
-    device: &str,
+    route: &Route,
     address: IpAddr,
 ) -> Result<String, String> {
     // The system chooses a free port.
@@ -85,7 +86,9 @@ fn run_pair(
     let port = port.map_err(|error| error.to_string())?.port().to_string();
     let command = || {
         let mut command = Command::new(program);
-        command.args(["-d", device, "-p", &port, "-F"]);
+        command.args(["-d", &route.port.device, "-i", &route.port.number.to_string()]);
+        command.args(route.gid_index.map(|index| format!("--gid-index={index}")));
+        command.arg(format!("--pkey_index={}", route.pkey_index)).args(["-p", &port, "-F"]);
         command.args(["-s", writes.bytes, "-n", writes.count]).stdin(Stdio::null());
         command
     };
@@ -165,7 +168,9 @@ mod tests {
     fn a_program_that_is_not_installed_is_named() {
         let writes = Writes { bytes: "64", count: "1" };
         let host = [127, 0, 0, 1].into();
-        let why = run_pair("ib_no_such_program", writes, "mlx5_0", host).unwrap_err();
+        let port = "mlx5_0".parse().unwrap();
+        let route = Route { port, gid_index: None, pkey_index: 0, packet_bytes: 4096 };
+        let why = run_pair("ib_no_such_program", writes, &route, host).unwrap_err();
         assert!(why.contains("ib_no_such_program is not installed"), "{why}");
     }
 }

@@ -565,9 +565,17 @@ impl Core {
         };
         let window = open.map(|open| &open.window);
 
+        let mut follows_storage = false;
         for index in 0..self.peers.lanes().len() {
             let lane = self.peers.lanes()[index];
             let Some(peer) = self.peers.find_mut(lane) else { continue };
+            // The records leave for the storage nodes before they are copied for anybody else.
+            let is_storage = peer.role == WireRole::Storage;
+            if follows_storage && !is_storage {
+                endpoint.flush();
+            }
+            follows_storage = is_storage;
+
             match peer.deliver(lane, self.epoch, window, endpoint, &mut self.counts) {
                 Delivery::Done => {}
                 Delivery::Behind => {

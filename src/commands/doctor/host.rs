@@ -24,6 +24,9 @@ const LOCKED_BYTES: u64 = 512 << 20;
 /// The file descriptors that a node may need, for lanes, segments, workers, and clients over HTTP.
 const OPEN_FILES: u64 = 4096;
 
+/// A processor that takes longer than this to wake adds more to a message than a fast network does.
+const WAKE_MAX_US: u32 = 10;
+
 /// How long io_uring may take for an operation.
 const RING_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -38,6 +41,7 @@ pub(super) fn findings(files: &Files, has_rdma: bool) -> Vec<Finding> {
         huge_pages(&text("sys/kernel/mm/transparent_hugepage/enabled"), &text("proc/meminfo")),
         clock(&text("sys/devices/system/clocksource/clocksource0/current_clocksource")),
         governor(files.read("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor").as_deref()),
+        sleep_states(files),
         isolated(&text("sys/devices/system/cpu/isolated"), &text("sys/devices/system/cpu/online")),
     ];
     let in_container = files.exists(".dockerenv") || files.exists("run/.containerenv");
@@ -154,13 +158,33 @@ fn governor(name: Option<&str>) -> Finding {
     }
 }
 
+/// Judges the deepest sleep state that is enabled.
+fn sleep_states(files: &Files) -> Finding {
+    let folder = "sys/devices/system/cpu/cpu0/cpuidle";
+    let enabled = files.list(folder).into_iter().filter_map(|state| {
+        let read = |name: &str| files.read(&format!("{folder}/{state}/{name}"));
+        read("disable").filter(|disabled| disabled == "0")?;
+        Some((read("latency")?.parse::<u32>().ok()?, read("name")?))
+    });
+    let Some((wake_us, name)) = enabled.max() else {
+        return Finding::ok("sleep states", "none: the machine or hypervisor chooses them");
+    };
+
+    let found = format!("a processor takes up to {wake_us} µs to wake from {name}");
+    if wake_us <= WAKE_MAX_US {
+        return Finding::ok("sleep states", found);
+    }
+    let change = format!("cpupower idle-set -D {}; `-E` undoes that", WAKE_MAX_US + 1);
+    Finding::note("sleep states", found, change)
+}
+
 fn isolated(isolated: &str, online: &str) -> Finding {
     if isolated.is_empty() {
         let found = format!("processors {online}, none set aside for nodes");
         return Finding::note(
             "isolated cpus",
             found,
-            "CPUAffinity= in the services of nodes that spin",
+            "CPUAffinity= with several processors, in the services of nodes that spin",
         );
     }
 
@@ -281,6 +305,18 @@ mod tests {
         assert_eq!((isolated("", "0-3").grade, isolated("2-3", "0-3").grade), (Note, Fine));
         assert_eq!(confinement("Seccomp:\t2\n", true).grade, Note);
         assert_eq!(confinement("Seccomp:\t0\n", false).grade, Fine);
+    }
+
+    #[test]
+    fn a_deep_sleep_state_is_a_note_unless_it_is_disabled() {
+        for (disable, grade) in [("0", Note), ("1", Fine)] {
+            let (_root, files) = machine(&[
+                ("sys/devices/system/cpu/cpu0/cpuidle/state3/name", "C6"),
+                ("sys/devices/system/cpu/cpu0/cpuidle/state3/latency", "170"),
+                ("sys/devices/system/cpu/cpu0/cpuidle/state3/disable", disable),
+            ]);
+            assert_eq!(sleep_states(&files).grade, grade);
+        }
     }
 
     #[test]

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use halfmoon_cluster::settings::Transport;
+use halfmoon_rdma::Route;
 
 use super::Finding;
 use super::files::Files;
@@ -31,8 +32,30 @@ const LOSS_COUNTERS: [&str; 5] = [
     "implied_nak_seq_err",
 ];
 
+/// The counters of errors that an InfiniBand port has. The last two count packets of a wrong partition.
+const ERROR_COUNTERS: [&str; 6] = [
+    "symbol_error",
+    "link_downed",
+    "port_rcv_errors",
+    "port_xmit_discards",
+    "port_rcv_constraint_errors",
+    "port_xmit_constraint_errors",
+];
+
+/// The kind of network that a port is on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Fabric {
+    Roce,
+    /// The keys are those of the port's partitions.
+    InfiniBand {
+        pkeys: Vec<String>,
+    },
+    /// Lanes cannot use a network of this name.
+    Unsupported(&'static str),
+}
+
 /// A port of an adapter, as the kernel describes it.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Port {
     pub(super) device: String,
     number: String,
@@ -40,7 +63,8 @@ pub(super) struct Port {
     is_hardware: bool,
     state: String,
     rate: String,
-    link_layer: String,
+    firmware: Option<String>,
+    fabric: Fabric,
     interface: Option<Interface>,
     /// The addresses that lanes can use.
     addresses: Vec<IpAddr>,
@@ -106,17 +130,44 @@ fn port(files: &Files, device: String, number: String) -> Port {
         Interface { mtu: mtu.and_then(|mtu| mtu.parse().ok()), name }
     });
 
+    let driver = files.link(&format!("{folder}/device/driver"));
+    let is_iwarp =
+        files.read(&format!("{folder}/node_type")).is_some_and(|kind| kind.ends_with("RNIC"));
+    let fabric = match text("link_layer").as_str() {
+        _ if is_iwarp => Fabric::Unsupported("iWARP"),
+        _ if driver.as_deref() == Some("efa") => Fabric::Unsupported("EFA"),
+        "Ethernet" => Fabric::Roce,
+        "InfiniBand" => {
+            let all = (0..=u16::MAX)
+                .map_while(|index| files.read(&format!("{port_folder}/pkeys/{index}")));
+            Fabric::InfiniBand {
+                pkeys: all.filter(|key| key != "0x0000" && key != "0x8000").collect(),
+            }
+        }
+        _ => Fabric::Unsupported("its kind of network"),
+    };
+
     Port {
-        driver: files.link(&format!("{folder}/device/driver")),
+        driver,
         is_hardware: files.exists(&format!("{folder}/device"))
             && !files.exists(&format!("{folder}/parent")),
         state: text("state"),
         rate: text("rate"),
-        link_layer: text("link_layer"),
+        firmware: files.read(&format!("{folder}/fw_ver")).filter(|version| !version.is_empty()),
+        fabric,
         interface,
         addresses,
         device,
         number,
+    }
+}
+
+/// Gives InfiniBand ports the addresses whose lanes would use them. Their own tables have no IP addresses.
+pub(super) fn add_infiniband_addresses(ports: &mut [Port], routes: &[(IpAddr, Route)]) {
+    for port in ports.iter_mut().filter(|port| matches!(port.fabric, Fabric::InfiniBand { .. })) {
+        let name = format!("{}:{}", port.device, port.number);
+        let own = routes.iter().filter(|(_, route)| route.port.to_string() == name);
+        port.addresses = own.map(|(address, _)| *address).collect();
     }
 }
 
@@ -152,17 +203,25 @@ impl Port {
 
     /// Whether lanes can go over this port.
     fn is_usable(&self) -> bool {
-        self.link_layer == "Ethernet" && self.state() == "ACTIVE" && !self.addresses.is_empty()
+        !matches!(self.fabric, Fabric::Unsupported(_))
+            && self.state() == "ACTIVE"
+            && !self.addresses.is_empty()
     }
 
     fn finding(&self) -> Finding {
         let kind = if self.is_hardware { "hardware" } else { "software" };
         let driver = self.driver.as_deref().unwrap_or("driver unknown");
-        let port = format!("{} ({driver}, {kind}, {})", self.name(), self.rate);
+        let firmware = self.firmware.as_deref().unwrap_or("unknown");
+        let port =
+            format!("{} ({driver}, {kind}, firmware {firmware}, {})", self.name(), self.rate);
         let interface = self.interface();
-        if self.link_layer != "Ethernet" {
-            let found = format!("{port}: {} is not supported, RoCE v2 only", self.link_layer);
-            return Finding::note("rdma device", found, "use an adapter in Ethernet mode");
+        match &self.fabric {
+            Fabric::Roce => {}
+            Fabric::InfiniBand { pkeys } => return self.infiniband_finding(&port, pkeys),
+            Fabric::Unsupported(name) => {
+                let found = format!("{port}: {name} is not supported, so lanes go over TCP");
+                return Finding::note("rdma device", found, "use RoCE v2 or InfiniBand");
+            }
         }
 
         let state = self.state();
@@ -186,6 +245,26 @@ impl Port {
         Finding::note("rdma device", found, change)
     }
 
+    /// Many hosts have an InfiniBand port for other programs. So one that lanes do not use is only a note.
+    fn infiniband_finding(&self, port: &str, pkeys: &[String]) -> Finding {
+        let port = format!("{port}: InfiniBand with the partitions {}", pkeys.join(", "));
+        if self.state() != "ACTIVE" {
+            let change =
+                "look at cable and switch; a port stays at INIT until a subnet manager runs";
+            return Finding::note("rdma device", format!("{port} is {}", self.state()), change);
+        }
+        if self.addresses.is_empty() {
+            let change = format!(
+                "give its IPoIB interface an address, or set rdma_device to {}:{}; rdma_pkey has to name one \
+                 of its partitions, and libibverbs has to load",
+                self.device, self.number
+            );
+            return Finding::note("rdma device", format!("{port}, which no lane uses"), change);
+        }
+        let addresses: Vec<String> = self.addresses.iter().map(IpAddr::to_string).collect();
+        Finding::ok("rdma device", format!("{port}, for lanes at {}", addresses.join(", ")))
+    }
+
     /// Makes a finding about a fault. For a software adapter, the finding is only a note, because lanes use
     /// such an adapter only on request.
     fn fault(&self, found: String, change: String) -> Finding {
@@ -196,7 +275,8 @@ impl Port {
     }
 
     fn mtu_finding(&self) -> Option<Finding> {
-        let Interface { name, mtu } = self.interface.as_ref()?;
+        let Interface { name, mtu } =
+            self.interface.as_ref().filter(|_| self.fabric == Fabric::Roce)?;
         let mtu = (*mtu)?;
         let change =
             format!("ip link set {name} mtu 4200, there, at all peers and at all switches");
@@ -282,15 +362,15 @@ fn library_finding(ports: &[Port], opened: &OpenedDevices) -> Finding {
 }
 
 /// Makes a finding for adapters whose firmware may let a later write overtake an earlier one, whatever a
-/// program requests. Lanes rely on the order of writes. The kernel does not show this setting in files.
+/// program requests. The kernel does not show this setting in files.
 fn write_order(port: &Port) -> Option<Finding> {
     if !port.is_hardware || port.driver.as_deref() != Some("mlx5_core") {
         return None;
     }
     let found = format!("{}: whether its writes keep their order is not shown here", port.name());
     let change = format!(
-        "see that `mlxconfig -d {} query PCI_WR_ORDERING` says per_mkey(0); with force_relax(1) lanes go \
-         down as corrupt",
+        "see that `mlxconfig -d {} query PCI_WR_ORDERING` says per_mkey(0); lanes to nodes of 0.4.0 or \
+         earlier rely on that",
         port.device
     );
     Some(Finding::note("write order", found, change))
@@ -298,8 +378,45 @@ fn write_order(port: &Port) -> Option<Finding> {
 
 /// Makes findings about flow and congestion control for all hardware adapters.
 pub(super) fn congestion(files: &Files, ports: &[Port]) -> Vec<Finding> {
-    let hardware = ports.iter().filter(|port| port.is_hardware);
-    hardware.map(|port| congestion_of(files, port)).collect()
+    let of_port = |port: &Port| match port.fabric {
+        Fabric::Roce | Fabric::Unsupported(_) => congestion_of(files, port),
+        Fabric::InfiniBand { .. } => errors_of(files, port),
+    };
+    ports.iter().filter(|port| port.is_hardware).map(of_port).collect()
+}
+
+/// InfiniBand always has flow control. So a lost packet points to a cable, or to a wrong partition.
+fn errors_of(files: &Files, port: &Port) -> Finding {
+    let mut errors = counted(files, port, "counters", &ERROR_COUNTERS);
+    errors.extend(counted(files, port, "hw_counters", &LOSS_COUNTERS));
+    if errors.is_empty() {
+        return Finding::ok("port errors", format!("{} has counted none", port.name()));
+    }
+    let found = format!("{} has counted {}", port.name(), errors.join(", "));
+    Finding::note("port errors", found, "if they grow, look at the cable, and at `ibqueryerrors`")
+}
+
+/// Those counters in a folder of a port that are not zero, each with its value.
+fn counted(files: &Files, port: &Port, folder: &str, counters: &[&str]) -> Vec<String> {
+    let folder = format!("{DEVICES}/{}/ports/{}/{folder}", port.device, port.number);
+    let describe = |name: &&str| {
+        let count: u64 = files.read(&format!("{folder}/{name}"))?.parse().ok()?;
+        (count > 0).then(|| format!("{name} {count}"))
+    };
+    counters.iter().filter_map(describe).collect()
+}
+
+/// On a machine with several NUMA nodes, names the processors that are near each usable port.
+pub(super) fn numa(files: &Files, ports: &[Port]) -> Vec<Finding> {
+    let nodes = files.read("sys/devices/system/node/online").filter(|nodes| nodes != "0");
+    let of_port = |port: &Port| {
+        let read = |name: &str| files.read(&format!("{DEVICES}/{}/device/{name}", port.device));
+        let (node, near) = (read("numa_node").filter(|node| node != "-1")?, read("local_cpulist")?);
+        let found = format!("{} is at node {node} of {}", port.name(), nodes.as_ref()?);
+        let change = format!("CPUAffinity={near} in the services of sequencers and storage nodes");
+        Some(Finding::note("numa", found, change))
+    };
+    ports.iter().filter(|port| port.is_usable()).filter_map(of_port).collect()
 }
 
 /// Judges flow and congestion control by the counters of lost packets, because the kernel does not show the
@@ -307,12 +424,7 @@ pub(super) fn congestion(files: &Files, ports: &[Port]) -> Vec<Finding> {
 fn congestion_of(files: &Files, port: &Port) -> Finding {
     let folder = format!("{DEVICES}/{}/ports/{}/hw_counters", port.device, port.number);
     let count = |name: &str| files.read(&format!("{folder}/{name}"))?.parse::<u64>().ok();
-    let mut losses = Vec::new();
-    for counter in LOSS_COUNTERS {
-        if let Some(count) = count(counter).filter(|count| *count > 0) {
-            losses.push(format!("{counter} {count}"));
-        }
-    }
+    let losses = counted(files, port, "hw_counters", &LOSS_COUNTERS);
 
     let (name, interface) = (port.name(), port.interface());
     let found = if !losses.is_empty() {

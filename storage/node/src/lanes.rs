@@ -246,6 +246,10 @@ impl Outgoing {
     ) -> Result<(), SendError> {
         match self {
             Self::Message(bytes) => endpoint.send(lane, &[bytes]),
+            // The peer may have to register the memory first. Watermarks must not wait for that.
+            Self::Value { target, .. } if !endpoint.prepare(lane, target.region) => {
+                Err(SendError::Full)
+            }
             Self::Value { target, stored, skip } => {
                 endpoint.write(lane, *target, Source::bytes(&stored[*skip..]), None)
             }

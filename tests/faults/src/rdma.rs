@@ -128,11 +128,11 @@ pub(crate) fn missing() -> Option<String> {
     missing.map(|(name, package)| format!("{name} is missing (package {package})"))
 }
 
-/// Builds the tests of the transport with verbs. Returns their programs.
+/// Builds the tests of the transport. Returns their programs.
 fn build_tests() -> anyhow::Result<Vec<PathBuf>> {
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-run", "--package", "halfmoon-rdma"]);
-    command.args(["--features", "verbs", "--tests", "--message-format", "json"]);
+    command.args(["--tests", "--message-format", "json"]);
     let output = command.stderr(std::process::Stdio::inherit()).output()?;
     anyhow::ensure!(output.status.success(), "the tests of halfmoon-rdma do not build");
 
@@ -152,7 +152,8 @@ fn test_script(programs: &[PathBuf], filter: Option<&str>) -> String {
     for program in programs {
         let filter = filter.unwrap_or_default();
         script += &format!(
-            "HALFMOON_TEST_RDMA=10.9.0.1 timeout 300 {} --test-threads 1 {filter} || status=1\n",
+            "HALFMOON_TEST_RDMA=10.9.0.1 timeout 300 {} --test-threads 1 --skip on_stand_in {filter} \
+             || status=1\n",
             program.display(),
         );
     }

@@ -71,7 +71,7 @@ pub fn print(lanes: &[PeerLane], text: &mut String) {
 /// Why a lane uses TCP instead of RDMA. A *trial* is a later check whether RDMA works by now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum NoRdma {
-    /// This program was built without RDMA.
+    /// The transport has only TCP.
     #[error("this node's build has no RDMA")]
     NotBuilt,
     /// This node was told to use TCP only.
@@ -110,6 +110,15 @@ pub enum NoRdma {
     /// The first write over RDMA did not arrive in one of the two directions.
     #[error("the first write over RDMA did not arrive in time")]
     Late,
+    /// Short packets arrive, and packets of the full size do not.
+    #[error("full packets do not arrive over RDMA: the path has a smaller MTU than the adapters")]
+    NarrowPath,
+    /// The two ports cannot reach each other, whatever the network does.
+    #[error("the peer's RDMA port is on another kind of network, subnet or partition")]
+    OtherFabric,
+    /// The InfiniBand port is no member of the partition that lanes have to use.
+    #[error("this node's InfiniBand port does not have the partition key")]
+    NoPartition,
     /// A lane to the same address has failed over RDMA, and no trial has succeeded since.
     #[error("a lane to this peer failed over RDMA, and no trial has succeeded since")]
     FailedBefore,
@@ -136,6 +145,9 @@ impl NoRdma {
             Self::PeerCannot => "peer-cannot",
             Self::PeerElsewhere => "peer-elsewhere",
             Self::Late => "late",
+            Self::NarrowPath => "narrow-path",
+            Self::OtherFabric => "other-fabric",
+            Self::NoPartition => "no-partition",
             Self::FailedBefore => "failed-before",
             Self::NewDevice => "new-device",
         }

@@ -13,6 +13,9 @@
 //! - **T5 Posting.** `post_write` does not block, does not complete a write within the call, and does not
 //!   fail because of the network. The work is done in `poll` and `flush`. If the queue is full, the call
 //!   returns an error.
+//! - **T6 Publishing.** A processor that sees a *published* word also sees all writes that were posted on
+//!   the lane before it. Other writes do not promise that: an adapter may apply them in order, and a
+//!   processor may still see a later one first.
 //!
 //! The contract promises only what the weakest transport can keep. It does not trust the peer:
 //!
@@ -121,6 +124,7 @@ impl<'a> Source<'a> {
     }
 
     /// The length in bytes.
+    #[inline]
     pub fn len(&self) -> usize {
         match self {
             Source::Bytes { head, parts, tail } => {
@@ -196,6 +200,12 @@ pub enum DownReason {
     /// The connection broke.
     #[error("connection lost: {0}")]
     Lost(std::io::ErrorKind),
+    /// An adapter has reported a failure.
+    #[error("RDMA failed: {why}")]
+    Adapter {
+        /// The status that the adapter has reported, in words and numbers.
+        why: String,
+    },
     /// The peer did not greet in time.
     #[error("the peer did not greet in time")]
     Silent,
@@ -377,6 +387,19 @@ pub trait Transport {
         token: Option<Token>,
     ) -> Result<(), PostError>;
 
+    /// Publishes a word (T6). `to` is aligned, and no other kind of write goes there. The word may appear
+    /// only when the peer polls, and so after later writes. Over RDMA, this costs nothing if the word is at
+    /// the same place as the last one, has grown, and follows a write.
+    fn publish(&mut self, lane: LaneId, to: RemoteSpan, word: u64) -> Result<(), PostError> {
+        self.post_write(lane, to, Source::bytes(&word.to_le_bytes()), None)
+    }
+
+    /// Asks the peer to make a region ready for writes. Returns `false` until it has answered, which ends a
+    /// wait. A write that is posted before that is correct, but holds up all later writes of its lane.
+    fn prepare(&mut self, _lane: LaneId, _region: RegionId) -> bool {
+        true
+    }
+
     /// Whether the lane is up and takes another write now. A lane has room while the bytes in its queue do
     /// not exceed a limit. The length of the new write does not count, so even the longest write can be
     /// posted.
@@ -387,6 +410,12 @@ pub trait Transport {
 
     /// Does the work that can be done now, and appends to `occurrences` what has happened.
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>);
+
+    /// The lanes on which the last [`poll`](Self::poll) has found writes of the peer. A lane may be named
+    /// twice, or without a write. `None`: the transport does not know, so any lane may have some.
+    fn written_lanes(&self) -> Option<&[LaneId]> {
+        None
+    }
 
     /// Checks whether a peer is the node that it claims to be in `hello`, the part of its greeting in which
     /// its role introduces itself. A transport without certificates cannot know, and accepts every hello.

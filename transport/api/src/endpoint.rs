@@ -142,6 +142,8 @@ pub struct Endpoint<T> {
     displaced: Vec<(LaneId, Lane)>,
     /// Lanes that messages were sent on since the last flush.
     sent_on: Vec<LaneId>,
+    /// Lanes that the next turn visits, even if their peers write nothing.
+    unsettled: Vec<LaneId>,
     options: EndpointOptions,
     /// The number of the last ring. Each lane of this endpoint has a ring with another number.
     last_ring: u32,
@@ -187,6 +189,7 @@ impl<T: Transport> Endpoint<T> {
             lanes: LaneMap::new(),
             displaced: Vec::new(),
             sent_on: Vec::new(),
+            unsettled: Vec::new(),
             options,
             last_ring: 0,
             occurrences: Vec::new(),
@@ -287,25 +290,25 @@ impl<T: Transport> Endpoint<T> {
             }
             Ok(_) | Err(PlaceError::Full) => {
                 let len = parts.iter().map(|part| part.len()).sum();
-                note_refused(&mut state.longest_refused, len);
-                return Err(SendError::Full);
+                return Err(self.refuse(lane, len));
             }
         };
 
         let to = |offset| RemoteSpan { region: peer.inbound, offset: HEAD_BYTES as u64 + offset };
-        if let Some((offset, header)) = &placement.pad {
-            self.transport
-                .post_write(lane, to(*offset), Source::bytes(header), None)
-                .map_err(|error| send_error(&mut state.longest_refused, error, 0))?;
+        if let Some((offset, header)) = &placement.pad
+            && let Err(error) =
+                self.transport.post_write(lane, to(*offset), Source::bytes(header), None)
+        {
+            return Err(self.send_error(lane, error, 0));
         }
 
         let tail = &[0; 8][..placement.zero_bytes];
         let entry = Source::Bytes { head: &placement.header, parts, tail };
         // A *pad* is an entry that fills the rest of the ring. If it was posted but the message is refused,
         // the same pad is posted again with the next message.
-        self.transport
-            .post_write(lane, to(placement.offset), entry, None)
-            .map_err(|error| send_error(&mut state.longest_refused, error, 0))?;
+        if let Err(error) = self.transport.post_write(lane, to(placement.offset), entry, None) {
+            return Err(self.send_error(lane, error, 0));
+        }
 
         if peer.writer.extent_due().is_none() {
             self.sent_on.push(lane);
@@ -323,25 +326,31 @@ impl<T: Transport> Endpoint<T> {
         source: Source<'_>,
         token: Option<Token>,
     ) -> Result<(), SendError> {
-        let state = self.lanes.get_mut(lane).filter(|state| !state.closing);
-        let state = state.ok_or(SendError::Dead)?;
-        if state.peer.is_none() {
+        if !self.is_up(lane) {
             return Err(SendError::Dead);
         }
 
         let len = source.len();
-        self.transport
-            .post_write(lane, to, source, token)
-            .map_err(|error| send_error(&mut state.longest_refused, error, len))
+        let posted = self.transport.post_write(lane, to, source, token);
+        posted.map_err(|error| self.send_error(lane, error, len))
+    }
+
+    /// Whether a write to this region would leave at once: see [`Transport::prepare`].
+    pub fn prepare(&mut self, lane: LaneId, region: RegionId) -> bool {
+        self.transport.prepare(lane, region)
     }
 
     /// Hands all sent messages to the operating system, with one call per peer and not one per message.
+    #[inline]
     pub fn flush(&mut self) {
-        let mut sent_on = mem::take(&mut self.sent_on);
+        let Self { sent_on, lanes, transport, .. } = self;
         // A lane without room is tried again later.
-        sent_on.retain(|lane| !self.write_extent(*lane));
-        self.sent_on = sent_on;
-        self.transport.flush();
+        if !sent_on.is_empty() {
+            sent_on.retain(|lane| {
+                lanes.get_mut(*lane).is_some_and(|state| !state.publish_extent(*lane, transport))
+            });
+        }
+        transport.flush();
     }
 
     /// Takes what has arrived, calls `handle` for each event, and flushes. The call never waits.
@@ -349,31 +358,52 @@ impl<T: Transport> Endpoint<T> {
     /// `handle` cannot send, because the endpoint is borrowed. The caller collects its answers, and sends
     /// them after this call.
     pub fn poll(&mut self, handle: &mut impl FnMut(Event<'_>)) -> Turn {
-        let mut turn = Turn::default();
-        let mut occurrences = mem::take(&mut self.occurrences);
-        self.transport.poll(&mut occurrences);
+        self.transport.poll(&mut self.occurrences);
 
+        let mut turn = Turn::default();
         let mut count_and_handle = |event: Event<'_>| {
             turn.events += 1;
             handle(event);
         };
 
-        for occurrence in occurrences.drain(..) {
-            self.handle_occurrence(occurrence, &mut count_and_handle);
-        }
-        self.occurrences = occurrences;
-
-        let mut more = false;
-        for slot in 0..self.lanes.slots() {
-            if let Some(lane) = self.lanes.lane_at(slot) {
-                more |= self.read_messages(lane, TURN_MESSAGES, &mut count_and_handle);
-                self.exchange_credit(lane, &mut count_and_handle);
+        if !self.occurrences.is_empty() {
+            let mut occurrences = mem::take(&mut self.occurrences);
+            for occurrence in occurrences.drain(..) {
+                self.handle_occurrence(occurrence, &mut count_and_handle);
             }
+            self.occurrences = occurrences;
         }
 
-        turn.more = more;
+        match self.transport.written_lanes() {
+            Some(lanes) => lanes.iter().for_each(|lane| self.unsettled.push(*lane)),
+            None => self.unsettled.extend(self.lanes.lanes()),
+        }
+        turn.more = !self.unsettled.is_empty() && self.visit_lanes(&mut count_and_handle);
+
         self.flush();
         turn
+    }
+
+    /// Visits each unsettled lane once. Returns whether one of them may have more messages.
+    fn visit_lanes(&mut self, handle: &mut impl FnMut(Event<'_>)) -> bool {
+        let mut lanes = mem::take(&mut self.unsettled);
+        lanes.sort_unstable();
+        lanes.dedup();
+
+        let mut more = false;
+        lanes.retain(|lane| {
+            let Some(state) = self.lanes.get_mut(*lane) else { return false };
+            let visited = state.read(*lane, TURN_MESSAGES, handle).and_then(|has_more| {
+                more |= has_more;
+                Ok(state.exchange_credit(*lane, &mut self.transport, handle)? || has_more)
+            });
+            visited.unwrap_or_else(|Corrupt| {
+                self.close_with(*lane, DownReason::Corrupt);
+                false
+            })
+        });
+        self.unsettled = lanes;
+        more
     }
 
     fn handle_occurrence(&mut self, occurrence: Occurrence, handle: &mut impl FnMut(Event<'_>)) {
@@ -392,7 +422,7 @@ impl<T: Transport> Endpoint<T> {
                 let state = self.lanes.remove(lane).or_else(|| self.take_displaced(lane));
                 let Some(mut state) = state else { return };
                 // Messages that arrived before the end still count.
-                state.read(lane, usize::MAX, handle);
+                state.read(lane, usize::MAX, handle).ok();
 
                 // A peer that has dialled and never sent a valid greeting is not reported, unless it is a
                 // node of another release.
@@ -440,47 +470,17 @@ impl<T: Transport> Endpoint<T> {
         let Greeting { version, region: inbound, ring_id, ring_bytes, hello } = greeting;
         let writer = RingWriter::new(ring_bytes, ring_id);
         state.peer = Some(Peer { version, inbound, ring_bytes, writer });
+        // The peer's first messages may be here already.
+        self.unsettled.push(lane);
         handle(Event::Up { lane, hello, dialled: state.dialled, version });
     }
 
     fn close_with(&mut self, lane: LaneId, reason: DownReason) {
-        // The peer reads the last messages only if the extent covers them.
-        self.write_extent(lane);
         if let Some(state) = self.lanes.get_mut(lane).filter(|state| !state.closing) {
+            // The peer reads the last messages only if the extent covers them.
+            state.publish_extent(lane, &mut self.transport);
             state.closing = true;
             self.transport.close(lane, reason);
-        }
-    }
-
-    /// Tells the peer how far its ring is filled. Returns `false` if the lane has no room for that now.
-    fn write_extent(&mut self, lane: LaneId) -> bool {
-        let state = self.lanes.get_mut(lane).filter(|state| !state.closing);
-        let Some(peer) = state.and_then(|state| state.peer.as_mut()) else { return true };
-        let Some(extent) = peer.writer.extent_due() else { return true };
-        let to = RemoteSpan { region: peer.inbound, offset: (EXTENT * WORD) as u64 };
-        let word = extent.to_le_bytes();
-        let posted = self.transport.post_write(lane, to, Source::bytes(&word), None);
-        if posted.is_ok() {
-            peer.writer.note_extent_written(extent);
-        }
-        posted != Err(PostError::Full)
-    }
-
-    /// Reports up to `limit` messages of a lane. Returns whether there may be more.
-    fn read_messages(
-        &mut self,
-        lane: LaneId,
-        limit: usize,
-        handle: &mut impl FnMut(Event<'_>),
-    ) -> bool {
-        let Some(state) = self.lanes.get_mut(lane) else { return false };
-        match state.read(lane, limit, handle) {
-            RingState::Empty => false,
-            RingState::MayHaveMore => true,
-            RingState::Corrupt => {
-                self.close_with(lane, DownReason::Corrupt);
-                false
-            }
         }
     }
 
@@ -490,86 +490,95 @@ impl<T: Transport> Endpoint<T> {
         Some(self.displaced.swap_remove(index).1)
     }
 
-    /// Tells the peer how far its messages are read, and learns the same from the peer. Reports when there is
-    /// room again.
-    fn exchange_credit(&mut self, lane: LaneId, handle: &mut impl FnMut(Event<'_>)) {
-        let Some(state) = self.lanes.get_mut(lane).filter(|state| !state.closing) else { return };
-        let Some(peer) = state.peer.as_mut() else { return };
-
-        if let Some(credit) = state.reader.credit_due() {
-            let to = RemoteSpan { region: peer.inbound, offset: (CREDIT * WORD) as u64 };
-            let word = credit.to_le_bytes();
-            // A lane without room is tried again in the next turn.
-            if self.transport.post_write(lane, to, Source::bytes(&word), None).is_ok() {
-                state.reader.note_credit_written(credit);
+    /// Refuses a message of `len` bytes because the lane is full. [`Event::Room`] follows when it fits.
+    fn refuse(&mut self, lane: LaneId, len: usize) -> SendError {
+        if let Some(state) = self.lanes.get_mut(lane) {
+            if state.longest_refused.is_none() {
+                self.unsettled.push(lane);
             }
+            state.longest_refused = state.longest_refused.max(Some(len));
         }
+        SendError::Full
+    }
 
-        let credit = u64::from_le(state.inbound.words()[CREDIT].load(Ordering::Acquire));
-        if peer.writer.note_credit(credit).is_err() {
-            return self.close_with(lane, DownReason::Corrupt);
-        }
-
-        let fits_now = state.longest_refused.is_some_and(|len| peer.writer.fits(len));
-        if fits_now && self.transport.has_room(lane) {
-            state.longest_refused = None;
-            handle(Event::Room { lane });
+    /// Turns the error of the transport into one for the role. `len` is the length of the write.
+    fn send_error(&mut self, lane: LaneId, error: PostError, len: usize) -> SendError {
+        match error {
+            // Any length fits once the transport has room again.
+            PostError::Full => self.refuse(lane, 0),
+            PostError::Dead => SendError::Dead,
+            PostError::BadSource => SendError::TooLong { len, limit: MAX_WRITE_BYTES },
         }
     }
 }
 
-/// The state of a ring after messages were read from it.
-enum RingState {
-    Empty,
-    MayHaveMore,
-    Corrupt,
-}
+/// The peer has written an invalid entry, extent or credit.
+struct Corrupt;
 
 impl Lane {
-    /// Reports up to `limit` messages.
+    /// Reports up to `limit` messages. Returns whether there may be more.
     fn read(
         &mut self,
         lane: LaneId,
         limit: usize,
         handle: &mut impl FnMut(Event<'_>),
-    ) -> RingState {
+    ) -> Result<bool, Corrupt> {
         if self.closing || self.peer.is_none() {
-            return RingState::Empty;
+            return Ok(false);
         }
 
         let (head, words) = self.inbound.words().split_at(HEAD_BYTES / WORD);
         let extent = u64::from_le(head[EXTENT].load(Ordering::Acquire));
-        if self.reader.note_extent(extent).is_err() {
-            return RingState::Corrupt;
-        }
+        self.reader.note_extent(extent).map_err(|_| Corrupt)?;
 
         for _ in 0..limit {
             match self.reader.next(words) {
                 ReadResult::Message(bytes) => handle(Event::Message { lane, bytes }),
-                ReadResult::Nothing => return RingState::Empty,
-                ReadResult::Corrupt => return RingState::Corrupt,
+                ReadResult::Nothing => return Ok(false),
+                ReadResult::Corrupt => return Err(Corrupt),
             }
         }
-        RingState::MayHaveMore
+        Ok(true)
     }
-}
 
-/// Notes that a message of `len` bytes was refused because the lane is full.
-fn note_refused(longest_refused: &mut Option<usize>, len: usize) {
-    *longest_refused = Some(longest_refused.unwrap_or(0).max(len));
-}
-
-/// Turns the error of the transport into one for the role. `len` is the length of the write.
-///
-/// A full transport is noted as a refusal of 0 bytes, because any length fits once it has room again.
-fn send_error(longest_refused: &mut Option<usize>, error: PostError, len: usize) -> SendError {
-    match error {
-        PostError::Full => {
-            note_refused(longest_refused, 0);
-            SendError::Full
+    /// Tells the peer how far its ring is filled. Returns `false` if the lane has no room for that now.
+    fn publish_extent(&mut self, lane: LaneId, transport: &mut impl Transport) -> bool {
+        let Some(peer) = self.peer.as_mut().filter(|_| !self.closing) else { return true };
+        let Some(extent) = peer.writer.extent_due() else { return true };
+        let to = RemoteSpan { region: peer.inbound, offset: (EXTENT * WORD) as u64 };
+        let posted = transport.publish(lane, to, extent);
+        if posted.is_ok() {
+            peer.writer.note_extent_written(extent);
         }
-        PostError::Dead => SendError::Dead,
-        PostError::BadSource => SendError::TooLong { len, limit: MAX_WRITE_BYTES },
+        posted != Err(PostError::Full)
+    }
+
+    /// Tells the peer how far its messages are read, and learns the same from the peer. Reports when there is
+    /// room again. Returns whether the lane still waits for room.
+    fn exchange_credit(
+        &mut self,
+        lane: LaneId,
+        transport: &mut impl Transport,
+        handle: &mut impl FnMut(Event<'_>),
+    ) -> Result<bool, Corrupt> {
+        let Some(peer) = self.peer.as_mut().filter(|_| !self.closing) else { return Ok(false) };
+
+        if let Some(credit) = self.reader.credit_due() {
+            let to = RemoteSpan { region: peer.inbound, offset: (CREDIT * WORD) as u64 };
+            if transport.post_write(lane, to, Source::bytes(&credit.to_le_bytes()), None).is_ok() {
+                self.reader.note_credit_written(credit);
+            }
+        }
+
+        let credit = u64::from_le(self.inbound.words()[CREDIT].load(Ordering::Acquire));
+        peer.writer.note_credit(credit).map_err(|_| Corrupt)?;
+
+        let fits_now = self.longest_refused.is_some_and(|len| peer.writer.fits(len));
+        if fits_now && transport.has_room(lane) {
+            self.longest_refused = None;
+            handle(Event::Room { lane });
+        }
+        Ok(self.longest_refused.is_some() || self.reader.credit_due().is_some())
     }
 }
 

@@ -4,7 +4,7 @@
 //! Layers, from the bottom:
 //!
 //! - [`memory`]: memory that a peer may write to. It is `&[AtomicU64]`, and never `&[u8]`.
-//! - [`contract`]: what every transport promises, rules T1 to T5.
+//! - [`contract`]: what every transport promises, rules T1 to T6.
 //! - [`mailbox`]: messages over one-sided writes. A lane has a ring of bytes for each direction.
 //! - [`endpoint`]: the interface for roles: dial, listen, send, write, poll.
 //!

@@ -18,8 +18,8 @@
 //! Two more words go with each ring:
 //!
 //! - The *extent* is the position up to which the sender has placed entries. This word is in the receiver's
-//!   memory. The sender writes it after the entries, in a write of its own. Writes of a lane are applied in
-//!   order (T1). So everything up to the extent is whole, and the receiver reads nothing beyond it.
+//!   memory. The sender publishes it after the entries (T6). So everything up to the extent is whole, and
+//!   the receiver reads nothing beyond it.
 //! - The *credit* is the position up to which the receiver has read the ring. This word is in the sender's
 //!   memory, and the receiver writes it.
 //!
@@ -339,6 +339,7 @@ impl RingReader {
     /// Takes the next message that the extent covers.
     ///
     /// `words` are the words of the ring.
+    #[inline]
     pub fn next(&mut self, words: &[AtomicU64]) -> ReadResult<'_> {
         // This loops twice at most: after a pad comes the start of a lap, where no pad may be.
         for _ in 0..2 {

@@ -2,34 +2,49 @@
 //!
 //! An adapter has one or more *ports*, and each port has a table of addresses. In libibverbs, such an address
 //! is called a *GID*.
+//!
+//! A lane finds its port by the local address of its TCP connection:
+//!
+//! - With RoCE v2, that address is one of the port's GIDs.
+//! - With InfiniBand, it belongs to an IPoIB interface, whose hardware address ends with the port's GID.
+//! - An InfiniBand port that the operator has named needs no IP address.
 
-use std::cell::Cell;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::{DirEntryExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::choice::Choice;
-use crate::verbs::Device;
+use halfmoon_transport::NoRdma;
+
+use crate::choice::{Choice, Settings};
+use crate::library::{self, Library, Missing};
+use crate::message::{FULL_MEMBER, Fabric, gid_of};
+use crate::verbs::{self, Device};
 
 /// Where the kernel lists adapters.
-const DEVICES: &str = "/sys/class/infiniband";
+pub(crate) const DEVICES: &str = "class/infiniband";
 
 /// Where the kernel lists the files with which programs open adapters. An adapter that is being removed
 /// disappears from here first. It disappears from [`DEVICES`] when all programs have closed it.
-const DEVICE_FILES: &str = "/sys/class/infiniband_verbs";
+pub(crate) const DEVICE_FILES: &str = "class/infiniband_verbs";
 
-/// The kind of address that lanes use: RDMA over Ethernet, routed by IP.
+/// The kind of address that lanes use on Ethernet: RDMA that is routed by IP.
 const ADDRESS_KIND: &str = "RoCE v2";
 
-/// The most addresses of a port that are checked.
-const ADDRESSES_MAX: u8 = 255;
+/// The length of the hardware address of an IPoIB interface.
+const IPOIB_ADDRESS_BYTES: usize = 20;
 
-/// The table of addresses is long and mostly empty. After more than this many empty entries in a row, the
-/// search ends.
-const EMPTY_ENTRIES_MAX: u8 = 16;
+/// The machine that has the adapters.
+#[derive(Clone)]
+pub(crate) struct Host {
+    /// Loads the library.
+    pub(crate) library: fn() -> Result<&'static Library, Missing>,
+    pub(crate) sysfs: PathBuf,
+    pub(crate) settings: Settings,
+}
 
 /// An address of an adapter, with what is needed to connect from there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,16 +52,25 @@ pub(crate) struct PortAddress {
     pub(crate) port: u8,
     pub(crate) gid_index: u8,
     pub(crate) gid: [u8; 16],
+    /// The index of the partition's key in the port's table.
+    pub(crate) pkey_index: u16,
     /// The size of the largest packet, as a number from 1 (256 bytes) to 5 (4096 bytes).
     pub(crate) mtu: u8,
+    pub(crate) fabric: Fabric,
 }
 
-/// An entry in the table of a port: its index, and the address there.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Gid {
-    pub(crate) port: u8,
-    pub(crate) index: u8,
-    pub(crate) octets: [u8; 16],
+/// A port of an adapter that is open.
+struct Port<'a> {
+    device: &'a Arc<Device>,
+    number: u8,
+    folder: PathBuf,
+}
+
+/// An interface for IP over InfiniBand.
+struct Ipoib {
+    /// The second half of its port's GID. The first half names the subnet, and may change.
+    guid: Vec<u8>,
+    pkey: u16,
 }
 
 /// The file with which programs open an adapter.
@@ -54,13 +78,22 @@ pub(crate) struct DeviceFile {
     path: PathBuf,
     inode: u64,
     /// Whether the adapter has reported that it sends no more events.
-    pub(crate) is_shut: Cell<bool>,
+    is_shut: AtomicBool,
 }
 
 impl DeviceFile {
     pub(crate) fn at(path: PathBuf) -> io::Result<Self> {
         let inode = fs::metadata(&path)?.ino();
-        Ok(Self { path, inode, is_shut: Cell::new(false) })
+        Ok(Self { path, inode, is_shut: AtomicBool::new(false) })
+    }
+
+    /// Notes that the adapter sends no more events. Its descriptors are then readable for ever.
+    pub(crate) fn shut(&self) {
+        self.is_shut.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_shut(&self) -> bool {
+        self.is_shut.load(Ordering::Relaxed)
     }
 
     /// Whether this file and `other` belong to the same adapter.
@@ -71,101 +104,173 @@ impl DeviceFile {
     /// Whether the adapter can still be used: its file exists, and does not belong to another adapter by now.
     pub(crate) fn is_present(&self) -> bool {
         let is_same = |metadata: fs::Metadata| metadata.ino() == self.inode;
-        !self.is_shut.get() && fs::metadata(&self.path).is_ok_and(is_same)
+        !self.is_shut() && fs::metadata(&self.path).is_ok_and(is_same)
     }
 }
 
-/// The inode numbers of all adapters and device files that the kernel lists. If an adapter is replaced by
-/// another one with the same name, the numbers differ.
-pub(crate) fn listed() -> Vec<u64> {
-    let mut inodes = Vec::new();
-    for list in [DEVICES, DEVICE_FILES] {
-        let entries = fs::read_dir(list).into_iter().flatten().flatten();
-        inodes.extend(entries.map(|entry| entry.ino()));
+impl Host {
+    /// This machine, with the settings that this process has chosen.
+    pub(crate) fn this() -> Self {
+        Self { library: library::library, sysfs: "/sys".into(), settings: Settings::chosen() }
     }
-    inodes.sort_unstable();
-    inodes
-}
 
-/// The number of adapters.
-pub(crate) fn count() -> usize {
-    fs::read_dir(DEVICES).map_or(0, Iterator::count)
-}
+    /// Opens all adapters.
+    pub(crate) fn open(&self) -> Result<Vec<Arc<Device>>, Missing> {
+        (self.library)().map(verbs::devices)
+    }
 
-/// Finds an address in the tables of an adapter.
-pub(crate) fn find(device: &str, octets: &[u8; 16]) -> Option<Gid> {
-    find_in(&ports_of(device), |candidate| candidate == octets)
-}
+    /// The inode numbers of all adapters and device files that the kernel lists. If an adapter is replaced by
+    /// another one with the same name, the numbers differ.
+    pub(crate) fn listed(&self) -> Vec<u64> {
+        let lists = [DEVICES, DEVICE_FILES].map(|list| entries(&self.sysfs.join(list)));
+        let mut inodes: Vec<u64> = lists.iter().flatten().map(|entry| entry.ino()).collect();
+        inodes.sort_unstable();
+        inodes
+    }
 
-/// An IPv4 address of one of these adapters, at a port that is active.
-pub(crate) fn any_address(devices: &[Rc<Device>]) -> Result<IpAddr, String> {
-    let ipv4 = |octets: &[u8; 16]| Ipv6Addr::from(*octets).to_ipv4_mapped();
-    for device in devices {
-        let gid = find_in(&ports_of(device.name()), |octets| ipv4(octets).is_some());
-        if let Some(gid) = gid
-            && device.mtu(gid.port).is_ok()
-            && let Some(address) = ipv4(&gid.octets)
-        {
-            return Ok(address.into());
+    /// The number of adapters.
+    pub(crate) fn count(&self) -> usize {
+        entries(&self.sysfs.join(DEVICES)).len()
+    }
+
+    /// The adapters that may be used. Lanes rely on words of eight bytes that are written whole. Adapters
+    /// made of software may write a word in parts, so they are used only if the operator asks for them.
+    pub(crate) fn usable(&self, mut devices: Vec<Arc<Device>>, choice: Choice) -> Vec<Arc<Device>> {
+        if choice == Choice::Auto {
+            // An adapter made of software uses a network interface, and has no device of its own.
+            devices.retain(|device| {
+                let folder = self.folder_of(device);
+                folder.join("device").exists() && !folder.join("parent").exists()
+            });
         }
+        devices
     }
-    Err("no RDMA device here works and has an IPv4 address (RoCE v2)".to_owned())
-}
 
-/// The adapters that may be used. Lanes rely on words of eight bytes that are written whole. Adapters made of
-/// software may write a word in parts, so they are used only if the operator asks for them.
-pub(crate) fn usable(mut devices: Vec<Rc<Device>>, choice: Choice) -> Vec<Rc<Device>> {
-    if choice == Choice::Auto {
-        devices.retain(|device| is_hardware(device.name()));
-    }
-    devices
-}
+    /// Finds the port for connections whose local address is `local`.
+    pub(crate) fn locate(
+        &self,
+        devices: &[Arc<Device>],
+        local: IpAddr,
+    ) -> Result<(Arc<Device>, PortAddress), NoRdma> {
+        let (infiniband, others): (Vec<_>, Vec<_>) =
+            self.ports(devices).into_iter().partition(Port::is_infiniband);
 
-/// Whether an adapter is a device of the machine. An adapter made of software uses a network interface, and
-/// has no device of its own.
-fn is_hardware(device: &str) -> bool {
-    let folder = Path::new(DEVICES).join(device);
-    folder.join("device").exists() && !folder.join("parent").exists()
-}
-
-fn ports_of(device: &str) -> PathBuf {
-    Path::new(DEVICES).join(device).join("ports")
-}
-
-/// The first address of the right kind that `is_wanted` accepts. `ports` is the folder with the adapter's
-/// ports.
-fn find_in(ports: &Path, is_wanted: impl Fn(&[u8; 16]) -> bool) -> Option<Gid> {
-    let mut numbers: Vec<u8> = fs::read_dir(ports)
-        .ok()?
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .collect();
-    numbers.sort_unstable();
-    numbers.into_iter().find_map(|port| find_at_port(ports, port, &is_wanted))
-}
-
-fn find_at_port(ports: &Path, port: u8, is_wanted: impl Fn(&[u8; 16]) -> bool) -> Option<Gid> {
-    let folder = ports.join(port.to_string());
-    let mut empty_entries = 0;
-    for index in 0..ADDRESSES_MAX {
-        let read = |table: &str| fs::read_to_string(folder.join(table).join(index.to_string()));
-        let address = read("gids").ok().and_then(|text| text.trim().parse::<Ipv6Addr>().ok());
-        let octets = address.map_or([0; 16], |address| address.octets());
-        if octets == [0; 16] {
-            empty_entries += 1;
-            if empty_entries > EMPTY_ENTRIES_MAX {
-                return None;
+        let ipoib = if infiniband.is_empty() { None } else { self.ipoib_with(local) };
+        for port in infiniband {
+            let Some(gid) = port.gid(0) else { continue };
+            let ipoib = ipoib.as_ref().filter(|ipoib| gid.ends_with(&ipoib.guid));
+            if ipoib.is_some() || self.settings.port.is_some() {
+                let pkey = self.settings.pkey.or(ipoib.map(|ipoib| ipoib.pkey));
+                return Ok((Arc::clone(port.device), port.infiniband_address(gid, pkey)?));
             }
-            continue;
         }
 
-        empty_entries = 0;
-        if is_wanted(&octets)
-            && read("gid_attrs/types").is_ok_and(|kind| kind.trim() == ADDRESS_KIND)
-        {
-            return Some(Gid { port, index, octets });
+        // Most addresses are at the beginning of a table. In a container, the table may have long gaps.
+        let gid = gid_of(local);
+        for index in 0..=u8::MAX {
+            if let Some(port) = others.iter().find(|port| port.has_roce_address(index, gid)) {
+                return Ok((Arc::clone(port.device), port.roce_address(index, gid)?));
+            }
         }
+        Err(NoRdma::NoAddress)
     }
-    None
+
+    fn folder_of(&self, device: &Device) -> PathBuf {
+        self.sysfs.join(DEVICES).join(device.name())
+    }
+
+    /// The ports that the settings allow.
+    fn ports<'a>(&self, devices: &'a [Arc<Device>]) -> Vec<Port<'a>> {
+        let mut ports = Vec::new();
+        for device in devices {
+            for entry in entries(&self.folder_of(device).join("ports")) {
+                let number = entry.file_name().to_str().and_then(|name| name.parse().ok());
+                ports.extend(number.map(|number| Port { device, number, folder: entry.path() }));
+            }
+        }
+        if let Some(named) = &self.settings.port {
+            ports.retain(|port| port.device.name() == named.device && port.number == named.number);
+        }
+        ports.sort_by_key(|port| port.number);
+        ports
+    }
+
+    /// The interface with this address, if it is one for IPoIB.
+    fn ipoib_with(&self, local: IpAddr) -> Option<Ipoib> {
+        let mut interfaces = library::interfaces().into_iter();
+        let (_, name) = interfaces.find(|(address, _)| *address == local.to_canonical())?;
+        let interfaces = self.sysfs.join("class/net");
+        let name = read(&interfaces.join(&name).join("bonding/active_slave")).unwrap_or(name);
+
+        let text = read(&interfaces.join(&name).join("address"))?;
+        let bytes = text.split(':').map(|byte| u8::from_str_radix(byte, 16).ok());
+        let bytes: [u8; IPOIB_ADDRESS_BYTES] =
+            bytes.collect::<Option<Vec<_>>>()?.try_into().ok()?;
+        let pkey = read_key(&interfaces.join(&name).join("pkey"))?;
+        Some(Ipoib { guid: bytes.last_chunk::<8>()?.to_vec(), pkey })
+    }
+}
+
+impl Port<'_> {
+    fn is_infiniband(&self) -> bool {
+        read(&self.folder.join("link_layer")).is_some_and(|layer| layer == "InfiniBand")
+    }
+
+    fn gid(&self, index: u8) -> Option<[u8; 16]> {
+        let text = read(&self.folder.join(format!("gids/{index}")))?;
+        text.parse().ok().as_ref().map(Ipv6Addr::octets)
+    }
+
+    fn has_roce_address(&self, index: u8, gid: [u8; 16]) -> bool {
+        let kind = || read(&self.folder.join(format!("gid_attrs/types/{index}")));
+        self.gid(index) == Some(gid) && kind().is_some_and(|kind| kind == ADDRESS_KIND)
+    }
+
+    fn roce_address(&self, gid_index: u8, gid: [u8; 16]) -> Result<PortAddress, NoRdma> {
+        let port = self.number;
+        let mtu = self.device.port(port).map_err(|_| NoRdma::PortDown)?.mtu;
+        Ok(PortAddress { port, gid_index, gid, pkey_index: 0, mtu, fabric: Fabric::Roce })
+    }
+
+    fn infiniband_address(&self, gid: [u8; 16], pkey: Option<u16>) -> Result<PortAddress, NoRdma> {
+        let port = self.number;
+        let verbs::ActivePort { mtu, lid, needs_global_header } =
+            self.device.port(port).map_err(|_| NoRdma::PortDown)?;
+        let (pkey_index, pkey) = self.partition(pkey).ok_or(NoRdma::NoPartition)?;
+        let fabric = Fabric::InfiniBand { lid, pkey, needs_global_header };
+        Ok(PortAddress { port, gid_index: 0, gid, pkey_index, mtu, fabric })
+    }
+
+    /// The index and the key of the wanted partition, or of any. Full membership comes first, because two
+    /// limited members cannot talk to each other.
+    fn partition(&self, wanted: Option<u16>) -> Option<(u16, u16)> {
+        let mut limited = None;
+        for index in 0..=u16::MAX {
+            let Some(key) = read_key(&self.folder.join(format!("pkeys/{index}"))) else { break };
+            let partition = key & !FULL_MEMBER;
+            if partition == 0 || wanted.is_some_and(|wanted| wanted & !FULL_MEMBER != partition) {
+                continue;
+            }
+            if key & FULL_MEMBER != 0 {
+                return Some((index, key));
+            }
+            limited.get_or_insert((index, key));
+        }
+        limited
+    }
+}
+
+fn entries(folder: &Path) -> Vec<fs::DirEntry> {
+    fs::read_dir(folder).into_iter().flatten().flatten().collect()
+}
+
+fn read(file: &Path) -> Option<String> {
+    Some(fs::read_to_string(file).ok()?.trim().to_owned())
+}
+
+/// Reads the key of a partition, such as `0xffff`.
+fn read_key(file: &Path) -> Option<u16> {
+    u16::from_str_radix(read(file)?.strip_prefix("0x")?, 16).ok()
 }
 
 #[cfg(test)]
@@ -185,29 +290,5 @@ mod tests {
         assert!(!file.is_present());
         fs::create_dir(&path).unwrap();
         assert!(!file.is_present());
-    }
-
-    #[test]
-    fn the_search_skips_other_addresses_empty_entries_and_addresses_of_another_kind() {
-        let ports = tempfile::tempdir().unwrap();
-        let add = |port: &str, index: usize, address: &str, kind: &str| {
-            for (list, text) in [("gids", address), ("gid_attrs/types", kind)] {
-                let folder = ports.path().join(port).join(list);
-                fs::create_dir_all(&folder).unwrap();
-                fs::write(folder.join(index.to_string()), format!("{text}\n")).unwrap();
-            }
-        };
-
-        let wanted = "0000:0000:0000:0000:0000:ffff:0a09:0001";
-        add("1", 0, "fe80:0000:0000:0000:c874:e5ff:fe96:2b3d", "RoCE v2");
-        add("1", 1, "0000:0000:0000:0000:0000:0000:0000:0000", "RoCE v2");
-        add("1", 2, wanted, "IB/RoCE v1");
-        add("1", 3, wanted, "RoCE v2");
-        add("2", 0, wanted, "RoCE v2");
-        let octets = wanted.parse::<Ipv6Addr>().unwrap().octets();
-        let expected = Gid { port: 1, index: 3, octets };
-        assert_eq!(find_in(ports.path(), |candidate| *candidate == octets), Some(expected));
-        assert_eq!(find_in(ports.path(), |candidate| candidate[0] == 1), None);
-        assert_eq!(find_in(&ports.path().join("none"), |_| true), None);
     }
 }

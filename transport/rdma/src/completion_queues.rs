@@ -1,77 +1,90 @@
-//! The completion queues of all lanes. In such a queue, an adapter reports the work requests that have ended.
+//! The completion queues, in which adapters report the work requests that have ended. The links of an adapter
+//! share one queue. Only a node with very many links has more.
 //!
 //! The reactor checks the queues while it spins, and *arms* them before it sleeps: the next report in an
 //! armed queue makes an event, which wakes the reactor.
 
-use std::collections::VecDeque;
+use std::io;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use halfmoon_reactor::Watch;
-use halfmoon_transport::LaneId;
 
-use crate::verbs::CompletionQueue;
+use crate::verbs::{CompletionQueue, Device};
 use crate::work::Finished;
 
 /// The queues, and what was taken from them.
 #[derive(Default)]
 pub(crate) struct CompletionQueues {
-    queues: Vec<LaneQueue>,
-    /// Requests that have ended, and were not handled yet.
-    finished: VecDeque<(LaneId, Finished)>,
+    queues: Vec<SharedQueue>,
+    /// Requests that have ended, and were not handled yet. Those of one link are in order.
+    pub(crate) finished: Vec<Finished>,
+    /// The key of a queue that cannot be read or armed. Its links have to end.
+    pub(crate) broken: Option<usize>,
 }
 
-struct LaneQueue {
-    lane: LaneId,
+struct SharedQueue {
     queue: Rc<CompletionQueue>,
     is_armed: bool,
 }
 
+impl SharedQueue {
+    /// The number of queue pairs that use the queue. Each of them holds it.
+    fn pairs(&self) -> usize {
+        Rc::strong_count(&self.queue) - 1
+    }
+}
+
 impl CompletionQueues {
-    /// Adds the queue of a lane.
-    pub(crate) fn add(&mut self, lane: LaneId, queue: Rc<CompletionQueue>) {
-        self.queues.push(LaneQueue { lane, queue, is_armed: false });
+    /// A queue of this adapter with room for one more queue pair.
+    pub(crate) fn with_room(&mut self, device: &Arc<Device>) -> io::Result<Rc<CompletionQueue>> {
+        // Reports of queue pairs that are gone must not take up that room.
+        self.ready();
+        let has_room = |shared: &&SharedQueue| {
+            Arc::ptr_eq(shared.queue.device(), device) && shared.pairs() < shared.queue.pairs_max()
+        };
+        if let Some(shared) = self.queues.iter().find(has_room) {
+            return Ok(Rc::clone(&shared.queue));
+        }
+
+        let queue = CompletionQueue::new(device)?;
+        self.queues.push(SharedQueue { queue: Rc::clone(&queue), is_armed: false });
+        Ok(queue)
     }
 
-    /// Removes the queue of a lane, and what was taken from it.
-    pub(crate) fn remove(&mut self, lane: LaneId) {
-        self.queues.retain(|entry| entry.lane != lane);
-        self.finished.retain(|(finished_lane, _)| *finished_lane != lane);
+    /// Destroys the queues that no queue pair uses.
+    pub(crate) fn drop_unused(&mut self) {
+        self.queues.retain(|shared| shared.pairs() > 0);
     }
 
-    /// Notes that the queue of a lane has made its event, so that it has to be armed again.
-    pub(crate) fn note_event(&mut self, lane: LaneId) {
-        for entry in &mut self.queues {
-            if entry.lane == lane {
-                entry.is_armed = false;
+    /// Takes the events of an adapter. A queue that has made one has to be armed again.
+    pub(crate) fn take_events(&mut self, device: &Device) {
+        device.take_events(|key| {
+            for shared in self.queues.iter_mut().filter(|shared| shared.queue.key() == key) {
+                shared.is_armed = false;
             }
-        }
-    }
-
-    /// The next work request that has ended. Those of one lane come in the order of its queue.
-    pub(crate) fn next(&mut self) -> Option<(LaneId, Finished)> {
-        self.finished.pop_front()
-    }
-
-    /// Takes what the adapters have reported by now.
-    pub(crate) fn collect(&mut self) {
-        for entry in &self.queues {
-            entry.queue.take(|finished| self.finished.push_back((entry.lane, finished)));
-        }
+        });
     }
 }
 
 impl Watch for CompletionQueues {
+    #[inline]
     fn ready(&mut self) -> bool {
-        self.collect();
-        !self.finished.is_empty()
+        for shared in &self.queues {
+            if !shared.queue.take(&mut self.finished) {
+                self.broken = Some(shared.queue.key());
+            }
+        }
+        !self.finished.is_empty() || self.broken.is_some()
     }
 
     fn arm(&mut self) -> bool {
-        for entry in self.queues.iter_mut().filter(|entry| !entry.is_armed) {
-            match entry.queue.arm() {
-                Ok(()) => entry.is_armed = true,
+        for shared in self.queues.iter_mut().filter(|shared| !shared.is_armed) {
+            match shared.queue.arm() {
+                Ok(()) => shared.is_armed = true,
                 Err(error) => {
-                    tracing::warn!(%error, lane = %entry.lane, "a completion queue cannot be armed")
+                    tracing::warn!(%error, "a completion queue cannot be armed");
+                    self.broken = Some(shared.queue.key());
                 }
             }
         }

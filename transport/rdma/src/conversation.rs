@@ -16,7 +16,7 @@ use halfmoon_transport::{
     Access, HeapMemory, LaneId, Memory, RegionId, RemoteSpan, Source, Transport as _,
 };
 
-use crate::message::Message;
+use crate::message::{Message, Version};
 
 /// The id of every ring. Ids tell apart rings that use the same memory one after the other. Here, each
 /// ring has memory of its own.
@@ -29,6 +29,12 @@ const EXTENT: usize = 0;
 /// The index of the word with the credit: up to where the peer has read the ring that this side writes to.
 const CREDIT: usize = 1;
 
+/// Before its first message, a side of [`Version::Immediates`] writes this word at the end of the peer's
+/// ring. An older peer does not look there, but it would refuse a new kind of message.
+const MARK: u64 = u64::from_le_bytes(*b"version2");
+/// The index of that word.
+const MARK_INDEX: usize = (HEAD_BYTES + MIN_RING_BYTES) / WORD - 1;
+
 /// One side's part of the conversation.
 pub(crate) struct Conversation {
     memory: Arc<HeapMemory>,
@@ -38,6 +44,10 @@ pub(crate) struct Conversation {
     writer: RingWriter,
     /// The region that the peer offers, once it has greeted.
     peer_region: Option<RegionId>,
+    /// The version that both sides speak. `None` until the peer's mark or its first message has arrived.
+    pub(crate) version: Option<Version>,
+    /// Whether this side has told the peer where the end of its present link is.
+    pub(crate) has_sent_end: bool,
     /// The peer's greeting. It is reported once the decision is made.
     pub(crate) greeting: Vec<u8>,
     /// The deadline for the decision. After it, the side that dialled gives up on RDMA, and the other side
@@ -60,6 +70,8 @@ impl Conversation {
             reader: RingReader::new(MIN_RING_BYTES, RING_ID),
             writer: RingWriter::new(MIN_RING_BYTES, RING_ID),
             peer_region: None,
+            version: None,
+            has_sent_end: false,
             greeting: Vec::new(),
             deadline: None,
             word_received: false,
@@ -74,8 +86,22 @@ impl Conversation {
         self.deadline = Some(deadline);
     }
 
+    /// Tells the peer the newest version that this side speaks.
+    pub(crate) fn send_version(&mut self, tcp: &mut Tcp, lane: LaneId, version: Version) {
+        let Some(region) = self.peer_region else { return };
+        match version {
+            Version::Notes => self.version = Some(version),
+            Version::Immediates => {
+                let to = RemoteSpan { region, offset: (MARK_INDEX * WORD) as u64 };
+                // This is the lane's first write, so it fails only if the lane is down.
+                tcp.publish(lane, to, MARK).ok();
+            }
+        }
+    }
+
     /// Begins a trial. As on a new lane, no first word has arrived over RDMA yet.
     pub(crate) const fn begin_trial(&mut self, deadline: Instant) {
+        self.has_sent_end = false;
         self.word_received = false;
         self.word_delivered = false;
         self.deadline = Some(deadline);
@@ -137,7 +163,14 @@ impl Conversation {
     /// The peer's next message; `None` if there is none, and an error if it is corrupt.
     pub(crate) fn receive(&mut self) -> Option<Result<Message, Corrupt>> {
         let (head, words) = self.memory.words().split_at(HEAD_BYTES / WORD);
-        if self.reader.note_extent(u64::from_le(head[EXTENT].load(Ordering::Acquire))).is_err() {
+        let extent = u64::from_le(head[EXTENT].load(Ordering::Acquire));
+        if u64::from_le(self.memory.words()[MARK_INDEX].load(Ordering::Acquire)) == MARK {
+            self.version.get_or_insert(Version::Immediates);
+        } else if extent != 0 {
+            self.version.get_or_insert(Version::Notes);
+        }
+
+        if self.reader.note_extent(extent).is_err() {
             return Some(Err(Corrupt));
         }
         match self.reader.next(words) {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use crate::addresses;
+use crate::addresses::Host;
 
 /// The pause between two readings of the kernel's list.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -21,8 +21,8 @@ pub(crate) struct DeviceWatcher {
 }
 
 impl DeviceWatcher {
-    /// Starts the thread. `listed` is what [`addresses::listed`] returned before the adapters were opened.
-    pub(crate) fn start(mut listed: Vec<u64>) -> io::Result<Self> {
+    /// Starts the thread. `listed` is what [`Host::listed`] returned before the adapters were opened.
+    pub(crate) fn start(host: Host, mut listed: Vec<u64>) -> io::Result<Self> {
         let changes = Arc::new(AtomicU64::new(0));
 
         // The thread ends soon after the watcher is dropped, because it holds only a weak reference while it
@@ -30,7 +30,7 @@ impl DeviceWatcher {
         let counter = Arc::downgrade(&changes);
         let watch = move || {
             while let Some(changes) = counter.upgrade() {
-                let before = std::mem::replace(&mut listed, addresses::listed());
+                let before = std::mem::replace(&mut listed, host.listed());
                 if before != listed {
                     changes.fetch_add(1, Ordering::Relaxed);
                 }

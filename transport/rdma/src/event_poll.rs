@@ -1,28 +1,33 @@
-//! One descriptor that is readable when any adapter has an event.
+//! One descriptor that is readable when any adapter has an event, and one for their alarms.
 //!
-//! The reactor waits for this descriptor, and not for those of the adapters. The reactor keeps open what it
-//! waits for, and an adapter cannot be removed from the machine until its descriptor is closed.
+//! The reactor waits for these descriptors, and not for those of the adapters. The reactor keeps open what
+//! it waits for, and an adapter cannot be removed from the machine until its descriptor is closed.
 
 use std::os::fd::OwnedFd;
-use std::rc::Rc;
 use std::sync::Arc;
 
+use halfmoon_reactor::Op;
 use rustix::event::epoll;
 use rustix::io;
 
 use crate::verbs::Device;
 
-/// An epoll instance for the events of all adapters. When an adapter is closed, the kernel removes it from
-/// the instance.
+/// The token of the reactor's operation that waits for events of completion queues.
+pub(crate) const COMPLETIONS: u64 = 0;
+/// The token of the operation that waits for alarms.
+pub(crate) const ALARMS: u64 = 1;
+
+/// An epoll instance for each of the two tokens. When an adapter is closed, the kernel removes it from them.
 pub(crate) struct EventPoll {
-    epoll: Arc<OwnedFd>,
+    completions: Arc<OwnedFd>,
+    alarms: Arc<OwnedFd>,
 }
 
 impl EventPoll {
-    /// Creates an instance that watches these adapters.
-    pub(crate) fn of(devices: &[Rc<Device>]) -> io::Result<Self> {
-        let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
-        let events = Self { epoll: Arc::new(epoll) };
+    /// Watches these adapters.
+    pub(crate) fn of(devices: &[Arc<Device>]) -> io::Result<Self> {
+        let create = || epoll::create(epoll::CreateFlags::CLOEXEC).map(Arc::new);
+        let events = Self { completions: create()?, alarms: create()? };
         devices.iter().try_for_each(|device| events.add(device))?;
         Ok(events)
     }
@@ -30,11 +35,12 @@ impl EventPoll {
     /// Watches one more adapter.
     pub(crate) fn add(&self, device: &Device) -> io::Result<()> {
         let data = epoll::EventData::new_u64(0);
-        epoll::add(&self.epoll, device.events(), data, epoll::EventFlags::IN)
+        epoll::add(&self.completions, device.events(), data, epoll::EventFlags::IN)?;
+        epoll::add(&self.alarms, device.alarms(), data, epoll::EventFlags::IN)
     }
 
-    /// The descriptor. It is readable when an adapter has an event.
-    pub(crate) fn descriptor(&self) -> &Arc<OwnedFd> {
-        &self.epoll
+    /// The operation for a token.
+    pub(crate) fn wait(&self, token: u64) -> Op {
+        Op::Readable(Arc::clone(if token == ALARMS { &self.alarms } else { &self.completions }))
     }
 }

@@ -4,29 +4,47 @@
 //! and each one answers when it has done so. If the region were revoked at once, a write that is under way
 //! would fail, and end the peer's lane.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use halfmoon_reactor::Waker;
+use halfmoon_transport::regions::Target;
 use halfmoon_transport::{Access, LaneId, Memory, RegionId};
 
 use crate::note::NoteKind;
+use crate::registrar::Registrar;
 use crate::verbs::{Device, Reach, Registration};
 
 /// The time in which peers have to stop writing to a withdrawn region. After that it is revoked: a peer that
 /// still writes to it loses its lane, and none of its bytes arrive.
 const LEAVE_TIME: Duration = Duration::from_secs(1);
 
+/// A larger region is registered in the background, once its lane is up.
+const AT_ONCE_MAX_BYTES: usize = 1 << 20;
+
 /// The exposed and the withdrawn regions, by their ids.
-#[derive(Default)]
 pub(crate) struct Exposures {
     exposed: BTreeMap<u32, Exposure>,
     /// The highest id that was given to a region so far.
     last_id: u32,
     /// Regions that are withdrawn and still registered.
     withdrawn: BTreeMap<u32, Withdrawn>,
+    waker: Waker,
+    /// `None` until it is needed.
+    registrar: Option<Registrar>,
+    /// What the registrar works on, in order.
+    orders: VecDeque<Order>,
+}
+
+/// A registration in the background.
+pub(crate) struct Order {
+    pub(crate) region: u32,
+    device: Arc<Device>,
+    /// The lanes whose peers wait for it.
+    pub(crate) lanes: Vec<LaneId>,
 }
 
 struct Exposure {
@@ -48,6 +66,8 @@ struct Withdrawn {
 pub(crate) enum Answer {
     /// A note that says where the region is.
     Here(NoteKind),
+    /// The region is being registered. [`Exposures::finished_order`] names the lane when that is done.
+    Later,
     Withdrawn,
     /// The peer may not write there.
     Forbidden,
@@ -56,6 +76,17 @@ pub(crate) enum Answer {
 }
 
 impl Exposures {
+    pub(crate) const fn new(waker: Waker) -> Self {
+        Self {
+            exposed: BTreeMap::new(),
+            last_id: 0,
+            withdrawn: BTreeMap::new(),
+            waker,
+            registrar: None,
+            orders: VecDeque::new(),
+        }
+    }
+
     /// Adds a region under the id that it was given.
     pub(crate) fn add(&mut self, region: RegionId, memory: Arc<dyn Memory>, access: Access) {
         self.last_id = self.last_id.max(region.0);
@@ -68,33 +99,93 @@ impl Exposures {
         self.last_id = self.last_id.max(region.0);
     }
 
-    /// The regions that only a lane's peer may write to.
-    pub(crate) fn of_lane(&self, lane: LaneId) -> Vec<u32> {
-        let of_lane = |(_, exposure): &(&u32, &Exposure)| exposure.access == Access::Lane(lane);
-        self.exposed.iter().filter(of_lane).map(|(region, _)| *region).collect()
+    /// Registers the regions that only a new lane's peer may write to. Returns the notes that say where they
+    /// are. This happens at once, so that the lane can still use TCP if it fails.
+    ///
+    /// A region for all peers is registered only when the first peer asks for it. Such regions are large,
+    /// like the memory of workers, and hardly any peer writes to them.
+    pub(crate) fn register_for(
+        &mut self,
+        lane: LaneId,
+        device: &Arc<Device>,
+    ) -> io::Result<Vec<NoteKind>> {
+        let all = self.exposed.iter_mut();
+        all.filter(|(_, exposure)| exposure.access == Access::Lane(lane))
+            .map(|(region, exposure)| exposure.note(*region, device))
+            .collect()
+    }
+
+    /// The memory of a region, for a write of the peer of a lane.
+    pub(crate) fn target(&self, region: u32, lane: LaneId) -> Target<'_> {
+        match self.exposed.get(&region) {
+            Some(exposure) if exposure.is_for(lane) => Target::Memory(&exposure.memory),
+            None if region != 0 && region <= self.last_id => Target::Withdrawn,
+            Some(_) | None => Target::Forbidden,
+        }
     }
 
     /// What the peer of a lane is told about a region. Registers the region with the lane's adapter if
     /// necessary.
-    pub(crate) fn answer(&mut self, region: u32, lane: LaneId, device: &Rc<Device>) -> Answer {
-        let Some(exposure) = self.exposed.get_mut(&region) else {
-            let has_existed = region != 0 && region <= self.last_id;
-            return if has_existed { Answer::Withdrawn } else { Answer::Forbidden };
-        };
-
-        if !exposure.is_for(lane) {
+    pub(crate) fn answer(&mut self, region: u32, lane: LaneId, device: &Arc<Device>) -> Answer {
+        if matches!(self.target(region, lane), Target::Forbidden) {
             return Answer::Forbidden;
         }
+        let Some(exposure) = self.exposed.get_mut(&region) else { return Answer::Withdrawn };
 
-        match exposure.registration(device) {
-            Ok(registration) => Answer::Here(NoteKind::Exposed {
-                region,
-                rkey: registration.rkey(),
-                address: registration.address(),
-                len: registration.len() as u64,
-            }),
-            Err(error) => Answer::Unregistered(error),
+        let is_small = exposure.memory.len_bytes() <= AT_ONCE_MAX_BYTES;
+        let answer = if is_small || exposure.registration(device).is_some() {
+            exposure.note(region, device).map(Answer::Here)
+        } else {
+            let memory = Arc::clone(&exposure.memory);
+            self.order(region, lane, device, memory).map(|()| Answer::Later)
+        };
+        answer.unwrap_or_else(Answer::Unregistered)
+    }
+
+    /// Has a region registered in the background, unless that is under way.
+    fn order(
+        &mut self,
+        region: u32,
+        lane: LaneId,
+        device: &Arc<Device>,
+        memory: Arc<dyn Memory>,
+    ) -> io::Result<()> {
+        let is_same =
+            |order: &&mut Order| order.region == region && Arc::ptr_eq(&order.device, device);
+        if let Some(order) = self.orders.iter_mut().find(is_same) {
+            if !order.lanes.contains(&lane) {
+                order.lanes.push(lane);
+            }
+            return Ok(());
         }
+
+        let registrar = match &self.registrar {
+            Some(registrar) => registrar,
+            None => self.registrar.insert(Registrar::start(self.waker.clone())?),
+        };
+        registrar.order(Arc::clone(device), memory)?;
+        self.orders.push_back(Order { region, device: Arc::clone(device), lanes: vec![lane] });
+        Ok(())
+    }
+
+    /// Whether a registration is under way in the background.
+    pub(crate) fn has_orders(&self) -> bool {
+        !self.orders.is_empty()
+    }
+
+    /// Takes the next registration that has ended in the background.
+    pub(crate) fn finished_order(&mut self) -> Option<(Order, io::Result<()>)> {
+        let result = self.registrar.as_ref()?.result()?;
+        let order = self.orders.pop_front()?;
+        let result = result.map(|registration| {
+            // Without a lane that waits, the adapter may be gone. The registration would keep it open.
+            if let Some(exposure) = self.exposed.get_mut(&order.region)
+                && !order.lanes.is_empty()
+            {
+                exposure.registrations.push(Rc::new(registration));
+            }
+        });
+        Some((order, result))
     }
 
     /// The registration of this memory with an adapter, if there is one. A region is registered so that peers
@@ -102,7 +193,7 @@ impl Exposures {
     pub(crate) fn registration_of(
         &self,
         memory: &Arc<dyn Memory>,
-        device: &Rc<Device>,
+        device: &Arc<Device>,
     ) -> Option<Rc<Registration>> {
         let start = memory.words().as_ptr() as u64;
         let len = size_of_val(memory.words());
@@ -168,7 +259,10 @@ impl Exposures {
     }
 
     /// Drops all registrations with an adapter. No lane may use this adapter any more.
-    pub(crate) fn forget_device(&mut self, device: &Rc<Device>) {
+    pub(crate) fn forget_device(&mut self, device: &Arc<Device>) {
+        for order in self.orders.iter_mut().filter(|order| Arc::ptr_eq(&order.device, device)) {
+            order.lanes.clear();
+        }
         let exposed = self.exposed.values_mut().map(|exposure| &mut exposure.registrations);
         let withdrawn = self.withdrawn.values_mut().map(|withdrawn| &mut withdrawn.registrations);
         for registrations in exposed.chain(withdrawn) {
@@ -177,12 +271,7 @@ impl Exposures {
     }
 
     /// Revokes the withdrawn regions to which peers may still write after the deadline.
-    pub(crate) fn revoke_late(&mut self) {
-        if self.withdrawn.is_empty() {
-            return;
-        }
-
-        let now = Instant::now();
+    pub(crate) fn revoke_late(&mut self, now: Instant) {
         self.withdrawn.retain(|region, Withdrawn { lanes, deadline, .. }| {
             let is_late = now >= *deadline;
             if is_late {
@@ -197,7 +286,7 @@ impl Exposures {
     }
 }
 
-#[cfg(all(test, feature = "verbs"))]
+#[cfg(test)]
 impl Exposures {
     /// Whether a withdrawn region is still registered.
     pub(crate) fn is_registered(&self, region: RegionId) -> bool {
@@ -213,15 +302,23 @@ impl Exposure {
         }
     }
 
-    /// The registration with an adapter. If there is none yet, it is made.
-    fn registration(&mut self, device: &Rc<Device>) -> io::Result<Rc<Registration>> {
-        let existing = self.registrations.iter().find(|existing| existing.is_of(device));
-        if let Some(existing) = existing {
-            return Ok(Rc::clone(existing));
+    fn registration(&self, device: &Arc<Device>) -> Option<&Rc<Registration>> {
+        self.registrations.iter().find(|registration| registration.is_of(device))
+    }
+
+    /// The note that says where the region is. If it is not registered with this adapter, that happens now.
+    fn note(&mut self, region: u32, device: &Arc<Device>) -> io::Result<NoteKind> {
+        let note = |registration: &Registration| NoteKind::Exposed {
+            region,
+            rkey: registration.rkey(),
+            address: registration.address(),
+            len: registration.len() as u64,
+        };
+        if let Some(existing) = self.registration(device) {
+            return Ok(note(existing));
         }
-        let new = Registration::new(device, Arc::clone(&self.memory), Reach::Peer)?;
-        let new = Rc::new(new);
+        let new = Rc::new(Registration::new(device, Arc::clone(&self.memory), Reach::Peer)?);
         self.registrations.push(Rc::clone(&new));
-        Ok(new)
+        Ok(note(&new))
     }
 }

@@ -16,14 +16,17 @@
 //! | link | the RDMA connection of a lane: a queue pair, and what waits to leave |
 //! | first word | the word that each side writes into the other's memory, to show that a new link works |
 //! | note | a short message over a link. When it arrives, all writes before it are in place |
+//! | immediate | a number that a write carries to the peer. It does the work of most notes |
 //!
 //! The program also starts where libibverbs is not installed: the library is loaded when it is needed.
 //!
-//! The `unsafe` code of this package is in `library.rs` and `verbs.rs`.
+//! The `unsafe` code of this package is in `library.rs` and `verbs.rs`, and for tests in `stand_in/abi.rs`.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use halfmoon_reactor::SharedReactor;
+use halfmoon_transport::NoRdma;
 
 mod addresses;
 mod choice;
@@ -34,16 +37,22 @@ mod event_poll;
 mod exposures;
 mod library;
 mod link;
+mod link_table;
 mod message;
 mod note;
 mod rdma;
+mod registrar;
 mod staging;
+#[cfg(any(test, feature = "testing"))]
+pub mod stand_in;
 mod trial_schedule;
 mod verbs;
 mod work;
 
-pub use choice::{Choice, Class};
+use addresses::Host;
+pub use choice::{Choice, PortName, Settings};
 pub use rdma::Rdma;
+use verbs::Device;
 
 /// The transport of nodes.
 pub type Wire = Rdma;
@@ -59,16 +68,52 @@ pub fn wire(reactor: SharedReactor, choice: Choice) -> Wire {
 /// # Errors
 /// The library does not load. The text is for people.
 pub fn devices() -> Result<Vec<String>, String> {
-    let devices = verbs::devices().map_err(|why| why.to_string())?;
+    let devices = Host::this().open().map_err(|why| why.to_string())?;
     Ok(devices.iter().map(|device| device.name().to_owned()).collect())
 }
 
-/// The name of the adapter that has this address, if there is one.
+/// The port that lanes use for one address of this machine.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Route {
+    /// The port.
+    pub port: PortName,
+    /// The index of the address in the port's table, if packets carry that address.
+    pub gid_index: Option<u8>,
+    /// The index of the partition's key in the port's table.
+    pub pkey_index: u16,
+    /// The most bytes of data in a packet.
+    pub packet_bytes: usize,
+}
+
+/// The port that lanes use if their connections have this local address.
+///
+/// # Errors
+/// Why such lanes use TCP.
+pub fn route(local: IpAddr) -> Result<Route, NoRdma> {
+    let host = Host::this();
+    let devices = host.open().map_err(|_| NoRdma::NoLibrary)?;
+    if devices.is_empty() {
+        return Err(NoRdma::NoDevice);
+    }
+    route_on(&host, &devices, local)
+}
+
+/// All addresses of this machine whose lanes can use RDMA, with their ports.
 #[must_use]
-pub fn device_of(address: IpAddr) -> Option<String> {
-    verbs::devices().ok()?.iter().find_map(|device| {
-        addresses::find(device.name(), &message::gid_of(address))?;
-        Some(device.name().to_owned())
+pub fn routes() -> Vec<(IpAddr, Route)> {
+    let host = Host::this();
+    let devices = host.open().unwrap_or_default();
+    let addresses = library::interfaces().into_iter().map(|(address, _)| address);
+    addresses.filter_map(|local| Some((local, route_on(&host, &devices, local).ok()?))).collect()
+}
+
+fn route_on(host: &Host, devices: &[Arc<Device>], local: IpAddr) -> Result<Route, NoRdma> {
+    let (device, address) = host.locate(devices, local)?;
+    Ok(Route {
+        port: PortName { device: device.name().to_owned(), number: address.port },
+        gid_index: address.fabric.needs_global_header().then_some(address.gid_index),
+        pkey_index: address.pkey_index,
+        packet_bytes: 128 << address.mtu,
     })
 }
 
@@ -76,12 +121,13 @@ pub fn device_of(address: IpAddr) -> Option<String> {
 /// use it, if the operator has chosen TCP, or if the machine has no adapter and nobody has asked for one.
 #[must_use]
 pub fn why_unavailable(choice: Choice) -> Option<String> {
-    if choice == Choice::Tcp || choice == Choice::Auto && addresses::count() == 0 {
+    let host = Host::this();
+    if choice == Choice::Tcp || choice == Choice::Auto && host.count() == 0 {
         return None;
     }
-    match verbs::devices() {
+    match host.open() {
         Err(why) => Some(why.to_string()),
-        Ok(devices) => addresses::usable(devices, choice).is_empty().then(|| NO_DEVICE.to_owned()),
+        Ok(devices) => host.usable(devices, choice).is_empty().then(|| NO_DEVICE.to_owned()),
     }
 }
 
@@ -93,5 +139,9 @@ const NO_DEVICE: &str = "this machine has no RDMA device";
 /// # Errors
 /// There is no such address. The text is for people who asked for RDMA.
 pub fn address() -> Result<IpAddr, String> {
-    addresses::any_address(&verbs::devices().map_err(|why| why.to_string())?)
+    library::library().map_err(|why| why.to_string())?;
+    let mut addresses = routes().into_iter().map(|(address, _)| address);
+    addresses.find(IpAddr::is_ipv4).ok_or_else(|| {
+        "no RDMA device here works and has an IPv4 address (RoCE v2 or IPoIB)".into()
+    })
 }

@@ -5,14 +5,15 @@
 //! libibverbs that are inline in C, and therefore not exported. Each inline function calls through a table in
 //! the `ibv_context` of an open adapter.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::io;
+use std::net::IpAddr;
 use std::ptr::NonNull;
 use std::sync::OnceLock;
 
 use rdma_sys::{
-    _compat_ibv_port_attr, ibv_comp_channel, ibv_context, ibv_cq, ibv_device, ibv_mr, ibv_pd,
-    ibv_qp, ibv_qp_attr, ibv_qp_init_attr,
+    _compat_ibv_port_attr, ibv_async_event, ibv_comp_channel, ibv_context, ibv_cq, ibv_device,
+    ibv_mr, ibv_pd, ibv_qp, ibv_qp_attr, ibv_qp_init_attr,
 };
 
 /// The library's name on every distribution.
@@ -68,11 +69,15 @@ functions! {
     ibv_create_cq: fn(*mut ibv_context, c_int, *mut c_void, *mut ibv_comp_channel, c_int) -> *mut ibv_cq,
     ibv_destroy_cq: fn(*mut ibv_cq) -> c_int,
     ibv_get_cq_event: fn(*mut ibv_comp_channel, *mut *mut ibv_cq, *mut *mut c_void) -> c_int,
-    ibv_ack_cq_events: fn(*mut ibv_cq, std::ffi::c_uint),
+    ibv_ack_cq_events: fn(*mut ibv_cq, c_uint),
     ibv_create_qp: fn(*mut ibv_pd, *mut ibv_qp_init_attr) -> *mut ibv_qp,
     ibv_modify_qp: fn(*mut ibv_qp, *mut ibv_qp_attr, c_int) -> c_int,
     ibv_destroy_qp: fn(*mut ibv_qp) -> c_int,
     ibv_query_port: fn(*mut ibv_context, u8, *mut _compat_ibv_port_attr) -> c_int,
+    ibv_get_async_event: fn(*mut ibv_context, *mut ibv_async_event) -> c_int,
+    ibv_ack_async_event: fn(*mut ibv_async_event),
+    ibv_event_type_str: fn(c_uint) -> *const c_char,
+    ibv_wc_status_str: fn(c_uint) -> *const c_char,
 }
 
 /// Why the library cannot be used.
@@ -141,4 +146,38 @@ pub(crate) fn prefer_huge_pages(start: *mut c_void, len: usize) {
     let first_page = start.wrapping_byte_add(skipped);
     // SAFETY: the range is within memory that the caller holds. The advice does not change its content.
     unsafe { libc::madvise(first_page, whole_pages, libc::MADV_HUGEPAGE) };
+}
+
+/// The IP addresses of this machine, each with the name of its interface.
+pub(crate) fn interfaces() -> Vec<(IpAddr, String)> {
+    let mut list = std::ptr::null_mut();
+    // SAFETY: the pointer is to a variable of ours.
+    if unsafe { libc::getifaddrs(&raw mut list) } != 0 {
+        return Vec::new();
+    }
+
+    let (mut found, mut next) = (Vec::new(), list);
+    // SAFETY: the list is freed only after the loop. Each entry has a name. Its address is null, or has the
+    // type that its family names.
+    unsafe {
+        while let Some(entry) = next.as_ref() {
+            next = entry.ifa_next;
+            let address = match entry.ifa_addr.as_ref().map(|any| c_int::from(any.sa_family)) {
+                Some(libc::AF_INET) => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in>().read_unaligned();
+                    IpAddr::from(address.sin_addr.s_addr.to_ne_bytes())
+                }
+                Some(libc::AF_INET6) => {
+                    let address = entry.ifa_addr.cast::<libc::sockaddr_in6>().read_unaligned();
+                    IpAddr::from(address.sin6_addr.s6_addr)
+                }
+                Some(_) | None => continue,
+            };
+            // A second address may have a label, such as `ib0:1`.
+            let label = copy_c_string(entry.ifa_name);
+            found.push((address, label.split(':').next().unwrap_or_default().to_owned()));
+        }
+        libc::freeifaddrs(list);
+    }
+    found
 }

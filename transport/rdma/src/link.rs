@@ -2,42 +2,42 @@
 //! for the peer, and handles what the adapter reports.
 //!
 //! A posted write is not handed to the adapter at once. `flush` makes a *chain* of everything that may leave:
-//! work requests that are handed over together. If there are writes, the chain ends with a note.
+//! work requests that are handed over together. If there are writes, the last one carries an immediate, or
+//! a note follows it.
 //!
-//! The adapter does the requests in order, and does not report the end of each. When it reports one, all
+//! The adapter does the requests in order, and reports the end of only a few. When it reports one, all
 //! requests before it have ended, too.
 //!
 //! The registered memory of each end has two parts:
 //!
-//! - The *slots* receive notes, one note each. So a note may leave only if the peer has a free slot.
+//! - The *slots* receive notes, one note each. So a note may leave only if the peer has a free slot. An
+//!   immediate takes a slot, too, and counts as a note.
 //! - The *staging area* holds copies of data that is about to be sent.
 
 mod inbound;
 mod outbound;
+mod proof;
 
 use std::collections::VecDeque;
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use halfmoon_transport::{DownReason, HeapMemory, Memory, RemoteSpan, Token, memory};
+use halfmoon_transport::{Memory, RegionId, RemoteSpan, Token};
 use rustc_hash::FxHashMap;
 
 use crate::addresses::PortAddress;
-use crate::message::End;
-use crate::note::{NOTE_BYTES, NoteKind};
+use crate::choice::Settings;
+use crate::message::{End, Version};
+use crate::note::NoteKind;
 use crate::staging::Staging;
 use crate::verbs::{
-    CompletionQueue, Device, NOTES_DEPTH, QueuePair, Reach, Registration, SEND_DEPTH,
+    CompletionQueue, Device, NOTES_DEPTH, QueuePair, RECEIVE_GROUP, Registration, SEND_DEPTH,
 };
-use crate::work::Failure;
-#[cfg(all(test, feature = "verbs"))]
-use crate::work::{Operation, WorkRequest};
+use crate::work::LinkId;
 
 pub(crate) use inbound::LinkEvent;
-use outbound::Chain;
 
 /// The limit of bytes queued on a lane, as over TCP. Above it, the lane takes no more writes.
 pub(crate) const QUEUE_BYTES: usize = 8 << 20;
@@ -57,10 +57,6 @@ pub(crate) const DIRECT_BYTES: usize = 16 << 10;
 /// one after the other.
 const PIECE_BYTES: usize = 256 << 10;
 
-/// The number of bytes between two reports of progress within a long chain. With these reports, a busy
-/// adapter is not mistaken for one that has stalled, even at 1 MB/s.
-const REPORT_BYTES: usize = 4 << 20;
-
 /// Some notes of the peer are questions, for example where a region is. Each answer is a note, too, and needs
 /// a free slot at the peer. If more than this many answers wait for a slot, the lane ends.
 const ANSWERS_MAX: usize = 1024;
@@ -68,13 +64,6 @@ const ANSWERS_MAX: usize = 1024;
 /// How long the adapter may have work and make no progress. After that, the lane ends. Most adapters report a
 /// failure much earlier, but some software adapters do not.
 const STALL_TIME: Duration = Duration::from_secs(5);
-
-/// The *first word*: each side begins by writing it into the other's memory, to show that writes arrive.
-const FIRST_WORD: u64 = u64::from_le_bytes(*b"halfmoon");
-
-/// The region id to which [`FIRST_WORD`] is written. It is valid only until the lane is up. No real region
-/// has this id.
-const FIRST_WORD_REGION: u32 = 0;
 
 /// The size of a slot for a note.
 const NOTE_SLOT_BYTES: usize = 64;
@@ -84,24 +73,33 @@ const SENT_NOTES_OFFSET: usize = NOTES_DEPTH as usize * NOTE_SLOT_BYTES;
 /// The offset of the staging area in a link's buffers. The slots come before it.
 const STAGING_OFFSET: usize = SENT_NOTES_OFFSET + SEND_DEPTH * NOTE_SLOT_BYTES;
 
-/// The bit that marks the ids of work requests that receive a note. Their other bits are the slot.
-const RECEIVE_BIT: u64 = 1 << 63;
+/// How far a link has come.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Stage {
+    New,
+    /// This end receives. It sends nothing, because the peer's end may not be connected yet.
+    Connected,
+    /// This end has sent its first word.
+    Proving,
+    /// The link carries the writes of its lane.
+    Open,
+    /// The link takes no more writes.
+    Closing,
+}
 
 /// One end of a connection.
 pub(crate) struct Link {
-    /// `pair` comes before `buffers`, so that it is dropped first: notes arrive in that memory for as long as
-    /// the queue pair exists.
+    /// Its buffers have the slots for notes, and then the staging area. It is dropped first, so the adapter
+    /// has stopped when other memory is released.
     pair: QueuePair,
-    completions: Rc<CompletionQueue>,
-    device: Rc<Device>,
+    id: LinkId,
     address: PortAddress,
     /// The sequence number of the first packet that this end sends.
     first_packet: u32,
-    is_connected: bool,
-    /// The slots for notes, followed by the staging area.
-    buffers: Registration,
-    /// The memory into which the peer writes [`FIRST_WORD`]. `None` once the lane is up.
-    first_word: Option<Registration>,
+    stage: Stage,
+    version: Version,
+    /// The memory into which the peer writes its first word. `None` once the lane is up.
+    proof: Option<Registration>,
     /// Where the peer's regions are, as far as it has said.
     remotes: FxHashMap<u32, Remote>,
     /// Writes and notes that have to leave, in order.
@@ -117,22 +115,28 @@ pub(crate) struct Link {
     /// How many writes in `queue` still wait for room in the staging area. Later writes get their room after
     /// these.
     unstaged: usize,
-    /// Work requests that the adapter has not finished.
+    /// Work requests whose end the adapter is going to report.
     batches: VecDeque<Batch>,
-    /// Reused between flushes, so that they do not allocate.
-    chain: Chain,
-    /// When the adapter last made progress for this link, or was given work while it had none.
-    last_progress: Instant,
-    /// The number of work requests in `batches`.
+    /// The requests after those. They become a batch when a report is asked for.
+    unreported: Batch,
+    /// Whether the adapter has to report the end of the next chain.
+    wants_report: bool,
+    /// Since when [`Self::check_stall`] has seen batches, and no report.
+    waiting_since: Option<Instant>,
+    /// The number of work requests in `batches` and `unreported`.
     unfinished_requests: usize,
-    /// The id of the next work request.
-    next_id: u64,
+    /// The word that this side has published last.
+    published: Option<(RemoteSpan, u64)>,
+    /// The word that the peer has published last. `None` if its region is withdrawn.
+    peer_word: Option<PeerWord>,
     /// Tokens of writes that have not completed yet, in order.
     tokens: VecDeque<Token>,
     counts: Counts,
     /// The region that the peer was asked about. Nothing in `queue` leaves until the peer answers. This
     /// field is also set when a write would go past the end of a region. The peer then ends the lane.
     asked_region: Option<u32>,
+    /// The region that the peer was asked to prepare, until it answers. Nothing in `queue` waits for that.
+    prepared_region: Option<u32>,
     /// The last region about which the peer has answered that it is withdrawn. Writes to it are dropped.
     dropped_region: Option<u32>,
 }
@@ -146,7 +150,7 @@ struct Counts {
     notes_returned: u32,
     /// Notes of the peer that were taken.
     notes_taken: u32,
-    /// The value of `notes_taken` that the peer knows.
+    /// How many of `notes_taken` the peer knows of. Their slots are back with the adapter.
     reported_taken: u32,
     /// Signalled writes that were handed to the adapter or dropped. A write is *signalled* if it has a token.
     signalled: u64,
@@ -156,6 +160,21 @@ struct Counts {
     peer_placed: u64,
     /// The value of `peer_placed` that the peer knows.
     reported_placed: u64,
+}
+
+impl Counts {
+    /// How many of the slots that were taken are back with the adapter.
+    const fn notes_freed(&self) -> u32 {
+        self.notes_taken - self.notes_taken % RECEIVE_GROUP as u32
+    }
+}
+
+/// A word of this node that the peer publishes.
+struct PeerWord {
+    region: RegionId,
+    memory: Arc<dyn Memory>,
+    index: usize,
+    value: u64,
 }
 
 /// Where a region of the peer is.
@@ -198,44 +217,34 @@ enum Data {
 }
 
 /// Consecutive work requests that the adapter has. It reports the end of the last one.
+#[derive(Default)]
 struct Batch {
-    last_id: u64,
     /// The number of requests.
     requests: usize,
+    /// The bytes that they write.
+    bytes: usize,
     /// The position up to which `staging` is free when these requests have ended.
     staged_until: u64,
     /// Registrations that are held until the requests have ended.
-    _sources: Vec<Rc<Registration>>,
+    sources: Vec<Rc<Registration>>,
 }
 
 impl Link {
-    /// Makes one end of a connection. Each event of its completion queue carries `key`.
+    /// Makes one end of a connection.
     pub(crate) fn new(
-        device: &Rc<Device>,
+        completions: Rc<CompletionQueue>,
         address: PortAddress,
-        key: u64,
+        id: LinkId,
         first_packet: u32,
     ) -> io::Result<Self> {
-        let memory = Arc::new(HeapMemory::new(STAGING_OFFSET + STAGING_BYTES));
-        let buffers = Registration::new(device, memory, Reach::Local)?;
-        let word = Arc::new(HeapMemory::new(size_of::<u64>()));
-        let first_word = Some(Registration::new(device, word, Reach::Peer)?);
-
-        let completions = CompletionQueue::new(device, key)?;
-        let pair = QueuePair::new(&completions, address.port)?;
-        for slot in 0..NOTES_DEPTH as usize {
-            pair.post_receive(RECEIVE_BIT | slot as u64, &buffers, slot * NOTE_SLOT_BYTES)?;
-        }
-
-        Ok(Self {
-            pair,
-            completions,
-            device: Rc::clone(device),
+        let link = Self {
+            proof: Some(proof::register(completions.device())?),
+            pair: QueuePair::new(completions, &address, STAGING_OFFSET + STAGING_BYTES)?,
+            id,
             address,
             first_packet,
-            is_connected: false,
-            buffers,
-            first_word,
+            stage: Stage::New,
+            version: Version::Notes,
             remotes: FxHashMap::default(),
             queue: VecDeque::new(),
             queued_bytes: 0,
@@ -244,14 +253,29 @@ impl Link {
             staging: Staging::new(STAGING_BYTES as u64),
             unstaged: 0,
             batches: VecDeque::new(),
-            chain: Chain::default(),
-            last_progress: Instant::now(),
+            unreported: Batch::default(),
+            wants_report: false,
+            waiting_since: None,
             unfinished_requests: 0,
-            next_id: 0,
+            published: None,
+            peer_word: None,
             tokens: VecDeque::new(),
             counts: Counts::default(),
             asked_region: None,
+            prepared_region: None,
             dropped_region: None,
+        };
+        (0..NOTES_DEPTH as usize)
+            .step_by(RECEIVE_GROUP)
+            .try_for_each(|first| link.free_slots(first))?;
+        Ok(link)
+    }
+
+    /// Gives a group of slots to the adapter.
+    fn free_slots(&self, first: usize) -> io::Result<()> {
+        self.pair.post_receives(|index| {
+            let slot = first + index;
+            (self.id.receiving(slot), slot * NOTE_SLOT_BYTES)
         })
     }
 
@@ -262,153 +286,127 @@ impl Link {
             queue_pair: self.pair.number(),
             first_packet: self.first_packet,
             mtu: self.address.mtu,
-            word_address: self.first_word.as_ref().map_or(0, Registration::address),
-            word_key: self.first_word.as_ref().map_or(0, Registration::rkey),
+            word_address: self.proof.as_ref().map_or(0, Registration::address),
+            word_key: self.proof.as_ref().map_or(0, Registration::rkey),
+            fabric: self.address.fabric,
         }
     }
 
+    pub(crate) const fn id(&self) -> LinkId {
+        self.id
+    }
+
+    pub(crate) const fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    pub(crate) const fn address(&self) -> &PortAddress {
+        &self.address
+    }
+
     /// The adapter that the link uses.
-    pub(crate) const fn device(&self) -> &Rc<Device> {
-        &self.device
+    pub(crate) fn device(&self) -> &Arc<Device> {
+        self.completions().device()
     }
 
     /// The queue where the adapter reports what it has done.
-    pub(crate) fn completions(&self) -> &Rc<CompletionQueue> {
-        &self.completions
+    pub(crate) fn completions(&self) -> &CompletionQueue {
+        self.pair.completions()
     }
 
-    /// Connects to the peer's end. From now on, the first word can be written to [`FIRST_WORD_REGION`].
-    pub(crate) fn connect(&mut self, end: &End) -> io::Result<()> {
-        self.pair.connect(&self.address, self.first_packet, end)?;
-        let word = Remote { address: end.word_address, len: 8, rkey: end.word_key };
-        self.remotes.insert(FIRST_WORD_REGION, word);
-        self.is_connected = true;
+    /// Connects to the peer's end.
+    pub(crate) fn connect(
+        &mut self,
+        end: &End,
+        version: Version,
+        settings: &Settings,
+    ) -> io::Result<()> {
+        self.pair.connect(&self.address, self.first_packet, end, settings)?;
+        self.remotes.insert(proof::REGION.0, proof::remote(end));
+        self.version = version;
+        self.stage = Stage::Connected;
         Ok(())
     }
 
-    /// Whether this end is connected.
-    pub(crate) const fn is_connected(&self) -> bool {
-        self.is_connected
+    /// Lets the link carry its lane. The peer cannot write to the place of the first word any more.
+    pub(crate) fn open(&mut self) {
+        self.remotes.remove(&proof::REGION.0);
+        self.proof = None;
+        self.stage = Stage::Open;
     }
 
-    /// Queues the first word, and a [`NoteKind::Hello`] after it. The notes with the addresses of regions
-    /// were queued earlier, so they arrive before both.
-    pub(crate) fn send_first_word(&mut self) {
-        let to = RemoteSpan { region: halfmoon_transport::RegionId(FIRST_WORD_REGION), offset: 0 };
-        let word = FIRST_WORD.to_le_bytes();
-        let data = Data::Bytes(word.to_vec());
-        self.unstaged += 1;
-        self.push(Item::Write(QueuedWrite { to, len: word.len(), done: 0, data, token: None }));
-        self.push_note(NoteKind::Hello);
-    }
-
-    /// Whether the peer's first word is in place. If it is missing when the peer's [`NoteKind::Hello`] has
-    /// arrived, the peer or an adapter is broken.
-    pub(crate) fn has_first_word(&self) -> bool {
-        self.first_word.as_ref().is_some_and(|registration| {
-            let word = registration.memory().words()[0].load(Ordering::Acquire);
-            u64::from_le(word) == FIRST_WORD
-        })
-    }
-
-    /// Revokes the place of the first word, once the lane is up. From now on, the peer cannot write there any
-    /// more.
-    pub(crate) fn revoke_first_word(&mut self) {
-        self.remotes.remove(&FIRST_WORD_REGION);
-        self.first_word = None;
+    /// Takes no more writes. The adapter reports the end of a last note, so the link becomes empty.
+    pub(crate) fn close(&mut self) {
+        self.stage = Stage::Closing;
+        if !self.is_empty() {
+            self.push_note(NoteKind::Counters);
+        }
     }
 
     /// Whether everything that was queued is in the peer's memory.
     pub(crate) fn is_empty(&self) -> bool {
-        self.queue.is_empty() && self.batches.is_empty()
+        self.queue.is_empty() && self.unfinished_requests == 0
     }
 
-    /// Whether the adapter has not done its work in time. A peer whose process hangs cannot cause this,
-    /// because the peer's adapter answers without the process.
-    pub(crate) fn is_stalled(&self, now: Instant) -> bool {
-        !self.batches.is_empty() && now > self.last_progress + STALL_TIME
+    /// Returns whether the adapter has not done its work in time. A peer whose process hangs cannot cause
+    /// this, because the peer's adapter answers without the process. This is called now and then.
+    pub(crate) fn check_stall(&mut self, now: Instant) -> bool {
+        if self.batches.is_empty() {
+            // On a quiet link, the next report could be far away.
+            self.wants_report |= self.unfinished_requests > 0;
+            return false;
+        }
+        now > *self.waiting_since.get_or_insert(now) + STALL_TIME
     }
 
     /// Whether the link takes another write.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) const fn has_room(&self) -> bool {
         self.queued_bytes <= QUEUE_BYTES
     }
-
-    /// The content of a slot for notes. Returns `None` if the slot would lie outside `buffers`.
-    fn note_bytes(&self, slot: usize) -> Option<[u8; NOTE_BYTES]> {
-        let mut bytes = [0; NOTE_BYTES];
-        let offset = (slot * NOTE_SLOT_BYTES) as u64;
-        memory::copy_out(self.buffers.memory().words(), offset, &mut bytes).ok()?;
-        Some(bytes)
-    }
 }
 
-/// The reason for which a lane goes down after such a failure.
-fn down_reason(failure: Failure) -> DownReason {
-    DownReason::Lost(match failure {
-        Failure::Refused => io::ErrorKind::PermissionDenied,
-        Failure::Silent => io::ErrorKind::TimedOut,
-        Failure::Flushed => io::ErrorKind::ConnectionAborted,
-        Failure::UnreadableQueue | Failure::Other(_) => io::ErrorKind::Other,
-    })
-}
+#[cfg(test)]
+pub(crate) mod rogue {
+    //! What a peer does that breaks the rules. No counter includes these requests.
 
-/// The id of the work requests that tests hand to the adapter directly. No counter includes them.
-#[cfg(all(test, feature = "verbs"))]
-pub(crate) const TEST_REQUEST_ID: u64 = 1 << 62;
+    use halfmoon_transport::memory;
 
-/// What a peer needs to write to memory of this node.
-#[cfg(all(test, feature = "verbs"))]
-#[derive(Clone, Copy)]
-pub(crate) struct RemoteKey {
-    pub(crate) address: u64,
-    pub(crate) rkey: u32,
-}
+    use super::*;
+    use crate::note::{NOTE_BYTES, Note};
+    use crate::work::RemoteKey;
 
-#[cfg(all(test, feature = "verbs"))]
-impl Link {
-    /// What the peer has said about a region.
-    pub(crate) fn remote(&self, region: halfmoon_transport::RegionId) -> Option<RemoteKey> {
-        let Remote { address, rkey, .. } = *self.remotes.get(&region.0)?;
-        Some(RemoteKey { address, rkey })
-    }
+    /// The id of these requests.
+    pub(crate) const REQUEST_ID: u64 = u64::MAX;
 
-    /// Hands the bytes of a note to the adapter directly. They leave from the end of the staging area.
-    fn post_uncounted(&mut self, note: &[u8; NOTE_BYTES], is_reported: bool) {
-        let offset = STAGING_OFFSET + STAGING_BYTES - NOTE_SLOT_BYTES;
-        memory::copy_in(self.buffers.memory().words(), offset as u64, note).unwrap();
-        let operation = Operation::Note { from: &self.buffers, offset };
-        let request = WorkRequest { id: TEST_REQUEST_ID, is_reported, operation };
-        self.pair.post([request].into_iter()).unwrap();
-    }
+    impl Link {
+        /// What the peer has said about a region.
+        pub(crate) fn remote(&self, region: RegionId) -> Option<RemoteKey> {
+            let Remote { address, rkey, .. } = *self.remotes.get(&region.0)?;
+            Some(RemoteKey { address, rkey })
+        }
 
-    /// Writes to any address, with any key.
-    pub(crate) fn write_anywhere(&mut self, to: RemoteKey, bytes: &[u8]) {
-        memory::copy_in(self.buffers.memory().words(), STAGING_OFFSET as u64, bytes).unwrap();
-        let operation = Operation::Write {
-            from: &self.buffers,
-            offset: STAGING_OFFSET,
-            len: bytes.len(),
-            address: to.address,
-            rkey: to.rkey,
-        };
-        let request = WorkRequest { id: TEST_REQUEST_ID, is_reported: true, operation };
-        self.pair.post([request].into_iter()).unwrap();
-    }
+        /// Sends bytes as a note. They leave from the end of the staging area.
+        pub(crate) fn send_uncounted(&mut self, note: &[u8; NOTE_BYTES]) {
+            let offset = STAGING_OFFSET + STAGING_BYTES - NOTE_SLOT_BYTES;
+            memory::copy_in(self.pair.buffers(), offset as u64, note).unwrap();
+            self.pair.add_note(offset);
+            self.pair.post(REQUEST_ID).unwrap();
+        }
 
-    /// Sends a note that no counter includes.
-    pub(crate) fn send_uncounted_note(&mut self) {
-        let note = crate::note::Note {
-            kind: NoteKind::Counters,
-            taken: self.counts.notes_taken,
-            signalled: self.counts.signalled,
-            placed: self.counts.peer_placed,
-        };
-        self.post_uncounted(&note.encode(), false);
-    }
+        /// Sends a valid note.
+        pub(crate) fn send_uncounted_note(&mut self) {
+            let Counts { reported_taken: taken, signalled, peer_placed: placed, .. } = self.counts;
+            self.send_uncounted(
+                &Note { kind: NoteKind::Counters, taken, signalled, placed }.encode(),
+            );
+        }
 
-    /// Sends bytes that are not a note.
-    pub(crate) fn send_garbage(&mut self) {
-        self.post_uncounted(&[0xa5; NOTE_BYTES], true);
+        /// Writes to any address, with any key.
+        pub(crate) fn write_anywhere(&mut self, to: RemoteKey, bytes: &[u8]) {
+            memory::copy_in(self.pair.buffers(), STAGING_OFFSET as u64, bytes).unwrap();
+            self.pair.add_write(None, STAGING_OFFSET, bytes.len(), to);
+            self.pair.report_last();
+            self.pair.post(REQUEST_ID).unwrap();
+        }
     }
 }

@@ -2,15 +2,55 @@
 //! connection, before the lane carries writes. A later *trial*, which checks whether RDMA works by now, uses
 //! the same messages.
 //!
-//! 1. Each side tells the other where its end of the RDMA connection is. Both connect.
-//! 2. Each side writes its *first word* into the other's memory over RDMA, and sends a note after it.
+//! 1. The side that dialled tells the other where its end of the RDMA connection is. The other side
+//!    connects, and answers with its own end.
+//! 2. The side that dialled connects, too. It writes its *first word* into the other's memory over RDMA, then
+//!    full packets, and then sends a note. When that note has arrived, the other side does the same. So no
+//!    packet goes to an end that is not connected, which would drop it.
 //! 3. The side that was dialled reports when the word and the note of the other side have arrived.
 //! 4. The side that dialled decides, once it has that report, and has itself received the other side's word
 //!    and note.
 //!
 //! So the two ends always agree.
+//!
+//! A node of [`Version::Notes`] sends its end at once, even if it was dialled. Then it takes the part of the
+//! side that dialled in steps 1 and 2.
 
 use std::net::IpAddr;
+
+use halfmoon_transport::NoRdma;
+
+/// The bit of a partition's key that makes a port a full member, and not a limited one.
+pub(crate) const FULL_MEMBER: u16 = 0x8000;
+
+/// How the two ends of a link talk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Version {
+    /// Up to 0.4.0: a note follows each batch of writes, and there is only RoCE.
+    Notes,
+    /// The last write of a batch carries an immediate.
+    Immediates,
+}
+
+/// The network of a port.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Fabric {
+    Roce,
+    InfiniBand {
+        /// The port's address in its subnet.
+        lid: u16,
+        /// The key of its partition.
+        pkey: u16,
+        needs_global_header: bool,
+    },
+}
+
+impl Fabric {
+    /// Whether packets have to carry the GIDs of both ends.
+    pub(crate) const fn needs_global_header(self) -> bool {
+        matches!(self, Self::Roce | Self::InfiniBand { needs_global_header: true, .. })
+    }
+}
 
 /// One end of an RDMA connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,6 +66,25 @@ pub(crate) struct End {
     pub(crate) word_address: u64,
     /// The key that the other side needs to write there.
     pub(crate) word_key: u32,
+    pub(crate) fabric: Fabric,
+}
+
+impl End {
+    /// Checks that this end may connect to `other`. `peer` is the other address of the TCP connection.
+    pub(crate) fn check_peer(&self, other: &Self, peer: IpAddr) -> Result<(), NoRdma> {
+        match (self.fabric, other.fabric) {
+            (Fabric::Roce, Fabric::Roce) if other.gid == gid_of(peer) => Ok(()),
+            // This side would write to a third machine.
+            (Fabric::Roce, Fabric::Roce) => Err(NoRdma::PeerElsewhere),
+            (Fabric::InfiniBand { pkey: ours, .. }, Fabric::InfiniBand { pkey: theirs, .. }) => {
+                let is_same_subnet = self.gid[..8] == other.gid[..8];
+                let may_talk =
+                    (ours ^ theirs) & !FULL_MEMBER == 0 && (ours | theirs) & FULL_MEMBER != 0;
+                if is_same_subnet && may_talk { Ok(()) } else { Err(NoRdma::OtherFabric) }
+            }
+            (Fabric::Roce | Fabric::InfiniBand { .. }, _) => Err(NoRdma::OtherFabric),
+        }
+    }
 }
 
 /// A message of a negotiation.
@@ -33,7 +92,7 @@ pub(crate) struct End {
 pub(crate) enum Message {
     /// Where the sender's end is.
     End(End),
-    /// The sender cannot use RDMA for this lane.
+    /// The sender cannot use RDMA for this lane. On a lane that uses RDMA, its link has failed.
     Refused,
     /// The sender takes part in another trial, or pauses after a successful one.
     Busy,
@@ -60,6 +119,11 @@ impl Message {
                 bytes.extend_from_slice(&end.first_packet.to_le_bytes());
                 bytes.extend_from_slice(&end.word_address.to_le_bytes());
                 bytes.extend_from_slice(&end.word_key.to_le_bytes());
+                if let Fabric::InfiniBand { lid, pkey, needs_global_header } = end.fabric {
+                    bytes.extend_from_slice(&lid.to_le_bytes());
+                    bytes.extend_from_slice(&pkey.to_le_bytes());
+                    bytes.push(u8::from(needs_global_header));
+                }
                 bytes
             }
             Self::Refused => vec![b'R'],
@@ -78,14 +142,24 @@ impl Message {
                 let (queue_pair, rest) = rest.split_first_chunk()?;
                 let (first_packet, rest) = rest.split_first_chunk()?;
                 let (word_address, rest) = rest.split_first_chunk()?;
-                let word_key = rest.try_into().ok()?;
+                let (word_key, rest) = rest.split_first_chunk()?;
+                let fabric = match *rest {
+                    [] => Fabric::Roce,
+                    [lid_0, lid_1, pkey_0, pkey_1, global @ (0 | 1)] => Fabric::InfiniBand {
+                        lid: u16::from_le_bytes([lid_0, lid_1]),
+                        pkey: u16::from_le_bytes([pkey_0, pkey_1]),
+                        needs_global_header: global == 1,
+                    },
+                    _ => return None,
+                };
                 (1..=5).contains(mtu).then_some(Self::End(End {
                     gid: *gid,
                     queue_pair: u32::from_le_bytes(*queue_pair),
                     first_packet: u32::from_le_bytes(*first_packet),
                     mtu: *mtu,
                     word_address: u64::from_le_bytes(*word_address),
-                    word_key: u32::from_le_bytes(word_key),
+                    word_key: u32::from_le_bytes(*word_key),
+                    fabric,
                 }))
             }
             [b'R'] => Some(Self::Refused),
@@ -119,10 +193,13 @@ mod tests {
             mtu: 3,
             word_address: 1 << 40,
             word_key: 5,
+            fabric: Fabric::Roce,
         };
+        let fabric = Fabric::InfiniBand { lid: 300, pkey: 0x8001, needs_global_header: true };
 
         for message in [
             Message::End(end),
+            Message::End(End { fabric, ..end }),
             Message::Refused,
             Message::Busy,
             Message::Arrived,

@@ -2,8 +2,8 @@
 //!
 //! A note is sent and received by the adapters, in order with the writes. When a note arrives, the bytes of
 //! all writes before it are in place. The RDMA specification promises this to the receiver of a message, but
-//! not to a processor that only looks at memory. So each batch of writes ends with a note. The note also
-//! wakes the receiver.
+//! not to a processor that only looks at memory. So each batch of writes ends with a note, or its last write
+//! carries an [`Immediate`], for which the same holds. Both also wake the receiver.
 //!
 //! Every note has three counters, whatever its kind. A write is *signalled* if its sender wants to know when
 //! it is in place.
@@ -16,8 +16,8 @@
 //! 16    8      signalled writes in place
 //! 24    4      region
 //! 28    4      rkey
-//! 32    8      address
-//! 40    8      length
+//! 32    8      address, or the offset of a published word
+//! 40    8      length, or a published word
 //! ```
 
 /// Bytes of a note. A note is so short that most adapters send it inline, within the work request.
@@ -41,6 +41,30 @@ pub(crate) enum NoteKind {
     /// The sender was asked to write outside a region of the receiver. It does not do so, and the receiver
     /// ends the lane, as it would after such a write.
     OutOfBounds { region: u32 },
+    /// The receiver stores this word in its region. Later immediates add to the word.
+    Published { region: u32, offset: u64, word: u64 },
+}
+
+/// What the last write of a batch says in place of a note. It takes a slot at the receiver, as a note does.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Immediate {
+    /// By how much [`Note::taken`] has grown.
+    pub(crate) taken: u8,
+    /// By how much the word has grown that was published last.
+    pub(crate) growth: u32,
+}
+
+impl Immediate {
+    /// The growth has 24 bits. That is four laps of a usual ring.
+    pub(crate) const GROWTH_MAX: u32 = (1 << 24) - 1;
+
+    pub(crate) const fn encode(self) -> u32 {
+        self.growth << 8 | self.taken as u32
+    }
+
+    pub(crate) const fn parse(value: u32) -> Self {
+        Self { taken: value as u8, growth: value >> 8 }
+    }
 }
 
 /// A note.
@@ -67,6 +91,7 @@ impl Note {
             NoteKind::Left { region } => (4, region, 0, 0, 0),
             NoteKind::AskRegion { region } => (5, region, 0, 0, 0),
             NoteKind::OutOfBounds { region } => (6, region, 0, 0, 0),
+            NoteKind::Published { region, offset, word } => (7, region, 0, offset, word),
         };
 
         let mut bytes = [0; NOTE_BYTES];
@@ -102,6 +127,7 @@ impl Note {
             4 => NoteKind::Left { region },
             5 => NoteKind::AskRegion { region },
             6 => NoteKind::OutOfBounds { region },
+            7 => NoteKind::Published { region, offset: address, word: len },
             _ => return None,
         };
 
@@ -128,6 +154,7 @@ mod tests {
             NoteKind::Left { region: 7 },
             NoteKind::AskRegion { region: 7 },
             NoteKind::OutOfBounds { region: 7 },
+            NoteKind::Published { region: 7, offset: 8, word: 1 << 50 },
         ] {
             let note = Note { kind, taken: 3, signalled: 1 << 35, placed: 1 << 36 };
             assert_eq!(Note::parse(&note.encode()), Some(note));

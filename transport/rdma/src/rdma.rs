@@ -12,13 +12,11 @@ mod links;
 mod negotiation;
 mod trial;
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use halfmoon_reactor::{Op, SharedReactor, UserId};
+use halfmoon_reactor::{SharedReactor, UserId, Watch as _};
 use halfmoon_tcp::{Tcp, UnixSockets};
 use halfmoon_transport::{
     Access, Carrier, DialError, DownReason, ExposeError, LaneId, ListenError, Memory, NoRdma,
@@ -26,22 +24,28 @@ use halfmoon_transport::{
     TransportTraffic,
 };
 
-use crate::addresses;
+use crate::addresses::Host;
 use crate::choice::Choice;
-use crate::completion_queues::CompletionQueues;
 use crate::conversation::Conversation;
 use crate::device_watcher::DeviceWatcher;
-use crate::event_poll::EventPoll;
+use crate::event_poll::{ALARMS, COMPLETIONS, EventPoll};
 use crate::exposures::Exposures;
-use crate::link::{DIRECT_BYTES, Link, LinkEvent};
+use crate::link::{DIRECT_BYTES, LinkEvent, Stage};
+use crate::link_table::LinkTable;
+use crate::message::{Message, Version};
 use crate::trial_schedule::TrialSchedule;
-use crate::verbs::{self, Device};
+use crate::verbs::Device;
+use crate::work::Finished;
 
-/// If a peer ends an RDMA lane sooner than this after its start, RDMA counts as failed with this peer.
+/// If an RDMA lane ends sooner than this after its start, and the reason is unclear, RDMA counts as failed.
 const SHORT_LIFE: Duration = Duration::from_secs(30);
 
 /// How long a closed lane waits until the peer has everything that was posted.
 const CLOSE_TIME: Duration = Duration::from_secs(1);
+
+/// The time between two *sweeps*, which look at the deadlines of all lanes. Other turns visit only lanes with
+/// work.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One-sided writes over RDMA where both sides can use it, and over TCP elsewhere.
 ///
@@ -51,14 +55,18 @@ pub struct Rdma {
     reactor: SharedReactor,
     user: UserId,
     choice: Choice,
+    host: Host,
+    /// The newest version of links that this side speaks.
+    version: Version,
     /// The adapters that are open.
-    devices: Vec<Rc<Device>>,
+    devices: Vec<Arc<Device>>,
     /// If `devices` is empty, the reason.
     no_adapter: Option<NoRdma>,
     /// Why a lane does not use RDMA, if the reason concerns only this lane.
     why_tcp: BTreeMap<LaneId, NoRdma>,
     /// The events of all adapters. `None`: this node never uses RDMA, and does not look for adapters.
     events: Option<EventPoll>,
+    next_sweep: Instant,
     /// When to check next whether adapters have come or gone, and whether a trial is due.
     next_check: Instant,
     /// `None`: adapters that come or go are not noticed.
@@ -69,22 +77,26 @@ pub struct Rdma {
     lanes: BTreeMap<LaneId, LaneState>,
     /// Lanes over TCP whose peers offer RDMA as well. Such a lane has a link during a trial.
     tcp_lanes: BTreeMap<LaneId, LaneState>,
+    links: LinkTable,
+    /// Lanes over RDMA that were closed, and still send.
+    closing: Vec<LaneId>,
+    /// Lanes on which the last poll has found something.
+    written: Vec<LaneId>,
+    /// Why a link has failed last.
+    last_failure: Option<DownReason>,
     trials: TrialSchedule,
     /// A lane whose trial has succeeded. The next flush ends it, so that it is dialled again over RDMA.
     renewed: Option<LaneId>,
     /// The addresses of lanes that this side has dialled, until it greets the peer.
     dialled_addresses: BTreeMap<LaneId, String>,
     exposures: Exposures,
-    queues: Rc<RefCell<CompletionQueues>>,
-    /// A counter that grows by a large step with each link. Its low bits are the sequence number of the
-    /// link's first packet. So the numbers of two links begin far apart, and no packet is taken for one of an
-    /// earlier link.
-    packet_counter: u32,
     occurrences: Vec<Occurrence>,
     /// A buffer that is empty between calls. Its memory is kept, so that a turn does not allocate.
     tcp_occurrences: Vec<Occurrence>,
     /// A buffer that is reused like `tcp_occurrences`.
     link_events: Vec<LinkEvent>,
+    /// Another such buffer.
+    finished: Vec<Finished>,
     /// Bytes of writes that were posted on links.
     posted_bytes: u64,
     /// The part of `posted_bytes` that was copied first, because it was in memory that adapters cannot read.
@@ -97,33 +109,26 @@ pub struct Rdma {
 struct LaneState {
     /// The address that this side has dialled. `None`: the peer has dialled.
     dialled_address: Option<String>,
-    /// The conversation with the peer that decides about the transport. `None` once the lane uses RDMA.
+    /// The conversation with the peer that decides about the transport. `None` until this side has greeted.
     conversation: Option<Conversation>,
-    link: Option<Link>,
-    closing: Option<Closing>,
-    /// Set when this side has ended the lane. The lane is removed when its TCP connection has ended, too.
-    down_reason: Option<DownReason>,
-    /// When the lane began to use RDMA.
-    up_since: Option<Instant>,
+    phase: Phase,
 }
 
-/// The state of a lane that was closed. The lane goes down once all of its writes have left.
-struct Closing {
-    reason: DownReason,
-    /// The lane goes down at this time, even if writes are still queued.
-    deadline: Instant,
+/// How far a lane has come with RDMA.
+enum Phase {
+    /// The lane does not use RDMA yet.
+    Undecided,
+    /// The lane has used RDMA since this time.
+    Up(Instant),
+    /// The lane was closed. It goes down once all of its writes have left, or at the deadline.
+    Closing { reason: DownReason, deadline: Instant },
+    /// This side has ended the lane. The lane is removed when its TCP connection has ended, too.
+    Ended(DownReason),
 }
 
 impl LaneState {
-    fn new(dialled_address: Option<String>) -> Self {
-        Self {
-            dialled_address,
-            conversation: None,
-            link: None,
-            closing: None,
-            down_reason: None,
-            up_since: None,
-        }
+    const fn new(dialled_address: Option<String>) -> Self {
+        Self { dialled_address, conversation: None, phase: Phase::Undecided }
     }
 
     /// Whether this side has dialled the lane.
@@ -132,25 +137,36 @@ impl LaneState {
     }
 
     /// Whether the lane uses RDMA.
-    fn is_up(&self) -> bool {
-        self.conversation.is_none() && self.link.is_some() && self.down_reason.is_none()
+    const fn is_up(&self) -> bool {
+        matches!(self.phase, Phase::Up(_) | Phase::Closing { .. })
     }
 
-    /// The link, if the lane takes writes over it.
-    fn open_link(&mut self) -> Option<&mut Link> {
-        if self.is_up() && self.closing.is_none() { self.link.as_mut() } else { None }
+    const fn is_undecided(&self) -> bool {
+        matches!(self.phase, Phase::Undecided)
+    }
+
+    /// Whether the lane has come up over RDMA only a short time ago.
+    fn is_young(&self) -> bool {
+        matches!(self.phase, Phase::Up(since) if since.elapsed() < SHORT_LIFE)
     }
 
     /// Whether the conversation should have led to a decision by now.
     fn is_late(&self, now: Instant) -> bool {
         let deadline = self.conversation.as_ref().and_then(|conversation| conversation.deadline);
-        deadline.is_some_and(|deadline| now > deadline)
+        self.is_undecided() && deadline.is_some_and(|deadline| now > deadline)
     }
 
-    /// Whether a closed lane can go down now.
-    fn is_closed(&self, now: Instant) -> bool {
-        let Some(closing) = &self.closing else { return false };
-        self.link.as_ref().is_none_or(Link::is_empty) || now >= closing.deadline
+    /// Whether the end of the TCP connection suggests that RDMA would fail again with this peer.
+    fn blames_rdma(&mut self) -> bool {
+        let is_young = self.is_young();
+        let Some(conversation) = &mut self.conversation else { return false };
+        match self.phase {
+            Phase::Undecided => negotiation::is_slow(conversation),
+            // Such a peer does not say whether its link has failed, or whether it restarts.
+            Phase::Up(_) if conversation.version == Some(Version::Notes) => is_young,
+            Phase::Up(_) => matches!(conversation.receive(), Some(Ok(Message::Refused))),
+            Phase::Closing { .. } | Phase::Ended(_) => false,
+        }
     }
 }
 
@@ -158,18 +174,18 @@ impl Rdma {
     /// A transport without lanes. If there is no adapter to use, it logs one line about that.
     #[must_use]
     pub fn new(reactor: SharedReactor, choice: Choice) -> Self {
-        let listed = addresses::listed();
-        let (mut devices, mut no_adapter) = match choice {
-            Choice::Tcp => (Vec::new(), Some(NoRdma::NotWanted)),
-            Choice::Auto | Choice::Rdma => match open_devices(choice) {
-                Ok(devices) => (devices, None),
-                Err(why) => (Vec::new(), Some(why)),
-            },
+        Self::on(Host::this(), reactor, choice)
+    }
+
+    pub(crate) fn on(host: Host, reactor: SharedReactor, choice: Choice) -> Self {
+        let listed = host.listed();
+        let (mut devices, mut no_adapter) = match open_devices(&host, choice) {
+            Ok(devices) => (devices, None),
+            Err(why) => (Vec::new(), Some(why)),
         };
 
         let user = reactor.borrow_mut().register();
-        let queues = Rc::new(RefCell::new(CompletionQueues::default()));
-        reactor.borrow_mut().watch(queues.clone());
+        let (links, waker) = (LinkTable::default(), reactor.borrow().waker());
 
         // A node without adapters watches for new ones, unless it was told to use TCP, or has no libibverbs.
         let events = match (no_adapter, EventPoll::of(&devices)) {
@@ -184,14 +200,15 @@ impl Rdma {
         };
 
         if let Some(events) = &events {
-            let op = Op::Readable(Arc::clone(events.descriptor()));
-            reactor.borrow_mut().start(user, 0, op);
+            reactor.borrow_mut().watch(links.queues.clone());
+            reactor.borrow_mut().start(user, COMPLETIONS, events.wait(COMPLETIONS));
+            reactor.borrow_mut().start(user, ALARMS, events.wait(ALARMS));
         }
 
         let watcher = events.as_ref().and_then(|_| {
             let refused =
                 |error| tracing::warn!(%error, "RDMA devices that come or go will not be noticed");
-            DeviceWatcher::start(listed).map_err(refused).ok()
+            DeviceWatcher::start(host.clone(), listed).map_err(refused).ok()
         });
 
         let sockets = match choice {
@@ -205,25 +222,31 @@ impl Rdma {
             reactor,
             user,
             choice,
+            host,
+            version: Version::Immediates,
             devices,
             no_adapter,
             why_tcp: BTreeMap::new(),
             events,
+            next_sweep: Instant::now(),
             next_check: Instant::now(),
             watcher,
             // An adapter may be listed before it can be opened.
             open_attempts: hotplug::OPEN_ATTEMPTS,
             lanes: BTreeMap::new(),
             tcp_lanes: BTreeMap::new(),
+            links,
+            closing: Vec::new(),
+            written: Vec::new(),
+            last_failure: None,
             trials: TrialSchedule::new(Instant::now()),
             renewed: None,
             dialled_addresses: BTreeMap::new(),
-            exposures: Exposures::default(),
-            queues,
-            packet_counter: 0,
+            exposures: Exposures::new(waker),
             occurrences: Vec::new(),
             tcp_occurrences: Vec::new(),
             link_events: Vec::new(),
+            finished: Vec::new(),
             posted_bytes: 0,
             copied_bytes: 0,
             negotiation_bytes: 0,
@@ -236,125 +259,155 @@ impl Rdma {
         self.lanes.get(&lane).is_some_and(LaneState::is_up)
     }
 
-    /// Takes the events of the adapters, and asks for the next ones.
+    /// Why a link has failed last, even if its lane went on over TCP.
+    #[must_use]
+    pub const fn last_failure(&self) -> Option<&DownReason> {
+        self.last_failure.as_ref()
+    }
+
+    /// Lets lanes begin over TCP also within this machine.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn without_unix_sockets(self) -> Self {
+        Self { tcp: self.tcp.with_unix_sockets(UnixSockets::Nowhere), ..self }
+    }
+
+    /// Takes the events or the alarms of the adapters, and asks for the next ones.
     fn take_events(&mut self) {
         let done = self.reactor.borrow_mut().take(self.user);
-        let (Some(_), Some(events)) = (done, &self.events) else { return };
+        let (Some(done), Some(events)) = (done, &self.events) else { return };
         for device in &self.devices {
-            let note_event = |key| self.queues.borrow_mut().note_event(LaneId::from_raw(key));
-            let is_open = device.take_events(note_event);
-            if !is_open {
-                self.next_check = Instant::now();
+            if done.token == COMPLETIONS {
+                self.links.queues.borrow_mut().take_events(device);
+                continue;
+            }
+            for event in device.take_alarms() {
+                tracing::warn!(device = device.name(), event, "an RDMA device reports an event");
             }
         }
-        let op = Op::Readable(Arc::clone(events.descriptor()));
-        self.reactor.borrow_mut().start(self.user, 0, op);
+        self.reactor.borrow_mut().start(self.user, done.token, events.wait(done.token));
+
+        if self.devices.iter().any(|device| device.file.is_shut()) {
+            self.close_removed_devices();
+        }
     }
 
     /// Ends a lane that has failed. Its queue pair is destroyed at once, and its connection is closed.
     fn fail_lane(&mut self, lane: LaneId, reason: DownReason) {
-        let Some(state) = self.lanes.get_mut(&lane) else { return };
-        if state.down_reason.is_some() {
+        if self.links.get(lane).is_some() {
+            self.note_failure(lane, &reason);
+        }
+        self.end_lane(lane, reason);
+    }
+
+    /// Sees to it that the next lane to this peer uses TCP, if RDMA is to blame for the end of this one.
+    fn note_failure(&mut self, lane: LaneId, reason: &DownReason) {
+        let Some(state) = self.lanes.get(&lane) else { return };
+        // A lane that is corrupt soon after its start points to an adapter, and a later one to the peer.
+        if *reason == DownReason::OutOfBounds || *reason == DownReason::Corrupt && !state.is_young()
+        {
             return;
         }
 
-        state.down_reason = Some(reason.clone());
-        state.conversation = None;
-        self.queues.borrow_mut().remove(lane);
-
-        // `Corrupt` and `OutOfBounds` do not count as failures of RDMA here. `handle_down` counts a corrupt
-        // lane, but only if its life was short.
-        if state.link.take().is_some()
-            && !matches!(reason, DownReason::Corrupt | DownReason::OutOfBounds)
-            && let Some(address) = state.dialled_address.clone()
-        {
-            tracing::warn!(%lane, %address, %reason, "a lane failed over RDMA");
-            self.trials.note_broken_lane(&address, Instant::now());
+        let peer = self.tcp.addresses(lane).map(|(_, peer)| tracing::field::display(peer));
+        tracing::warn!(%lane, peer, %reason, "a lane failed over RDMA");
+        match &state.dialled_address {
+            Some(address) => self.trials.note_broken_lane(address, Instant::now()),
+            None if state.is_up() => self.send(lane, Message::Refused),
+            None => {}
         }
+    }
 
-        self.tcp.close(lane, reason);
+    fn end_lane(&mut self, lane: LaneId, reason: DownReason) {
+        let Some(state) = self.lanes.get_mut(&lane) else { return };
+        if !matches!(state.phase, Phase::Ended(_)) {
+            state.phase = Phase::Ended(reason.clone());
+            self.links.remove(lane);
+            self.tcp.close(lane, reason);
+        }
     }
 
     /// Handles the end of a lane's TCP connection.
-    fn handle_down(&mut self, lane: LaneId, reason: DownReason) {
+    fn handle_down(&mut self, lane: LaneId, mut reason: DownReason) {
+        // The peer's last words are published only when their reports are taken.
+        if self.is_rdma(lane) {
+            self.poll_links();
+        }
+        // The adapter has to stop writing before the end of the lane is reported.
+        self.links.remove(lane);
         self.dialled_addresses.remove(&lane);
         self.why_tcp.remove(&lane);
-        self.queues.borrow_mut().remove(lane);
         self.tcp_lanes.remove(&lane);
 
-        // Why this side has ended the lane, if it has.
-        let mut own_reason = None;
         if let Some(mut state) = self.lanes.remove(&lane) {
-            // The adapter has to stop writing before the end of the lane is reported.
-            drop(state.link.take());
-            own_reason = state.down_reason.or(state.closing.map(|closing| closing.reason));
-
-            // Three things suggest that RDMA would fail again with this peer:
-            // - The peer has ended the lane soon after its start. RDMA may have failed on its side.
-            // - The lane was corrupt soon after its start. Some adapters are configured to make a later write
-            //   visible before an earlier one.
-            // - The lane has ended in a negotiation that took unusually long.
-            let was_short = state.up_since.is_some_and(|since| since.elapsed() < SHORT_LIFE);
-            let is_suspicious =
-                own_reason.as_ref().is_none_or(|reason| *reason == DownReason::Corrupt);
-            let is_slow = state.conversation.as_ref().is_some_and(negotiation::is_slow);
-            if (was_short && is_suspicious || is_slow)
-                && let Some(address) = state.dialled_address
+            if state.blames_rdma()
+                && let Some(address) = &state.dialled_address
             {
-                self.trials.note_broken_lane(&address, Instant::now());
+                self.trials.note_broken_lane(address, Instant::now());
+            }
+            if let Phase::Closing { reason: own, .. } | Phase::Ended(own) = state.phase {
+                reason = own;
             }
         }
 
         self.exposures.remove_lane(lane);
-        let reason = own_reason.unwrap_or(reason);
         self.occurrences.push(Occurrence::Down { lane, reason });
     }
 
-    /// The lanes in `self.lanes` that `is_wanted` accepts.
-    fn lanes_where(&self, is_wanted: impl Fn(&LaneState) -> bool) -> Vec<LaneId> {
-        let wanted = self.lanes.iter().filter(|(_, state)| is_wanted(state));
-        wanted.map(|(lane, _)| *lane).collect()
-    }
-
-    /// Ends the lanes whose adapter has stalled.
-    fn end_stalled_lanes(&mut self) {
-        if self.lanes.is_empty() {
-            return;
-        }
+    /// Does all that depends on the time.
+    #[inline(never)]
+    fn sweep(&mut self) {
         let now = Instant::now();
-        let stalled =
-            self.lanes_where(|state| state.link.as_ref().is_some_and(|link| link.is_stalled(now)));
-        for lane in stalled {
-            self.fail_lane(lane, DownReason::Lost(std::io::ErrorKind::TimedOut));
+        self.next_sweep = now + SWEEP_INTERVAL;
+        self.check_devices(now);
+        self.end_late_trial(now);
+        self.end_late_negotiations(now);
+        for lane in self.links.lanes_where(|link| link.check_stall(now)) {
+            self.link_failed(lane, DownReason::Lost(std::io::ErrorKind::TimedOut));
         }
+        self.exposures.revoke_late(now);
     }
 
     /// Ends the lanes that were closed, once their writes have left or their time is over.
     fn end_closed_lanes(&mut self) {
-        let closed = self.lanes_where(|state| {
-            state.closing.is_some()
-                && state.down_reason.is_none()
-                && state.is_closed(Instant::now())
-        });
-        for lane in closed {
-            let Some(state) = self.lanes.get_mut(&lane) else { continue };
-            state.down_reason = state.closing.as_ref().map(|closing| closing.reason.clone());
-            self.queues.borrow_mut().remove(lane);
-            drop(state.link.take());
-            self.tcp.close(lane, DownReason::Closed);
+        for lane in std::mem::take(&mut self.closing) {
+            let phase = self.lanes.get(&lane).map(|state| &state.phase);
+            let Some(Phase::Closing { reason, deadline }) = phase else { continue };
+            if self.links.get(lane).is_none_or(|link| link.is_empty())
+                || Instant::now() >= *deadline
+            {
+                self.end_lane(lane, reason.clone());
+            } else {
+                self.closing.push(lane);
+            }
         }
+    }
+
+    /// Handles what the adapters have reported.
+    #[inline]
+    fn poll_links(&mut self) {
+        if self.links.queues.borrow_mut().ready() {
+            self.handle_reports();
+        }
+    }
+
+    /// The transport for a lane that has no open link. It is an error if the lane does not use TCP.
+    fn tcp_for(&mut self, lane: LaneId) -> Result<&mut Tcp, PostError> {
+        if self.lanes.contains_key(&lane) { Err(PostError::Dead) } else { Ok(&mut self.tcp) }
     }
 }
 
 /// Opens the adapters that may be used. Logs one line that names them, or says why there are none.
-fn open_devices(choice: Choice) -> Result<Vec<Rc<Device>>, NoRdma> {
-    let all = verbs::devices().map_err(|why| {
+fn open_devices(host: &Host, choice: Choice) -> Result<Vec<Arc<Device>>, NoRdma> {
+    if choice == Choice::Tcp {
+        return Err(NoRdma::NotWanted);
+    }
+    let all = host.open().map_err(|why| {
         tracing::info!(%why, "RDMA is not available, so lanes use TCP");
         NoRdma::NoLibrary
     })?;
 
     let has_any = !all.is_empty();
-    let devices = addresses::usable(all, choice);
+    let devices = host.usable(all, choice);
     if devices.is_empty() {
         let why = if has_any { NoRdma::SoftwareOnly } else { NoRdma::NoDevice };
         tracing::info!(%why, "RDMA is not available, so lanes use TCP");
@@ -384,12 +437,17 @@ impl Transport for Rdma {
     }
 
     fn close(&mut self, lane: LaneId, reason: DownReason) {
-        match self.lanes.get_mut(&lane) {
-            Some(state) if state.is_up() => {
-                let deadline = Instant::now() + CLOSE_TIME;
-                state.closing.get_or_insert(Closing { reason, deadline });
-            }
-            Some(_) | None => self.tcp.close(lane, reason),
+        if !self.is_rdma(lane) {
+            return self.tcp.close(lane, reason);
+        }
+        let Some(link) = self.links.open(lane) else { return };
+        link.close();
+        if reason == DownReason::Corrupt {
+            self.note_failure(lane, &reason);
+        }
+        if let Some(state) = self.lanes.get_mut(&lane) {
+            state.phase = Phase::Closing { reason, deadline: Instant::now() + CLOSE_TIME };
+            self.closing.push(lane);
         }
     }
 
@@ -412,10 +470,9 @@ impl Transport for Rdma {
         source: Source<'_>,
         token: Option<Token>,
     ) -> Result<(), PostError> {
-        let Some(state) = self.lanes.get_mut(&lane) else {
-            return self.tcp.post_write(lane, to, source, token);
+        let Some(link) = self.links.open(lane) else {
+            return self.tcp_for(lane)?.post_write(lane, to, source, token);
         };
-        let link = state.open_link().ok_or(PostError::Dead)?;
 
         // If the memory is already registered, a long write leaves directly from there.
         let len = source.len();
@@ -433,14 +490,33 @@ impl Transport for Rdma {
         Ok(())
     }
 
-    fn has_room(&self, lane: LaneId) -> bool {
-        let Some(state) = self.lanes.get(&lane) else { return self.tcp.has_room(lane) };
-        state.is_up() && state.closing.is_none() && state.link.as_ref().is_some_and(Link::has_room)
+    fn publish(&mut self, lane: LaneId, to: RemoteSpan, word: u64) -> Result<(), PostError> {
+        match self.links.open(lane) {
+            Some(link) => link.publish(to, word),
+            None => self.tcp_for(lane)?.publish(lane, to, word),
+        }
     }
 
+    fn prepare(&mut self, lane: LaneId, region: RegionId) -> bool {
+        self.links.open(lane).is_none_or(|link| link.prepare(region))
+    }
+
+    #[inline]
+    fn has_room(&self, lane: LaneId) -> bool {
+        match self.links.get(lane) {
+            Some(link) if link.stage() == Stage::Open => link.has_room(),
+            Some(_) | None => !self.lanes.contains_key(&lane) && self.tcp.has_room(lane),
+        }
+    }
+
+    #[inline]
     fn flush(&mut self) {
-        self.flush_links();
-        self.end_closed_lanes();
+        if self.links.has_due() {
+            self.flush_links();
+        }
+        if !self.closing.is_empty() {
+            self.end_closed_lanes();
+        }
         self.tcp.flush();
         // The lane ends only now, so that everything that was posted on it has been sent.
         if let Some(lane) = self.renewed.take() {
@@ -448,19 +524,29 @@ impl Transport for Rdma {
         }
     }
 
+    #[inline]
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>) {
-        self.take_events();
-        self.check_devices();
+        self.written.clear();
         self.poll_tcp();
-        self.poll_negotiations();
-        self.poll_trials();
-        self.poll_links();
-        self.end_closed_lanes();
-        self.end_late_trial();
-        self.end_late_negotiations();
-        self.end_stalled_lanes();
-        self.exposures.revoke_late();
-        occurrences.append(&mut self.occurrences);
+        if self.events.is_some() {
+            self.poll_links();
+            if self.reactor.borrow().has_done(self.user) {
+                self.take_events();
+            }
+            if self.exposures.has_orders() {
+                self.take_registrations();
+            }
+            if Instant::now() >= self.next_sweep {
+                self.sweep();
+            }
+        }
+        if !self.occurrences.is_empty() {
+            occurrences.append(&mut self.occurrences);
+        }
+    }
+
+    fn written_lanes(&self) -> Option<&[LaneId]> {
+        Some(&self.written)
     }
 
     fn verify_peer(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
@@ -493,14 +579,5 @@ impl Transport for Rdma {
     }
 }
 
-impl Drop for Rdma {
-    /// Removes the completion queues of all lanes from the reactor, which may outlive this object.
-    fn drop(&mut self) {
-        for lane in self.lanes.keys().chain(self.tcp_lanes.keys()) {
-            self.queues.borrow_mut().remove(*lane);
-        }
-    }
-}
-
-#[cfg(all(test, feature = "verbs"))]
+#[cfg(test)]
 mod tests;

@@ -26,6 +26,10 @@ const REST: Duration = Duration::from_secs(5);
 /// The pause before the next trial if the peer was busy with another one.
 const BUSY_PAUSE: Duration = Duration::from_secs(2);
 
+/// If the operator has asked for RDMA, lanes to a peer use TCP only once they have failed for this long. A
+/// busy machine with an adapter made of software may need several tries.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
 /// The most addresses that are remembered: as many as there can be lanes.
 const PEERS_MAX: usize = 1024;
 
@@ -47,6 +51,8 @@ struct Peer {
     /// When a lane to the peer last came up over RDMA. `None` once [`Self::judge_last_lane`] has looked at
     /// that lane.
     up_since: Option<Instant>,
+    /// The times of the first and the last lane that have failed since RDMA last worked.
+    failing: Option<(Instant, Instant)>,
     rdma: RdmaState,
 }
 
@@ -71,6 +77,12 @@ impl TrialSchedule {
         self.peers.get(address).is_some_and(|peer| peer.rdma == RdmaState::Broken)
     }
 
+    /// Whether lanes to an address use TCP at once, even if the operator has asked for RDMA.
+    pub(crate) fn keeps_failing(&self, address: &str) -> bool {
+        let failing = self.peers.get(address).and_then(|peer| peer.failing);
+        failing.is_some_and(|(first, last)| last >= first + PATIENCE)
+    }
+
     /// Notes that a lane to an address has failed over RDMA.
     pub(crate) fn note_broken_lane(&mut self, address: &str, now: Instant) {
         match self.peers.get_mut(address) {
@@ -79,6 +91,7 @@ impl TrialSchedule {
         }
         if let Some(peer) = self.peers.get_mut(address) {
             peer.rdma = RdmaState::Broken;
+            peer.failing = Some((peer.failing.map_or(now, |(first, _)| first), now));
         }
     }
 
@@ -90,6 +103,7 @@ impl TrialSchedule {
                 peer.failures = 0;
             }
             peer.up_since = Some(now);
+            peer.failing = None;
             peer.rdma = RdmaState::Unknown;
         }
     }
@@ -138,6 +152,7 @@ impl TrialSchedule {
         if let Some(peer) = address.and_then(|address| self.peers.get_mut(address)) {
             peer.rdma = RdmaState::Proven;
             peer.due = now + PAUSE_MAX;
+            peer.failing = None;
         }
     }
 
@@ -166,7 +181,7 @@ impl TrialSchedule {
     }
 
     /// Makes a trial of every lane due.
-    #[cfg(all(test, feature = "verbs"))]
+    #[cfg(test)]
     pub(crate) fn make_all_due(&mut self, now: Instant) {
         self.free_at = now;
         self.peers.values_mut().for_each(|peer| peer.due = now);
@@ -183,7 +198,8 @@ impl TrialSchedule {
         }
 
         let due = now + PAUSE_MIN;
-        let peer = Peer { failures: 0, due, up_since: None, rdma: RdmaState::Unknown };
+        let peer =
+            Peer { failures: 0, due, up_since: None, failing: None, rdma: RdmaState::Unknown };
         self.peers.insert(address.to_owned(), peer);
     }
 }

@@ -1,37 +1,36 @@
 //! Adapters, memory registrations and queue pairs. Together with `library.rs`, this file has all `unsafe`
-//! code of the package.
+//! code that nodes run.
 //!
 //! The rest of the package is safe for three reasons:
 //!
 //! - The adapter reaches memory only through a [`Registration`]. The registration holds the memory, and its
 //!   `drop` ends the adapter's access before it releases the memory.
 //! - Every object holds the device that it belongs to.
-//! - All objects stay on one thread, because they hold each other with `Rc`.
+//! - Queues stay on one thread, because they hold each other with `Rc`. Only memory is registered on another.
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_int, c_uint, c_void};
 use std::io;
-use std::mem::{self, ManuallyDrop};
+use std::mem::{self, ManuallyDrop, MaybeUninit};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
-use halfmoon_transport::Memory;
+use halfmoon_transport::{HeapMemory, Memory};
 use rdma_sys::{
-    _compat_ibv_port_attr, ibv_access_flags, ibv_comp_channel, ibv_context, ibv_cq, ibv_device,
-    ibv_mr, ibv_pd, ibv_port_attr, ibv_qp, ibv_qp_attr, ibv_qp_attr_mask, ibv_qp_cap,
-    ibv_qp_init_attr, ibv_qp_state, ibv_qp_type, ibv_recv_wr, ibv_send_flags, ibv_send_wr, ibv_sge,
-    ibv_wc, ibv_wr_opcode,
+    _compat_ibv_port_attr, ibv_access_flags, ibv_async_event, ibv_comp_channel, ibv_context,
+    ibv_cq, ibv_device, ibv_mr, ibv_pd, ibv_port_attr, ibv_qp, ibv_qp_attr, ibv_qp_attr_mask,
+    ibv_qp_cap, ibv_qp_init_attr, ibv_qp_state, ibv_qp_type, ibv_recv_wr, ibv_send_flags,
+    ibv_send_wr, ibv_sge, ibv_wc, ibv_wc_flags, ibv_wc_status, ibv_wr_opcode,
 };
 
 use crate::addresses::{DeviceFile, PortAddress};
-use crate::choice::Class;
-use crate::library::{
-    Library, Missing, check_code, check_pointer, copy_c_string, library, prefer_huge_pages,
-};
-use crate::message::End;
+use crate::choice::Settings;
+use crate::library::{Library, check_code, check_pointer, copy_c_string, prefer_huge_pages};
+use crate::message::{End, Fabric};
 use crate::note::NOTE_BYTES;
-use crate::work::{Finished, Operation, WorkRequest};
+use crate::work::{Failure, Finished, Outcome, RemoteKey};
 
 /// The size of a send queue: the most work requests for sending that a queue pair can have at once.
 pub(crate) const SEND_DEPTH: usize = 256;
@@ -45,12 +44,22 @@ const REPORTS_PER_CALL: usize = 32;
 
 /// How many bytes can travel inside the work request itself. These numbers are requested in turn, until the
 /// adapter accepts one. Every adapter accepts the last one.
-const INLINE_BYTES: [u32; 3] = [256, 128, NOTE_BYTES as u32];
+const INLINE_BYTES: [u32; 8] = [512, 256, 128, 96, 64, 48, 32, 0];
+
+/// How many queue pairs share a completion queue. These numbers are requested in turn, too. The queue has
+/// room for all requests of all its queue pairs, because each request is reported after a failure.
+const PAIRS_PER_QUEUE: [usize; 3] = [64, 8, 1];
+
+/// Slots for notes are given to the adapter in groups of this many.
+pub(crate) const RECEIVE_GROUP: usize = 16;
+
+/// The flag of a port whose packets need a global header, as in virtual machines (`IBV_QPF_GRH_REQUIRED`).
+pub(crate) const NEEDS_GLOBAL_HEADER: u8 = 1;
 
 /// A packet without an answer is sent again after 4.096 µs · 2^`RETRY_EXPONENT`, which is 67 ms.
 ///
 /// The TCP connection shows when a peer is gone, so these retries may take long: a lane survives half a
-/// second of trouble in the network.
+/// second of trouble in the network. Some adapters have a least timeout, and retry for four seconds.
 const RETRY_EXPONENT: u8 = 14;
 /// How often a packet is sent again.
 const RETRIES: u8 = 7;
@@ -70,9 +79,25 @@ pub(crate) struct Device {
     domain: NonNull<ibv_pd>,
     channel: NonNull<ibv_comp_channel>,
     /// Our own copy of the channel's descriptor.
-    events: Arc<OwnedFd>,
+    events: OwnedFd,
+    /// Our own copy of the descriptor for *alarms*, which libibverbs calls asynchronous events.
+    alarms: OwnedFd,
     name: String,
     pub(crate) file: DeviceFile,
+}
+
+// SAFETY: the functions of libibverbs may be called from any thread, also at the same time.
+unsafe impl Send for Device {}
+// SAFETY: as above. The fields do not change.
+unsafe impl Sync for Device {}
+
+/// A port that is active.
+pub(crate) struct ActivePort {
+    /// The size of the largest packet, in the encoding that [`PortAddress`] uses.
+    pub(crate) mtu: u8,
+    /// The port's address in its InfiniBand subnet.
+    pub(crate) lid: u16,
+    pub(crate) needs_global_header: bool,
 }
 
 /// The access that is allowed to registered memory.
@@ -86,7 +111,7 @@ pub(crate) enum Reach {
 
 /// Memory that the adapter may reach.
 pub(crate) struct Registration {
-    device: Rc<Device>,
+    device: Arc<Device>,
     region: NonNull<ibv_mr>,
     /// The address of the first word.
     start: u64,
@@ -94,10 +119,15 @@ pub(crate) struct Registration {
     memory: ManuallyDrop<Arc<dyn Memory>>,
 }
 
+// SAFETY: a region may be used and deregistered on another thread than the one that has registered it.
+unsafe impl Send for Registration {}
+
 /// The queue where the adapter reports the work requests that have ended.
 pub(crate) struct CompletionQueue {
-    device: Rc<Device>,
+    device: Arc<Device>,
     queue: NonNull<ibv_cq>,
+    /// The number of queue pairs that the queue has room for.
+    pairs_max: usize,
 }
 
 /// One end of a connection.
@@ -106,18 +136,21 @@ pub(crate) struct QueuePair {
     /// Bytes that can travel inside the work request itself.
     inline_bytes: usize,
     completions: Rc<CompletionQueue>,
-    /// Reused between calls.
-    requests: Vec<(ibv_send_wr, ibv_sge)>,
+    /// The memory of notes, and of copies of other bytes that are sent.
+    buffers: Arc<HeapMemory>,
+    /// The registration of `buffers`.
+    registered: Registration,
+    /// The *chain*: work requests that the next [`post`](Self::post) hands over together.
+    chain: Vec<(ibv_send_wr, ibv_sge)>,
 }
 
 /// Opens all adapters. Those that cannot be opened are logged, and left out.
-pub(crate) fn devices() -> Result<Vec<Rc<Device>>, Missing> {
-    let library = library()?;
+pub(crate) fn devices(library: &'static Library) -> Vec<Arc<Device>> {
     let mut count = 0;
     // SAFETY: the pointer is to a variable of ours.
     let list = unsafe { (library.ibv_get_device_list)(&raw mut count) };
     if list.is_null() {
-        return Ok(Vec::new());
+        return Vec::new();
     }
 
     let mut devices = Vec::new();
@@ -125,13 +158,13 @@ pub(crate) fn devices() -> Result<Vec<Rc<Device>>, Missing> {
         // SAFETY: the list has `count` entries, and is not freed before this loop has ended.
         let device = unsafe { *list.add(index) };
         match Device::open(library, device) {
-            Ok(device) => devices.push(Rc::new(device)),
+            Ok(device) => devices.push(Arc::new(device)),
             Err(error) => tracing::warn!(%error, "an RDMA device cannot be opened"),
         }
     }
     // SAFETY: it is the list from above; devices that were opened outlive it.
     unsafe { (library.ibv_free_device_list)(list) };
-    Ok(devices)
+    devices
 }
 
 impl Device {
@@ -156,13 +189,14 @@ impl Device {
         // free it would not be worth it.
         let (domain, channel) = (check_pointer(domain)?, check_pointer(channel)?);
 
-        // SAFETY: the channel was just made, and its descriptor is open while it is.
-        let events = unsafe { BorrowedFd::borrow_raw((*channel.as_ptr()).fd) };
-        let events = Arc::new(events.try_clone_to_owned()?);
-        // Both copies of the descriptor become non-blocking: the flag belongs to the open file, and not to
-        // the descriptor.
-        rustix::io::ioctl_fionbio(&events, true)?;
-        Ok(Self { library, context, domain, channel, events, name, file })
+        // SAFETY: the channel and the context were just made, and their descriptors are open while they are.
+        let [events, alarms] = unsafe {
+            [(*channel.as_ptr()).fd, (*raw).async_fd].map(|fd| BorrowedFd::borrow_raw(fd))
+        };
+        rustix::io::ioctl_fionbio(events, true)?;
+        rustix::io::ioctl_fionbio(alarms, true)?;
+        let (events, alarms) = (events.try_clone_to_owned()?, alarms.try_clone_to_owned()?);
+        Ok(Self { library, context, domain, channel, events, alarms, name, file })
     }
 
     /// The adapter's name.
@@ -171,13 +205,49 @@ impl Device {
     }
 
     /// A descriptor that is readable when an armed completion queue has something.
-    pub(crate) fn events(&self) -> &Arc<OwnedFd> {
+    pub(crate) const fn events(&self) -> &OwnedFd {
         &self.events
     }
 
-    /// Takes the events, and calls `handle` for each, with the key of its completion queue. Returns `false`
-    /// if the device sends no more events. Its descriptor is then readable for ever.
-    pub(crate) fn take_events(&self, mut handle: impl FnMut(u64)) -> bool {
+    /// A descriptor that is readable when the adapter has an alarm.
+    pub(crate) const fn alarms(&self) -> &OwnedFd {
+        &self.alarms
+    }
+
+    /// Takes the alarms, and returns their names. They are about ports, queues and the whole adapter.
+    pub(crate) fn take_alarms(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        let mut alarm = MaybeUninit::<ibv_async_event>::zeroed();
+        let alarm = alarm.as_mut_ptr();
+        // SAFETY: the context is open, and its descriptor does not block. The kind is read as a number,
+        // because a newer library has kinds that the bindings lack. Every number has a name.
+        unsafe {
+            while (self.library.ibv_get_async_event)(self.context.as_ptr(), alarm) == 0 {
+                let kind = (&raw const (*alarm).event_type).cast::<c_uint>().read();
+                (self.library.ibv_ack_async_event)(alarm);
+                names.push(copy_c_string((self.library.ibv_event_type_str)(kind)));
+            }
+        }
+        self.note_end_of_events();
+        names
+    }
+
+    /// Notes why the last call has found no event. A driver that is gone makes that call fail.
+    fn note_end_of_events(&self) {
+        if io::Error::last_os_error().kind() != io::ErrorKind::WouldBlock {
+            self.file.shut();
+        }
+    }
+
+    /// Describes the failure of a work request, for logs and bug reports.
+    pub(crate) fn describe(&self, Failure { status, vendor }: Failure) -> String {
+        // SAFETY: every number has a name, which is a constant string.
+        let name = unsafe { copy_c_string((self.library.ibv_wc_status_str)(status)) };
+        format!("{name} on {} (status {status}, vendor error {vendor:#x})", self.name)
+    }
+
+    /// Takes the events, and calls `handle` for each, with the key of its completion queue.
+    pub(crate) fn take_events(&self, mut handle: impl FnMut(usize)) {
         loop {
             let (mut queue, mut key) = (ptr::null_mut(), ptr::null_mut());
             // SAFETY: the channel is open and does not block; the pointers are to variables of ours.
@@ -186,21 +256,18 @@ impl Device {
             };
 
             if code != 0 {
-                let is_open = io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock;
-                self.file.is_shut.set(!is_open);
-                return is_open;
+                return self.note_end_of_events();
             }
 
             // SAFETY: the kernel tells only of queues that exist, and all queues of this channel
             // stay on this thread, so none was destroyed since.
             unsafe { (self.library.ibv_ack_cq_events)(queue, 1) };
-            handle(key as u64);
+            handle(queue.addr());
         }
     }
 
-    /// The MTU of a port, in the encoding that [`PortAddress`] uses. It is an error if the port is not
-    /// active.
-    pub(crate) fn mtu(&self, port: u8) -> io::Result<u8> {
+    /// Describes a port. It is an error if the port is not active.
+    pub(crate) fn port(&self, port: u8) -> io::Result<ActivePort> {
         // SAFETY: all zero is a valid value of this plain structure.
         let mut attributes: ibv_port_attr = unsafe { mem::zeroed() };
         let filled = (&raw mut attributes).cast::<_compat_ibv_port_attr>();
@@ -210,7 +277,11 @@ impl Device {
         if attributes.state != rdma_sys::ibv_port_state::IBV_PORT_ACTIVE {
             return Err(io::ErrorKind::NetworkDown.into());
         }
-        u8::try_from(attributes.active_mtu).map_err(|_| io::ErrorKind::InvalidData.into())
+        Ok(ActivePort {
+            mtu: u8::try_from(attributes.active_mtu).map_err(|_| io::ErrorKind::InvalidData)?,
+            lid: attributes.lid,
+            needs_global_header: attributes.flags & NEEDS_GLOBAL_HEADER != 0,
+        })
     }
 }
 
@@ -235,7 +306,7 @@ impl Drop for Device {
 impl Registration {
     /// Lets the adapter reach memory.
     pub(crate) fn new(
-        device: &Rc<Device>,
+        device: &Arc<Device>,
         memory: Arc<dyn Memory>,
         reach: Reach,
     ) -> io::Result<Self> {
@@ -260,7 +331,7 @@ impl Registration {
         };
 
         Ok(Self {
-            device: Rc::clone(device),
+            device: Arc::clone(device),
             region: check_pointer(region)?,
             start: start as u64,
             len,
@@ -274,10 +345,12 @@ impl Registration {
         unsafe { (*self.region.as_ptr()).rkey }
     }
 
-    /// The key that this machine's adapter needs to reach this memory.
-    fn lkey(&self) -> u32 {
+    /// Describes some of the bytes to the adapter. Panics if they are not within the memory.
+    fn range(&self, offset: usize, len: usize) -> ibv_sge {
+        assert!(offset.checked_add(len).is_some_and(|end| end <= self.len));
         // SAFETY: the region lives as long as `self`, and the library does not change it.
-        unsafe { (*self.region.as_ptr()).lkey }
+        let lkey = unsafe { (*self.region.as_ptr()).lkey };
+        ibv_sge { addr: self.start + offset as u64, length: len as u32, lkey }
     }
 
     /// The address of the first byte.
@@ -291,8 +364,8 @@ impl Registration {
     }
 
     /// Whether the memory is registered with this device.
-    pub(crate) fn is_of(&self, device: &Rc<Device>) -> bool {
-        Rc::ptr_eq(&self.device, device)
+    pub(crate) fn is_of(&self, device: &Arc<Device>) -> bool {
+        Arc::ptr_eq(&self.device, device)
     }
 
     /// The memory.
@@ -316,39 +389,52 @@ impl Drop for Registration {
 }
 
 impl CompletionQueue {
-    /// A queue with room for everything that a queue pair may report. Each of its events carries `key`.
-    pub(crate) fn new(device: &Rc<Device>, key: u64) -> io::Result<Rc<Self>> {
-        let room = c_int::try_from(SEND_DEPTH + NOTES_DEPTH as usize).unwrap_or(c_int::MAX);
-        // SAFETY: context and channel are open; the key is a number that is never dereferenced.
-        let queue = unsafe {
-            (device.library.ibv_create_cq)(
-                device.context.as_ptr(),
-                room,
-                key as *mut c_void,
-                device.channel.as_ptr(),
-                0,
-            )
-        };
+    /// A queue for as many queue pairs as the adapter allows.
+    pub(crate) fn new(device: &Arc<Device>) -> io::Result<Rc<Self>> {
+        let (context, channel) = (device.context.as_ptr(), device.channel.as_ptr());
+        // SAFETY: the context is open.
+        let vectors = unsafe { (*context).num_comp_vectors };
+        // The nodes of a machine spread over the adapter's interrupts.
+        let vector = std::process::id().cast_signed() % vectors.max(1);
 
-        Ok(Rc::new(Self { device: Rc::clone(device), queue: check_pointer(queue)? }))
+        first_accepted(PAIRS_PER_QUEUE, |pairs_max| {
+            let room = (pairs_max * (SEND_DEPTH + NOTES_DEPTH as usize)) as c_int;
+            // SAFETY: context and channel are open.
+            let queue = check_pointer(unsafe {
+                (device.library.ibv_create_cq)(context, room, ptr::null_mut(), channel, vector)
+            })?;
+            Ok(Rc::new(Self { device: Arc::clone(device), queue, pairs_max }))
+        })
     }
 
-    /// Takes the work requests that have ended, and calls `handle` for each. If the queue cannot be read,
-    /// `handle` gets [`Finished::UNREADABLE_QUEUE`].
-    pub(crate) fn take(&self, mut handle: impl FnMut(Finished)) {
+    /// The adapter.
+    pub(crate) const fn device(&self) -> &Arc<Device> {
+        &self.device
+    }
+
+    /// The number of queue pairs that the queue has room for.
+    pub(crate) const fn pairs_max(&self) -> usize {
+        self.pairs_max
+    }
+
+    /// The number by which events name this queue.
+    pub(crate) fn key(&self) -> usize {
+        self.queue.addr().get()
+    }
+
+    /// Appends the work requests that have ended to `finished`. Returns `false` if the queue cannot be read.
+    #[inline]
+    pub(crate) fn take(&self, finished: &mut Vec<Finished>) -> bool {
+        let mut entries = [const { MaybeUninit::<ibv_wc>::uninit() }; REPORTS_PER_CALL];
         loop {
-            // SAFETY: all zero is a valid value of this plain structure.
-            let mut entries: [ibv_wc; REPORTS_PER_CALL] = unsafe { mem::zeroed() };
-            let room = i32::try_from(REPORTS_PER_CALL).unwrap_or(1);
-            let into = entries.as_mut_ptr();
+            let (room, into) = (REPORTS_PER_CALL as c_int, entries.as_mut_ptr().cast());
             // SAFETY: the queue exists, and the array has room for this many.
             let count = unsafe { rdma_sys::ibv_poll_cq(self.queue.as_ptr(), room, into) };
-            let Ok(count) = usize::try_from(count) else {
-                return handle(Finished::UNREADABLE_QUEUE);
-            };
-            entries.iter().take(count).map(Finished::of).for_each(&mut handle);
+            let Ok(count @ 1..) = usize::try_from(count) else { return count == 0 };
+            // SAFETY: the library has just filled these entries.
+            finished.extend(entries[..count].iter().map(|entry| unsafe { decode(entry.as_ptr()) }));
             if count < REPORTS_PER_CALL {
-                return;
+                return true;
             }
         }
     }
@@ -370,10 +456,16 @@ impl Drop for CompletionQueue {
 
 impl QueuePair {
     /// Makes one end of a connection, which is not connected yet.
-    pub(crate) fn new(completions: &Rc<CompletionQueue>, port: u8) -> io::Result<Self> {
+    pub(crate) fn new(
+        completions: Rc<CompletionQueue>,
+        address: &PortAddress,
+        buffer_bytes: usize,
+    ) -> io::Result<Self> {
         let device = &completions.device;
-        let mut last_error = io::Error::from(io::ErrorKind::Unsupported);
-        for inline in INLINE_BYTES {
+        let buffers = Arc::new(HeapMemory::new(buffer_bytes));
+        let registered = Registration::new(device, buffers.clone(), Reach::Local)?;
+
+        let (pair, inline_bytes) = first_accepted(INLINE_BYTES, |inline| {
             // SAFETY: all zero is a valid value of this plain structure.
             let mut wanted: ibv_qp_init_attr = unsafe { mem::zeroed() };
             wanted.send_cq = completions.queue.as_ptr();
@@ -390,23 +482,22 @@ impl QueuePair {
             // SAFETY: the domain and the queue are of this device and exist.
             let pair =
                 unsafe { (device.library.ibv_create_qp)(device.domain.as_ptr(), &raw mut wanted) };
+            Ok((check_pointer(pair)?, wanted.cap.max_inline_data.min(inline) as usize))
+        })?;
 
-            match check_pointer(pair) {
-                Ok(pair) => {
-                    let pair = Self {
-                        pair,
-                        inline_bytes: wanted.cap.max_inline_data as usize,
-                        completions: Rc::clone(completions),
-                        requests: Vec::new(),
-                    };
-                    pair.bind(port)?;
-                    return Ok(pair);
-                }
-                Err(error) => last_error = error,
-            }
-        }
+        let pair = Self { pair, inline_bytes, completions, buffers, registered, chain: Vec::new() };
+        pair.bind(address)?;
+        Ok(pair)
+    }
 
-        Err(last_error)
+    /// The queue where the adapter reports what it has done.
+    pub(crate) fn completions(&self) -> &CompletionQueue {
+        &self.completions
+    }
+
+    /// The memory of notes, and of copies of other bytes that are sent.
+    pub(crate) fn buffers(&self) -> &[AtomicU64] {
+        self.buffers.words()
     }
 
     /// The number of the queue pair.
@@ -427,12 +518,13 @@ impl QueuePair {
     }
 
     /// Binds a new queue pair to a port. It can be connected after that.
-    fn bind(&self, port: u8) -> io::Result<()> {
+    fn bind(&self, address: &PortAddress) -> io::Result<()> {
         use ibv_qp_attr_mask as Mask;
         // SAFETY: all zero is a valid value of this plain structure.
         let mut attributes: ibv_qp_attr = unsafe { mem::zeroed() };
         attributes.qp_state = ibv_qp_state::IBV_QPS_INIT;
-        attributes.port_num = port;
+        attributes.port_num = address.port;
+        attributes.pkey_index = address.pkey_index;
         attributes.qp_access_flags = ibv_access_flags::IBV_ACCESS_REMOTE_WRITE.0;
         let mask = Mask::IBV_QP_STATE | Mask::IBV_QP_PKEY_INDEX | Mask::IBV_QP_PORT;
         self.modify(&mut attributes, mask | Mask::IBV_QP_ACCESS_FLAGS)
@@ -445,6 +537,7 @@ impl QueuePair {
         address: &PortAddress,
         first_packet: u32,
         end: &End,
+        settings: &Settings,
     ) -> io::Result<()> {
         use ibv_qp_attr_mask as Mask;
         // SAFETY: all zero is a valid value of this plain structure.
@@ -458,15 +551,18 @@ impl QueuePair {
         attributes.max_dest_rd_atomic = 1;
         attributes.min_rnr_timer = NOTE_PAUSE;
 
-        attributes.ah_attr.is_global = 1;
+        attributes.ah_attr.is_global =
+            u8::from(address.fabric.needs_global_header() || end.fabric.needs_global_header());
+        if let Fabric::InfiniBand { lid, .. } = end.fabric {
+            attributes.ah_attr.dlid = lid;
+        }
         attributes.ah_attr.port_num = address.port;
         attributes.ah_attr.grh.dgid.raw = end.gid;
         attributes.ah_attr.grh.sgid_index = address.gid_index;
         attributes.ah_attr.grh.hop_limit = 64;
 
-        let class = Class::chosen();
-        attributes.ah_attr.sl = class.service_level;
-        attributes.ah_attr.grh.traffic_class = class.traffic_class;
+        attributes.ah_attr.sl = settings.service_level;
+        attributes.ah_attr.grh.traffic_class = settings.traffic_class;
 
         let mask = Mask::IBV_QP_STATE | Mask::IBV_QP_AV | Mask::IBV_QP_PATH_MTU;
         let mask = mask | Mask::IBV_QP_DEST_QPN | Mask::IBV_QP_RQ_PSN;
@@ -485,59 +581,100 @@ impl QueuePair {
         self.modify(&mut attributes, mask | Mask::IBV_QP_MAX_QP_RD_ATOMIC)
     }
 
-    /// Gives the adapter room for one note, at `offset` in registered memory. The adapter reports the note
-    /// under this id.
-    pub(crate) fn post_receive(
-        &self,
-        id: u64,
-        into: &Registration,
-        offset: usize,
-    ) -> io::Result<()> {
-        assert!(offset + NOTE_BYTES <= into.len);
-        let mut place = ibv_sge {
-            addr: into.address() + offset as u64,
-            length: NOTE_BYTES as u32,
-            lkey: into.lkey(),
-        };
+    /// Gives the adapter slots for notes. For each, `slot` returns the id under which the adapter reports it,
+    /// and its offset in the buffers.
+    pub(crate) fn post_receives(&self, slot: impl Fn(usize) -> (u64, usize)) -> io::Result<()> {
+        let mut requests: [_; RECEIVE_GROUP] = std::array::from_fn(|index| {
+            let (wr_id, offset) = slot(index);
+            let (next, sg_list) = (ptr::null_mut(), ptr::null_mut());
+            (
+                ibv_recv_wr { wr_id, next, sg_list, num_sge: 1 },
+                self.registered.range(offset, NOTE_BYTES),
+            )
+        });
 
-        let list = &raw mut place;
-        let mut request =
-            ibv_recv_wr { wr_id: id, next: ptr::null_mut(), sg_list: list, num_sge: 1 };
-        let mut refused = ptr::null_mut();
-        // SAFETY: the pair exists, and the request is read during the call only. The adapter writes
-        // to the memory while it is registered, and within it, as was just checked.
-        check_code(unsafe {
-            rdma_sys::ibv_post_recv(self.pair.as_ptr(), &raw mut request, &raw mut refused)
-        })
-    }
-
-    /// Hands work requests over to the adapter, all in one call.
-    ///
-    /// # Panics
-    /// If a range is not within its memory.
-    pub(crate) fn post<'a>(
-        &mut self,
-        requests: impl Iterator<Item = WorkRequest<'a>>,
-    ) -> io::Result<()> {
-        self.requests.clear();
-        self.requests.extend(requests.map(|request| encode(&request, self.inline_bytes)));
-
-        // The requests are chained only now, because the vector does not move them any more.
         let mut next = ptr::null_mut();
-        for (request, place) in self.requests.iter_mut().rev() {
+        for (request, place) in requests.iter_mut().rev() {
             request.next = next;
             request.sg_list = place;
             next = request;
         }
+        let mut refused = ptr::null_mut();
+        // SAFETY: the pair exists, and the requests are read during the call only. The adapter writes within
+        // the buffers, which outlive the pair.
+        check_code(unsafe { rdma_sys::ibv_post_recv(self.pair.as_ptr(), next, &raw mut refused) })
+    }
 
+    /// Adds a write to the chain. Its bytes are at `offset` in `from`, or else in the buffers.
+    #[inline]
+    pub(crate) fn add_write(
+        &mut self,
+        from: Option<&Registration>,
+        offset: usize,
+        len: usize,
+        to: RemoteKey,
+    ) {
+        let request = self.add(from, offset, len);
+        request.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
+        request.wr.rdma = rdma_sys::rdma_t { remote_addr: to.address, rkey: to.rkey };
+    }
+
+    /// Adds the note to the chain that is at `offset` in the buffers.
+    pub(crate) fn add_note(&mut self, offset: usize) {
+        self.add(None, offset, NOTE_BYTES).opcode = ibv_wr_opcode::IBV_WR_SEND;
+    }
+
+    #[inline]
+    fn add(&mut self, from: Option<&Registration>, offset: usize, len: usize) -> &mut ibv_send_wr {
+        let (index, range) =
+            (self.chain.len(), from.unwrap_or(&self.registered).range(offset, len));
+        // SAFETY: all zero is a valid value of these plain structures and unions of integers.
+        self.chain.push((unsafe { mem::zeroed() }, range));
+        let (request, _) = &mut self.chain[index];
+        request.num_sge = 1;
+        // Some providers ignore this flag, and read the registered memory later.
+        if from.is_none() && len <= self.inline_bytes {
+            request.send_flags = ibv_send_flags::IBV_SEND_INLINE.0;
+        }
+        request
+    }
+
+    /// Lets the last request of the chain, which is a write, carry a number to the peer's completion queue.
+    pub(crate) fn set_immediate(&mut self, value: u32) {
+        let (request, _) = self.chain.last_mut().expect("the chain ends with a write");
+        request.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
+        request.imm_data_invalidated_rkey_union.imm_data = value.to_be();
+    }
+
+    /// Lets the adapter report the end of the last request of the chain. Returns `false` if there is none.
+    pub(crate) fn report_last(&mut self) -> bool {
+        let Some((request, _)) = self.chain.last_mut() else { return false };
+        request.send_flags |= ibv_send_flags::IBV_SEND_SIGNALED.0;
+        true
+    }
+
+    /// Hands the chain over to the adapter. Reports about its requests have this id.
+    #[inline]
+    pub(crate) fn post(&mut self, id: u64) -> io::Result<()> {
+        // The requests are linked only now, because the vector does not move them any more.
+        let mut next = ptr::null_mut();
+        for (request, place) in self.chain.iter_mut().rev() {
+            request.wr_id = id;
+            request.next = next;
+            request.sg_list = place;
+            next = request;
+        }
         if next.is_null() {
             return Ok(());
         }
+
         let mut refused = ptr::null_mut();
-        // SAFETY: the pair exists. The chain consists of the entries of `self.requests`. They stay where they
-        // are during the call, and are read during the call only. The bytes that they send are in registered
-        // memory, which the adapter reads while it is registered.
-        check_code(unsafe { rdma_sys::ibv_post_send(self.pair.as_ptr(), next, &raw mut refused) })
+        // SAFETY: the pair exists. The requests stay where they are during the call, and are read during the
+        // call only. Inline bytes are in the buffers. The adapter reads all others, and only while they are
+        // registered.
+        let code = unsafe { rdma_sys::ibv_post_send(self.pair.as_ptr(), next, &raw mut refused) };
+        self.chain.clear();
+        check_code(code)
     }
 }
 
@@ -549,41 +686,37 @@ impl Drop for QueuePair {
     }
 }
 
-/// Encodes a work request for libibverbs. The result has two parts: the request itself, and the memory that
-/// the adapter reads for it. The request does not refer to that memory yet.
-fn encode(work: &WorkRequest<'_>, inline_bytes: usize) -> (ibv_send_wr, ibv_sge) {
-    // SAFETY: all zero is a valid value of these plain structures and unions of integers.
-    let mut request: ibv_send_wr = unsafe { mem::zeroed() };
-    request.wr_id = work.id;
-    request.num_sge = 1;
-    if work.is_reported {
-        request.send_flags |= ibv_send_flags::IBV_SEND_SIGNALED.0;
-    }
-
-    let place = match &work.operation {
-        Operation::Write { from, offset, len, address, rkey } => {
-            assert!(offset.checked_add(*len).is_some_and(|end| end <= from.len));
-            request.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
-            request.wr.rdma = rdma_sys::rdma_t { remote_addr: *address, rkey: *rkey };
-            let length = u32::try_from(*len).unwrap_or(u32::MAX);
-            ibv_sge { addr: from.address() + *offset as u64, length, lkey: from.lkey() }
-        }
-        Operation::Note { from, offset } => {
-            assert!(offset.checked_add(NOTE_BYTES).is_some_and(|end| end <= from.len));
-            request.opcode = ibv_wr_opcode::IBV_WR_SEND;
-            let length = NOTE_BYTES as u32;
-            ibv_sge { addr: from.address() + *offset as u64, length, lkey: from.lkey() }
-        }
-    };
-
-    // Some providers ignore this flag, and read the registered memory later.
-    if place.length as usize <= inline_bytes {
-        request.send_flags |= ibv_send_flags::IBV_SEND_INLINE.0;
-    }
-    (request, place)
+/// Tries one size after the other, until the adapter accepts one. Otherwise, returns the last error.
+fn first_accepted<S, T>(
+    sizes: impl IntoIterator<Item = S>,
+    mut make: impl FnMut(S) -> io::Result<T>,
+) -> io::Result<T> {
+    let none = Err(io::ErrorKind::Unsupported.into());
+    sizes.into_iter().fold(none, |made, size| made.or_else(|_| make(size)))
 }
 
-#[cfg(all(test, feature = "verbs"))]
+/// Reads an entry of a completion queue.
+///
+/// # Safety
+/// `ibv_poll_cq` has filled the entry.
+#[inline]
+unsafe fn decode(entry: *const ibv_wc) -> Finished {
+    // SAFETY: each field is read only where the manual says that it has a value.
+    unsafe {
+        let outcome = if (*entry).status != ibv_wc_status::IBV_WC_SUCCESS {
+            Outcome::Failed(Failure { status: (*entry).status, vendor: (*entry).vendor_err })
+        } else if (*entry).opcode & rdma_sys::ibv_wc_opcode::IBV_WC_RECV == 0 {
+            Outcome::Sent
+        } else if (*entry).wc_flags & ibv_wc_flags::IBV_WC_WITH_IMM.0 == 0 {
+            Outcome::Note { len: (*entry).byte_len }
+        } else {
+            Outcome::Immediate(u32::from_be((*entry).imm_data_invalidated_rkey_union.imm_data))
+        };
+        Finished { id: (*entry).wr_id, outcome }
+    }
+}
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -1,65 +1,78 @@
 //! Work requests for a queue pair, and how they end.
 
-use rdma_sys::{ibv_wc, ibv_wc_status};
+use halfmoon_transport::LaneId;
 
-use crate::verbs::Registration;
-
-/// A work request: something that a queue pair has to do.
-pub(crate) struct WorkRequest<'a> {
-    /// The id of the request, which comes back in [`Finished`].
-    pub(crate) id: u64,
-    /// Whether the adapter reports the end of the request.
-    pub(crate) is_reported: bool,
-    pub(crate) operation: Operation<'a>,
+/// What an adapter needs to write to memory of a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct RemoteKey {
+    pub(crate) address: u64,
+    pub(crate) rkey: u32,
 }
 
-/// What a queue pair can do.
-pub(crate) enum Operation<'a> {
-    /// Writes bytes of registered memory to an address of the peer.
-    Write { from: &'a Registration, offset: usize, len: usize, address: u64, rkey: u32 },
-    /// Sends the note that is at an offset in registered memory.
-    Note { from: &'a Registration, offset: usize },
+/// Names a link in the ids of its work requests. Links share a completion queue, which may still have reports
+/// of a link that is gone.
+///
+/// From its lowest bit on, an id has 16 bits for the slot of a note, 16 for the slot of the lane, and 32 for
+/// the number of the link.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LinkId(u64);
+
+impl LinkId {
+    pub(crate) fn new(lane: LaneId, number: u32) -> Self {
+        Self(u64::from(number) << 32 | (lane.slot() as u64) << 16)
+    }
+
+    /// The id of the requests that send.
+    pub(crate) const fn sending(self) -> u64 {
+        self.0
+    }
+
+    /// The id of the request that receives into a slot.
+    pub(crate) const fn receiving(self, slot: usize) -> u64 {
+        self.0 | slot as u64
+    }
+
+    pub(crate) const fn lane_slot(self) -> usize {
+        (self.0 >> 16) as u16 as usize
+    }
 }
 
 /// A work request that has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Finished {
     pub(crate) id: u64,
-    /// For a receive, the number of bytes that have arrived.
-    pub(crate) len: u32,
-    /// `None`: the request succeeded.
-    pub(crate) failure: Option<Failure>,
+    pub(crate) outcome: Outcome,
+}
+
+impl Finished {
+    pub(crate) const fn link(self) -> LinkId {
+        LinkId(self.id >> 16 << 16)
+    }
+
+    pub(crate) const fn note_slot(self) -> usize {
+        self.id as u16 as usize
+    }
+}
+
+/// How a work request has ended.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Outcome {
+    /// The peer's adapter has got this request, and all before it.
+    Sent,
+    /// This many bytes have arrived in a slot.
+    Note {
+        len: u32,
+    },
+    /// A write of the peer is in place, and has carried this number. It has used up a slot, too.
+    Immediate(u32),
+    Failed(Failure),
 }
 
 /// Why a work request has failed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Failure {
-    /// The peer's adapter refused access to its memory.
-    Refused,
-    /// The peer does not answer.
-    Silent,
-    /// The adapter has discarded the request, because an earlier one has failed.
-    Flushed,
-    /// The queue in which the adapter reports ended requests cannot be read.
-    UnreadableQueue,
-    /// Another failure, with the number that libibverbs gives it.
-    Other(u32),
-}
-
-impl Finished {
-    /// What is reported in place of the requests in a queue that cannot be read.
-    pub(crate) const UNREADABLE_QUEUE: Self =
-        Self { id: 0, len: 0, failure: Some(Failure::UnreadableQueue) };
-
-    /// The request that an entry of a completion queue is about.
-    pub(crate) fn of(entry: &ibv_wc) -> Self {
-        let failure = match entry.status {
-            ibv_wc_status::IBV_WC_SUCCESS => None,
-            ibv_wc_status::IBV_WC_REM_ACCESS_ERR => Some(Failure::Refused),
-            ibv_wc_status::IBV_WC_RETRY_EXC_ERR => Some(Failure::Silent),
-            ibv_wc_status::IBV_WC_WR_FLUSH_ERR => Some(Failure::Flushed),
-            other => Some(Failure::Other(other)),
-        };
-        Self { id: entry.wr_id, len: entry.byte_len, failure }
-    }
+pub(crate) struct Failure {
+    /// The number that libibverbs gives the failure.
+    pub(crate) status: u32,
+    /// The number that the adapter's vendor gives it.
+    pub(crate) vendor: u32,
 }

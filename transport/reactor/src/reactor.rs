@@ -201,6 +201,13 @@ impl Reactor {
         self.start_for(user.0, token, op);
     }
 
+    /// Whether a user has a completion to take.
+    #[inline]
+    #[must_use]
+    pub fn has_done(&self, user: UserId) -> bool {
+        self.untaken > 0 && !self.queues[user.0 as usize].is_empty()
+    }
+
     /// The next completion of a user.
     pub fn take(&mut self, user: UserId) -> Option<Done> {
         let done = self.queues[user.0 as usize].pop_front()?;

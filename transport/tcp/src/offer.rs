@@ -27,6 +27,7 @@ impl Tcp {
                 len: u32::try_from(greeting.len()).unwrap_or(u32::MAX),
             };
             connection.out.push(header, greeting);
+            self.unflushed.push(lane);
         }
     }
 

@@ -46,12 +46,16 @@ pub struct Tcp {
     /// A spare descriptor, which is used when the process has no others left: see [`socket::accept`].
     reserve: Option<OwnedFd>,
     unix_sockets: UnixSockets,
-    /// When to check again for peers that have not greeted.
-    next_silence_check: Instant,
+    /// When to check again for peers that have not greeted. `None`: all have.
+    next_silence_check: Option<Instant>,
     pub(crate) lanes: LaneMap<Connection>,
     /// Lanes that had nothing to send when a write was posted, in the order of these writes. The next flush
     /// sends on these lanes first, because a role posts its most urgent writes first.
     posted: Vec<LaneId>,
+    /// Other lanes that may have something to send: a greeting, acks, or a record of TLS.
+    pub(crate) unflushed: Vec<LaneId>,
+    /// Lanes on which the last poll has received bytes.
+    received: Vec<LaneId>,
     regions: Regions,
     occurrences: Vec<Occurrence>,
     /// Bytes of writes that were posted.
@@ -90,9 +94,11 @@ impl Tcp {
             listeners: Vec::new(),
             reserve: socket::open_reserve(),
             unix_sockets: UnixSockets::Everywhere,
-            next_silence_check: Instant::now() + GREETING_TIME,
+            next_silence_check: None,
             lanes: LaneMap::new(),
             posted: Vec::new(),
+            unflushed: Vec::new(),
+            received: Vec::new(),
             regions: Regions::new(),
             occurrences: Vec::new(),
             posted_bytes: 0,
@@ -133,8 +139,18 @@ impl Tcp {
     /// Makes a lane of a socket. Returns `None` if all lanes are in use.
     fn add(&mut self, socket: OwnedFd, origin: Origin) -> Option<LaneId> {
         socket::set_up(&socket);
+        self.next_silence_check.get_or_insert_with(|| Instant::now() + GREETING_TIME);
         let tls = self.handshakes.is_some().then(|| Box::new(Tls::new()));
         self.lanes.add(Connection::new(Arc::new(socket), origin, tls))
+    }
+
+    /// Takes the operations that the reactor has ended.
+    fn take_completions(&mut self) {
+        loop {
+            let done = self.reactor.borrow_mut().take(self.user);
+            let Some(done) = done else { return };
+            self.handle_completion(done);
+        }
     }
 
     /// Goes on after an operation has ended.
@@ -198,6 +214,7 @@ impl Tcp {
                     return self.handshake(lane, Vec::new());
                 }
                 connection.stage = Stage::Greeting;
+                self.unflushed.push(lane);
                 self.receive(lane);
             }
             Ok(Err(error)) | Err(error) => {
@@ -238,6 +255,12 @@ impl Tcp {
         self.start(lane.raw(), op);
     }
 
+    /// Notes that bytes have arrived on a lane. They may be writes, and may need an answer.
+    pub(crate) fn note_received(&mut self, lane: LaneId) {
+        self.received.push(lane);
+        self.unflushed.push(lane);
+    }
+
     /// Goes on after a receive into the inbox, whose first `from` bytes were full already.
     fn handle_received(
         &mut self,
@@ -246,6 +269,7 @@ impl Tcp {
         from: usize,
         result: io::Result<usize>,
     ) {
+        self.note_received(lane);
         let Some(connection) = self.lanes.get_mut(lane) else { return };
         connection.receiving = false;
         let uses_tls = connection.tls.is_some();
@@ -273,6 +297,7 @@ impl Tcp {
 
     /// Goes on after a receive of a large body, directly into its region.
     fn handle_received_body(&mut self, lane: LaneId, result: io::Result<usize>) {
+        self.note_received(lane);
         let Some(connection) = self.lanes.get_mut(lane) else { return };
         connection.receiving = false;
         match result {
@@ -334,6 +359,9 @@ impl Tcp {
                 let is_offer_understood = header.offset == OFFER_VERSION;
                 connection.offered = if is_offer_understood { header.region } else { 0 };
                 self.occurrences.push(Occurrence::Greeted { lane, greeting });
+                if self.lanes.iter().all(|(_, connection)| connection.stage == Stage::Up) {
+                    self.next_silence_check = None;
+                }
             }
             (Kind::Ack, Stage::Up) => {
                 connection.taken = begin;
@@ -406,6 +434,20 @@ impl Tcp {
         self.send_next(lane);
     }
 
+    /// Flushes the lanes that may have something to send.
+    fn flush_lanes(&mut self) {
+        for index in 0..self.posted.len() {
+            self.flush_lane(self.posted[index]);
+        }
+        self.posted.clear();
+
+        while let Some(lane) = self.unflushed.pop() {
+            if self.lanes.get(lane).is_some_and(|connection| !connection.is_flushed()) {
+                self.flush_lane(lane);
+            }
+        }
+    }
+
     /// Acknowledges the peer's signalled writes, and sends what was posted.
     fn flush_lane(&mut self, lane: LaneId) {
         if let Some(connection) = self.lanes.get_mut(lane)
@@ -451,15 +493,14 @@ impl Tcp {
     /// Takes down the lanes whose peers have not greeted in time.
     fn take_down_silent(&mut self) {
         let now = Instant::now();
-        if now < self.next_silence_check {
-            return;
-        }
-        self.next_silence_check = now + GREETING_TIME / 10;
+        self.next_silence_check = None;
 
         let mut silent = Vec::new();
-        for (lane, connection) in self.lanes.iter() {
-            if connection.stage != Stage::Up && now > connection.began + GREETING_TIME {
+        for (lane, connection) in self.lanes.iter().filter(|(_, lane)| lane.stage != Stage::Up) {
+            if now > connection.began + GREETING_TIME {
                 silent.push(lane);
+            } else {
+                self.next_silence_check = Some(now + GREETING_TIME / 10);
             }
         }
         for lane in silent {
@@ -604,33 +645,32 @@ impl Transport for Tcp {
         })
     }
 
+    #[inline]
     fn flush(&mut self) {
-        let mut posted = std::mem::take(&mut self.posted);
-        for lane in posted.drain(..) {
-            self.flush_lane(lane);
-        }
-        self.posted = posted;
-
-        // Other lanes may owe acks, or wait to be closed. This loop visits the lanes of `posted` again, and
-        // does nothing there, because their sends are under way.
-        for slot in 0..self.lanes.slots() {
-            if let Some(lane) = self.lanes.lane_at(slot)
-                && self.lanes.get(lane).is_some_and(|connection| !connection.is_flushed())
-            {
-                self.flush_lane(lane);
-            }
+        if !self.posted.is_empty() || !self.unflushed.is_empty() {
+            self.flush_lanes();
         }
     }
 
+    #[inline]
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>) {
-        loop {
-            let done = self.reactor.borrow_mut().take(self.user);
-            let Some(done) = done else { break };
-            self.handle_completion(done);
+        self.received.clear();
+        if self.reactor.borrow().has_done(self.user) {
+            self.take_completions();
         }
-        self.take_handshakes();
-        self.take_down_silent();
-        occurrences.append(&mut self.occurrences);
+        if self.handshakes.is_some() {
+            self.take_handshakes();
+        }
+        if self.next_silence_check.is_some_and(|due| Instant::now() >= due) {
+            self.take_down_silent();
+        }
+        if !self.occurrences.is_empty() {
+            occurrences.append(&mut self.occurrences);
+        }
+    }
+
+    fn written_lanes(&self) -> Option<&[LaneId]> {
+        Some(&self.received)
     }
 
     fn traffic(&self) -> Traffic {

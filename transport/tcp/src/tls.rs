@@ -144,6 +144,7 @@ impl Tcp {
                 tls.inbox = vec![0; RECEIVE_BYTES];
                 connection.inbox = vec![0; RECEIVE_BYTES];
                 connection.stage = Stage::Greeting;
+                self.note_received(lane);
                 if self.decrypt(lane, &rest).is_some() {
                     self.receive(lane);
                 }
@@ -231,6 +232,10 @@ impl Tcp {
     /// Checks what a peer says of itself against its certificate.
     pub(crate) fn check_hello(&self, lane: LaneId, hello: &[u8]) -> Result<(), DownReason> {
         let tls = self.lanes.get(lane).and_then(|connection| connection.tls.as_ref());
+        // A lane may end in the turn in which its greeting arrives. Its certificate is gone then.
+        if tls.is_none() && self.handshakes.is_some() {
+            return Err(DownReason::PeerClosed);
+        }
         // If the hello cannot be parsed, it is not refused here. The node's role refuses it, and can say what
         // is wrong.
         let (Some(tls), Ok(hello)) = (tls, Hello::parse(hello)) else { return Ok(()) };

@@ -22,6 +22,7 @@ const SLOW_UNIT_TESTS: &[&str] = &[
     "a_node_that_is_killed_at_any_flush",
     "backups_survive_fuzzing",
     "each_kind_of_call_leaves_right_books",
+    "conformance::on_stand_in",
     "no_value_is_reported_as_absent_whatever",
     "the_engine_for_tests_refuses_what_a_real_engine",
     "the_newest_acknowledged_values_survive",

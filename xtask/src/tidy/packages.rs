@@ -67,7 +67,7 @@ const PACKAGES: &[Package] = &[
     ),
     package(
         "halfmoon-rdma",
-        Unsafe { files: 2 },
+        Unsafe { files: 3 },
         &["halfmoon-wire", "halfmoon-transport", "halfmoon-reactor", "halfmoon-tcp"],
     ),
     package("halfmoon-channel", Unsafe { files: 2 }, &["halfmoon-wire", "halfmoon-transport"]),
@@ -206,6 +206,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon-transport",
             "halfmoon-reactor",
             "halfmoon-tcp",
+            "halfmoon-rdma",
             "halfmoon-client",
             "halfmoon-protocol",
             "halfmoon-channel",

@@ -19,7 +19,7 @@ use crate::local::partition::CutDirection;
 use crate::local::supervisor::Options;
 use crate::node::health::Health;
 use crate::node::options::RoleName;
-use crate::node::roles::{RoleOptions, choose_class, listen, run_role};
+use crate::node::roles::{RoleOptions, listen, run_role};
 use crate::telemetry::lanes;
 use crate::{Cluster, Joining, LaneTraffic, Part};
 
@@ -51,8 +51,8 @@ impl InProcess {
     /// Starts all nodes.
     pub fn start(layout: &Layout, opened: OpenCluster, options: &Options) -> anyhow::Result<Self> {
         let Options { settings, ports, spares, .. } = options;
+        settings.rdma.choose();
         let listen = listen(None, settings.transport)?;
-        choose_class(settings);
         crate::node::version::choose_first(&*opened.meta, settings)?;
         let (mut engines, mut others) = (Group::default(), Group::default());
         let mut directories = Vec::new();

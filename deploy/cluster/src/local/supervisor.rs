@@ -143,6 +143,7 @@ impl Supervisor {
         let down_file = DownFile::start(layout.root());
         let nodes = Mutex::new(Nodes { by_id, past_traffic, is_stopping: false, down_file });
         let relays = options.relays.then(Relays::start).transpose()?;
+        options.settings.rdma.choose();
         let listen = roles::listen(None, options.settings.transport)?;
         let shared = Shared { binary, layout, opened, options, listen, nodes, relays };
         let shared = Arc::new(shared);

@@ -13,7 +13,7 @@ use halfmoon_meta::{
     ClusterError, ClusterInfo, Durability, MetaError, MetaStore, NodeEntry, UntilStopped, cluster,
     nodes,
 };
-use halfmoon_rdma::{Choice, Class};
+use halfmoon_rdma::Choice;
 use halfmoon_tls::Certificates;
 use halfmoon_wire::{NodeId, Role};
 
@@ -69,7 +69,7 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    choose_class(&options.settings);
+    options.settings.rdma.choose();
     let checked_health = Arc::clone(&health);
     notify::keep_alive(move || checked_health.check(Instant::now()).is_ok())?;
     let role_options = RoleOptions {
@@ -199,12 +199,6 @@ impl From<RoleName> for Role {
             RoleName::Engine => Self::Engine,
         }
     }
-}
-
-/// Sets the priority of all packets that this process sends over RDMA.
-pub(crate) fn choose_class(settings: &NodeSettings) {
-    let (service_level, traffic_class) = (settings.rdma_service_level, settings.rdma_traffic_class);
-    Class { service_level, traffic_class }.choose();
 }
 
 /// Any free port on the loopback address.

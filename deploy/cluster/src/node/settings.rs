@@ -1,6 +1,8 @@
 //! The settings of nodes. `run` uses them for its node, and `dev`, `demo` and `bench` for all nodes that they
 //! start.
 
+mod rdma;
+
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,6 +18,7 @@ use serde_json::{Value, json};
 
 use crate::node::memory;
 use crate::paths::{self, Paths};
+pub use rdma::RdmaSettings;
 
 /// Allowed seconds until a storage node that does not answer is replaced.
 const REPLACE_AFTER_S: std::ops::RangeInclusive<i64> = 0..=604_800;
@@ -194,16 +197,9 @@ pub struct NodeSettings {
         value_name = "VERSION", value_parser = clap::value_parser!(u16).range(LANE_VERSIONS))]
     pub lane_version: u16,
 
-    /// The Ethernet priority of RDMA packets. Choose the one for which adapters and switches have flow
-    /// control.
-    #[arg(long, default_value_t = 0, env = "HALFMOON_RDMA_SERVICE_LEVEL",
-        value_parser = clap::value_parser!(u8).range(0..=7))]
-    pub rdma_service_level: u8,
-
-    /// Traffic class of RDMA packets in the IP header: four times the DSCP that the network marks (ECN) or
-    /// prefers.
-    #[arg(long, default_value_t = 0, env = "HALFMOON_RDMA_TRAFFIC_CLASS")]
-    pub rdma_traffic_class: u8,
+    /// How lanes use adapters.
+    #[command(flatten)]
+    pub rdma: RdmaSettings,
 }
 
 impl NodeSettings {
@@ -230,12 +226,11 @@ impl NodeSettings {
             allowed_hosts,
             secrets_key,
             lane_version,
-            rdma_service_level,
-            rdma_traffic_class,
+            rdma,
         } = self;
 
         let shown = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
-        vec![
+        let mut named = vec![
             ("transport", json!(transport.name())),
             ("polling", json!(polling.name())),
             ("replace_after_s", json!(replace_after_s)),
@@ -256,9 +251,9 @@ impl NodeSettings {
             ("allowed_hosts", json!(allowed_hosts.to_string())),
             ("secrets_key", json!(shown(secrets_key))),
             ("lane_version", json!(lane_version)),
-            ("rdma_service_level", json!(rdma_service_level)),
-            ("rdma_traffic_class", json!(rdma_traffic_class)),
-        ]
+        ];
+        named.extend(rdma.named());
+        named
     }
 
     /// The settings as arguments for `halfmoon run`.
@@ -273,8 +268,7 @@ impl NodeSettings {
                 "tokens" => &self.tokens,
                 "secrets_key" => &self.secrets_key,
                 _ => {
-                    let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                    arguments.push(format!("{flag}={value}").into());
+                    arguments.extend(argument(name, &value).map(OsString::from));
                     continue;
                 }
             };
@@ -356,6 +350,12 @@ impl NodeSettings {
     pub fn drain(&self) -> Duration {
         Duration::from_secs(self.drain_s.into())
     }
+}
+
+/// A setting as an argument of a command. `None` if it has no value.
+fn argument(name: &str, value: &Value) -> Option<String> {
+    let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    (!value.is_null()).then(|| format!("--{}={text}", name.replace('_', "-")))
 }
 
 fn default_state_cache_mib() -> u32 {
@@ -489,7 +489,8 @@ mod tests {
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
-                    --allowed-hosts a.example,b.example --state-cache-mib 17";
+                    --allowed-hosts a.example,b.example --state-cache-mib 17 \
+                    --rdma-device mlx5_1:2 --rdma-pkey 0x8012";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();
         assert_eq!(settings.named().len(), flags, "a setting is missing in this test");

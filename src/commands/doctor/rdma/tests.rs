@@ -67,7 +67,7 @@ fn a_listen_address_without_adapter_and_a_library_without_devices_are_problems()
     let found = findings(&ports, &opened(&[]), Some([127, 0, 0, 1].into()), Transport::Auto);
     assert_eq!(grades(&found, "rdma library"), [Grade::Problem]);
     assert_eq!(grades(&found, "listen"), [Grade::Problem]);
-    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None, Transport::Auto);
+    let found = findings(&ports, &Err("it does not load".to_owned()), None, Transport::Auto);
     assert_eq!(grades(&found, "rdma library"), [Grade::Problem]);
 }
 
@@ -76,7 +76,7 @@ fn a_software_adapter_causes_no_problems() {
     let (_root, files) = machine(&RXE);
     let ports = devices(&files);
     assert!(!is_expected(&ports, Transport::Auto));
-    let found = findings(&ports, &Err("this build has no RDMA".to_owned()), None, Transport::Auto);
+    let found = findings(&ports, &Err("it does not load".to_owned()), None, Transport::Auto);
     assert_eq!(grades(&found, "rdma device"), [Grade::Note]);
     assert_eq!(grades(&found, "rdma library"), [Grade::Note]);
     assert_eq!(grades(&found, "mtu"), [Grade::Ok]);
@@ -84,10 +84,11 @@ fn a_software_adapter_causes_no_problems() {
 }
 
 #[test]
-fn the_finding_says_if_a_port_is_down_uses_infiniband_or_has_no_address() {
+fn the_finding_says_if_a_port_is_down_is_not_supported_or_has_no_address() {
     let cases = [
         ("state", "1: DOWN", Grade::Problem, "is DOWN"),
-        ("link_layer", "InfiniBand", Grade::Note, "not supported"),
+        ("link_layer", "Unknown", Grade::Note, "not supported"),
+        ("../../node_type", "4: RNIC", Grade::Note, "iWARP is not supported"),
         ("gid_attrs/types/2", "IB/RoCE v1", Grade::Problem, "no RoCE v2 address"),
     ];
     for (file, content, grade, expected) in cases {
@@ -98,6 +99,42 @@ fn the_finding_says_if_a_port_is_down_uses_infiniband_or_has_no_address() {
         assert_eq!(grades(&found, "rdma device"), [grade], "{file}");
         assert!(found[0].found.contains(expected), "{}", found[0].found);
     }
+}
+
+#[test]
+fn an_infiniband_port_is_described_with_its_partitions_errors_and_processors() {
+    let infiniband = [
+        ("sys/class/infiniband/mlx5_1/fw_ver", "20.39.1002"),
+        ("sys/class/infiniband/mlx5_1/device/numa_node", "1"),
+        ("sys/class/infiniband/mlx5_1/device/local_cpulist", "16-31"),
+        ("sys/class/infiniband/mlx5_1/ports/1/state", "4: ACTIVE"),
+        ("sys/class/infiniband/mlx5_1/ports/1/link_layer", "InfiniBand"),
+        ("sys/class/infiniband/mlx5_1/ports/1/pkeys/0", "0x7fff"),
+        ("sys/class/infiniband/mlx5_1/ports/1/pkeys/1", "0x0000"),
+        ("sys/class/infiniband/mlx5_1/ports/1/pkeys/2", "0x8012"),
+        ("sys/class/infiniband/mlx5_1/ports/1/counters/symbol_error", "3"),
+        ("sys/devices/system/node/online", "0-1"),
+    ];
+    let (_root, files) = machine(&[&MLX5[..], &infiniband].concat());
+    let (mut ports, ipoib) = (devices(&files), IpAddr::from([10, 8, 0, 1]));
+    let check = |ports: &[Port]| {
+        findings(ports, &opened(&["mlx5_0", "mlx5_1"]), Some(ipoib), Transport::Auto)
+    };
+    assert!(check(&ports)[1].change.as_ref().unwrap().contains("rdma_device to mlx5_1:1"));
+
+    let route = Route {
+        port: "mlx5_1".parse().unwrap(),
+        gid_index: None,
+        pkey_index: 2,
+        packet_bytes: 4096,
+    };
+    add_infiniband_addresses(&mut ports, &[(ipoib, route)]);
+    let found = check(&ports);
+    assert_eq!(grades(&found, "listen"), [Grade::Ok]);
+    assert!(found[1].found.contains("firmware 20.39.1002"), "{found:?}");
+    assert!(found[1].found.ends_with("0x7fff, 0x8012, for lanes at 10.8.0.1"), "{found:?}");
+    assert_eq!(congestion(&files, &ports)[1].found, "mlx5_1 port 1 has counted symbol_error 3");
+    assert!(numa(&files, &ports)[0].change.as_ref().unwrap().starts_with("CPUAffinity=16-31"));
 }
 
 #[test]

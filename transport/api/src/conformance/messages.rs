@@ -94,7 +94,7 @@ pub fn hellos_are_exchanged<T: Transport>(mut world: impl FnMut() -> Site<T>) {
     );
 }
 
-/// Writes and messages of one lane keep their order (rule T1 of the contract).
+/// Writes and messages of one lane keep their order (rules T1 and T6 of the contract).
 pub fn a_write_is_in_place_before_the_message_after_it<T: Transport>(
     mut world: impl FnMut() -> Site<T>,
 ) {

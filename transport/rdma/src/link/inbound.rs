@@ -1,14 +1,16 @@
 //! Handles what the adapter reports: work requests that have ended, and notes of the peer.
 
-use std::time::Instant;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
+use halfmoon_transport::memory::{self, WORD};
 use halfmoon_transport::regions::MAX_REGIONS;
-use halfmoon_transport::{DownReason, Token};
+use halfmoon_transport::{DownReason, Memory, RegionId, RemoteSpan, Token};
 
-use super::{ANSWERS_MAX, Link, NOTE_SLOT_BYTES, RECEIVE_BIT, Remote, down_reason};
-use crate::note::{NOTE_BYTES, Note, NoteKind};
-use crate::verbs::NOTES_DEPTH;
-use crate::work::Finished;
+use super::{ANSWERS_MAX, Link, NOTE_SLOT_BYTES, PeerWord, Remote};
+use crate::note::{Immediate, NOTE_BYTES, Note, NoteKind};
+use crate::verbs::{NOTES_DEPTH, RECEIVE_GROUP};
+use crate::work::{Failure, Finished, Outcome};
 
 /// Something that the transport has to know about a link.
 #[derive(Debug, PartialEq, Eq)]
@@ -21,51 +23,117 @@ pub(crate) enum LinkEvent {
     RegionAsked(u32),
     /// The peer does not write to a withdrawn region any more.
     RegionLeft(u32),
+    /// The peer publishes a word. The transport checks its region, and calls [`Link::store_peer_word`].
+    Published(RemoteSpan, u64),
     /// The link has failed.
     Failed(DownReason),
 }
 
 impl Link {
     /// Handles a work request that has ended. Appends to `events` what the transport has to know.
+    #[inline]
     pub(crate) fn handle_finished(&mut self, finished: Finished, events: &mut Vec<LinkEvent>) {
-        if let Some(failure) = finished.failure {
-            return events.push(LinkEvent::Failed(down_reason(failure)));
-        }
-        // A request without `RECEIVE_BIT` is a write, or a note that was sent.
-        if finished.id & RECEIVE_BIT == 0 {
-            return self.finish_requests(finished.id);
-        }
-
-        // A note has arrived.
-        let slot = (finished.id & !RECEIVE_BIT) as usize;
-        let bytes = self.note_bytes(slot).filter(|_| finished.len as usize == NOTE_BYTES);
-        let Some(note) = bytes.as_ref().and_then(Note::parse) else {
-            return events.push(LinkEvent::Failed(DownReason::Corrupt));
+        let handled = match finished.outcome {
+            Outcome::Sent => return self.finish_batch(),
+            Outcome::Immediate(value) => self.take_immediate(Immediate::parse(value)),
+            Outcome::Note { len } => self.take_note(finished.note_slot(), len, events),
+            Outcome::Failed(failure) => Err(self.explain(failure)),
         };
-
-        // The slot is free again for another note.
-        let receive = self.pair.post_receive(finished.id, &self.buffers, slot * NOTE_SLOT_BYTES);
-        if let Err(error) = receive {
-            return events.push(LinkEvent::Failed(DownReason::Lost(error.kind())));
+        if let Err(reason) = handled {
+            events.push(LinkEvent::Failed(reason));
         }
-
-        self.counts.notes_taken = self.counts.notes_taken.wrapping_add(1);
-        if self.update_counts(note, events).is_none() || self.exceeds_limits() {
-            return events.push(LinkEvent::Failed(DownReason::Corrupt));
-        }
-        self.handle_note(note.kind, events);
     }
 
-    /// Handles the end of a request that wrote or sent something. All such requests before it have ended.
-    fn finish_requests(&mut self, id: u64) {
-        while let Some(batch) = self.batches.front()
-            && batch.last_id <= id
-        {
+    /// Says why a request has failed. If the peer has caused that, only the adapter's alarms say how.
+    #[cold]
+    fn explain(&self, failure: Failure) -> DownReason {
+        let mut parts = vec![self.device().describe(failure)];
+        parts.extend(self.device().take_alarms());
+        DownReason::Adapter { why: parts.join("; ") }
+    }
+
+    /// Handles the end of the oldest batch.
+    fn finish_batch(&mut self) {
+        if let Some(batch) = self.batches.pop_front() {
             self.unfinished_requests -= batch.requests;
             self.staging.give_back(batch.staged_until);
-            self.batches.pop_front();
         }
-        self.last_progress = Instant::now();
+        self.waiting_since = None;
+    }
+
+    #[inline]
+    fn take_immediate(&mut self, Immediate { taken, growth }: Immediate) -> Result<(), DownReason> {
+        self.take_slot()?;
+        self.note_returned(taken.into()).ok_or(DownReason::Corrupt)?;
+        if let Some(word) = &mut self.peer_word {
+            word.value = word.value.wrapping_add(growth.into());
+            word.memory.words()[word.index].store(word.value.to_le(), Ordering::Release);
+        }
+        Ok(())
+    }
+
+    fn take_note(
+        &mut self,
+        slot: usize,
+        len: u32,
+        events: &mut Vec<LinkEvent>,
+    ) -> Result<(), DownReason> {
+        let mut bytes = [0; NOTE_BYTES];
+        let copied =
+            memory::copy_out(self.pair.buffers(), (slot * NOTE_SLOT_BYTES) as u64, &mut bytes);
+        let note = Note::parse(&bytes).filter(|_| copied.is_ok() && len as usize == NOTE_BYTES);
+        let note = note.ok_or(DownReason::Corrupt)?;
+
+        self.take_slot()?;
+        if self.update_counts(note, events).is_none() || self.exceeds_limits() {
+            return Err(DownReason::Corrupt);
+        }
+        self.handle_note(note.kind, events);
+        Ok(())
+    }
+
+    /// Counts a slot that the peer has used. The adapter uses slots in order, and gets them back in groups.
+    #[inline]
+    fn take_slot(&mut self) -> Result<(), DownReason> {
+        let end = (self.counts.notes_taken % NOTES_DEPTH) as usize + 1;
+        self.counts.notes_taken = self.counts.notes_taken.wrapping_add(1);
+        if self.unreturned_notes() > NOTES_DEPTH {
+            return Err(DownReason::Corrupt);
+        }
+        if end.is_multiple_of(RECEIVE_GROUP) {
+            self.free_slots(end - RECEIVE_GROUP).map_err(|error| DownReason::Lost(error.kind()))?;
+        }
+        Ok(())
+    }
+
+    /// Notes that more of the peer's slots are free again. Returns `None` if fewer were in use.
+    fn note_returned(&mut self, slots: u32) -> Option<()> {
+        let counts = &mut self.counts;
+        counts.notes_sent.wrapping_sub(counts.notes_returned).checked_sub(slots)?;
+        counts.notes_returned = counts.notes_returned.wrapping_add(slots);
+        Some(())
+    }
+
+    /// Stores a word that the peer has published. Returns `None` if `memory` has no such word.
+    pub(crate) fn store_peer_word(
+        &mut self,
+        memory: &Arc<dyn Memory>,
+        at: RemoteSpan,
+        value: u64,
+    ) -> Option<()> {
+        let offset =
+            usize::try_from(at.offset).ok().filter(|offset| offset.is_multiple_of(WORD))?;
+        let index = offset / WORD;
+        memory.words().get(index)?.store(value.to_le(), Ordering::Release);
+        self.peer_word =
+            Some(PeerWord { region: at.region, memory: Arc::clone(memory), index, value });
+        Some(())
+    }
+
+    /// Asks the peer to stop writing to a region. Words that it still publishes there are dropped.
+    pub(crate) fn withdraw(&mut self, region: RegionId) {
+        self.peer_word.take_if(|word| word.region == region);
+        self.push_note(NoteKind::Withdrawn { region: region.0 });
     }
 
     /// How many notes this side has taken without telling the peer that their slots are free again.
@@ -76,19 +144,13 @@ impl Link {
     /// Whether the peer makes this node hold more than the rules allow. `docs/design/transport.md` lists all
     /// such limits.
     fn exceeds_limits(&self) -> bool {
-        self.unreturned_notes() > NOTES_DEPTH
-            || self.urgent.len() + self.queued_answers > ANSWERS_MAX
-            || self.remotes.len() > MAX_REGIONS
+        self.urgent.len() + self.queued_answers > ANSWERS_MAX || self.remotes.len() > MAX_REGIONS
     }
 
     /// Updates the link's counters from those in a note. Returns `None` if the note contradicts them.
     fn update_counts(&mut self, note: Note, events: &mut Vec<LinkEvent>) -> Option<()> {
+        self.note_returned(note.taken.wrapping_sub(self.counts.notes_returned))?;
         let counts = &mut self.counts;
-        let newly_returned = note.taken.wrapping_sub(counts.notes_returned);
-        if newly_returned > counts.notes_sent.wrapping_sub(counts.notes_returned) {
-            return None;
-        }
-        counts.notes_returned = note.taken;
 
         // A note arrives after all writes before it, so the peer's signalled writes that it counts are in
         // place.
@@ -121,10 +183,15 @@ impl Link {
                 self.remotes.remove(&region);
                 self.push_note(NoteKind::Left { region });
                 self.queued_answers += 1;
-                if self.asked_region == Some(region) {
+                if [self.asked_region, self.prepared_region].contains(&Some(region)) {
                     self.dropped_region = Some(region);
                 }
                 self.resume_queue(region);
+            }
+            NoteKind::Published { region, offset, word } => {
+                self.peer_word = None;
+                let at = RemoteSpan { region: RegionId(region), offset };
+                events.push(LinkEvent::Published(at, word));
             }
             NoteKind::Left { region } => events.push(LinkEvent::RegionLeft(region)),
             NoteKind::AskRegion { region } => events.push(LinkEvent::RegionAsked(region)),
@@ -134,8 +201,7 @@ impl Link {
 
     /// Lets the queue go on if it waits for the peer's answer about this region.
     fn resume_queue(&mut self, region: u32) {
-        if self.asked_region == Some(region) {
-            self.asked_region = None;
-        }
+        self.asked_region.take_if(|asked| *asked == region);
+        self.prepared_region.take_if(|prepared| *prepared == region);
     }
 }

@@ -4,19 +4,21 @@ use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::Instant;
 
 use halfmoon_transport::contract::MAX_WRITE_BYTES;
 use halfmoon_transport::memory::WORD;
-use halfmoon_transport::{HeapMemory, Memory as _, PostError, RemoteSpan, Source, Token, memory};
+use halfmoon_transport::{
+    HeapMemory, Memory as _, PostError, RegionId, RemoteSpan, Source, Token, memory,
+};
 
 use super::{
-    Batch, DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
-    QueuedWrite, REPORT_BYTES, SENT_NOTES_OFFSET, STAGING_OFFSET,
+    DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
+    QueuedWrite, SENT_NOTES_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
 };
-use crate::note::{NOTE_BYTES, Note, NoteKind};
+use crate::message::Version;
+use crate::note::{Immediate, Note, NoteKind};
 use crate::verbs::{NOTES_DEPTH, Reach, Registration, SEND_DEPTH};
-use crate::work::{Operation, WorkRequest};
+use crate::work::RemoteKey;
 
 /// The peer has a limited number of slots for notes. The last one is reserved for a note which says that this
 /// side has free slots again. Otherwise, if all slots were taken on both sides, each would wait for the
@@ -26,32 +28,27 @@ const RESERVED_NOTES: u32 = 1;
 /// When this many notes were taken, the peer is told that their slots are free again.
 const RETURN_AFTER: u32 = NOTES_DEPTH / 2;
 
-/// Work requests that are handed over together.
-#[derive(Default)]
-pub(super) struct Chain {
-    items: Vec<ChainItem>,
-    /// Registered memory that writes of the chain are read from, except the link's own buffers.
-    sources: Vec<Rc<Registration>>,
-    /// Whether a write comes after the last note. If so, the chain needs another note at its end.
-    ends_with_write: bool,
-}
+/// The adapter reports the end of one request in this many. Each report costs time, and may wake this node.
+const REPORT_REQUESTS: usize = 32;
 
-/// A work request in a chain.
-enum ChainItem {
-    Write {
-        /// The index of the memory in [`Chain::sources`]. `None`: the link's own buffers.
-        source: Option<usize>,
-        offset: usize,
-        len: usize,
-        address: u64,
-        rkey: u32,
-    },
-    Note([u8; NOTE_BYTES]),
+/// The adapter also reports when it has written this many bytes. So a part of the staging area is free again
+/// while the rest is sent, and a busy adapter is not mistaken for one that has stalled.
+const REPORT_BYTES: usize = STAGING_BYTES / 4;
+
+/// What the peer still has to be told about the writes of a chain.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Owed {
+    Nothing,
+    /// The chain ends with a write, which can carry an immediate.
+    Immediate,
+    /// Only a note will do: a write has a token, or the peer knows no immediates.
+    Note,
 }
 
 impl Link {
     /// Queues a write. `registered` is the registration of the source, if the write can leave directly from
     /// the source's memory.
+    #[inline]
     pub(crate) fn push_write(
         &mut self,
         to: RemoteSpan,
@@ -101,11 +98,37 @@ impl Link {
         };
 
         self.push(Item::Write(QueuedWrite { to, len, done: 0, data, token }));
-        self.tokens.extend(token);
+        if let Some(token) = token {
+            self.tokens.push_back(token);
+        }
         Ok(())
     }
 
+    /// Queues a word that the peer sees only after all writes before it.
+    #[inline]
+    pub(crate) fn publish(&mut self, to: RemoteSpan, word: u64) -> Result<(), PostError> {
+        if self.version == Version::Notes {
+            return self.push_write(to, Source::bytes(&word.to_le_bytes()), None, None);
+        }
+        if !self.has_room() {
+            return Err(PostError::Full);
+        }
+        self.push_note(NoteKind::Published { region: to.region.0, offset: to.offset, word });
+        Ok(())
+    }
+
+    /// Whether the peer has said where a region is, or that it is withdrawn. If not, the peer is asked.
+    pub(crate) fn prepare(&mut self, RegionId(region): RegionId) -> bool {
+        let is_known = self.remotes.contains_key(&region) || self.dropped_region == Some(region);
+        if !is_known && self.prepared_region.is_none() {
+            self.prepared_region = Some(region);
+            self.push_urgent(NoteKind::AskRegion { region });
+        }
+        is_known
+    }
+
     /// Queues a note. It comes after all writes that were queued before.
+    #[inline]
     pub(crate) fn push_note(&mut self, kind: NoteKind) {
         self.push(Item::Note(kind));
     }
@@ -115,7 +138,8 @@ impl Link {
         self.urgent.push_back(kind);
     }
 
-    pub(super) fn push(&mut self, item: Item) {
+    #[inline]
+    fn push(&mut self, item: Item) {
         self.queued_bytes += item.cost();
         self.queue.push_back(item);
     }
@@ -127,17 +151,18 @@ impl Link {
     }
 
     fn copy_to_staging<'a>(&self, offset: usize, parts: impl Iterator<Item = &'a [u8]>) {
-        let words = self.buffers.memory().words();
+        let words = self.pair.buffers();
         let mut offset = (STAGING_OFFSET + offset) as u64;
-        for part in parts {
+        parts.filter(|part| !part.is_empty()).for_each(|part| {
             memory::copy_in(words, offset, part).expect("the room was taken for these bytes");
             offset += part.len() as u64;
-        }
+        });
     }
 
     /// Makes the queued writes independent of these registrations, by copying their data. Requests that were
     /// handed to the adapter still hold the registrations, but they end or fail within a few seconds.
     pub(crate) fn release(&mut self, registrations: &[Rc<Registration>]) -> io::Result<()> {
+        let device = self.pair.completions().device();
         for item in &mut self.queue {
             let Item::Write(write) = item else { continue };
             let Data::Registered { source, offset } = &mut write.data else { continue };
@@ -150,7 +175,7 @@ impl Link {
             memory::append_out(source.memory().words(), *offset as u64, write.len, &mut bytes)
                 .and_then(|()| memory::copy_in(copy.words(), 0, &bytes))
                 .map_err(io::Error::other)?;
-            *source = Rc::new(Registration::new(&self.device, copy, Reach::Local)?);
+            *source = Rc::new(Registration::new(device, copy, Reach::Local)?);
             *offset = 0;
         }
         Ok(())
@@ -181,58 +206,58 @@ impl Link {
         is_continued
     }
 
+    /// Whether a flush may have something to hand over.
+    #[inline]
+    pub(crate) fn has_work(&self) -> bool {
+        !self.queue.is_empty() || !self.urgent.is_empty() || self.owes_counters()
+    }
+
     /// Hands everything that may leave over to the adapter.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
-        let mut chain = std::mem::take(&mut self.chain);
-        while self.can_add(&chain) {
-            let Some(kind) = self.urgent.pop_front() else { break };
-            self.add_note(&mut chain, kind);
+        if self.stage < Stage::Proving {
+            return Ok(());
         }
 
-        while self.asked_region.is_none() && self.can_add(&chain) {
-            match self.queue.front() {
-                Some(Item::Note(kind)) => {
-                    let kind = *kind;
+        let mut owed = Owed::Nothing;
+        while self.can_add() {
+            if let Some(kind) = self.urgent.pop_front() {
+                self.add_note(kind);
+                owed = Owed::Nothing;
+                continue;
+            }
+            match self.queue.front().filter(|_| self.asked_region.is_none()) {
+                Some(&Item::Note(kind)) => {
                     self.pop();
-                    self.add_note(&mut chain, kind);
+                    self.add_queued_note(kind, owed);
+                    owed = Owed::Nothing;
                 }
                 Some(Item::Write(_)) => {
-                    if !self.add_write(&mut chain) {
-                        break;
-                    }
+                    let Some(owed_for_write) = self.add_write() else { break };
+                    owed = owed.max(owed_for_write);
                 }
                 None => break,
             }
         }
 
-        if self.needs_last_note(&chain) {
-            self.add_note(&mut chain, NoteKind::Counters);
+        // There is room for this: each write was added only because `can_add` was true.
+        match owed {
+            Owed::Nothing => {}
+            Owed::Immediate => self.add_immediate(0),
+            Owed::Note => self.add_note(NoteKind::Counters),
+        }
+        if self.owes_counters() && self.adapter_has_room() {
+            self.add_note(NoteKind::Counters);
         }
 
-        // A question about a region may have come up while the chain was made.
-        if self.can_add(&chain)
-            && let Some(kind) = self.urgent.pop_front()
-        {
-            self.add_note(&mut chain, kind);
+        if self.wants_report || self.unreported.requests >= REPORT_REQUESTS {
+            self.end_batch();
         }
-
-        let handed_over = self.hand_over(&mut chain);
-        chain.items.clear();
-        chain.sources.clear();
-        self.chain = chain;
-        handed_over
+        self.pair.post(self.id.sending())
     }
 
-    /// Whether a chain has to end with another note.
-    fn needs_last_note(&self, chain: &Chain) -> bool {
-        // There is room for this note: each write was added only because `can_add` was true.
-        if chain.ends_with_write {
-            return true;
-        }
-        if !self.adapter_has_room(chain) {
-            return false;
-        }
-
+    /// Whether the peer needs a note just for its counters, and has room for it.
+    #[inline]
+    fn owes_counters(&self) -> bool {
         // The peer may be waiting for free slots for its notes. So this note may take the reserved slot.
         let owes_slots = self.unreturned_notes() >= RETURN_AFTER;
         // The peer does not know yet that some of its signalled writes are in place.
@@ -241,9 +266,9 @@ impl Link {
             || owes_completions && self.peer_has_room(RESERVED_NOTES)
     }
 
-    /// Whether a chain can take another write with a note after it, or another note.
-    fn can_add(&self, chain: &Chain) -> bool {
-        self.peer_has_room(RESERVED_NOTES) && self.adapter_has_room(chain)
+    /// Whether the chain can take another write with a note after it, or another note.
+    fn can_add(&self) -> bool {
+        self.peer_has_room(RESERVED_NOTES) && self.adapter_has_room()
     }
 
     /// Whether the peer has a free slot for another note, and `reserved` more free slots besides.
@@ -253,11 +278,12 @@ impl Link {
     }
 
     /// Whether the adapter takes another work request, and a note after it.
-    fn adapter_has_room(&self, chain: &Chain) -> bool {
-        self.unfinished_requests + chain.items.len() + 2 <= SEND_DEPTH
+    fn adapter_has_room(&self) -> bool {
+        self.unfinished_requests + 2 <= SEND_DEPTH
     }
 
     /// Removes the first item of the queue, because it is in the chain, or is dropped.
+    #[inline]
     fn pop(&mut self) {
         let Some(item) = self.queue.pop_front() else { return };
         self.queued_bytes = self.queued_bytes.saturating_sub(item.cost());
@@ -271,37 +297,68 @@ impl Link {
         }
     }
 
-    /// Adds a note to the chain, with the counters as they are now.
-    fn add_note(&mut self, chain: &mut Chain, kind: NoteKind) {
+    /// Adds a note from the queue to the chain. A published word needs none if an immediate can tell it.
+    fn add_queued_note(&mut self, kind: NoteKind, owed: Owed) {
+        if let NoteKind::Published { region, offset, word } = kind {
+            let at = RemoteSpan { region: RegionId(region), offset };
+            if let Some((last_at, last_word)) = self.published.replace((at, word))
+                && (owed, last_at) == (Owed::Immediate, at)
+                && let Ok(growth @ ..=Immediate::GROWTH_MAX) =
+                    u32::try_from(word.wrapping_sub(last_word))
+            {
+                return self.add_immediate(growth);
+            }
+        }
+        self.add_note(kind);
+    }
+
+    /// Lets the last write of the chain carry an immediate.
+    fn add_immediate(&mut self, growth: u32) {
         let counts = &mut self.counts;
         counts.notes_sent = counts.notes_sent.wrapping_add(1);
-        counts.reported_taken = counts.notes_taken;
+        // At most `NOTES_DEPTH` slots were freed.
+        let taken = counts.notes_freed().wrapping_sub(counts.reported_taken) as u8;
+        counts.reported_taken = counts.notes_freed();
+        self.pair.set_immediate(Immediate { taken, growth }.encode());
+    }
+
+    /// Adds a note to the chain, with the counters as they are now.
+    #[inline(never)]
+    fn add_note(&mut self, kind: NoteKind) {
+        let counts = &mut self.counts;
+        counts.notes_sent = counts.notes_sent.wrapping_add(1);
+        counts.reported_taken = counts.notes_freed();
         counts.reported_placed = counts.peer_placed;
         let note = Note {
             kind,
-            taken: counts.notes_taken,
+            taken: counts.reported_taken,
             signalled: counts.signalled,
             placed: counts.peer_placed,
         };
-        chain.items.push(ChainItem::Note(note.encode()));
-        chain.ends_with_write = false;
+
+        // The slot is free: requests end in order, and at most `SEND_DEPTH` of them are unfinished.
+        let offset = SENT_NOTES_OFFSET + counts.notes_sent as usize % SEND_DEPTH * NOTE_SLOT_BYTES;
+        memory::copy_in(self.pair.buffers(), offset as u64, &note.encode())
+            .expect("the buffers have a slot for each request");
+        self.pair.add_note(offset);
+        self.count_request(0);
+        self.wants_report = true;
     }
 
-    /// Adds the first queued write to the chain, or a piece of it. Returns `false` if the write has to wait.
-    fn add_write(&mut self, chain: &mut Chain) -> bool {
-        let Some(Item::Write(first)) = self.queue.front_mut() else { return false };
+    /// Adds the first queued write to the chain, or a piece of it, or asks the peer about it. Returns `None`
+    /// if the write has to wait for room in the staging area.
+    fn add_write(&mut self) -> Option<Owed> {
+        let Some(Item::Write(first)) = self.queue.front_mut() else { return None };
         let region = first.to.region.0;
         let Some(remote) = self.remotes.get(&region).copied() else {
             if self.dropped_region == Some(region) {
                 self.pop();
-                // If the write has a token, its completion is reported like that of any other write. For
-                // that, a note has to follow.
-                chain.ends_with_write = true;
-                return true;
+                // If the write has a token, its completion is reported like that of any other write.
+                return Some(Owed::Note);
             }
             self.asked_region = Some(region);
             self.urgent.push_back(NoteKind::AskRegion { region });
-            return false;
+            return Some(Owed::Nothing);
         };
 
         let end = first.to.offset.checked_add(first.len as u64);
@@ -310,87 +367,61 @@ impl Link {
             // received the write.
             self.asked_region = Some(region);
             self.urgent.push_back(NoteKind::OutOfBounds { region });
-            return false;
+            return Some(Owed::Nothing);
+        }
+        if first.len == 0 {
+            self.pop();
+            return Some(Owed::Note);
         }
 
-        let left = first.len - first.done;
         let address = remote.address + first.to.offset + first.done as u64;
-        let len = piece_len(address, left, PIECE_BYTES);
-        let rkey = remote.rkey;
-
+        let len = piece_len(address, first.len - first.done, PIECE_BYTES);
         let (source, offset, len) = match &first.data {
             Data::Staged { offset, .. } => (None, STAGING_OFFSET + offset + first.done, len),
             Data::Registered { source, offset } => {
-                chain.sources.push(Rc::clone(source));
-                (Some(chain.sources.len() - 1), offset + first.done, len)
+                self.unreported.sources.push(Rc::clone(source));
+                self.wants_report = true;
+                (Some(&**source), offset + first.done, len)
             }
             Data::Bytes(_) | Data::Memory { .. } => {
                 // If there is little room, a shorter piece leaves, but not a tiny one.
                 let min_len = len.min(DIRECT_BYTES);
-                let room = self.staging.longest(min_len);
-                if room < min_len {
-                    return false;
-                }
+                let room = Some(self.staging.longest(min_len)).filter(|room| *room >= min_len)?;
                 let len = piece_len(address, len, room);
-                let Some(staged_at) = self.staging.take(len) else { return false };
-                let offset = STAGING_OFFSET + staged_at;
-                first.copy_to(self.buffers.memory().words(), offset, len);
+                let offset = STAGING_OFFSET + self.staging.take(len)?;
+                first.copy_to(self.pair.buffers(), offset, len);
                 (None, offset, len)
             }
         };
+        self.pair.add_write(source, offset, len, RemoteKey { address, rkey: remote.rkey });
 
+        let needs_note = first.token.is_some() || self.version == Version::Notes;
         first.done += len;
-        let is_whole = first.done >= first.len;
-        if len > 0 {
-            chain.items.push(ChainItem::Write { source, offset, len, address, rkey });
-        }
-        chain.ends_with_write = true;
-        if is_whole {
+        if first.done >= first.len {
             self.pop();
         }
-        true
+        self.count_request(len);
+        Some(if needs_note { Owed::Note } else { Owed::Immediate })
     }
 
-    /// Hands the chain over to the adapter.
-    fn hand_over(&mut self, chain: &mut Chain) -> io::Result<()> {
-        let count = chain.items.len();
-        if count == 0 {
-            return Ok(());
+    /// Counts the last request of the chain, which writes this many bytes.
+    #[inline]
+    fn count_request(&mut self, bytes: usize) {
+        self.unfinished_requests += 1;
+        self.unreported.requests += 1;
+        self.unreported.bytes += bytes;
+        if self.unreported.bytes >= REPORT_BYTES {
+            self.end_batch();
         }
+    }
 
-        let first_id = self.next_id;
-        self.next_id += count as u64;
-        let reported = reported_items(chain.items.iter().map(ChainItem::len));
-        let (buffers, sources) = (&self.buffers, &chain.sources);
-        let requests =
-            chain.items.iter().zip(reported).zip(first_id..).map(|((item, is_reported), id)| {
-                let operation = item.operation(id, buffers, sources);
-                WorkRequest { id, is_reported, operation }
-            });
-        self.pair.post(requests)?;
-
-        self.unfinished_requests += count;
-        if self.batches.is_empty() {
-            self.last_progress = Instant::now();
+    /// Lets the adapter report the last request of the chain, if there is one that it does not report yet.
+    fn end_batch(&mut self) {
+        if self.unreported.requests > 0 && self.pair.report_last() {
+            self.unreported.staged_until = self.staged_until();
+            self.batches.push_back(std::mem::take(&mut self.unreported));
+            self.wants_report = false;
         }
-
-        // Each reported request ends a batch.
-        let mut batch_start = first_id;
-        let reported = reported_items(chain.items.iter().map(ChainItem::len));
-        for (last_id, _) in (first_id..).zip(reported).filter(|(_, is_reported)| *is_reported) {
-            let requests = usize::try_from(last_id + 1 - batch_start).unwrap_or(count);
-            batch_start = last_id + 1;
-            let batch = Batch { last_id, requests, staged_until: 0, _sources: Vec::new() };
-            self.batches.push_back(batch);
-        }
-
-        // The memory that the chain uses is free once its last request has ended.
-        let staged_until = self.staged_until();
-        if let Some(last) = self.batches.back_mut() {
-            last.staged_until = staged_until;
-            last._sources = std::mem::take(&mut chain.sources);
-        }
-        Ok(())
     }
 
     /// The position up to which `staging` is used by requests that were handed to the adapter. The room of
@@ -404,60 +435,6 @@ impl Link {
         };
         self.queue.iter().find_map(position_before).unwrap_or_else(|| self.staging.position())
     }
-}
-
-impl ChainItem {
-    /// How many bytes are written.
-    const fn len(&self) -> usize {
-        match self {
-            Self::Write { len, .. } => *len,
-            Self::Note(_) => 0,
-        }
-    }
-
-    /// What the adapter has to do in the request with this id. `buffers` are the link's own, and `sources`
-    /// those of the chain. A note is copied to its slot in `buffers`.
-    fn operation<'a>(
-        &self,
-        id: u64,
-        buffers: &'a Registration,
-        sources: &'a [Rc<Registration>],
-    ) -> Operation<'a> {
-        match self {
-            Self::Note(bytes) => {
-                // The slot is free: ids are consecutive, requests end in order, and at most `SEND_DEPTH` of
-                // them are unfinished.
-                let offset =
-                    SENT_NOTES_OFFSET + (id % SEND_DEPTH as u64) as usize * NOTE_SLOT_BYTES;
-                memory::copy_in(buffers.memory().words(), offset as u64, bytes)
-                    .expect("the buffers have a slot for each request");
-                Operation::Note { from: buffers, offset }
-            }
-            Self::Write { source, offset, len, address, rkey } => Operation::Write {
-                from: source.map_or(buffers, |index| &sources[index]),
-                offset: *offset,
-                len: *len,
-                address: *address,
-                rkey: *rkey,
-            },
-        }
-    }
-}
-
-/// Says for each item of a chain whether the adapter reports its end. `lens` has the number of bytes that
-/// each item writes. The adapter always reports the last item. In a long chain, it also reports an item
-/// whenever about [`REPORT_BYTES`] were written since the last report.
-fn reported_items(lens: impl ExactSizeIterator<Item = usize>) -> impl Iterator<Item = bool> {
-    let count = lens.len();
-    let mut unreported_bytes = 0;
-    lens.enumerate().map(move |(index, len)| {
-        unreported_bytes += len;
-        let is_reported = index + 1 == count || unreported_bytes >= REPORT_BYTES;
-        if is_reported {
-            unreported_bytes = 0;
-        }
-        is_reported
-    })
 }
 
 /// The length of the next piece of a write: at most `max_len`. The rest of the write has `left` bytes, and
@@ -529,16 +506,5 @@ mod tests {
             assert_eq!(ends.pop(), Some(address + len as u64));
             assert!(ends.iter().all(|end| end.is_multiple_of(8)), "{ends:?}");
         }
-    }
-
-    #[test]
-    fn the_adapter_reports_the_last_item_and_its_progress_in_a_long_chain() {
-        const PIECES_PER_REPORT: usize = REPORT_BYTES / PIECE_BYTES;
-        const PIECES: usize = 4 * PIECES_PER_REPORT;
-        let is_reported: Vec<bool> = reported_items([PIECE_BYTES; PIECES].into_iter()).collect();
-        let reported: Vec<usize> = (0..PIECES).filter(|index| is_reported[*index]).collect();
-        assert_eq!(reported, [1, 2, 3, 4].map(|reports| reports * PIECES_PER_REPORT - 1));
-
-        assert!(reported_items([8, 8, 0].into_iter()).eq([false, false, true]));
     }
 }

@@ -1,15 +1,14 @@
 //! Handles adapters that are added to the machine, or removed from it, while the node runs.
 
 use std::io;
-use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use halfmoon_transport::{DownReason, LaneId, NoRdma};
+use halfmoon_transport::{DownReason, NoRdma};
 
-use super::{LaneState, Rdma};
-use crate::addresses;
+use super::Rdma;
 use crate::device_watcher::DeviceWatcher;
-use crate::verbs::{self, Device};
+use crate::verbs::Device;
 
 /// The time between two checks for adapters that have come or gone. The checks are necessary, because the
 /// kernel does not always report that an adapter is removed. In particular, the removal of an adapter made of
@@ -21,15 +20,14 @@ pub(super) const OPEN_ATTEMPTS: u8 = 5;
 
 impl Rdma {
     /// Checks from time to time which adapters have come or gone, and whether a trial is due.
-    pub(super) fn check_devices(&mut self) {
-        let now = Instant::now();
-        if self.events.is_none() || now < self.next_check {
+    pub(super) fn check_devices(&mut self, now: Instant) {
+        if now < self.next_check {
             return;
         }
         self.next_check = now + CHECK_INTERVAL;
 
         let has_changed = self.watcher.as_mut().is_some_and(DeviceWatcher::has_changed);
-        if has_changed || self.devices.iter().any(|device| device.file.is_shut.get()) {
+        if has_changed || self.devices.iter().any(|device| device.file.is_shut()) {
             self.close_removed_devices();
         }
         if has_changed {
@@ -43,14 +41,14 @@ impl Rdma {
 
     /// Opens adapters that are new.
     fn open_new_devices(&mut self, now: Instant) {
-        if self.devices.len() >= addresses::count() {
+        if self.devices.len() >= self.host.count() {
             self.open_attempts = 0;
             return;
         }
 
         self.open_attempts -= 1;
-        let Ok(all) = verbs::devices() else { return };
-        let mut new = addresses::usable(all, self.choice);
+        let Ok(all) = self.host.open() else { return };
+        let mut new = self.host.usable(all, self.choice);
         new.retain(|device| !self.devices.iter().any(|known| known.file.is_same_as(&device.file)));
         new.retain(|device| self.watch_events(device));
         if new.is_empty() {
@@ -71,7 +69,7 @@ impl Rdma {
     }
 
     /// Makes the reactor wait for the events of an adapter. Returns whether that worked.
-    fn watch_events(&self, device: &Rc<Device>) -> bool {
+    fn watch_events(&self, device: &Arc<Device>) -> bool {
         let Some(events) = &self.events else { return false };
         match events.add(device) {
             Ok(()) => true,
@@ -107,14 +105,8 @@ impl Rdma {
     }
 
     /// Ends the links that use an adapter.
-    fn end_lanes_of(&mut self, device: &Rc<Device>) {
-        let uses_device = |state: &LaneState| {
-            state.link.as_ref().is_some_and(|link| Rc::ptr_eq(link.device(), device))
-        };
-        let all = self.lanes.iter().chain(&self.tcp_lanes);
-        let lanes: Vec<LaneId> =
-            all.filter(|(_, state)| uses_device(state)).map(|(lane, _)| *lane).collect();
-        for lane in lanes {
+    fn end_lanes_of(&mut self, device: &Arc<Device>) {
+        for lane in self.links.lanes_where(|link| Arc::ptr_eq(link.device(), device)) {
             self.link_failed(lane, DownReason::Lost(io::ErrorKind::NetworkDown));
         }
     }

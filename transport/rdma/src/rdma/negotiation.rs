@@ -2,21 +2,20 @@
 //! word* that each side writes over RDMA to test the connection.
 
 use std::io;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use halfmoon_tcp::Tcp;
 use halfmoon_transport::{DownReason, LaneId, NoRdma, Occurrence, Transport as _};
 
-use super::{LaneState, Rdma};
-use crate::addresses::{self, PortAddress};
+use super::{LaneState, Phase, Rdma};
+use crate::addresses::PortAddress;
 use crate::choice::Choice;
 use crate::conversation::Conversation;
 use crate::link::Link;
-use crate::message::{Decision, End, Message, gid_of};
-use crate::verbs::Device;
+use crate::message::{Decision, End, Fabric, Message, Version};
 
 /// How long the first words of both sides may take. After that, the side that dialled decides for TCP. With
-/// `Choice::Rdma`, it ends the lane instead.
+/// `Choice::Rdma`, it first dials again.
 pub(super) const DECIDE_TIME: Duration = Duration::from_secs(3);
 
 /// How long the side that was dialled waits for the other side's decision.
@@ -58,10 +57,32 @@ impl Rdma {
         }
     }
 
-    /// Handles the events of the TCP connections.
+    /// Handles the events of the TCP connections, and what peers have said on them.
+    #[inline]
     pub(super) fn poll_tcp(&mut self) {
+        self.tcp.poll(&mut self.tcp_occurrences);
+        if !self.tcp_occurrences.is_empty() {
+            self.handle_tcp_occurrences();
+        }
+        if self.tcp.written_lanes().is_some_and(|lanes| !lanes.is_empty()) {
+            self.visit_tcp_lanes();
+        }
+    }
+
+    #[inline(never)]
+    fn visit_tcp_lanes(&mut self) {
+        for index in 0.. {
+            let Some(&lane) = self.tcp.written_lanes().and_then(|lanes| lanes.get(index)) else {
+                break;
+            };
+            self.written.push(lane);
+            self.read_conversation(lane);
+        }
+    }
+
+    #[cold]
+    fn handle_tcp_occurrences(&mut self) {
         let mut occurrences = std::mem::take(&mut self.tcp_occurrences);
-        self.tcp.poll(&mut occurrences);
         for occurrence in occurrences.drain(..) {
             match occurrence {
                 Occurrence::Incoming { lane } => {
@@ -72,7 +93,13 @@ impl Rdma {
                 }
                 Occurrence::Greeted { lane, greeting } => self.handle_greeting(lane, greeting),
                 Occurrence::Completed { .. } => self.occurrences.push(occurrence),
-                Occurrence::Down { lane, reason } => self.handle_down(lane, reason),
+                Occurrence::Down { lane, reason } => {
+                    // The peer may have decided, sent messages and closed the lane, all since the last turn.
+                    if self.lanes.get(&lane).is_some_and(|state| !state.is_dialler()) {
+                        self.read_conversation(lane);
+                    }
+                    self.handle_down(lane, reason);
+                }
             }
         }
 
@@ -93,84 +120,97 @@ impl Rdma {
         if let Some(conversation) = &mut state.conversation {
             conversation.begin(peer_region, greeting, Instant::now() + time);
         }
+        let has_failed = state.dialled_address.as_ref().is_some_and(|address| match self.choice {
+            Choice::Rdma => self.trials.keeps_failing(address),
+            Choice::Auto | Choice::Tcp => self.trials.avoids_rdma(address),
+        });
+        let version = self.version;
+        self.talk(lane, |conversation, tcp| conversation.send_version(tcp, lane, version));
 
-        if let Some(why) = self.no_adapter {
-            return self.refuse(lane, why);
-        }
-        if self.choice == Choice::Auto
-            && let Some(address) = &state.dialled_address
-            && self.trials.avoids_rdma(address)
-        {
-            return self.refuse(lane, NoRdma::FailedBefore);
-        }
-
-        if let Err(error) = self.begin_link(lane) {
-            tracing::info!(%lane, %error, "this lane cannot use RDMA");
-            self.refuse(lane, cause(&error));
+        let refusal = self.no_adapter.or(has_failed.then_some(NoRdma::FailedBefore));
+        if let Some(why) = refusal.or_else(|| self.add_link(lane).err()) {
+            self.refuse(lane, why);
         }
     }
 
-    /// Makes this side's end of a link, and tells the peer where it is.
-    fn begin_link(&mut self, lane: LaneId) -> io::Result<()> {
-        let link = self.new_link(lane)?;
-        let end = link.local_end();
-        let Some(state) = self.lanes.get_mut(&lane) else { return Ok(()) };
-        state.link = Some(link);
-        self.send(lane, Message::End(end));
+    /// Makes one end of a link, on the port that belongs to the lane's connection.
+    pub(super) fn add_link(&mut self, lane: LaneId) -> Result<(), NoRdma> {
+        let (local, _) = self.tcp.addresses(lane).ok_or(NoRdma::NoConnection)?;
+        let (device, address) = self.host.locate(&self.devices, local.ip())?;
+        self.links.add(lane, &device, address).map_err(|error| self.cause(lane, &error))?;
+        // Both sides register their rings now, at the same time. They connect one after the other.
+        if self.lanes.contains_key(&lane) {
+            self.exposures.register_for(lane, &device).map_err(|error| self.cause(lane, &error))?;
+        }
         Ok(())
     }
 
-    /// Makes one end of a link, on the adapter that has the address of the lane's connection.
-    pub(super) fn new_link(&mut self, lane: LaneId) -> io::Result<Link> {
-        let (local, _) = self.tcp.addresses(lane).ok_or(io::ErrorKind::NotConnected)?;
-        let (device, address) = self.port_address_of(gid_of(local.ip()))?;
-
-        // Packet numbers have 24 bits.
-        self.packet_counter = self.packet_counter.wrapping_add(0x01_00_01);
-        let first_packet = self.packet_counter & 0xff_ff_ff;
-
-        let link = Link::new(&device, address, lane.raw(), first_packet).map_err(with_advice)?;
-        self.queues.borrow_mut().add(lane, Rc::clone(link.completions()));
-        Ok(link)
+    /// Logs why a link cannot be set up. Returns the reason that is reported.
+    fn cause(&mut self, lane: LaneId, error: &io::Error) -> NoRdma {
+        let why = with_advice(error);
+        tracing::warn!(%lane, error = why, "this lane cannot use RDMA");
+        self.last_failure = Some(DownReason::Adapter { why });
+        if error.kind() == io::ErrorKind::OutOfMemory {
+            NoRdma::Memory
+        } else {
+            NoRdma::NoConnection
+        }
     }
 
-    /// The adapter that has this address, with the port and the index at which it has the address.
-    fn port_address_of(&self, octets: [u8; 16]) -> io::Result<(Rc<Device>, PortAddress)> {
-        for device in &self.devices {
-            if let Some(gid) = addresses::find(device.name(), &octets) {
-                let address = PortAddress {
-                    port: gid.port,
-                    gid_index: gid.index,
-                    gid: octets,
-                    mtu: device.mtu(gid.port)?,
-                };
-                return Ok((Rc::clone(device), address));
-            }
+    /// The conversation of a lane that does not use RDMA yet.
+    fn conversation(&mut self, lane: LaneId) -> Option<&mut Conversation> {
+        let state = self.lanes.get_mut(&lane).or_else(|| self.tcp_lanes.get_mut(&lane));
+        let conversation = state.filter(|state| state.is_undecided())?.conversation.as_mut();
+        conversation.filter(|conversation| conversation.has_begun())
+    }
+
+    /// Writes to the peer's side of the conversation. Those bytes do not count as traffic.
+    fn talk(&mut self, lane: LaneId, write: impl FnOnce(&mut Conversation, &mut Tcp)) {
+        let state = self.lanes.get_mut(&lane).or_else(|| self.tcp_lanes.get_mut(&lane));
+        if let Some(conversation) = state.and_then(|state| state.conversation.as_mut()) {
+            let before = self.tcp.traffic().tcp.bytes;
+            write(conversation, &mut self.tcp);
+            self.negotiation_bytes += self.tcp.traffic().tcp.bytes - before;
         }
-        let why = "no RDMA device has the address of this connection";
-        Err(io::Error::new(io::ErrorKind::AddrNotAvailable, why))
     }
 
     /// Sends the peer a message of the negotiation.
     pub(super) fn send(&mut self, lane: LaneId, message: Message) {
-        let state = self.lanes.get_mut(&lane).or_else(|| self.tcp_lanes.get_mut(&lane));
-        if let Some(conversation) = state.and_then(|state| state.conversation.as_mut()) {
-            let before = self.tcp.traffic().tcp.bytes;
-            conversation.send(&mut self.tcp, lane, message);
-            self.negotiation_bytes += self.tcp.traffic().tcp.bytes - before;
+        self.talk(lane, |conversation, tcp| conversation.send(tcp, lane, message));
+    }
+
+    /// Tells the peer where this side's end is, unless that was done. Returns whether it was done now.
+    pub(super) fn send_end(&mut self, lane: LaneId) -> Result<bool, NoRdma> {
+        let end = self.links.get(lane).ok_or(NoRdma::NoConnection)?.local_end();
+        let conversation = self.conversation(lane).ok_or(NoRdma::NoConnection)?;
+        if end.fabric != Fabric::Roce && conversation.version != Some(Version::Immediates) {
+            return Err(NoRdma::PeerCannot);
         }
+        let is_new = !std::mem::replace(&mut conversation.has_sent_end, true);
+        if is_new {
+            self.send(lane, Message::End(end));
+        }
+        Ok(is_new)
     }
 
     /// Refuses RDMA on a lane, because this side cannot use it there.
     pub(super) fn refuse(&mut self, lane: LaneId, why: NoRdma) {
         self.why_tcp.entry(lane).or_insert(why);
-        let Some(state) = self.lanes.get_mut(&lane) else { return };
+        let Some(state) = self.lanes.get(&lane) else { return };
         if state.is_dialler() {
             self.decide(lane, Decision::Tcp);
         } else {
-            state.link = None;
-            self.queues.borrow_mut().remove(lane);
+            self.links.remove(lane);
             self.send(lane, Message::Refused);
+        }
+    }
+
+    /// Why the proof of a link has failed: the path is too narrow, or else `otherwise`.
+    pub(super) fn why_unproven(&self, lane: LaneId, otherwise: NoRdma) -> NoRdma {
+        if self.links.get(lane).is_some_and(Link::seems_narrow) {
+            NoRdma::NarrowPath
+        } else {
+            otherwise
         }
     }
 
@@ -198,31 +238,31 @@ impl Rdma {
     /// Lets a lane use RDMA from now on.
     fn use_rdma(&mut self, lane: LaneId) {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
-        if let Some(conversation) = state.conversation.take() {
-            self.tcp.withdraw(conversation.region);
-        }
-
         let now = Instant::now();
+        state.phase = Phase::Up(now);
         if let Some(address) = &state.dialled_address {
             self.trials.note_rdma_lane(address, now);
         }
 
-        if let Some(link) = &mut state.link {
-            state.up_since = Some(now);
-            tracing::info!(%lane, device = link.device().name(), "the lane uses RDMA");
-            link.revoke_first_word();
+        if let Some(link) = self.links.get_mut(lane) {
+            let PortAddress { port, gid_index, fabric, .. } = *link.address();
+            let device = link.device().name();
+            tracing::info!(%lane, device, port, gid_index, ?fabric, "the lane uses RDMA");
+            link.open();
         }
     }
 
     /// Lets a lane use TCP from now on. If its peer offers RDMA as well, there may be trials.
     fn use_tcp(&mut self, lane: LaneId) {
-        self.queues.borrow_mut().remove(lane);
+        self.links.remove(lane);
         self.exposures.drop_registrations_for(lane);
-        let Some(mut state) = self.lanes.remove(&lane) else { return };
-        state.link = None;
+        let Some(state) = self.lanes.remove(&lane) else { return };
+        let why = self.why_tcp.get(&lane).copied().unwrap_or(NoRdma::NotOffered);
         if let Some(address) = &state.dialled_address {
             if self.choice == Choice::Rdma {
-                tracing::warn!(%lane, "RDMA was asked for, but the lane has to use TCP");
+                tracing::warn!(%lane, %address, %why, "RDMA was asked for, but the lane has to use TCP");
+            } else if self.no_adapter.is_none() {
+                tracing::info!(%lane, %address, %why, "this lane cannot use RDMA");
             }
             self.trials.note_tcp_lane(address, Instant::now());
         }
@@ -235,41 +275,41 @@ impl Rdma {
         }
     }
 
-    /// Handles what peers say about lanes that are not decided yet.
-    pub(super) fn poll_negotiations(&mut self) {
-        let undecided = self
-            .lanes_where(|state| state.conversation.as_ref().is_some_and(Conversation::has_begun));
-        for lane in undecided {
-            // The conversation ends with the decision, and this loop with the conversation.
-            while let Some(conversation) =
-                self.lanes.get_mut(&lane).and_then(|state| state.conversation.as_mut())
-            {
-                match conversation.receive() {
-                    None => break,
-                    Some(Ok(message)) => self.handle_message(lane, message),
-                    Some(Err(_)) => {
-                        self.fail_lane(lane, DownReason::Corrupt);
-                        break;
-                    }
-                }
+    /// Handles what the peer of a lane has said, in the negotiation or in a trial.
+    fn read_conversation(&mut self, lane: LaneId) {
+        while let Some(message) = self.conversation(lane).and_then(Conversation::receive) {
+            match (message, self.tcp_lanes.contains_key(&lane)) {
+                (Ok(message), false) => self.handle_message(lane, message),
+                (Ok(message), true) => self.handle_trial_message(lane, message),
+                (Err(_), false) => return self.fail_lane(lane, DownReason::Corrupt),
+                (Err(_), true) => return self.tcp.close(lane, DownReason::Corrupt),
             }
+        }
+
+        // The side that dialled begins as soon as it knows the peer's version.
+        let begins = |state: &LaneState| state.is_dialler() || self.version == Version::Notes;
+        if self.links.get(lane).is_some()
+            && self.lanes.get(&lane).is_some_and(begins)
+            && self.conversation(lane).is_some_and(|conversation| conversation.version.is_some())
+            && let Err(why) = self.send_end(lane)
+        {
+            self.refuse(lane, why);
         }
     }
 
     /// Handles a message of the negotiation from the peer.
     fn handle_message(&mut self, lane: LaneId, message: Message) {
         let Some(state) = self.lanes.get_mut(&lane) else { return };
-        let is_dialler = state.is_dialler();
+        let (is_dialler, has_link) = (state.is_dialler(), self.links.get(lane).is_some());
         match message {
             Message::End(end) => {
                 // Without a link, this side has refused already.
-                if state.link.is_some() {
-                    self.connect_and_send_first_word(lane, &end);
+                if has_link && let Err(why) = self.connect(lane, &end) {
+                    self.refuse(lane, why);
                 }
             }
             Message::Refused if is_dialler => {
-                self.why_tcp.entry(lane).or_insert(NoRdma::PeerCannot);
-                self.decide(lane, Decision::Tcp);
+                self.refuse(lane, self.why_unproven(lane, NoRdma::PeerCannot));
             }
             Message::Arrived if is_dialler => {
                 if let Some(conversation) = &mut state.conversation {
@@ -280,7 +320,7 @@ impl Rdma {
             Message::Decided(Decision::Rdma) if !is_dialler => {
                 // The peer may decide this only after this side has sent `Arrived`. This side sends that when
                 // it has received the peer's first word.
-                let has_reported = state.link.is_some()
+                let has_reported = has_link
                     && state
                         .conversation
                         .as_ref()
@@ -291,7 +331,8 @@ impl Rdma {
                 self.apply_decision(lane, Decision::Rdma);
             }
             Message::Decided(Decision::Tcp) if !is_dialler => {
-                self.why_tcp.entry(lane).or_insert(NoRdma::PeerCannot);
+                let why = self.why_unproven(lane, NoRdma::PeerCannot);
+                self.why_tcp.entry(lane).or_insert(why);
                 self.apply_decision(lane, Decision::Tcp);
             }
             Message::Refused | Message::Busy | Message::Arrived | Message::Decided(_) => {
@@ -300,51 +341,58 @@ impl Rdma {
         }
     }
 
-    /// Connects to the peer's end. Then tells the peer where the regions are that it may write to, and sends
-    /// the first word.
-    fn connect_and_send_first_word(&mut self, lane: LaneId, end: &End) {
-        if let Err(why) = self.connect(lane, end) {
-            return self.refuse(lane, why);
-        }
-        if let Err(error) = self.announce_regions(lane).map_err(with_advice) {
-            tracing::warn!(%lane, %error, "this lane cannot use RDMA");
-            return self.refuse(lane, cause(&error));
-        }
-        if let Some(link) = self.link_of(lane) {
-            link.send_first_word();
-        }
-    }
-
-    /// Connects this side's end of a link with the peer's.
+    /// Connects this side's end of a link with the peer's. If the peer has answered this side's `End`, it is
+    /// connected, and gets the proof. Otherwise this side answers, and waits for the peer's proof.
     pub(super) fn connect(&mut self, lane: LaneId, end: &End) -> Result<(), NoRdma> {
-        // The address in `end` has to be that of the TCP peer. Otherwise, this side would write to a third
-        // machine.
-        let peer = self.tcp.addresses(lane).map(|(_, peer)| gid_of(peer.ip()));
-        if peer != Some(end.gid) {
-            tracing::warn!(%lane, "the peer's adapter has another address than the peer");
-            return Err(NoRdma::PeerElsewhere);
+        let version = self.conversation(lane).and_then(|conversation| conversation.version);
+        let (Some(version), Some((_, peer)), Some(link)) =
+            (version, self.tcp.addresses(lane), self.links.get_mut(lane))
+        else {
+            return Err(NoRdma::NoConnection);
+        };
+        let own_end = link.local_end();
+        own_end.check_peer(end, peer.ip()).inspect_err(|why| {
+            tracing::warn!(%lane, %peer, ours = ?own_end.fabric, theirs = ?end.fabric, "{why}");
+        })?;
+
+        let connected = link.connect(end, version, &self.host.settings).and_then(|()| {
+            // The link of a trial carries no other writes.
+            if self.lanes.contains_key(&lane) {
+                let notes = self.exposures.register_for(lane, link.device())?;
+                notes.into_iter().for_each(|note| link.push_note(note));
+            }
+            Ok(())
+        });
+        connected.map_err(|error| self.cause(lane, &error))?;
+
+        if !self.send_end(lane)? {
+            self.send_proof(lane);
         }
-        let link = self.link_of(lane).ok_or(NoRdma::NoConnection)?;
-        link.connect(end).map_err(|error| {
-            tracing::info!(%lane, %error, "this lane cannot use RDMA");
-            NoRdma::NoConnection
-        })
+        Ok(())
     }
 
-    /// Handles the peer's `Hello`, the note that follows its first word.
-    pub(super) fn handle_hello(&mut self, lane: LaneId) {
-        let Some(state) = self.lanes.get_mut(&lane) else { return self.handle_trial_hello(lane) };
-        let is_dialler = state.is_dialler();
-        let has_first_word = state.link.as_ref().is_some_and(Link::has_first_word);
-        let Some(conversation) = state.conversation.as_mut().filter(|_| has_first_word) else {
-            return self.fail_lane(lane, DownReason::Corrupt);
-        };
+    fn send_proof(&mut self, lane: LaneId) {
+        if let Some(Err(error)) = self.links.get_mut(lane).map(Link::send_proof) {
+            self.post_failed(lane, &error);
+        }
+    }
 
+    /// Handles the peer's `Hello`, the note that ends its proof.
+    pub(super) fn handle_hello(&mut self, lane: LaneId) {
+        let has_proof = self.links.get(lane).is_some_and(Link::has_proof);
+        let Some(conversation) = self.conversation(lane).filter(|_| has_proof) else {
+            return self.link_failed(lane, DownReason::Corrupt);
+        };
         conversation.word_received = true;
-        if is_dialler {
-            self.decide_if_ready(lane);
-        } else {
-            self.send(lane, Message::Arrived);
+        self.send_proof(lane);
+        if self.links.get(lane).is_none() {
+            return;
+        }
+
+        match (self.lanes.get(&lane), self.tcp_lanes.get(&lane)) {
+            (Some(state), _) if state.is_dialler() => self.decide_if_ready(lane),
+            (_, Some(state)) if state.is_dialler() => self.succeed_if_ready(lane),
+            _ => self.send(lane, Message::Arrived),
         }
     }
 
@@ -367,47 +415,35 @@ impl Rdma {
     }
 
     /// Ends negotiations that have taken too long.
-    pub(super) fn end_late_negotiations(&mut self) {
-        let now = Instant::now();
-        let late = self.lanes_where(|state| state.is_late(now));
-        for lane in late {
-            if !self.lanes.get(&lane).is_some_and(LaneState::is_dialler) {
-                self.fail_lane(lane, DownReason::Silent);
+    pub(super) fn end_late_negotiations(&mut self, now: Instant) {
+        let late = self.lanes.iter().filter(|(_, state)| state.is_late(now));
+        let late: Vec<_> =
+            late.map(|(lane, state)| (*lane, state.dialled_address.clone())).collect();
+        for (lane, dialled_address) in late {
+            let Some(address) = dialled_address else {
+                self.end_lane(lane, DownReason::Silent);
                 continue;
-            }
+            };
 
-            tracing::info!(%lane, "the first write over RDMA did not arrive in time");
-            self.why_tcp.insert(lane, NoRdma::Late);
-            match self.choice {
-                // The operator has asked for RDMA, and both sides have it. So the lane ends, and is dialled
-                // again.
-                Choice::Rdma => self.fail_lane(lane, DownReason::Lost(io::ErrorKind::TimedOut)),
-                Choice::Auto | Choice::Tcp => {
-                    self.note_failed_negotiation(lane);
-                    self.decide(lane, Decision::Tcp);
-                }
+            let why = self.why_unproven(lane, NoRdma::Late);
+            tracing::warn!(%lane, %address, "{why}");
+            self.trials.note_broken_lane(&address, now);
+            if self.choice == Choice::Rdma && !self.trials.keeps_failing(&address) {
+                // The operator has asked for RDMA, and the peer may only have been busy.
+                self.end_lane(lane, DownReason::Adapter { why: why.to_string() });
+            } else {
+                self.refuse(lane, why);
             }
         }
     }
 }
 
-/// The reason that is reported for a failure on this side.
-pub(super) fn cause(error: &io::Error) -> NoRdma {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all others come from the adapter")]
-    match error.kind() {
-        io::ErrorKind::OutOfMemory => NoRdma::Memory,
-        io::ErrorKind::AddrNotAvailable => NoRdma::NoAddress,
-        io::ErrorKind::NetworkDown => NoRdma::PortDown,
-        _ => NoRdma::NoConnection,
-    }
-}
-
-/// Adds to an error what an operator can do about it, if that is known.
-pub(super) fn with_advice(error: io::Error) -> io::Error {
+/// Describes an error, with what an operator can do about it, if that is known.
+pub(super) fn with_advice(error: &io::Error) -> String {
     if error.kind() == io::ErrorKind::OutOfMemory {
         let why = "memory cannot be registered: raise the limit of locked memory \
                    (ulimit -l unlimited, or LimitMEMLOCK=infinity in the service)";
-        return io::Error::new(io::ErrorKind::OutOfMemory, why);
+        return why.to_owned();
     }
-    error
+    error.to_string()
 }

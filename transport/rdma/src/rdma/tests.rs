@@ -1,17 +1,23 @@
-//! Tests with peers that break the rules, and with adapters that fail or are removed. They need an adapter:
-//! `cargo xtask rdma` runs them.
+//! Tests with peers that break the rules, and with adapters that fail or are removed.
 //!
 //! In most tests, a node has lanes with two peers. A `rogue` bypasses its transport, and hands forbidden
 //! requests to its adapter. A `friend` keeps to the rules, and its lane must not be harmed.
+
+pub(super) mod adapter;
+mod conformance;
+mod on_stand_in;
 
 use std::time::Instant;
 
 use halfmoon_reactor::{Options, Reactor};
 use halfmoon_transport::{HeapMemory, memory};
+use rdma_sys::ibv_wc_status::IBV_WC_REM_ACCESS_ERR;
 
 use super::*;
-use crate::link::RemoteKey;
-use crate::work::Failure;
+use crate::link::{Link, rogue};
+use crate::verbs;
+use crate::work::{Outcome, RemoteKey};
+use adapter::RemovableDevice;
 
 /// A node, and what its transport has reported.
 struct Node {
@@ -22,8 +28,12 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
+        Self::with(adapter::transport)
+    }
+
+    fn with(transport: impl FnOnce(SharedReactor) -> Rdma) -> Self {
         let reactor = Reactor::shared(Options::default()).unwrap();
-        let transport = Rdma::new(reactor.clone(), Choice::Rdma);
+        let transport = transport(reactor.clone());
         Self { transport, reactor, occurrences: Vec::new() }
     }
 
@@ -42,26 +52,21 @@ impl Node {
     }
 
     fn link(&mut self, lane: LaneId) -> &mut Link {
-        self.transport.lanes.get_mut(&lane).unwrap().link.as_mut().unwrap()
+        self.transport.links.get_mut(lane).unwrap()
     }
 
     /// How many notes a lane has taken without telling its peer.
     fn unreturned_notes(&self, lane: LaneId) -> u32 {
-        let link = self.transport.lanes.get(&lane).and_then(|state| state.link.as_ref());
-        link.map_or(0, Link::unreturned_notes)
+        self.transport.links.get(lane).map_or(0, Link::unreturned_notes)
     }
 
-    /// The failure of the last request that the test has handed directly to the adapter. `None`: the request
+    /// The status of the last request that the test has handed directly to the adapter. `None`: the request
     /// has not failed yet.
-    fn failure(&mut self, lane: LaneId) -> Option<Failure> {
-        let link = self.transport.lanes.get_mut(&lane)?.link.as_mut()?;
-        let mut failure = None;
-        link.completions().take(|finished| {
-            if finished.id == crate::link::TEST_REQUEST_ID {
-                failure = finished.failure;
-            }
-        });
-        failure
+    fn failure(&mut self, lane: LaneId) -> Option<u32> {
+        let mut all = Vec::new();
+        self.transport.links.get(lane)?.completions().take(&mut all);
+        let last = all.iter().rfind(|finished| finished.id == rogue::REQUEST_ID)?;
+        if let Outcome::Failed(failure) = last.outcome { Some(failure.status) } else { None }
     }
 }
 
@@ -75,8 +80,7 @@ pub(super) fn wait_for(what: &str, mut is_done: impl FnMut() -> bool) {
 
 /// A node that listens at the address of the tests' adapter, and its full address.
 fn listening() -> (Node, String) {
-    let host = std::env::var("HALFMOON_TEST_RDMA").expect("`cargo xtask rdma` runs these tests");
-    listening_at(&host)
+    listening_at(&adapter::host())
 }
 
 fn listening_at(host: &str) -> (Node, String) {
@@ -193,7 +197,7 @@ fn the_adapter_refuses_a_peer_that_goes_on_writing_to_a_withdrawn_region() {
         failure = failure.or(rogue.failure(to_node));
         failure.is_some()
     });
-    assert_eq!(failure, Some(Failure::Refused));
+    assert_eq!(failure, Some(IBV_WC_REM_ACCESS_ERR));
     assert_eq!(bytes_of(&memory)[..64], [1; 64]);
 
     wait_for("the end of its lane", || {
@@ -243,7 +247,7 @@ fn a_withdrawn_region_is_revoked_although_a_write_from_its_memory_still_waits() 
         failure = failure.or(rogue.failure(to_node));
         failure.is_some()
     });
-    assert_eq!(failure, Some(Failure::Refused));
+    assert_eq!(failure, Some(IBV_WC_REM_ACCESS_ERR));
 
     wait_for("the write that waited", || {
         node.turn();
@@ -265,7 +269,8 @@ fn if_a_completion_queue_cannot_be_read_its_lane_goes_down() {
         node.down_reason(to_peer).is_some()
     });
 
-    assert_eq!(node.down_reason(to_peer), Some(&DownReason::Lost(std::io::ErrorKind::Other)));
+    let why = "a completion queue does not work".to_owned();
+    assert_eq!(node.down_reason(to_peer), Some(&DownReason::Adapter { why }));
     wait_for("the end of the lane at the peer", || {
         peer.turn();
         node.turn();
@@ -286,6 +291,7 @@ fn a_peer_that_sends_more_notes_than_there_is_room_for_loses_its_lane() {
         (0..count).for_each(|_| link.send_uncounted_note());
         wait_for("the notes, or the end of the lane", || {
             node.transport.poll(&mut node.occurrences);
+            node.reactor.borrow_mut().turn().unwrap();
             node.down_reason(to_peer).is_some() || node.unreturned_notes(to_peer) == before + count
         });
     }
@@ -311,55 +317,10 @@ fn a_peer_cannot_write_any_more_once_its_lane_is_closed() {
     assert!(bytes_of(&memory).iter().all(|byte| *byte == 0));
 }
 
-/// A software adapter, for tests that remove it. It has a network interface of its own.
-pub(super) struct RemovableDevice;
-
-impl RemovableDevice {
-    pub(super) const ADDRESS: &str = "10.9.1.1";
-    pub(super) const NAME: &str = "rxe_own";
-
-    pub(super) fn new() -> Self {
-        for line in [
-            "ip link add own0 type veth peer name own1",
-            "ip addr add 10.9.1.1/24 dev own0",
-            "ip link set own0 up",
-            "ip link set own1 up",
-        ] {
-            assert!(command(line).status().unwrap().success(), "{line}");
-        }
-        Self::add();
-        Self
-    }
-
-    pub(super) fn add() {
-        let added = command("rdma link add rxe_own type rxe netdev own0").status().unwrap();
-        assert!(added.success());
-    }
-
-    /// The command that removes the adapter. The command ends only when all programs have closed the adapter.
-    pub(super) fn removal() -> std::process::Command {
-        command("rdma link delete rxe_own")
-    }
-}
-
-impl Drop for RemovableDevice {
-    fn drop(&mut self) {
-        // The device is removed together with its interface, if it still exists.
-        command("ip link delete own0").status().unwrap();
-    }
-}
-
-fn command(line: &str) -> std::process::Command {
-    let mut words = line.split(' ');
-    let mut command = std::process::Command::new(words.next().unwrap());
-    command.args(words);
-    command
-}
-
 #[test]
 fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
     let own = RemovableDevice::new();
-    let (mut node, address) = listening_at(RemovableDevice::ADDRESS);
+    let (mut node, address) = listening_at(RemovableDevice::host());
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
     assert_lane_works(&mut peer, to_node, &mut node, to_peer);
     // This region belongs to no lane, so its registration is not dropped when a lane ends.
@@ -373,21 +334,20 @@ fn when_a_device_is_removed_its_lanes_go_down_and_the_next_ones_use_tcp() {
     });
 
     peer.occurrences.clear();
-    let mut removal = RemovableDevice::removal().spawn().unwrap();
-    let mut removed = None;
-    wait_for("the end of the removal, which waits until no program uses the device", || {
+    RemovableDevice::remove(|| {
         peer.turn();
         node.turn();
-        removed = removal.try_wait().unwrap();
-        removed.is_some()
+    });
+    wait_for("the end of the lane on both sides", || {
+        peer.turn();
+        node.turn();
+        peer.down_reason(to_node).is_some() && node.down_reason(to_peer).is_some()
     });
 
-    assert!(removed.unwrap().success());
     // One side ends the lane first. The other learns of it from its device or from the connection.
     let reason = DownReason::Lost(std::io::ErrorKind::NetworkDown);
     let reasons = [peer.down_reason(to_node).cloned(), node.down_reason(to_peer).cloned()];
     assert!(reasons.contains(&Some(reason)), "{reasons:?}");
-    assert!(reasons.iter().all(Option::is_some), "{reasons:?}");
 
     let before = node.transport.traffic();
     assert_eq!((before.tcp.bytes, before.rdma.lanes), (0, 0));
@@ -470,8 +430,7 @@ fn a_lane_whose_writes_do_not_complete_goes_down_although_its_tcp_connection_liv
     let (_, region, _) = expose_to(&mut node, to_peer, &mut peer, to_node);
 
     // The node's end of the link is gone from its adapter. Its TCP connection stays.
-    node.transport.queues.borrow_mut().remove(to_peer);
-    node.transport.lanes.get_mut(&to_peer).unwrap().link = None;
+    node.transport.links.remove(to_peer);
 
     let to = RemoteSpan { region, offset: 0 };
     peer.transport.post_write(to_node, to, Source::bytes(&[1; 8]), Some(Token(1))).unwrap();
@@ -480,7 +439,10 @@ fn a_lane_whose_writes_do_not_complete_goes_down_although_its_tcp_connection_liv
         peer.down_reason(to_node).is_some()
     });
 
-    let reason = DownReason::Lost(std::io::ErrorKind::TimedOut);
+    // Either the adapter gives up, or the node sees that it has stalled.
+    let reason = peer.down_reason(to_node).unwrap().clone();
+    let has_stalled = reason == DownReason::Lost(std::io::ErrorKind::TimedOut);
+    assert!(has_stalled || reason.to_string().contains("(status 12, "), "{reason}");
     assert_eq!(peer.occurrences, [Occurrence::Down { lane: to_node, reason }]);
 }
 
@@ -502,9 +464,9 @@ fn the_adapter_refuses_writes_past_the_end_of_a_region_and_writes_with_another_k
             failure.is_some() && node.down_reason(to_rogue).is_some()
         });
 
-        assert_eq!(failure, Some(Failure::Refused));
-        let reason = DownReason::Lost(std::io::ErrorKind::ConnectionAborted);
-        assert_eq!(node.down_reason(to_rogue), Some(&reason));
+        assert_eq!(failure, Some(IBV_WC_REM_ACCESS_ERR));
+        let reason = node.down_reason(to_rogue).unwrap().to_string();
+        assert!(reason.contains("(status 5, "), "{reason}");
         assert!(bytes_of(&memory).iter().all(|byte| *byte == 0));
         assert_lane_works(&mut friend, friend_to_node, &mut node, to_friend);
     }
@@ -515,7 +477,7 @@ fn a_message_that_is_not_a_note_ends_its_lane_and_no_other() {
     let (mut node, address) = listening();
     let (mut friend, friend_to_node, to_friend) = new_peer(&mut node, &address);
     let (mut stranger, to_node, to_stranger) = new_peer(&mut node, &address);
-    stranger.link(to_node).send_garbage();
+    stranger.link(to_node).send_uncounted(&[0xa5; crate::note::NOTE_BYTES]);
     wait_for("the end of its lane", || {
         node.turn();
         node.down_reason(to_stranger).is_some()

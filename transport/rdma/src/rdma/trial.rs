@@ -15,21 +15,14 @@
 
 use std::time::Instant;
 
-use halfmoon_transport::{DownReason, LaneId, NoRdma, Transport as _};
+use halfmoon_transport::{LaneId, NoRdma};
 
-use super::negotiation::{DECIDE_TIME, WAIT_TIME, cause};
+use super::negotiation::{DECIDE_TIME, WAIT_TIME};
 use super::{LaneState, Rdma};
 use crate::conversation::Conversation;
-use crate::link::Link;
 use crate::message::{Decision, End, Message};
 
 impl Rdma {
-    /// The link of a lane, or of its trial.
-    pub(super) fn link_of(&mut self, lane: LaneId) -> Option<&mut Link> {
-        let state = self.lanes.get_mut(&lane).or_else(|| self.tcp_lanes.get_mut(&lane));
-        state?.link.as_mut()
-    }
-
     /// Begins a trial of a lane that this side has dialled, if one is due.
     pub(super) fn begin_due_trial(&mut self, now: Instant) {
         if self.devices.is_empty() {
@@ -40,54 +33,28 @@ impl Rdma {
             self.trials.try_begin(address, now).then_some(*lane)
         });
         let Some(lane) = due else { return };
-        if let Err(why) = self.begin_trial_link(lane, now) {
+        if let Err(why) = self.begin_trial_link(lane, now).and_then(|()| self.send_end(lane)) {
             self.fail_trial(lane, why);
         }
     }
 
     /// Makes this side's end of the link for a trial.
     fn begin_trial_link(&mut self, lane: LaneId, now: Instant) -> Result<(), NoRdma> {
-        let link = self.new_link(lane).map_err(|error| {
-            tracing::debug!(%lane, %error, "a trial over RDMA cannot begin");
-            cause(&error)
-        })?;
-
-        let end = link.local_end();
+        self.add_link(lane)?;
         let Some(state) = self.tcp_lanes.get_mut(&lane) else { return Ok(()) };
-        state.link = Some(link);
         let time = if state.is_dialler() { DECIDE_TIME } else { WAIT_TIME };
         if let Some(conversation) = &mut state.conversation {
             conversation.begin_trial(now + time);
         }
-
-        self.send(lane, Message::End(end));
         Ok(())
     }
 
-    /// Handles the messages of peers on lanes over TCP.
-    pub(super) fn poll_trials(&mut self) {
-        let mut received = Vec::new();
-        for (lane, state) in &mut self.tcp_lanes {
-            let Some(conversation) = &mut state.conversation else { continue };
-            while let Some(message) = conversation.receive() {
-                let is_corrupt = message.is_err();
-                received.push((*lane, message));
-                if is_corrupt {
-                    break;
-                }
-            }
-        }
-
-        for (lane, message) in received {
-            let Ok(message) = message else {
-                self.tcp.close(lane, DownReason::Corrupt);
-                continue;
-            };
-            match self.tcp_lanes.get(&lane).map(LaneState::is_dialler) {
-                Some(true) => self.handle_message_as_dialler(lane, message),
-                Some(false) => self.handle_message_as_dialled(lane, message),
-                None => {}
-            }
+    /// Handles a message of the peer on a lane over TCP.
+    pub(super) fn handle_trial_message(&mut self, lane: LaneId, message: Message) {
+        if self.tcp_lanes.get(&lane).is_some_and(LaneState::is_dialler) {
+            self.handle_message_as_dialler(lane, message);
+        } else {
+            self.handle_message_as_dialled(lane, message);
         }
     }
 
@@ -95,15 +62,16 @@ impl Rdma {
     /// late, and is ignored.
     fn handle_message_as_dialler(&mut self, lane: LaneId, message: Message) {
         let Some(state) = self.tcp_lanes.get_mut(&lane) else { return };
-        if state.link.is_none() {
+        if self.links.get(lane).is_none() {
             return;
         }
 
         match message {
-            Message::End(end) => match self.connect(lane, &end) {
-                Ok(()) => self.send_first_word(lane),
-                Err(why) => self.fail_trial(lane, why),
-            },
+            Message::End(end) => {
+                if let Err(why) = self.connect(lane, &end) {
+                    self.fail_trial(lane, why);
+                }
+            }
             Message::Arrived => {
                 if let Some(conversation) = &mut state.conversation {
                     conversation.word_delivered = true;
@@ -114,9 +82,9 @@ impl Rdma {
                 if let Some(address) = &state.dialled_address {
                     self.trials.note_busy_peer(address, Instant::now());
                 }
-                self.drop_trial_link(lane);
+                self.links.remove(lane);
             }
-            Message::Refused => self.fail_trial(lane, NoRdma::PeerCannot),
+            Message::Refused => self.fail_trial(lane, self.why_unproven(lane, NoRdma::PeerCannot)),
             // Only the side that dialled decides.
             Message::Decided(_) => {}
         }
@@ -124,11 +92,11 @@ impl Rdma {
 
     /// Handles a message of a trial that the peer has begun, or begins now.
     fn handle_message_as_dialled(&mut self, lane: LaneId, message: Message) {
-        let is_under_way = self.tcp_lanes.get(&lane).is_some_and(|state| state.link.is_some());
+        let is_under_way = self.links.get(lane).is_some();
         match message {
             Message::End(end) => self.join_trial(lane, &end),
             Message::Decided(decision) if is_under_way => {
-                self.drop_trial_link(lane);
+                self.links.remove(lane);
                 match decision {
                     Decision::Rdma => self.trials.note_success(None, Instant::now()),
                     Decision::Tcp => self.trials.note_failure(None, Instant::now()),
@@ -156,35 +124,9 @@ impl Rdma {
         }
     }
 
-    /// Writes this side's word over the link of a trial.
-    fn send_first_word(&mut self, lane: LaneId) {
-        if let Some(link) = self.link_of(lane) {
-            link.send_first_word();
-        }
-    }
-
-    /// Handles the note `Hello` in a trial. The peer sends this note over the link, right after its word.
-    pub(super) fn handle_trial_hello(&mut self, lane: LaneId) {
-        let Some(state) = self.tcp_lanes.get_mut(&lane) else { return };
-
-        let is_dialler = state.is_dialler();
-        let has_first_word = state.link.as_ref().is_some_and(Link::has_first_word);
-        let Some(conversation) = state.conversation.as_mut().filter(|_| has_first_word) else {
-            return self.fail_trial(lane, NoRdma::NoConnection);
-        };
-
-        conversation.word_received = true;
-        if is_dialler {
-            self.succeed_if_ready(lane);
-        } else {
-            self.send_first_word(lane);
-            self.send(lane, Message::Arrived);
-        }
-    }
-
     /// Ends the trial with success if words have arrived in both directions. The lane ends after the next
     /// flush.
-    fn succeed_if_ready(&mut self, lane: LaneId) {
+    pub(super) fn succeed_if_ready(&mut self, lane: LaneId) {
         let Some(state) = self.tcp_lanes.get(&lane) else { return };
         if !state.conversation.as_ref().is_some_and(Conversation::has_proven_rdma) {
             return;
@@ -193,14 +135,14 @@ impl Rdma {
 
         tracing::info!(%lane, %address, "writes arrive over RDMA: the lane is dialled again");
         self.send(lane, Message::Decided(Decision::Rdma));
-        self.drop_trial_link(lane);
+        self.links.remove(lane);
         self.trials.note_success(Some(&address), Instant::now());
         self.renewed = Some(lane);
     }
 
     /// Ends a trial that has failed. The lane stays on TCP for now.
     pub(super) fn fail_trial(&mut self, lane: LaneId, why: NoRdma) {
-        self.drop_trial_link(lane);
+        self.links.remove(lane);
         let Some(state) = self.tcp_lanes.get(&lane) else { return };
         tracing::debug!(%lane, %why, "the lane stays on TCP");
         self.trials.note_failure(state.dialled_address.as_deref(), Instant::now());
@@ -210,27 +152,18 @@ impl Rdma {
         self.send(lane, message);
     }
 
-    /// Drops the link of a trial, which is over.
-    fn drop_trial_link(&mut self, lane: LaneId) {
-        self.queues.borrow_mut().remove(lane);
-        if let Some(state) = self.tcp_lanes.get_mut(&lane) {
-            state.link = None;
-        }
-    }
-
     /// Ends the trial if it has taken too long. There is never more than one.
-    pub(super) fn end_late_trial(&mut self) {
-        let now = Instant::now();
+    pub(super) fn end_late_trial(&mut self, now: Instant) {
         let late = self
             .tcp_lanes
             .iter()
-            .find(|(_, state)| state.link.is_some() && state.is_late(now))
+            .find(|(lane, state)| self.links.get(**lane).is_some() && state.is_late(now))
             .map(|(lane, _)| *lane);
         if let Some(lane) = late {
-            self.fail_trial(lane, NoRdma::Late);
+            self.fail_trial(lane, self.why_unproven(lane, NoRdma::Late));
         }
     }
 }
 
-#[cfg(all(test, feature = "verbs"))]
+#[cfg(test)]
 mod tests;

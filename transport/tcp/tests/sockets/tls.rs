@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use halfmoon_reactor::{Options, Reactor, SharedReactor};
 use halfmoon_tcp::Tcp;
 use halfmoon_tls::Certificates;
-use halfmoon_transport::{DownReason, Endpoint, EndpointOptions, Event, LaneId};
+use halfmoon_transport::{DownReason, Endpoint, EndpointOptions, Event, LaneId, Transport as _};
 use halfmoon_wire::{Hello, Incarnation, NodeId, Role};
 
 use crate::support::Pki;
@@ -137,6 +137,21 @@ fn a_node_does_not_talk_to_a_peer_that_pretends_to_be_another() {
         assert!(why.contains("not trusted"), "{why}");
         assert!(!engine.log.iter().any(|seen| matches!(seen, Seen::Up(_))));
     }
+}
+
+#[test]
+fn no_hello_is_believed_once_its_lane_has_ended() {
+    let pki = Pki::new("prod");
+    let mut user = Node::new(Some(pki.certificates("alice")), Role::Observer, 99);
+    let mut storage = Node::new(Some(pki.certificates("storage-1")), Role::Storage, 1);
+    assert_eq!(refusal(&mut user, &mut storage), None);
+    let Seen::Up(lane) = storage.log[0] else { panic!("{:?}", storage.log) };
+    drop(user);
+    run_until(&mut [&mut storage], |nodes| matches!(nodes[0].log.last(), Some(Seen::Down(_))));
+
+    let claim =
+        Hello { cluster: 7, role: Role::Sequencer, node: NodeId(10), incarnation: Incarnation(1) };
+    assert!(storage.endpoint.transport().verify_peer(lane, &claim.to_bytes()).is_err());
 }
 
 #[test]

@@ -1,13 +1,13 @@
-//! Tests of lanes that go back to RDMA. They need an adapter: `cargo xtask rdma` runs them.
+//! Tests of lanes that go back to RDMA.
 
 use std::time::Duration;
 
 use halfmoon_reactor::{Options, Reactor, SharedReactor};
-use halfmoon_transport::{Carrier, Endpoint, EndpointOptions, Event};
+use halfmoon_transport::{Carrier, DownReason, Endpoint, EndpointOptions, Event, Transport as _};
 
-use super::super::tests::{RemovableDevice, wait_for};
+use super::super::tests::adapter::{self, RemovableDevice};
+use super::super::tests::wait_for;
 use super::*;
-use crate::choice::Choice;
 
 /// The tests send consecutive numbers as messages. At most this many of them are without an answer at once.
 const UNANSWERED_MAX: u64 = 64;
@@ -27,7 +27,7 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let reactor = Reactor::shared(Options::default()).unwrap();
-        let transport = Rdma::new(reactor.clone(), Choice::Rdma);
+        let transport = adapter::transport(reactor.clone());
         let endpoint = Endpoint::new(transport, EndpointOptions::new(Vec::new()));
         Self { endpoint, reactor, lane: None, down_reasons: Vec::new(), arrived: 0 }
     }
@@ -57,6 +57,10 @@ impl Node {
         self.endpoint.send(lane, &[&number.to_le_bytes()]).is_ok()
     }
 
+    fn has_link(&self) -> bool {
+        self.endpoint.transport().links.get(self.lane.unwrap()).is_some()
+    }
+
     fn carrier(&self) -> Option<Carrier> {
         self.endpoint.transport().carrier(self.lane?)
     }
@@ -80,7 +84,7 @@ struct Load {
 impl Load {
     fn new() -> Self {
         let (sender, mut receiver) = (Node::new(), Node::new());
-        let address = receiver.endpoint.listen(&format!("{}:0", RemovableDevice::ADDRESS)).unwrap();
+        let address = receiver.endpoint.listen(&format!("{}:0", RemovableDevice::host())).unwrap();
         Self { sender, receiver, address, last_dialled: None, next: 0 }
     }
 
@@ -125,11 +129,11 @@ impl Load {
     fn run_failing_trial(&mut self) {
         self.sender.transport().trials.make_all_due(Instant::now());
         self.sender.transport().next_check = Instant::now();
+        self.sender.transport().next_sweep = Instant::now();
         for (what, is_under_way) in [("a trial", true), ("its end", false)] {
             wait_for(what, || {
                 self.turn();
-                let mut lanes = self.sender.transport().tcp_lanes.values();
-                lanes.any(|state| state.link.is_some() == is_under_way)
+                self.sender.has_link() == is_under_way
             });
         }
     }
@@ -148,17 +152,6 @@ impl Load {
             self.sender.arrived > *goal.get_or_insert(self.sender.arrived + 500)
         });
     }
-
-    fn remove_device(&mut self) {
-        let mut removal = RemovableDevice::removal().spawn().unwrap();
-        let mut removed = None;
-        wait_for("the end of the removal", || {
-            self.turn();
-            removed = removal.try_wait().unwrap();
-            removed.is_some()
-        });
-        assert!(removed.unwrap().success());
-    }
 }
 
 fn is_tcp(carrier: Carrier) -> bool {
@@ -170,7 +163,7 @@ fn a_lane_goes_back_to_rdma_when_its_device_is_back_and_no_message_is_lost() {
     let _own = RemovableDevice::new();
     let mut load = Load::new();
     load.run_over("a lane over RDMA", |carrier| carrier == Carrier::Rdma);
-    load.remove_device();
+    RemovableDevice::remove(|| load.turn());
     load.run_over("a lane over TCP", is_tcp);
 
     load.sender.down_reasons.clear();
@@ -178,7 +171,7 @@ fn a_lane_goes_back_to_rdma_when_its_device_is_back_and_no_message_is_lost() {
     wait_for("the device at both ends", || {
         load.turn();
         let has_own = |end: &mut Node| {
-            end.transport().devices.iter().any(|device| device.name() == RemovableDevice::NAME)
+            end.transport().devices.iter().any(|device| device.name() == RemovableDevice::name())
         };
         has_own(&mut load.sender) && has_own(&mut load.receiver)
     });
@@ -213,7 +206,7 @@ fn a_trial_that_fails_does_not_end_the_lane() {
     load.run_over("the same lane", is_tcp);
     assert_eq!(load.sender.lane, lane);
     assert_eq!((load.sender.down_reasons.len(), load.receiver.down_reasons.len()), (0, 0));
-    assert!(load.sender.transport().tcp_lanes.values().all(|state| state.link.is_none()));
+    assert!(!load.sender.has_link());
 }
 
 #[test]

@@ -1,0 +1,302 @@
+//! Tests of what Soft-RoCE cannot show: InfiniBand, bad networks, slow registrations, and counts.
+
+use std::sync::atomic::Ordering;
+
+use super::*;
+use crate::message::Fabric;
+use crate::stand_in::{Profile, StandIn};
+use crate::trial_schedule::PATIENCE;
+
+/// A node that listens, and a peer that dials it.
+struct Pair {
+    machine: StandIn,
+    peer: Node,
+    node: Node,
+    address: String,
+    to_node: LaneId,
+    to_peer: LaneId,
+}
+
+const OVER_RDMA: [Option<Carrier>; 2] = [Some(Carrier::Rdma); 2];
+
+fn over_tcp(at_peer: NoRdma, at_node: NoRdma) -> [Option<Carrier>; 2] {
+    [at_peer, at_node].map(|why| Some(Carrier::Tcp(why)))
+}
+
+impl Pair {
+    fn new(profile: Profile) -> Self {
+        let machine = StandIn::new(profile);
+        let [peer, mut node] =
+            [(); 2].map(|()| Node::with(|reactor| machine.transport(reactor, Choice::Auto)));
+        let address = node.transport.listen("127.0.0.1:0").unwrap();
+        let none = LaneId::new(0, u32::MAX);
+        Self { machine, peer, node, address, to_node: none, to_peer: none }
+    }
+
+    /// Dials a lane. Returns what carries it, first at the peer. Neither does if the lane has gone down.
+    fn dial(&mut self) -> [Option<Carrier>; 2] {
+        (self.to_node, self.to_peer) =
+            connect(&mut self.peer, &mut self.node, &self.address, are_greeted);
+        [self.peer.transport.carrier(self.to_node), self.node.transport.carrier(self.to_peer)]
+    }
+
+    fn run_until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
+        wait_for(what, || {
+            self.peer.turn();
+            self.node.turn();
+            is_done(self)
+        });
+    }
+
+    fn run_until_down(&mut self) {
+        self.run_until("the end of the lane", |pair| {
+            pair.peer.down_reason(pair.to_node).is_some()
+                && pair.node.down_reason(pair.to_peer).is_some()
+        });
+    }
+
+    /// Exposes memory of the node.
+    fn expose(&mut self) -> (Arc<HeapMemory>, RegionId) {
+        let (memory, region, _) =
+            expose_to(&mut self.node, self.to_peer, &mut self.peer, self.to_node);
+        (memory, region)
+    }
+
+    /// Lets the peer write the first word of a region.
+    fn write(&mut self, region: RegionId, word: u64) {
+        let (to, bytes) = (RemoteSpan { region, offset: 0 }, word.to_le_bytes());
+        self.peer.transport.post_write(self.to_node, to, Source::bytes(&bytes), None).unwrap();
+    }
+
+    fn publish(&mut self, region: RegionId, offset: u64, word: u64) {
+        self.peer.transport.publish(self.to_node, RemoteSpan { region, offset }, word).unwrap();
+    }
+
+    fn await_word(&mut self, memory: &HeapMemory, index: usize, word: u64) {
+        self.run_until("a word", |_| memory.words()[index].load(Ordering::Acquire) == word.to_le());
+    }
+}
+
+#[test]
+fn no_packet_goes_to_an_end_that_is_not_connected() {
+    use Version::{Immediates, Notes};
+    for versions in
+        [(Immediates, Immediates), (Notes, Immediates), (Immediates, Notes), (Notes, Notes)]
+    {
+        let mut pair = Pair::new(Profile::BNXT);
+        (pair.peer.transport.version, pair.node.transport.version) = versions;
+        assert_eq!(pair.dial(), OVER_RDMA);
+        // Two older nodes race.
+        assert_eq!(
+            pair.machine.counts().early_packets > 0,
+            versions == (Notes, Notes),
+            "{versions:?}"
+        );
+    }
+}
+
+#[test]
+fn a_narrow_path_ends_on_tcp_whether_the_adapter_gives_up_in_time_or_not() {
+    for profile in [Profile::BNXT, Profile::MLX5] {
+        let mut pair = Pair::new(profile);
+        pair.machine.narrow_path_to(1023);
+        assert_eq!(pair.dial(), over_tcp(NoRdma::NarrowPath, NoRdma::NarrowPath));
+    }
+}
+
+#[test]
+fn a_blocked_port_ends_on_tcp_with_the_status_of_the_adapter() {
+    let mut pair = Pair::new(Profile::BNXT);
+    pair.machine.narrow_path_to(0);
+    assert_eq!(pair.dial(), over_tcp(NoRdma::NoConnection, NoRdma::PeerCannot));
+    let failure = pair.peer.transport.last_failure().unwrap().to_string();
+    assert_eq!(failure, "RDMA failed: no answer on stand_in0 (status 12, vendor error 0x81)");
+    assert_eq!(pair.dial(), over_tcp(NoRdma::FailedBefore, NoRdma::PeerCannot));
+}
+
+#[test]
+fn a_node_that_is_told_to_use_rdma_does_not_dial_for_ever_if_its_adapter_gives_up_late() {
+    let mut pair = Pair::new(Profile::MLX5);
+    pair.peer.transport.choice = Choice::Rdma;
+    pair.machine.narrow_path_to(0);
+    assert_eq!(pair.dial(), [None; 2], "at first, the lane ends");
+
+    pair.peer.transport.trials = TrialSchedule::new(Instant::now());
+    pair.peer.transport.trials.note_broken_lane(&pair.address, Instant::now() - PATIENCE);
+    assert_eq!(pair.dial()[0], Some(Carrier::Tcp(NoRdma::Late)));
+    assert_eq!(pair.dial(), over_tcp(NoRdma::FailedBefore, NoRdma::PeerCannot));
+}
+
+#[test]
+fn a_peer_that_closes_a_young_lane_gets_rdma_again_unless_its_link_has_failed() {
+    let mut pair = Pair::new(Profile::MLX5);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    pair.node.transport.close(pair.to_peer, DownReason::Closed);
+    pair.run_until_down();
+
+    assert_eq!(pair.dial(), OVER_RDMA);
+    pair.node.transport.devices[0].break_completion_queues();
+    pair.run_until_down();
+    assert_eq!(pair.dial()[0], Some(Carrier::Tcp(NoRdma::FailedBefore)));
+}
+
+#[test]
+fn infiniband_lanes_are_in_the_partition_of_their_interface_or_of_the_settings() {
+    for (setting, expected) in [(None, 0x8013), (Some(0x12), 0x8012)] {
+        let mut pair = Pair::new(Profile::MLX5_IPOIB);
+        pair.peer.transport.host.settings.pkey = setting;
+        pair.node.transport.host.settings.pkey = setting;
+        assert_eq!(pair.dial(), OVER_RDMA);
+        let fabric = pair.peer.link(pair.to_node).address().fabric;
+        assert!(
+            matches!(fabric, Fabric::InfiniBand { pkey, .. } if pkey == expected),
+            "{fabric:?}"
+        );
+    }
+}
+
+#[test]
+fn infiniband_ports_that_cannot_talk_use_tcp_and_say_why() {
+    use NoRdma::{NoPartition, OtherFabric, PeerCannot};
+    for (at_peer, at_node, expected) in [
+        (0x8044, 0x8012, over_tcp(NoPartition, PeerCannot)),
+        (0x8013, 0x8012, over_tcp(PeerCannot, OtherFabric)),
+        // Both are limited members.
+        (0xffff, 0xffff, over_tcp(PeerCannot, OtherFabric)),
+    ] {
+        let mut pair = Pair::new(Profile::MLX5_IPOIB);
+        pair.peer.transport.host.settings.pkey = Some(at_peer);
+        pair.node.transport.host.settings.pkey = Some(at_node);
+        assert_eq!(pair.dial(), expected);
+    }
+}
+
+#[test]
+fn an_infiniband_node_uses_tcp_with_a_node_on_roce_of_any_release() {
+    for (version, expected) in [
+        (Version::Immediates, over_tcp(NoRdma::PeerCannot, NoRdma::OtherFabric)),
+        (Version::Notes, over_tcp(NoRdma::OtherFabric, NoRdma::PeerCannot)),
+    ] {
+        let mut pair = Pair::new(Profile::MLX5);
+        pair.node.transport.version = version;
+        pair.peer = Pair::new(Profile::MLX5_IPOIB).peer;
+        assert_eq!(pair.dial(), expected);
+    }
+}
+
+#[test]
+fn ports_without_a_usable_address_are_not_used() {
+    for (profile, port) in [
+        (Profile::EFA, Some("stand_in0")),
+        (Profile::MLX4_INFINIBAND, None),
+        (Profile::MLX4_INFINIBAND, Some("stand_in0:2")),
+        (Profile::MLX5, Some("another")),
+    ] {
+        let mut pair = Pair::new(profile);
+        pair.peer.transport.host.settings.port = port.map(|port| port.parse().unwrap());
+        assert_eq!(pair.dial()[0], Some(Carrier::Tcp(NoRdma::NoAddress)), "{profile:?}");
+    }
+}
+
+#[test]
+fn watermarks_flow_while_a_large_region_is_registered() {
+    for is_withdrawn_meanwhile in [false, true] {
+        let mut pair = Pair::new(Profile::MLX5);
+        assert_eq!(pair.dial(), OVER_RDMA);
+        let (watermark, place) = pair.expose();
+        let arena = Arc::new(HeapMemory::new(48 << 20));
+        let landing = pair.node.transport.expose(arena.clone(), Access::Any).unwrap();
+
+        let machine = pair.machine.clone();
+        let held = machine.hold_registrations();
+        for word in 1..=10 {
+            assert!(!pair.peer.transport.prepare(pair.to_node, landing));
+            pair.write(place, word);
+            pair.await_word(&watermark, 0, word);
+        }
+        assert!(pair.node.transport.exposures.has_orders());
+        if is_withdrawn_meanwhile {
+            pair.node.transport.withdraw(landing);
+        }
+        drop(held);
+
+        pair.run_until("the answer", |pair| pair.peer.transport.prepare(pair.to_node, landing));
+        pair.write(landing, 1);
+        pair.write(place, 11);
+        pair.await_word(&watermark, 0, 11);
+        pair.await_word(&arena, 0, u64::from(!is_withdrawn_meanwhile));
+        pair.node.transport.withdraw(landing);
+        pair.run_until("the release of the memory", |_| Arc::strong_count(&arena) == 1);
+    }
+}
+
+#[test]
+fn memory_that_cannot_be_locked_ends_on_tcp() {
+    let mut pair = Pair::new(Profile::MLX5);
+    pair.machine.limit_registrations_to(64 << 10);
+    assert_eq!(pair.dial(), over_tcp(NoRdma::Memory, NoRdma::Memory));
+
+    pair.machine.limit_registrations_to(8 << 20);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let large = Arc::new(HeapMemory::new(32 << 20));
+    pair.node.transport.expose(large, Access::Lane(pair.to_peer)).unwrap();
+    pair.run_until_down();
+    assert_eq!(pair.dial(), over_tcp(NoRdma::FailedBefore, NoRdma::PeerCannot));
+}
+
+#[test]
+fn a_write_and_the_word_that_publishes_it_are_one_work_request() {
+    let mut pair = Pair::new(Profile::BNXT);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let (memory, region) = pair.expose();
+    pair.publish(region, 8, 1);
+    pair.await_word(&memory, 1, 1);
+
+    let before = pair.machine.counts();
+    for word in 2..=65 {
+        pair.write(region, word);
+        pair.publish(region, 8, word);
+        pair.peer.transport.flush();
+    }
+    let after = pair.machine.counts();
+    assert_eq!((after.requests - before.requests, after.inline - before.inline), (64, 64));
+    assert_eq!(after.reported - before.reported, 2);
+    pair.await_word(&memory, 1, 65);
+}
+
+#[test]
+fn any_word_can_be_published_but_only_within_a_region() {
+    for (wrong_region, wrong_offset) in [(0, 4), (0, 4096), (0, u64::MAX - 7), (99, 8)] {
+        let mut pair = Pair::new(Profile::MLX5);
+        assert_eq!(pair.dial(), OVER_RDMA);
+        let (memory, region) = pair.expose();
+        for (index, word) in
+            [(1, 1), (1, 1 << 24), (1, 2 << 24), (2, 2 << 24), (2, u64::MAX), (2, 3), (2, 2)]
+        {
+            pair.write(region, word);
+            pair.publish(region, 8 * index as u64, word);
+            pair.await_word(&memory, index, word);
+        }
+
+        pair.publish(RegionId(region.0 + wrong_region), wrong_offset, 1);
+        pair.run_until_down();
+        assert_eq!(pair.node.down_reason(pair.to_peer), Some(&DownReason::OutOfBounds));
+    }
+}
+
+#[test]
+fn links_share_completion_queues_and_a_poll_names_only_lanes_with_writes() {
+    let mut pair = Pair::new(Profile::MLX5);
+    for lanes in 1..=65_u64 {
+        assert_eq!(pair.dial(), OVER_RDMA);
+        assert_eq!(pair.machine.counts().queues, 2 * lanes.div_ceil(64));
+    }
+
+    let (_, region) = pair.expose();
+    pair.write(region, 1);
+    pair.peer.transport.flush();
+    for expected in [&[pair.to_peer][..], &[]] {
+        pair.node.transport.poll(&mut Vec::new());
+        assert_eq!(pair.node.transport.written_lanes(), Some(expected));
+    }
+}
