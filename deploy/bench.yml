@@ -1,5 +1,15 @@
 # Measures the running cluster from one of its hosts, and fetches the report. `bench_arguments` are those of
 # `halfmoon bench`, such as `-e '{"bench_arguments": ["functions", "--clients=1"]}'`.
+- name: Collect the settings of RDMA, which may differ between hosts
+  hosts: halfmoon
+  gather_facts: false
+  tasks:
+    - name: Remember the settings of the host's first role
+      ansible.builtin.set_fact:
+        bench_rdma: "{{ halfmoon_settings | default({}) | combine(halfmoon_role_settings[bench_role] | default({})) | halfmoon_rdma_variables }}"
+      vars:
+        bench_role: "{{ ['storage', 'sequencer', 'engine'] | select('in', group_names) | first | default('') }}"
+
 - name: Measure the cluster
   hosts: "{{ bench_host | default('engine[0]') }}"
   become: true
@@ -27,7 +37,9 @@
 
         - name: Start the other end of the transport
           ansible.builtin.command:
-            argv:
+            argv: "{{ bench_launcher + ['env'] + hostvars[bench_other_host].bench_rdma | default([]) + bench_server }}"
+          vars:
+            bench_launcher:
               - systemd-run
               - --collect
               - --unit=halfmoon-bench
@@ -35,10 +47,7 @@
               - --property=User=halfmoon-storage
               - "--setenv=HALFMOON_TLS_DIR={{ '/etc/halfmoon/tls/storage' if halfmoon_authentication else '' }}"
               - --property=LimitMEMLOCK=infinity
-              - /usr/bin/halfmoon
-              - bench
-              - transport
-              - "--serve={{ bench_other_end }}"
+            bench_server: [/usr/bin/halfmoon, bench, transport, "--serve={{ bench_other_end }}"]
           changed_when: true
           delegate_to: "{{ bench_other_host | default(inventory_hostname, true) }}"
           when: bench_other_host | length > 0
@@ -46,7 +55,7 @@
         - name: Measure
           ansible.builtin.command:
             argv: >-
-              {{ ['/usr/bin/halfmoon', 'bench'] + bench_arguments + ['--cluster=' ~ halfmoon_meta, '--output=report']
+              {{ ['env'] + bench_rdma + ['/usr/bin/halfmoon', 'bench'] + bench_arguments + ['--cluster=' ~ halfmoon_meta, '--output=report']
               + (['--token=@token'] if halfmoon_authentication else [])
               + (['--other-host=' ~ bench_other_end] if bench_other_host else []) }}
             chdir: "{{ bench_directory.path }}"

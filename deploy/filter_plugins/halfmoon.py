@@ -97,6 +97,11 @@ def certificates(text: str) -> list[str]:
     return [f"-----BEGIN CERTIFICATE-----\n{body}\n-----END CERTIFICATE-----\n" for body in lines]
 
 
+def rdma_variables(settings: dict[str, Any]) -> list[str]:
+    """The settings of RDMA as variables of the environment. Earlier releases ignore those they do not know."""
+    return [f"HALFMOON_{name.upper()}={value}" for name, value in settings.items() if name.startswith("rdma_")]
+
+
 def with_port(host: str, port: int) -> str:
     """A name or address with a port. An IPv6 address gets brackets."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
@@ -115,6 +120,7 @@ class FilterModule:
             "halfmoon_is_back": is_back,
             "halfmoon_not_up": not_up,
             "halfmoon_numbers": numbers,
+            "halfmoon_rdma_variables": rdma_variables,
             "halfmoon_role": role_of,
             "halfmoon_to_add": to_add,
             "halfmoon_with_port": with_port,

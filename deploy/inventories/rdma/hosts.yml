@@ -1,4 +1,4 @@
-# Nine machines with RDMA adapters (RoCE v2). Each runs one role, and etcd is beside the storage nodes.
+# Nine machines with adapters for RoCE v2 or InfiniBand. Each runs one role, and etcd is beside the storage nodes.
 #
 # `address`: the address of the adapter's interface. Only connections between such addresses use RDMA.
 # `ansible_host`: the address of another interface, for SSH.

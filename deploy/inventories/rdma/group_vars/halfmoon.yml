@@ -1,6 +1,10 @@
 halfmoon_rdma: true
 
-# The network's priority and class for RDMA: see docs/operating/rdma.md.
+# These hosts get many engines. Without this, the sequencer and the storage nodes would write to each of them.
+halfmoon_forward: true
+
+# The network's priority and class for RDMA: see docs/operating/rdma.md. For InfiniBand, remove both. If it has
+# no IPoIB, name the adapter here: `rdma_device: mlx5_0`.
 halfmoon_settings:
   rdma_service_level: 3
   rdma_traffic_class: 104

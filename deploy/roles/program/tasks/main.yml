@@ -60,7 +60,9 @@
 
 - name: Look for problems of the host, as its services would see them
   ansible.builtin.command:
-    argv: "{{ program_launcher + program_limits.stdout_lines | map('regex_replace', '^', '--property=') | list + program_command }}"
+    argv: >-
+      {{ program_launcher + program_limits.stdout_lines | map('regex_replace', '^', '--property=') | list
+      + program_settings | halfmoon_rdma_variables | map('regex_replace', '^', '--setenv=') | list + program_command }}
   register: program_doctor
   changed_when: false
   # The next task checks the findings.
