@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 
 use crate::build;
-use crate::run::{Tally, announce, has, root};
+use crate::run::{Tally, announce, has, must_run, root};
 
 /// The operations whose instructions are counted: the name and a description of each.
 const COUNTED: [(&str, &str); 4] = [
@@ -18,6 +18,11 @@ const COUNTED: [(&str, &str); 4] = [
     ("message", "a message over a lane within one process"),
     ("call", "a call that reads an object and writes one, without processes and HTTP"),
 ];
+/// The functions of `bench/cost/src/rdma.rs` that are counted, each with the name of its count.
+const OVER_RDMA: [(&str, &str); 3] =
+    [("rdma-send", "send"), ("rdma-receive", "receive"), ("rdma-idle", "poll_idle")];
+/// Those counts leave out the stand-in for libibverbs, and the work that is done ten times a second.
+const LEFT_OUT: [&str; 2] = ["stand_in", "::sweep"];
 /// How often an operation is repeated in the first run, and in the second. The difference between the runs is
 /// counted, so the start of the program does not matter.
 const REPETITIONS: [u64; 2] = [1000, 3000];
@@ -107,7 +112,42 @@ fn count() -> anyhow::Result<Vec<(&'static str, u64)>> {
         let [few, many] = REPETITIONS.map(|times| instructions(&program, name, times));
         counts.push((name, (many? - few?) / (REPETITIONS[1] - REPETITIONS[0])));
     }
+    counts.extend(count_over_rdma(&program)?);
     Ok(counts)
+}
+
+/// The instructions of each step of a message over RDMA. The program also checks its work requests.
+fn count_over_rdma(program: &Path) -> anyhow::Result<[(&'static str, u64); 3]> {
+    println!("rdma: sending a message, receiving it, and a poll of 64 lanes that finds nothing");
+    let (file, times) = (program.with_extension("callgrind"), REPETITIONS[1]);
+    let mut command = Command::new("valgrind");
+    command.args(["--tool=callgrind", "--separate-callers=30", "--compress-strings=no"]);
+    command.arg(format!("--callgrind-out-file={}", file.display()));
+    must_run(command.arg(program).args(["rdma", &times.to_string()]))?;
+
+    let profile = std::fs::read_to_string(file)?;
+    Ok(OVER_RDMA.map(|(name, function)| {
+        (name, instructions_within(&profile, &format!("halfmoon_cost::rdma::{function}")) / times)
+    }))
+}
+
+/// Adds up the instructions of a function and of those that it calls. In `profile`, the name of each function
+/// is followed by those of its callers.
+fn instructions_within(profile: &str, function: &str) -> u64 {
+    let (mut sum, mut is_counted) = (0, false);
+    let mut lines = profile.lines();
+    while let Some(line) = lines.next() {
+        if let Some(names) = line.strip_prefix("fn=") {
+            is_counted =
+                names.contains(function) && !LEFT_OUT.iter().any(|part| names.contains(part));
+        } else if line.starts_with("calls=") {
+            // The next line repeats the cost of the function that is called.
+            lines.next();
+        } else if is_counted && !line.starts_with(char::is_alphabetic) {
+            sum += line.split(' ').nth(1).and_then(|count| count.parse().ok()).unwrap_or(0);
+        }
+    }
+    sum
 }
 
 /// The instructions of one run, as callgrind counts them.
@@ -123,4 +163,16 @@ fn instructions(program: &Path, name: &str, times: u64) -> anyhow::Result<u64> {
     let collected = text.lines().find_map(|line| line.split_once("Collected : "));
     let (_, count) = collected.with_context(|| format!("callgrind has not counted: {text}"))?;
     Ok(count.trim().parse()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_function_counts_with_its_callees_but_without_the_stand_in() {
+        let profile = "fn=main\n0 1000\nfn=send'main\n0 5\ncfn=copy'send'main\ncalls=1 0\n0 20\n+1 2\n\n\
+                       fn=malloc'stand_in::post'send'main\n0 300\nfn=copy'send'main\n0 20\n\ntotals: 1327\n";
+        assert_eq!(instructions_within(profile, "send"), 27);
+    }
 }

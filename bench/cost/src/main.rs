@@ -8,12 +8,13 @@
 mod append;
 mod call;
 mod message;
+mod rdma;
 
 use anyhow::Context as _;
 
 use append::Log;
 
-const USAGE: &str = "say what to repeat (append, read, message or call), and how often";
+const USAGE: &str = "say what to repeat (append, read, message, call or rdma), and how often";
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -25,6 +26,7 @@ fn main() -> anyhow::Result<()> {
         "read" => Log::with_records()?.read(times),
         "message" => message::send(times),
         "call" => call::call(times),
+        "rdma" => rdma::exchange(times),
         _ => anyhow::bail!("{operation} is unknown: {USAGE}"),
     }
 }
