@@ -1,14 +1,14 @@
 //! Clusters of older releases open without losing data. There is an archived cluster for each version of the
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
-//! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. `formats/write.sh` makes
-//! them.
+//! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
+//! are a backlog in a queue, a loop, and sagas in doubt. `formats/write.sh` makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use halfmoon_api::invocations::{Output, Progress};
+use halfmoon_api::invocations::{ListQuery, Output, Progress, State};
 use halfmoon_api::objects::ScanQuery;
 use halfmoon_api::{Client, Request};
 use halfmoon_cluster::http::Reply;
@@ -127,6 +127,33 @@ async fn check_waits(dev: &Dev) {
     }
 }
 
+/// Checks that the backlog and the loop go on in their order, and that the sagas are undone once, and listed.
+async fn check_books(dev: &Dev) {
+    answer(dev, "waits.deposit", r#"["ada",6]"#, None).await;
+    answer(dev, "waits.rounds", "1", Some("rounds")).await;
+    for key in ["given-up", "retrying"] {
+        run(dev, &["invocations", "cancel", "--function", "waits.saga", "--key", key]);
+    }
+
+    let query = ListQuery { states: vec![State::Failed], ..ListQuery::default() };
+    let listed = async || {
+        let all = Client::from(dev.engines[0]).send(&Request::invocations(&query)).await.unwrap();
+        all.invocations.into_iter().filter(|it| it.unnoticed).collect::<Vec<_>>()
+    };
+    until("both sagas in the list", async || listed().await.len() == 2).await;
+    let books = [("ada", "[1,2,3,4,5,6]"), ("rounds", "[1,2,3,4,5]"), ("undone", "[1,99]")];
+    assert_eq!(
+        objects(dev, "waits/books").await,
+        books.map(|(key, list)| (key.to_owned(), list.to_owned())).into()
+    );
+
+    for saga in listed().await {
+        assert!(saga.error.unwrap().starts_with("in doubt"));
+        run(dev, &["invocations", "dismiss", &saga.id]);
+    }
+    assert_eq!(listed().await, []);
+}
+
 /// Checks the cluster in the folder `data` of an archive.
 fn check_cluster(version: u32, root: &Path) {
     let data = root.join("data");
@@ -141,6 +168,9 @@ fn check_cluster(version: u32, root: &Path) {
             check(&dev, visits).await;
             if version >= 3 && visits == 4 {
                 check_waits(&dev).await;
+            }
+            if version >= 4 && visits == 4 {
+                check_books(&dev).await;
             }
             // The old tables can be switched like any others.
             set_protocol(&dev, "reads_free", "halfmoon-write").await;
@@ -180,6 +210,11 @@ fn a_cluster_of_the_third_release_opens_with_all_its_data_and_finishes_its_calls
 }
 
 #[test]
+fn a_cluster_of_the_fourth_release_opens_with_its_backlog_its_loop_and_its_sagas() {
+    check_format(4);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -187,6 +222,11 @@ fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
 #[test]
 fn a_backup_of_the_third_release_is_restored_with_all_its_data_and_finishes_its_calls() {
     check_backup(3);
+}
+
+#[test]
+fn a_backup_of_the_fourth_release_is_restored_with_its_backlog_its_loop_and_its_sagas() {
+    check_backup(4);
 }
 
 fn check_backup(version: u32) {

@@ -50,10 +50,15 @@ for namespace in waits python; do
     echo sesame | "$halfmoon" secret set word --namespace "$namespace" --server "$server"
     start "$namespace.order" order null
 done
+for number in 1 2 3 4 5; do start waits.deposit "deposit-$number" "[\"ada\",$number]"; done
+start waits.rounds rounds 1
+start waits.saga given-up 1
+start waits.saga retrying 99
+until_status '.suspended.waiting == 10 and .suspended.retrying == 1 and .suspended.failed == 1'
 until=$(($(date +%s) + 60))
 start waits.draw delayed '"delayed"' -H "halfmoon-start-at: $(date -u -d "@$until" +%FT%TZ)"
 start waits.stuck suspended "[\"suspended\",$until]"
-until_status '.suspended.waiting == 5 and .suspended.retrying == 1'
+until_status '.suspended.waiting == 11 and .suspended.retrying == 2'
 until [ "$("$halfmoon" table export waits/beats --server "$server" | wc -l)" -ge 2 ]; do sleep 1; done
 
 # What was written so far moves to the state store. The rest stays in the log, which unfinished calls hold.

@@ -1,9 +1,11 @@
 //! Calls that sleep in each way, a schedule, and a secret. The old clusters in `tests/cluster/formats` have
 //! this program from version 3 on. Each call returns the UUIDs that its last attempts have drawn.
+//!
+//! From version 4 on, it also has a queue, a loop and a saga. These note what they do in the table `books`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use halfmoon::{App, Ctx, Error, Function, Result, Table};
+use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Result, Table};
 
 /// UUIDs, each after the name under which the table `drawn` has that of the first attempt.
 type Drawn = Vec<(String, String)>;
@@ -66,11 +68,47 @@ fn beat(ctx: &mut Ctx, planned: &[u8]) -> Result<Vec<u8>> {
     Ok(Vec::new())
 }
 
+/// Adds a number to a list.
+fn book(ctx: &mut Ctx, (list, number): (String, u32)) -> Result<()> {
+    ctx.update_json("books", &list, |old: Option<Vec<u32>>| {
+        [old.unwrap_or_default(), vec![number]].concat()
+    })?;
+    Ok(())
+}
+
+/// Keeps its place in a queue until `go`.
+fn deposit(ctx: &mut Ctx, entry: (String, u32)) -> Result<()> {
+    book(ctx, entry)?;
+    ctx.promise("promises", "go", None).map(drop)
+}
+
+/// Has five rounds, and waits for `go` in the third.
+fn rounds(ctx: &mut Ctx, round: u32) -> Result<()> {
+    book(ctx, ("rounds".to_owned(), round))?;
+    if round == 3 {
+        ctx.promise("promises", "go", None)?;
+    }
+    if round < 5 { Err(Error::next_round((round + 1).to_string())) } else { Ok(()) }
+}
+
+/// Gets no answer from its provider, and has this many tries, a day apart. Its undo call books that number.
+fn saga(ctx: &mut Ctx, tries: u32) -> Result<()> {
+    ctx.undo("book", format!(r#"["undone",{tries}]"#));
+    let away = || Err(Error::retry_after(Duration::from_secs(24 * 3600), "no answer"));
+    ctx.limit_next(Limits::new().max_attempts(tries)).try_side_effect_json(away)
+}
+
 fn main() {
+    let accounts = Queue::new("accounts").by("/0");
     let app = App::new()
         .table(Table::new("drawn").transactional())
         .table(Table::new("beats").transactional())
         .table(Table::new("promises").watched())
+        .table(Table::new("books").transactional())
+        .function("book", halfmoon::json(book))
+        .function_with(Function::new("deposit", halfmoon::json(deposit)).waits().queue(accounts))
+        .function_with(Function::new("rounds", halfmoon::json(rounds)).waits())
+        .function_with(Function::new("saga", halfmoon::json(saga)).waits())
         .function("draw", halfmoon::json(draw))
         .function("hold_up", halfmoon::json(hold_up))
         .function_with(Function::new("child", halfmoon::json(child)).waits())
