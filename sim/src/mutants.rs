@@ -3,7 +3,10 @@
 //! does not end the others.
 
 use std::io;
+use std::panic::resume_unwind;
 use std::process::{Command, ExitCode, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
 use halfmoon_sim::run;
@@ -211,27 +214,35 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SpawnKeepsDeployment,
 ];
 
-/// Plants every bug in turn, each in a process of its own, and prints what has found it. Succeeds if all bugs
-/// were found.
+/// Plants every bug, each in a process of its own and one on each processor, and prints what has found it.
+/// Succeeds if all bugs were found.
 pub(crate) fn plant_all() -> ExitCode {
     let rules = Rule::ALL.iter().filter(|rule| !ELSEWHERE.contains(rule));
     let mut names: Vec<String> = rules.map(|rule| format!("{rule:?}")).collect();
     names.extend(PROTOCOL_RULES.iter().map(|rule| format!("{rule:?}")));
 
-    let mut survived = 0;
-    for name in &names {
-        match run_with_bug(name) {
-            Ok(Some(finding)) => println!("{name}: {finding}"),
-            Ok(None) => {
-                survived += 1;
-                println!("{name}: SURVIVED");
-            }
-            Err(error) => {
-                eprintln!("cannot run the simulator: {error}");
-                return ExitCode::from(CANNOT_RUN);
-            }
+    let next = AtomicUsize::new(0);
+    let count_survivors = || -> io::Result<usize> {
+        let mut survived = 0;
+        while let Some(name) = names.get(next.fetch_add(1, Ordering::Relaxed)) {
+            let finding = run_with_bug(name)?;
+            println!("{name}: {}", finding.as_deref().unwrap_or("SURVIVED"));
+            survived += usize::from(finding.is_none());
         }
-    }
+        Ok(survived)
+    };
+    let survived: io::Result<usize> = thread::scope(|scope| {
+        let jobs = thread::available_parallelism()?.get();
+        let workers: Vec<_> = (0..jobs).map(|_| scope.spawn(count_survivors)).collect();
+        workers
+            .into_iter()
+            .map(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
+            .sum()
+    });
+    let Ok(survived) = survived.inspect_err(|error| eprintln!("cannot run the simulator: {error}"))
+    else {
+        return ExitCode::from(CANNOT_RUN);
+    };
 
     println!("mutants {}, survived {survived}", names.len());
     if survived == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
