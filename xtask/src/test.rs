@@ -33,6 +33,9 @@ pub(crate) struct Arguments {
     /// Also run the slow tests, those of Python, and whole clusters under faults. Some of these need root
     #[arg(long, conflicts_with_all = ["filter", "package"])]
     all: bool,
+    /// Has no effect: every build has RDMA
+    #[arg(long = "rdma", hide = true)]
+    _rdma: bool,
 }
 
 impl Arguments {
