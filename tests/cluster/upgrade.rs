@@ -233,6 +233,8 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
     let store = FileStore::open(&meta).unwrap();
     let version_in_use = || cluster::read(&store).unwrap().lane_version;
     let (oldest, newest) = (Versions::OURS.oldest(), Versions::OURS.newest());
+    // The nodes of an earlier release agree on the newest version that they speak.
+    let while_old = oldest..std::env::var_os("HALFMOON_BEFORE").map_or(oldest + 1, |_| newest);
     let restarts = Restarts {
         begin: Barrier::new(CLIENTS.len() + 1),
         stops: Default::default(),
@@ -247,7 +249,7 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
 
         restarts.begin.wait();
         for (index, node) in NODES.iter().enumerate() {
-            assert_eq!(version_in_use(), oldest, "only {index} nodes are new");
+            assert!(while_old.contains(&version_in_use()), "only {index} nodes are new");
             let (role, number) = *node;
             if role == Role::Engine {
                 restarts.restarting.store(number, Ordering::SeqCst);
