@@ -305,6 +305,19 @@ fn each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases() {
 }
 
 #[test]
+fn an_heir_goes_on_with_a_callee_that_has_sent_a_side_effect_and_has_no_step() {
+    let saga = Saga {
+        payments: 2,
+        notes_first: true,
+        has_limits: false,
+        leaves_last: false,
+        troubled: 1,
+        trouble: Trouble::NoRefunds,
+    };
+    run_and_audit(saga, &[Act::Trim, Act::Release(Kind::Queued), Act::Kill], Kind::Plain);
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     const fn with(trouble: Trouble) -> Saga {
         Saga {

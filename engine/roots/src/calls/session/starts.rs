@@ -10,7 +10,7 @@ use halfmoon_channel::{Refusal, queues};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::payload::Launch;
-use halfmoon_protocol::{Fault, Stop};
+use halfmoon_protocol::{Fault, Ops as _, Stop};
 use halfmoon_registry::Function;
 use halfmoon_wire::{broken, tag};
 
@@ -95,6 +95,12 @@ impl Session {
         let mut earlier = self.remembered_way();
         if earlier.is_none() && self.may_have_other_version() {
             earlier = Box::pin(self.logged_way()).await?;
+            if earlier.is_none()
+                && needs_root
+                && Box::pin(self.may_be_unseen_callee(function)).await?
+            {
+                earlier = Some(Way::Callee);
+            }
             // A call that is refused takes no number, so the log may show the one after it.
             let launch = Launch::ChildOf(self.attempt.identity().root);
             let is_allowed = || caller_waits && self.queuing_for(&callee, input, launch).is_ok();
@@ -162,6 +168,26 @@ impl Session {
             Some(Launch::Plain | Launch::Delayed(_)) => Some(Way::Spawned),
             None => self.attempt.is_next_call_callee().await?.then_some(Way::Callee),
         })
+    }
+
+    /// Whether another engine may have begun the next call as a callee, before the root was resumed with this
+    /// version. Such a callee may have sent a side effect, although it has no step.
+    async fn may_be_unseen_callee(&self, function: &str) -> Result<bool, Halt> {
+        let root = self.attempt.identity().root;
+        let is_heir =
+            self.calls.base.intents.borrow().find(root).is_some_and(|it| it.has_unseen_attempts);
+        if !is_heir || self.plan.watch.has_progressed() {
+            return Ok(false);
+        }
+
+        let began = self.attempt.began();
+        let choices = self.attempt.ops().stream(tag::resume(root)).await.map_err(Stop::Ops)?;
+        let choices = choices.iter().map(|choice| choice.seq).filter(|at| *at > began);
+        let was_plain = |at| {
+            self.find_callee(function, at).is_ok_and(|it| !it.spec.waits && it.spec.queue.is_none())
+        };
+        Ok(choices.clone().next().is_some()
+            && choices.chain(self.attempt.deployments()).chain([began]).any(was_plain))
     }
 
     /// Whether an earlier attempt of this run may have seen another deployment.
