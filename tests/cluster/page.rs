@@ -340,7 +340,9 @@ fn repair_many(browser: &Browser, dev: &Dev) {
     select_all(browser, dev, "state=waiting", 1);
     act(browser, "Resolve", &[("value", "true")]);
     visit(browser, dev, "calls?state=cancelled&function=keep");
-    check(browser, "tbody tr:nth-child(2):last-child", "keep-");
+    check(browser, "tbody tr:nth-child(2)", "keep-");
+    // The call that was told of its cancel earlier is listed here, too.
+    check(browser, "tbody tr:nth-child(3):last-child", "the call was cancelled");
     visit(browser, dev, "calls?state=succeeded&function=keep");
     check(browser, "td", "keep-");
 
