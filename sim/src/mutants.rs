@@ -68,7 +68,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RefilledFromTooFew,
     Rule::UsualSourcesAfterRemoval,
     Rule::RefillsEndEarly,
-    // `engine/client/tests/cluster/forwarders.rs`
+    // `engine/client/tests/client/forwarders.rs`
     Rule::LaggingForwarderKept,
     Rule::ForwarderNotReplaced,
     // `sequencer/core/src/leases.rs`
