@@ -10,8 +10,7 @@
 //! - [`check`]: the rules that are checked at every step.
 //! - [`plan`]: how many machines a run has, and what fails in it.
 
-#![forbid(unsafe_code)]
-
+mod allocator;
 pub mod check;
 pub mod disk;
 mod host;

@@ -180,21 +180,24 @@ const PACKAGES: &[Package] = &[
             "halfmoon",
         ],
     ),
-    node(
-        "halfmoon-sim",
-        &[
-            "halfmoon-log",
-            "halfmoon-fold",
-            "halfmoon-protocol",
-            "halfmoon-sequencer",
-            "halfmoon-storage",
-            "halfmoon-channel",
-            "halfmoon-client",
-            "halfmoon-registry",
-            "halfmoon-host",
-            "halfmoon-roots",
-        ],
-    ),
+    Package {
+        kind: Unsafe { files: 1 },
+        ..node(
+            "halfmoon-sim",
+            &[
+                "halfmoon-log",
+                "halfmoon-fold",
+                "halfmoon-protocol",
+                "halfmoon-sequencer",
+                "halfmoon-storage",
+                "halfmoon-channel",
+                "halfmoon-client",
+                "halfmoon-registry",
+                "halfmoon-host",
+                "halfmoon-roots",
+            ],
+        )
+    },
     package(
         "halfmoon-cost",
         Impure,
