@@ -39,6 +39,8 @@ pub enum Feature {
     SecondStore,
     /// All engines get the same requests for functions in queues, and some of those are cancelled.
     Queues,
+    /// Calls are resumed with releases that call in another way or order, and are cancelled, also by force.
+    Repairs,
 }
 
 /// The chance, in millionths, that a run with functions uses a feature.
@@ -269,9 +271,10 @@ impl Plan {
 
     /// Draws the features of a run with functions.
     fn with_features(mut self, seed: u64) -> Self {
-        use Feature::{Backlog, Queues, RareSchedule, SecondStore, Secrets, Webhooks};
+        use Feature::{Backlog, Queues, RareSchedule, Repairs, SecondStore, Secrets, Webhooks};
         let mut random = Random::new(seed, Concern::Plan, 800);
-        self.features = vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues];
+        self.features =
+            vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues, Repairs];
         self.features.retain(|_| random.chance(FEATURE_CHANCE));
 
         // If a result expired, a repeated request would begin a new call, which needs the removed secret.

@@ -5,6 +5,7 @@ mod caller;
 pub(crate) mod functions;
 pub(crate) mod log;
 mod operations;
+mod payroll;
 mod programs;
 mod queues;
 mod sagas;

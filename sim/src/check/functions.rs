@@ -189,9 +189,9 @@ impl Ledger {
         self.unfinished.keys().filter(has_task).map(|id| (*id, self.runs[id].len()))
     }
 
-    /// One root of this function that has a run in the log which has not ended.
-    pub(crate) fn running_one_of(&self, function: &str) -> Option<InstanceId> {
-        self.unfinished.iter().find(|(_, name)| *name == function).map(|(id, _)| *id)
+    /// The roots of this function that have a run in the log which has not ended.
+    pub(crate) fn running_of(&self, function: &str) -> impl Iterator<Item = InstanceId> {
+        self.unfinished.iter().filter(move |(_, name)| *name == function).map(|(id, _)| *id)
     }
 
     /// Whether the log has the end of the last run with this id.

@@ -4,14 +4,14 @@
 //! - A function is told the outcomes of its waits as the log has them.
 //! - No wait times out before its deadline, or after its promise was resolved.
 //! - A promise keeps its first value.
-//! - A root that somebody has asked to cancel does not begin to wait, and is told only once.
+//! - A root that somebody has asked to cancel does not begin to wait, unless it has children. It is told only once.
 //! - No root fails unless that is planned. One that fails unnoticed is listed.
 //!
 //! The run does not end before the wait table is empty. So a wake that is lost shows as a run without an end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::payload::{Body, Entry, Object, Status, Stored, Waited};
+use halfmoon_wire::payload::{Body, Entry, Launch, Object, Role, Status, Stored, Waited};
 use halfmoon_wire::wait::{self, Due, State};
 use halfmoon_wire::{InstanceId, RecordRef};
 
@@ -20,7 +20,9 @@ pub(crate) const PROMISES: &str = "promises";
 
 /// The function that may be told of a cancel at a side effect, and may move.
 pub(crate) const SAGA: &str = "saga";
-/// The error of its callee, if the payment is given up.
+/// The function with rounds. A request that comes at the end of one is told in the next.
+pub(crate) const LOOP: &str = "loop";
+/// The error of a saga's callee, if the payment is given up.
 pub(crate) const NOT_PAID: &str = "it is not paid";
 /// The error of the only roots that are meant to fail.
 pub(crate) const AS_PLANNED: &str = "it fails as planned";
@@ -51,6 +53,8 @@ pub(crate) struct Told {
 pub(crate) struct WaitLedger {
     /// The roots that have waited, or were suspended, and have not ended.
     roots: BTreeMap<InstanceId, Root>,
+    /// The children that a parent has started after its cancel. They end with an error, and never run.
+    cancelled_children: BTreeSet<InstanceId>,
     /// The values of the promises, by their roots.
     promises: BTreeMap<InstanceId, Stored>,
     /// The keys of the wait table, without the plans of schedules. These stay for ever.
@@ -65,8 +69,8 @@ struct Root {
     rest: Option<State>,
     /// Whether the log has a request to cancel the root at a wait.
     is_asked: bool,
-    /// Whether the root is a saga. That checks by itself how it is told.
-    is_saga: bool,
+    /// Whether the root may be told at a side effect, by a child, or in its next round.
+    is_told_elsewhere: bool,
     waits: Vec<Logged>,
 }
 
@@ -142,9 +146,16 @@ impl WaitLedger {
     pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
         let id = entry.instance;
         let rest = self.note_writes(entry)?;
-        if entry.init.as_ref().is_some_and(|init| init.function.name() == SAGA) {
-            self.roots.entry(id).or_default().is_saga = true;
+        let is_parent =
+            entry.body.detached().is_some_and(|init| init.launch == Launch::ChildOf(id));
+        if is_parent
+            || entry.init.as_ref().is_some_and(|init| [SAGA, LOOP].contains(&init.function.name()))
+        {
+            self.roots.entry(id).or_default().is_told_elsewhere = true;
         }
+        let cancelled = entry.body.detached().filter(|it| it.lineage.terms.role == Role::Cancelled);
+        self.cancelled_children.extend(cancelled.map(|init| init.root));
+
         let is_suspended = self.roots.get(&id).is_some_and(|root| root.rest.is_some());
         // An engine that has yet to learn of the Suspend may announce itself as a rival, in vain.
         if is_suspended != entry.body.is_wake() && entry.body != Body::Rival {
@@ -165,15 +176,22 @@ impl WaitLedger {
             } else {
                 "".into()
             };
-            if !error.starts_with(NOT_PAID) && (error != AS_PLANNED || rest != Some(State::Failed))
-            {
+            let is_expected = self.cancelled_children.remove(&id) || error.starts_with(NOT_PAID);
+            if !is_expected && (error != AS_PLANNED || rest != Some(State::Failed)) {
                 return Err((FAILS_AS_PLANNED, format!("{id} fails, and is {rest:?}: {error}")));
             }
+        } else if let Body::Finish { status: Status::Cancelled, .. } = entry.body {
+            // The function has no reply in which it could list its waits.
+            self.roots.remove(&id);
         } else if let Some(state) = rest {
             *self.suspensions.entry(state).or_default() += 1;
             let root = self.roots.entry(id).or_default();
             root.rest = rest;
-            if state == State::Waiting && root.is_asked && !root.was_told() && !root.is_saga {
+            if state == State::Waiting
+                && root.is_asked
+                && !root.was_told()
+                && !root.is_told_elsewhere
+            {
                 return Err((CANCEL_TOLD, format!("{id} waits, and was not told")));
             }
         } else if entry.body.is_wake() {

@@ -9,13 +9,14 @@ use halfmoon_roots::command::DeployBinary;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::caller::{Caller, Stopped};
+use super::payroll::{self, PAYROLL, WAGE};
 use super::queues::{self, QUEUED, SENDER};
 use super::{sagas, second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
 use crate::check::queues::{PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
 use crate::check::schedule::{BEAT, RARE};
-use crate::check::waits::SAGA;
+use crate::check::waits::{LOOP, SAGA};
 use crate::time::MILLI;
 
 /// The accounts and counters that all roots share.
@@ -82,6 +83,8 @@ pub(super) enum Program {
     Saga { table: u8, max_attempts: u8, by_callee: bool },
     /// Fails outside of side effects, and undoes its writes if a cancel stops it.
     Fragile { table: u8 },
+    /// Pays wages, in the way and the order of its release.
+    Payroll { table: u8 },
     /// Spawns a root with this key.
     Announce { key: u8 },
     /// Runs this many rounds after the first.
@@ -143,8 +146,9 @@ impl Program {
             Self::Keeper { is_strict: true, .. } => (DEFAULT_NAMESPACE, STRICT),
             Self::Keeper { .. } => (DEFAULT_NAMESPACE, "keeper"),
             Self::Saga { .. } | Self::Fragile { .. } => (DEFAULT_NAMESPACE, SAGA),
+            Self::Payroll { .. } => (DEFAULT_NAMESPACE, PAYROLL),
             Self::Announce { .. } => (DEFAULT_NAMESPACE, "announce"),
-            Self::Loop { .. } => (DEFAULT_NAMESPACE, "loop"),
+            Self::Loop { .. } => (DEFAULT_NAMESPACE, LOOP),
             Self::Occupier => (DEFAULT_NAMESPACE, "occupier"),
             Self::Relay => (DEFAULT_NAMESPACE, "relay"),
             Self::Put { .. } => (DEFAULT_NAMESPACE, PUT),
@@ -176,7 +180,9 @@ impl Program {
             Self::Saga { table, max_attempts, by_callee } => {
                 vec![table, max_attempts, by_callee.into()]
             }
-            Self::Fragile { table: number } | Self::Announce { key: number } => vec![number],
+            Self::Fragile { table: number }
+            | Self::Payroll { table: number }
+            | Self::Announce { key: number } => vec![number],
             Self::Loop { rounds } => vec![rounds, 0],
             Self::ReadObject { workflow: key, table } | Self::Put { table, key } => {
                 object_input(key, table)
@@ -316,6 +322,17 @@ pub(super) fn with_queues(salt: &str) -> DeployBinary {
     )
 }
 
+/// A release of the payroll. Its number decides whether a wage is a callee, waits, or is in a queue.
+pub(super) fn with_payroll(release: u64) -> DeployBinary {
+    let queue = (release % 4 == 1).then(|| serde_json::json!({"name": WAGE, "at_once": 2}));
+    let manifest = serde_json::json!({"functions": [
+        {"name": PAYROLL, "waits": true},
+        {"name": WAGE, "waits": release % 4 == 2, "queue": queue},
+    ]});
+    let salt = format!("{release:x}, {PAYROLL}");
+    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest.to_string(), &salt)
+}
+
 /// The name of the secret that a [`Program::Keeper`] reads.
 pub(super) fn secret_name(keeper: InstanceId) -> String {
     format!("of-{:x}", keeper.0)
@@ -420,10 +437,12 @@ pub(super) async fn run(
             sagas::saga(&caller, *table, *most, *by_callee == 1).await?
         }
         (SAGA, [table]) => sagas::fragile(&caller, *table).await?,
+        (PAYROLL, [table]) => payroll::payroll(&caller, *table).await?,
+        (WAGE, [table, account @ ..]) => payroll::wage(&caller, *table, account).await?,
         ("announce", [key]) => sagas::announce(&caller, *key).await?,
         ("pay", [table, key @ ..]) => sagas::paying(&caller, *table, key).await?,
         ("refund", _) => sagas::refund(&caller).await?,
-        ("loop", [left, done, last @ ..]) => sagas::looper(&caller, *left, *done, last).await?,
+        (LOOP, [left, done, last @ ..]) => sagas::looper(&caller, *left, *done, last).await?,
         ("keeper" | STRICT, [ms]) => waits::keeper(&caller, *ms).await?,
         ("occupier", []) => waits::occupier(&caller).await?,
         ("relay", []) => waits::relay(&caller).await?,

@@ -1,7 +1,5 @@
 //! Programs whose functions are in queues. An input is a key and a number, as a JSON array.
 
-use halfmoon_wire::wait::{Until, child, digest};
-
 use super::caller::{Caller, Stopped};
 use super::programs::{Reply, decode_number, encode_number, own_table};
 use super::waits::Waits;
@@ -62,9 +60,7 @@ async fn send(caller: &Caller, waits: &mut Waits<'_>, key: u8, number: u8) -> Re
             caller.spawn_at(at_ns, function, &input).await?;
         }
         _ => {
-            let key = caller.start_child(function, &input).await?.to_be_bytes();
-            let seen = digest(Some(child::RUNNING));
-            waits.wait(Some(Until { table: child::TABLE, key: &key, seen }), 0).await?;
+            waits.for_child(caller.start_child(function, &input).await?, 0).await?;
         }
     }
     Ok(())

@@ -235,6 +235,7 @@ pub(super) async fn looper(
         return Ok(vec![count]);
     }
 
-    let input = [&[left - 1, done + 1][..], &drawn, key].concat().into();
-    Err(unexpected(caller.ask(Operation::NextRound { input }).await?))
+    let mut waits = Waits::of(caller);
+    waits.for_next_round([&[left - 1, done + 1][..], &drawn, key].concat()).await?;
+    Ok(waits.end(vec![count]))
 }

@@ -1,10 +1,12 @@
 //! Programs that wait, or whose attempts fail for long. Their roots are suspended and woken. Each reply ends
 //! with the program's waits, so that [`crate::check::waits`] can compare them with the log.
 
+use halfmoon_channel::Refusal;
+use halfmoon_host::operation::Operation;
 use halfmoon_wire::payload::Waited;
 use halfmoon_wire::wait::{Request, Until, child, digest};
 
-use super::caller::{Caller, Stopped};
+use super::caller::{Answer, Caller, Stopped, unexpected};
 use super::programs::{
     PUT, Program, Reply, decode_number, encode, encode_number, object_input, own_table,
     secret_name, sized_value,
@@ -40,7 +42,27 @@ impl<'a> Waits<'a> {
         self.wait(Some(Until { table: PROMISES, key: &key, seen: digest(None) }), ms).await
     }
 
-    pub(super) async fn wait(&mut self, until: Option<Until<'_>>, ms: u8) -> ProgramResult<Waited> {
+    /// Waits for the end of a child, or for this long.
+    pub(super) async fn for_child(&mut self, id: u128, ms: u8) -> ProgramResult<Waited> {
+        let (key, seen) = (id.to_be_bytes(), digest(Some(child::RUNNING)));
+        self.wait(Some(Until { table: child::TABLE, key: &key, seen }), ms).await
+    }
+
+    /// Ends the round of a loop. Returns only if the root is told of a cancel instead.
+    pub(super) async fn for_next_round(&mut self, input: Vec<u8>) -> ProgramResult<()> {
+        let answer = self.caller.ask(Operation::NextRound { input: input.into() }).await?;
+        let Answer::Refused { code: Refusal::Cancelled, .. } = answer else {
+            return Err(unexpected(answer));
+        };
+        self.told.push(Told {
+            outcome: Waited::Cancelled,
+            deadline_ns: None,
+            is_for_promise: false,
+        });
+        Ok(())
+    }
+
+    async fn wait(&mut self, until: Option<Until<'_>>, ms: u8) -> ProgramResult<Waited> {
         let deadline_ns = match ms {
             0 => None,
             _ => Some(self.caller.fresh_now().await? + u64::from(ms) * MILLI),
@@ -167,14 +189,13 @@ pub(super) async fn lister(caller: &Caller, table: u8, ms: u8) -> ProgramResult<
 pub(super) async fn parent(caller: &Caller, child_ms: u8, ms: u8) -> ProgramResult<Reply> {
     let id = caller.start_child("child", &[child_ms]).await?;
     let (key, mut waits) = (id.to_be_bytes(), Waits::of(caller));
-    let has_ended = Until { table: child::TABLE, key: &key, seen: digest(Some(child::RUNNING)) };
 
-    if waits.wait(Some(has_ended), ms).await? == Waited::TimedOut {
+    if waits.for_child(id, ms).await? == Waited::TimedOut {
         if ms.is_multiple_of(2) {
             return Ok(waits.end(Vec::new()));
         }
         caller.cancel_child(id).await?;
-        waits.wait(Some(has_ended), 0).await?;
+        waits.for_child(id, 0).await?;
     }
 
     let end = caller.read(child::TABLE, &key).await?;

@@ -1,12 +1,12 @@
 //! The clients of the [features](Feature) that only some runs use. Each one works in rounds, and gives a
-//! round up if a request fails. Only webhooks and queues have a client at each engine.
+//! round up if a request fails. Only webhooks, queues and repairs have a client at each engine.
 
 use std::rc::Rc;
 
 use halfmoon_roots::carry_out;
-use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Retry, Wait};
+use halfmoon_roots::command::{Command, Ended, Filter, Invoke, Invoked, Retry, State, Wait};
 use halfmoon_roots::webhooks::Found;
-use halfmoon_wire::{InstanceId, NodeId, tag};
+use halfmoon_wire::{FunctionName, InstanceId, NodeId, tag};
 use tokio::sync::oneshot;
 
 use super::{Client, FunctionWork, NO_FAULT};
@@ -64,6 +64,7 @@ impl Client {
                 Feature::RareSchedule => self.plan_anew(&mut planned_s).await,
                 Feature::SecondStore => self.trouble_second_store(engine).await,
                 Feature::Queues => self.fill_queues(round).await,
+                Feature::Repairs => self.start_payroll().await,
             };
             if self.work.is_stopped.get() {
                 return;
@@ -136,9 +137,33 @@ impl Client {
             }
         }
 
+        if self.random.chance(100_000) {
+            let function = *self.random.pick(&functions)?;
+            self.cancel_sleepers(Program::Queued { function, key: 0, number: 0 }.function()).await;
+        }
         if self.random.chance(200_000) {
             let salt = format!("{:x}", self.random.draw());
             self.deploy_one(programs::with_queues(&salt)).await;
+        }
+        Some(())
+    }
+
+    /// Cancels the suspended roots of a function as a gateway does, sometimes by force.
+    async fn cancel_sleepers(&mut self, function: FunctionName) -> Option<()> {
+        let filter = Box::new(Filter {
+            states: vec![State::Waiting, State::Retrying],
+            function: Some(function),
+            namespaces: None,
+            ids: None,
+            limit: QUEUED_OF_ROUND as usize,
+            with_suspended: true,
+        });
+        let force = self.random.chance(300_000);
+        let waves = self.ask(|reply| Command::ChooseToCancel(filter, force, reply)).await?.ok()?;
+
+        let cancel = if force { Command::ForceCancel } else { Command::Cancel };
+        for root in waves.unfinished.into_iter().flatten() {
+            self.ask(|reply| cancel(root, reply)).await?;
         }
         Some(())
     }

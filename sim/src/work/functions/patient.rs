@@ -46,7 +46,7 @@ pub(super) fn draw_patient(random: &mut Random, has_lineages: bool) -> (Program,
         ),
         28..31 => (Program::Fragile { table: below(2) }, Task::Saga),
         31..34 => (Program::Announce { key: below(4) }, Task::ChecksItself),
-        27 => (Program::Loop { rounds: 1 + below(3) }, Task::ChecksItself),
+        27 => (Program::Loop { rounds: 1 + below(3) }, Task::Saga),
         _ => {
             (Program::Founder { ms: 1 + below(120), is_parent: below(2) == 0 }, Task::ChecksItself)
         }
@@ -62,6 +62,7 @@ impl Client {
             self.engine.executor().sleep(pause_ns).await;
 
             self.tidy_up().await;
+            self.repair_payroll().await;
             if self.random.chance(RELEASE_CHANCE) && !self.work.is_stopped.get() {
                 self.release().await;
             }
@@ -96,7 +97,7 @@ impl Client {
         {
             self.cancel(saga).await;
         }
-        let left = self.work.ledger.borrow().running_one_of(PUT);
+        let left = self.work.ledger.borrow().running_of(PUT).next();
         if let Some(root) = left.filter(|_| self.work.database.second.is_left_alone()) {
             self.cancel(root).await;
         }
