@@ -2,7 +2,8 @@
 //!
 //! A deployment has the variables `RELEASE`, a number, and `SCHEDULES`, cron expressions with `;` between
 //! them. The secrets `provider` and `database` have addresses, and `signature` is what webhooks have to show.
-//! With the variable `BANK`, it has only the functions for postings.
+//! With the variable `BANK`, it has only the functions for postings. With `KINDS`, the release decides whether
+//! the functions that sagas call are callees or children.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -155,6 +156,16 @@ fn scheduled((index, cron): (usize, &str)) -> Function {
     Function::new(&name, run).schedule(cron, "UTC")
 }
 
+/// A function that only asks the provider. Its kind changes with each release, from the kind `first` on.
+fn asker(name: &'static str, first: u64) -> Function {
+    let function = Function::new(name, halfmoon::json(|ctx, request| ask(ctx, &request)));
+    match std::env::var_os("KINDS").and(release().ok()).map(|release| (first + release) % 3) {
+        Some(1) => function.waits(),
+        Some(2) => function.queue(Queue::new(name).at_once(4)),
+        Some(_) | None => function,
+    }
+}
+
 fn statement(ctx: &mut Ctx, account: u32) -> Result<Vec<u32>> {
     Ok(ctx.read_json(ACCOUNTS, account.to_string())?.unwrap_or_default())
 }
@@ -202,8 +213,8 @@ fn main() {
         .function("callee", halfmoon::json(carry_out))
         .function_with(Function::new("saga", halfmoon::json(saga)).waits())
         .function("greet", halfmoon::json(greet))
-        .function("ask", halfmoon::json(|ctx, request| ask(ctx, &request)))
-        .function_with(Function::new("pay", halfmoon::json(|ctx, it| ask(ctx, &it))).isolated())
+        .function_with(asker("ask", 0))
+        .function_with(asker("pay", 1).isolated())
         .function_with(Function::webhook("paid", webhook, paid))
         .function("crowd", halfmoon::json(crowd))
         .function_with(Function::new("straggle", halfmoon::json(straggle)).waits().concurrency(8));

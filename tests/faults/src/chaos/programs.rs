@@ -59,6 +59,8 @@ enum Release {
     /// event because of a forged one. So there are no releases of shops and no backups before the upgrade has
     /// ended, and no forgers.
     WithWaits,
+    /// 0.4.0 has other rules for children than for callees. So no release turns one into the other.
+    WithQueues,
     /// The program under test, or a release that needs no such care.
     Current,
 }
@@ -70,6 +72,7 @@ impl Release {
         Ok(match String::from_utf8_lossy(&output.stdout).split_whitespace().nth(1) {
             Some("0.2.0") => Self::WithoutWaits,
             Some("0.3.0") => Self::WithWaits,
+            Some("0.4.0") => Self::WithQueues,
             Some(_) | None => Self::Current,
         })
     }
@@ -78,8 +81,8 @@ impl Release {
         self != Self::WithoutWaits
     }
 
-    fn is_current(self) -> bool {
-        self == Self::Current
+    fn knows_queues(self) -> bool {
+        matches!(self, Self::WithQueues | Self::Current)
     }
 }
 
@@ -124,7 +127,8 @@ impl Programs {
         if begins_with.knows_waits() && outside::has_postgres() {
             let (orders, bundle) =
                 (built.functions.with_file_name("orders"), built.bundle.as_deref());
-            outside = Some(Outside::start(&orders, bundle, Duration::from_secs(options.seconds))?);
+            let lasting = Duration::from_secs(options.seconds);
+            outside = Some(Outside::start(&orders, bundle, lasting, begins_with)?);
             outside_flags = outside::settings(data, bundle.is_some())?;
         }
 

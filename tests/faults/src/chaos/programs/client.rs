@@ -76,7 +76,8 @@ impl<'a> Client<'a> {
                 if self.programs.has_waits(self.account.namespace) {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);
-                    let times = if self.programs.begins_with.is_current() { PIECES_MAX } else { 1 };
+                    let times =
+                        if self.programs.begins_with.knows_queues() { PIECES_MAX } else { 1 };
                     if lock(&self.account.ledger).bytes_read_by(&with_wait)
                         <= times * READ_WITH_WAIT_MAX_BYTES
                     {

@@ -29,7 +29,7 @@ pub(super) struct Bank {
 
 impl Bank {
     pub(super) fn new(functions: &Path) -> anyhow::Result<Self> {
-        let shop = Shop::new("bank", functions, "BANK=1".to_owned(), RELEASE_EVERY)?;
+        let shop = Shop::new("bank", functions, vec!["BANK=1".to_owned()], RELEASE_EVERY)?;
         Ok(Self { shop, posted: Mutex::default() })
     }
 

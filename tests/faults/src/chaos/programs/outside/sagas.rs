@@ -1,15 +1,16 @@
-//! [Sagas](Saga) of the shop in Rust. Some are cancelled at a random moment.
+//! [Sagas](Saga) of the shop in Rust. Some are resumed with the current release, or cancelled, at a random moment.
 
 use std::sync::Mutex;
 use std::time::Duration;
 
+use halfmoon_api::invocations::{CancelQuery, ResumeQuery, ResumeVersion, Selection, State};
 use halfmoon_api::{Outcome, Request};
 use halfmoon_programs::orders::{Entry, Saga, TRIES};
 
 use super::provider::{Provider, SagaBook};
-use crate::chaos::programs::Programs;
 use crate::chaos::programs::client::KEY_LASTS;
 use crate::chaos::programs::draw::Dice;
+use crate::chaos::programs::{Programs, Release};
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::ANSWER_WITHIN;
 
@@ -56,6 +57,9 @@ impl Sagas {
             if chosen.is_some_and(|id| stage.gateways.ask(&Request::cancel(id)).is_ok()) {
                 programs.count("cancels of sagas");
             }
+            if programs.begins_with == Release::Current {
+                act_on_many(programs, stage, &mut dice);
+            }
             std::thread::sleep(PAUSE);
         }
         Ok(())
@@ -72,6 +76,23 @@ impl Sagas {
             }
         }
         stage.print(&format!("{} sagas are audited, and {done} of them are done", sagas.len()));
+    }
+}
+
+/// Now and then, resumes or cancels all sagas that wait or fail.
+fn act_on_many(programs: &Programs, stage: &Stage, dice: &mut Dice) {
+    let states = vec![State::Waiting, State::Retrying];
+    let sagas = Selection { states, function: Some("rust.saga".to_owned()) };
+    let (request, what) = if dice.one_in(6) {
+        let current = ResumeQuery { version: Some(ResumeVersion::Current) };
+        (Request::resume_many(&sagas, &current), "resumes of many sagas")
+    } else if dice.one_in(20) {
+        (Request::cancel_many(&sagas, &CancelQuery::default()), "cancels of many sagas")
+    } else {
+        return;
+    };
+    if stage.gateways.ask(&request.timeout(ANSWER_WITHIN)).is_ok() {
+        programs.count(what);
     }
 }
 

@@ -31,8 +31,8 @@ pub(super) struct Shop {
     pub(super) namespace: &'static str,
     /// The function binary, or the bundle.
     program: Bytes,
-    /// A variable that all releases have.
-    variable: Option<String>,
+    /// The variables that all releases have.
+    variables: Vec<String>,
     release_every: Duration,
     /// The number of releases that were begun.
     releases: AtomicU64,
@@ -46,13 +46,13 @@ impl Shop {
     pub(super) fn new(
         namespace: &'static str,
         program: &Path,
-        variable: impl Into<Option<String>>,
+        variables: Vec<String>,
         release_every: Duration,
     ) -> anyhow::Result<Self> {
         let unread = || format!("cannot read {}", program.display());
         let program = std::fs::read(program).with_context(unread)?.into();
-        let (variable, (releases, orders, paid)) = (variable.into(), Default::default());
-        Ok(Self { namespace, program, variable, release_every, releases, orders, paid })
+        let (releases, orders, paid) = Default::default();
+        Ok(Self { namespace, program, variables, release_every, releases, orders, paid })
     }
 
     pub(super) fn orders(&self) -> Vec<Order> {
@@ -70,7 +70,8 @@ impl Shop {
         let query = DeployQuery { namespace, ..DeployQuery::default() };
         let request =
             Request::deploy(self.program.clone(), &query).env(&format!("RELEASE={release}"));
-        let request = self.variable.iter().fold(request, |request, variable| request.env(variable));
+        let request =
+            self.variables.iter().fold(request, |request, variable| request.env(variable));
         stage
             .gateways
             .ask(&request)
@@ -160,7 +161,7 @@ impl Shop {
         stage: &Stage,
         order: &Order,
     ) -> anyhow::Result<()> {
-        let (name, has_forger) = (&order.name, programs.begins_with.is_current());
+        let (name, has_forger) = (&order.name, programs.begins_with.knows_queues());
         let calls = sender::deliver(stage, &stage.gateways, self.namespace, name, has_forger)?;
         if let Some(calls @ 2..) = calls {
             stage.note_wrong(format!(
