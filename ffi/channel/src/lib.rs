@@ -49,6 +49,8 @@ pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
 pub use error_kind::ErrorKind;
+#[doc(hidden)]
+pub use halfmoon_wire::broken;
 pub use halfmoon_wire::{many, names, scan, wait};
 pub use layout::{LAYOUT_VERSION, LayoutError, MANY_INVOCATIONS_VERSION};
 pub use message::{

@@ -43,6 +43,39 @@ def test_the_example_of_the_manual_tries_three_times_and_gives_the_seat_back() -
     assert (len(payments), len(set(payments)), engine.read(seats, "12A")) == (3, 1, None)
 
 
+def test_the_successes_among_several_calls_count_at_a_cancel() -> None:
+    app = hm.App()
+    books = app.table("books", str)
+
+    @app.function(waits=True)
+    def pay(ctx: hm.Ctx, name: str) -> str:
+        if name == "slow":
+            ctx.sleep(3600)
+        return name
+
+    @app.function
+    def refund(ctx: hm.Ctx, name: str) -> None:
+        ctx.write(books, name, "refunded")
+
+    @app.function(waits=True)
+    def pay_each(ctx: hm.Ctx, names: list[str]) -> None:
+        for result in ctx.join_all([ctx.begin_call(pay, name) for name in names]):
+            if not isinstance(result, hm.Cancelled):
+                ctx.undo(refund, str(result))
+
+    @app.function(waits=True)
+    def pay_all(ctx: hm.Ctx, names: list[str]) -> None:
+        try:
+            ctx.call_all(pay, names)
+        except hm.Cancelled:
+            ctx.call_all(refund, ["all"])
+
+    engine, names = hm.testing.Engine(app), ["ada", "slow", "bob"]
+    for function in (pay_each, pay_all):
+        engine.start(function, names).cancel()
+    assert [it for it in [*names, "all"] if engine.read(books, it)] == ["ada", "bob", "all"]
+
+
 def test_a_loop_begins_anew_and_an_expected_error_stays_so_in_the_record_of_a_side_effect() -> None:
     app = hm.App()
 
@@ -172,8 +205,8 @@ def test_each_saga_is_done_or_wholly_undone_under_kills_outages_and_cancels(tmp_
                 assert call.result(timeout=TIMEOUT_S) is None, call.state()
             except hm.InDoubt:
                 return "in doubt"
-            except hm.Fail as failure:
-                return str(failure)
+            except hm.Cancelled as cancel:
+                return str(cancel)
             return "done"
 
         try:

@@ -66,9 +66,9 @@ pub enum Error {
         /// The least time until the next attempt; `None` lets the engine choose.
         after: Option<Duration>,
     },
-    /// Somebody has cancelled the call. A wait, a side effect or a call returns this, and only once. Later
-    /// operations work as usual, so the function can clean up. A side effect that returns it may have
-    /// happened.
+    /// Somebody has cancelled the call. A wait, a side effect or a call returns this, and only once, apart
+    /// from the results of [`Ctx::join_all`](crate::Ctx::join_all). Later operations work as usual, so the
+    /// function can clean up. A side effect that returns it may have happened.
     #[error("the call was cancelled")]
     Cancelled,
     /// The attempt is over. Return from the function.

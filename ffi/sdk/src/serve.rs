@@ -6,7 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use halfmoon_channel::{
-    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
+    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, broken,
+    connect_from_env,
 };
 
 use crate::app::Handler;
@@ -222,7 +223,9 @@ pub(crate) async fn conclude(
     ops: &mut Ops,
     mut outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
-    if let Ok(Err(error @ Error::Form { wanted: RESULT, .. })) = &mut outcome {
+    if let Ok(Err(error @ Error::Form { wanted: RESULT, .. })) = &mut outcome
+        && !broken!(UnreadableResultUndoes)
+    {
         *error = Error::retry(format!("a call has succeeded, but {error}"));
     }
     if ops.may_be_stopped(&outcome) && Box::pin(ops.is_stopped(&outcome)).await? {

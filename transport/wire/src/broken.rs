@@ -474,6 +474,30 @@ rules! {
     DebtUnpaid,
     /// A child may enter the line of an ancestor above its parent.
     AncestorsForgotten,
+    /// A choice of a version does not tell an heir which calls and spawns were made.
+    ChoiceWithoutStarts,
+    /// An attempt makes further calls and spawns after another version was chosen.
+    OutdatedAttemptGoesOn,
+    /// The calls of a root that an earlier release has suspended may get any inputs.
+    NoRehearsal,
+    /// A call whose input is not known may get any input from another version.
+    UnknownInputPasses,
+    /// A release changes the keys of a queue although a root has entered since its check.
+    ReleaseMissesEntry,
+    /// A root enters a line although a release has changed the keys since it has found that line.
+    EntryMissesRelease,
+    /// A suspended root that is cancelled by force ends only if its image can be read.
+    ForceNeedsImage,
+    /// The join of several calls drops their successes if one of them is cancelled.
+    CancelDropsSiblings,
+    /// A function that overlooks a cancel among the results of several calls goes on.
+    CancelAmongResultsLost,
+    /// A function that cannot decode the result of a call fails, and makes its undo calls.
+    UnreadableResultUndoes,
+    /// The doubt of a call that is not joined is dropped.
+    UnjoinedDoubtDropped,
+    /// A callee is not told the timeout that its caller has set, so its SQL steps are cut off.
+    TimeoutNotPassedOn,
     /// A request to cancel from before a root began cuts its side effects short.
     OldCancelCutsEffect,
 }

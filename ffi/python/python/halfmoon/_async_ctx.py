@@ -246,6 +246,8 @@ class AsyncCtx(Handle):
         """Calls a function with each input at once. When all have ended, the first error is raised."""
         callee = function_of(function)
         results = await self.join_all([await self.begin_call(callee, input) for input in inputs])
+        # This raises a cancel that is among the results.
+        await self.join_all([])
         for result in results:
             if isinstance(result, Fail):
                 raise result

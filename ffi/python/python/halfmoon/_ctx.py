@@ -208,7 +208,8 @@ class Ctx:
     def join_all(self, calls: Iterable[Pending[Out]]) -> list[Out | Fail]:
         """Waits for several calls. Returns the result or the error of each, in their order.
 
-        `Cancelled` and `InDoubt` are raised.
+        `InDoubt` is raised, and so is `Cancelled` if no call has succeeded. Otherwise, that is among the
+        results, and is raised by the next `begin_call` or wait, or in place of the function's result.
         """
         return ready(self._inner.join_all(calls))
 

@@ -191,7 +191,7 @@ def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoA
         code, message, hint = "other", "the answer is not that of an engine", None
 
     if code in VERDICTS:
-        raise VERDICTS[code](message)
+        raise _verdict_of(problem)(message)
     error = ApiError(answer.status, code, f"{message}; {hint}" if hint else message)
     if code in TRANSIENT or answer.status == 429:
         return NoAnswer(str(error), was_sent=False)
@@ -204,11 +204,14 @@ def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoA
     raise error
 
 
+def _verdict_of(problem: dict[str, Any]) -> type[Exception]:
+    verdict = VERDICTS.get(problem["code"], Fail)
+    return Cancelled if verdict is Fail and problem.get("cancelled") else verdict
+
+
 def _result_of(status: dict[str, Any]) -> bytes:
     if problem := status.get("error"):
-        raise (Parked if status["state"] == "parked" else VERDICTS.get(problem["code"], Fail))(
-            problem["message"]
-        )
+        raise (Parked if status["state"] == "parked" else _verdict_of(problem))(problem["message"])
     if "result_text" in status:
         return str(status["result_text"]).encode()
     # An engine of an earlier release parses a result that is JSON.

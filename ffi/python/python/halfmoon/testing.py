@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic
 
 from halfmoon._app import App
-from halfmoon._errors import Ended, Fail, InDoubt, NotDeterministic
+from halfmoon._errors import Cancelled, Ended, Fail, InDoubt, NotDeterministic
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, key_bytes, to_timedelta
 
 if TYPE_CHECKING:
@@ -125,5 +125,6 @@ class Started(Generic[Out]):
 def _decode(function: Function[Any, Out], outcome: tuple[bytes, str]) -> Out:
     data, how = outcome
     if how != "returned":
-        raise (InDoubt if how == "in doubt" else Fail)(data.decode(errors="replace"))
+        failure = Cancelled if data == b"the call was cancelled" else Fail
+        raise (InDoubt if how == "in doubt" else failure)(data.decode(errors="replace"))
     return function._result(data)

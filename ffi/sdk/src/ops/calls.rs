@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use halfmoon_channel::limits::{IDEMPOTENCY_KEY_MAX_BYTES, INPUT_MAX_BYTES};
-use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
+use halfmoon_channel::{Answer, Operation, Refusal, TooLong, broken};
 
 use super::children::Child;
 use super::unjoined::Handle;
@@ -86,6 +86,7 @@ impl Ops {
     }
 
     async fn begin_call(&mut self, function: &str, input: &[u8]) -> Result<Pending> {
+        self.unjoined.repeat_cancel()?;
         let id = self.send_call(CallKind::Begin, function, input).await?;
         let mut pending = Pending { id, function: function.to_owned(), child: None };
 
@@ -120,16 +121,29 @@ impl Ops {
             joins.push((pending, id));
         }
 
-        // After a cancel, the children are left to the end of the function, which cancels them.
-        let (mut results, mut is_cancelled) = (Vec::with_capacity(joins.len()), false);
-        for (pending, id) in joins {
-            if !is_cancelled || pending.child.is_none() {
-                let result = self.finish_join(&pending, id).await;
-                is_cancelled |= matches!(result, Err(Error::Cancelled));
-                results.push(result);
-            }
+        if joins.is_empty() {
+            self.unjoined.repeat_cancel()?;
         }
-        if is_cancelled { Err(Error::Cancelled) } else { Ok(results) }
+
+        let (mut results, mut is_cancelled) = (Vec::with_capacity(joins.len()), false);
+        for (index, (pending, id)) in joins.iter().enumerate() {
+            let result = match pending.child.filter(|_| is_cancelled) {
+                Some(child) => Box::pin(self.join_cancelled_child(&pending.function, child)).await,
+                None => self.finish_join(pending, *id).await,
+            };
+            if !is_cancelled && matches!(result, Err(Error::Cancelled)) {
+                is_cancelled = true;
+                let others = joins[index + 1..].iter().filter_map(|(other, _)| other.child);
+                Box::pin(self.cancel_each(others.collect())).await?;
+            }
+            results.push(result);
+        }
+
+        if is_cancelled && (results.iter().all(Result::is_err) || broken!(CancelDropsSiblings)) {
+            return Err(Error::Cancelled);
+        }
+        self.unjoined.must_repeat_cancel |= is_cancelled && !broken!(CancelAmongResultsLost);
+        Ok(results)
     }
 
     /// Sends the join of a call, unless it is a child. [`Self::finish_join`] waits for its answer.
@@ -200,8 +214,11 @@ impl Ctx {
         ready(self.ops.join(pending))
     }
 
-    /// Waits for the results of several calls. They are in the order of `pending`. If a cancel ends one of
-    /// them, the whole returns [`Error::Cancelled`].
+    /// Waits for the results of several calls. They are in the order of `pending`.
+    ///
+    /// After a cancel, the whole returns [`Error::Cancelled`] if none has succeeded. Otherwise, that is the
+    /// result of each call that the cancel has ended. Your function may overlook it there, so it gets it
+    /// again: from its next `begin_call`, wait or empty `join_all`, or in place of its result.
     pub fn join_all(
         &mut self,
         pending: impl IntoIterator<Item = Pending>,
@@ -253,7 +270,7 @@ impl AsyncCtx {
         self.ops.join(pending).await
     }
 
-    /// Waits for the results of several calls. They are in the order of `pending`.
+    /// Waits for the results of several calls. They are as those of [`Ctx::join_all`].
     pub async fn join_all(
         &mut self,
         pending: impl IntoIterator<Item = Pending>,

@@ -4,7 +4,7 @@
 //! And doubt is never lost: it goes upwards with the function's error, or the call is listed as failed.
 
 use halfmoon_channel::wait::child;
-use halfmoon_channel::{Answer, ErrorKind, Operation};
+use halfmoon_channel::{Answer, ErrorKind, Operation, broken};
 
 use super::Ops;
 use super::children::Child;
@@ -41,12 +41,24 @@ pub(super) struct Unjoined {
     in_doubt: Vec<(Doubt, Vec<u8>)>,
     /// Whether a callee has ended as cancelled after the function.
     is_cancelled: bool,
+    /// Whether the function has got its cancel only among the results of several calls.
+    pub(super) must_repeat_cancel: bool,
     input_bytes: usize,
 }
 
 impl Unjoined {
-    pub(super) const NONE: Self =
-        Self { running: Vec::new(), in_doubt: Vec::new(), is_cancelled: false, input_bytes: 0 };
+    pub(super) const NONE: Self = Self {
+        running: Vec::new(),
+        in_doubt: Vec::new(),
+        is_cancelled: false,
+        must_repeat_cancel: false,
+        input_bytes: 0,
+    };
+
+    /// Tells the function of such a cancel once more.
+    pub(super) fn repeat_cancel(&mut self) -> Result<()> {
+        if std::mem::take(&mut self.must_repeat_cancel) { Err(Error::Cancelled) } else { Ok(()) }
+    }
 
     /// Notes a call that is joined later, if at all.
     pub(super) fn begin(&mut self, handle: Handle, function: &str, input: &[u8]) {
@@ -83,7 +95,8 @@ impl Unjoined {
         if let Some((doubt, error)) = self.take(handle).zip(error) {
             let (error, kind) = ErrorKind::split(error);
             self.is_cancelled |= kind.is_cancelled() && matches!(handle, Handle::Callee(_));
-            self.in_doubt.extend(kind.is_in_doubt().then(|| (doubt, error.to_vec())));
+            let is_in_doubt = kind.is_in_doubt() && !broken!(UnjoinedDoubtDropped);
+            self.in_doubt.extend(is_in_doubt.then(|| (doubt, error.to_vec())));
         }
     }
 
@@ -118,8 +131,8 @@ impl Ops {
 
     /// Whether [`Self::join_rest`] has anything to do.
     pub(crate) const fn has_unjoined(&self) -> bool {
-        let Unjoined { running, in_doubt, is_cancelled, .. } = &self.unjoined;
-        !running.is_empty() || !in_doubt.is_empty() || *is_cancelled
+        let Unjoined { running, in_doubt, is_cancelled, must_repeat_cancel, .. } = &self.unjoined;
+        !running.is_empty() || !in_doubt.is_empty() || *is_cancelled || *must_repeat_cancel
     }
 
     /// Waits for the children that the function has not joined, now that it has `returned` and its callees
@@ -127,6 +140,9 @@ impl Ops {
     pub(crate) async fn join_rest(&mut self, mut returned: Result<Vec<u8>>) -> Result<Vec<u8>> {
         if std::mem::take(&mut self.unjoined.is_cancelled) && !self.met.is_told() {
             returned = returned.and(Err(self.met.tell()));
+        }
+        if let Err(cancelled) = self.unjoined.repeat_cancel() {
+            returned = returned.and(Err(cancelled));
         }
         match &returned {
             Err(error) if error.is_of_attempt() => return returned,
@@ -153,9 +169,14 @@ impl Ops {
         self.pass_doubt_on(returned).await
     }
 
-    /// The newest goes first, so that none gets the place in a queue which another one frees.
     async fn cancel_children(&mut self) -> Result<()> {
-        for child in self.unjoined.children().rev().map(u128::from_be_bytes).collect::<Vec<_>>() {
+        let all = self.unjoined.children().collect();
+        self.cancel_each(all).await
+    }
+
+    /// The newest goes first, so that none gets the place in a queue which another one frees.
+    pub(super) async fn cancel_each(&mut self, children: Vec<Child>) -> Result<()> {
+        for child in children.into_iter().rev().map(u128::from_be_bytes) {
             let id = self.link.send(&Operation::CancelChild { child }).await?;
             self.wait_until_done(id).await?;
         }

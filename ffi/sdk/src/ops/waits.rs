@@ -91,6 +91,7 @@ impl Ops {
         conditions: &[Until<'_>],
         deadline: Option<SystemTime>,
     ) -> Result<Option<Changed>> {
+        self.unjoined.repeat_cancel()?;
         let changed = self.wait_for_change(conditions, deadline).await?;
         let is_object = |index: usize| conditions[index].0.table != child::TABLE;
         Ok(changed.map(|(index, value)| (index, value.filter(|_| is_object(index)))))
