@@ -46,7 +46,7 @@ mod webhooks;
 mod workers;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -119,6 +119,8 @@ struct WorkerControl {
     start_takes: Cell<Duration>,
     /// Whether each invocation seems to have started a process that goes on.
     have_descendants: Cell<bool>,
+    /// The versions that have other code than the engine's app.
+    apps: RefCell<BTreeMap<Version, App>>,
 }
 
 /// A gate at which functions wait until the test opens it.
@@ -171,7 +173,8 @@ impl Spawner for ThreadWorkers {
         _label: Label,
         within: Duration,
     ) {
-        let (events, app) = (self.event_sender.clone(), self.app.clone());
+        let events = self.event_sender.clone();
+        let app = self.control.apps.borrow().get(&version).unwrap_or(&self.app).clone();
         let Some(program) = self.binaries.find(version) else {
             return events.send(Event::NoBinary(id)).unwrap();
         };
@@ -181,7 +184,10 @@ impl Spawner for ThreadWorkers {
             return events.send(Event::StartIsOver { id, within }).unwrap();
         }
         let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
+        // A bug in the SDK is planted in the worker's first thread.
+        let bug = Broken::ALL.iter().copied().find(|bug| broken::is(*bug));
         std::thread::spawn(move || {
+            broken::set(bug);
             halfmoon::testing::serve_in_process(&app, &memory, doorbell);
             events.send(Event::Exited { id, how: "gone".to_owned() }).ok();
         });
@@ -279,19 +285,31 @@ impl TestEngine {
         binary: &[u8],
         prune: bool,
     ) -> Deployed {
+        let manifest = Manifest::parse(manifest.as_bytes())
+            .map_err(|why| NotDone::Refused(why.to_string()))?;
+        let deployed = self.begin_deploy(manifest, protocol, binary, prune);
+        self.answer(deployed)
+    }
+
+    fn begin_deploy(
+        &mut self,
+        manifest: Manifest,
+        protocol: Option<Protocol>,
+        binary: &[u8],
+        prune: bool,
+    ) -> oneshot::Receiver<Deployed> {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
             prune,
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,
-            manifest: Manifest::parse(manifest.as_bytes())
-                .map_err(|why| NotDone::Refused(why.to_string()))?,
+            manifest,
             version: Version::of(binary),
             binary: binary.into(),
         };
         self.carry_out(Command::Deploy(Box::new(deploy), reply));
-        self.answer(deployed)
+        deployed
     }
 
     /// An engine that has seen nothing of the log yet.

@@ -87,6 +87,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) has_effects: bool,
     /// The number of steps that this attempt has appended itself.
     pub(crate) own_steps: u32,
+    /// The position at which the driver has chosen the line of the root that is started next (L7).
+    pub(crate) line_chosen_at: SeqNum,
 
     // How far the attempt has come. All of this is the same in every attempt.
     /// The cursor, and the number of log-free writes since it has moved.
@@ -164,6 +166,7 @@ impl<O: Ops> Attempt<O> {
             kept_root: KeptRootState::Nothing,
             has_effects: false,
             own_steps: 0,
+            line_chosen_at: began,
             cursor_moves: 0,
             began,
             chosen_version: None,

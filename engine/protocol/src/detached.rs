@@ -61,6 +61,7 @@ impl<O: Ops> Attempt<O> {
         &mut self,
         request: Request<O::Value>,
     ) -> ProtocolResult<InstanceId, O> {
+        self.note_line_chosen(request.queuing.as_deref());
         self.end_batch().await?;
         self.check_may_log()?;
         self.check_may_have_effects()?;
@@ -101,6 +102,7 @@ impl<O: Ops> Attempt<O> {
         request: Request<O::Value>,
         now_ns: u64,
     ) -> ProtocolResult<(), O> {
+        self.note_line_chosen(request.queuing.as_deref());
         self.end_batch().await?;
         self.check_may_log()?;
         self.check_may_have_effects()?;

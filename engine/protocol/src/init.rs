@@ -123,7 +123,7 @@ impl<O: Ops> Attempt<O> {
             }
             // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
-            // The root's line has no room any more.
+            // The root's line has no room any more, or its queue has other keys.
             AppendOutcome::Conflict { condition: 2.., .. } => Err(Stop::RunLost),
             AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                 Err(Fault::Gap { place: 0 }.into())
@@ -140,7 +140,7 @@ impl<O: Ops> Attempt<O> {
         let root = self.identity.root;
         let init = self.first_init().await?;
         let mut tags = vec![tag::step(root), tag::init(self.identity.run), tag::intent()];
-        tags.extend(queue::tag_of_entry(&init));
+        tags.extend(queue::tags_of_entry(&init));
         let mut conditions = vec![
             Condition::Length { tag: tag::step(root), length: 0 },
             Condition::Length { tag: tag::cancel(root), length: 0 },

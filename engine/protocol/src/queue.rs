@@ -5,7 +5,7 @@
 //! ([`Lines`](crate::lines::Lines)), and a root is one from its first Init to its Finish.
 //!
 //! - L1. A root enters with its Init, which has the tag of the line. The position of that record is the
-//!   root's number. An entry has no condition, so a busy line refuses nobody.
+//!   root's number. An entry has no condition on its line, so a busy line refuses nobody.
 //! - L2. A waiter runs nothing. It is suspended, and the Wake that is its *turn* makes it a holder. An engine
 //!   gives the turn to those of the first `at_once` members that wait. Only members in front of them can
 //!   leave, so any engine decides the same at any later position, unless the limits have changed.
@@ -20,6 +20,8 @@
 //! - L6. Under a rate, each turn and each repeated attempt first writes its time into the line's *pace*, on
 //!   the condition that the pace is unchanged. The same record writes a mark for the next possible time. That
 //!   mark deletes the pace once the time has passed. No root enters as a holder.
+//! - L7. A release may change the keys of a queue without members, on the condition that no root has entered
+//!   the queue since. Each entry has the condition that no such release has come since its line was chosen.
 
 use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Ticket};
 use halfmoon_wire::wait::{Image, Rest};
@@ -128,12 +130,34 @@ impl<O: Ops> Attempt<O> {
         Some(queuing)
     }
 
-    /// The further conditions of this root's first Init (L3).
+    /// The further conditions of this root's first Init (L3, L7).
     pub(crate) fn conditions_of_entry(&self) -> impl Iterator<Item = Condition> + use<O> {
         let as_holder = self.ticket().filter(|ticket| ticket.has_turn && !broken!(EntryUnchecked));
         let after = self.identity.horizon;
         let tags = as_holder.into_iter().flat_map(|ticket| [ticket.line.tag(), tag::registry()]);
-        tags.map(move |tag| Condition::NothingAfter { tag, after })
+        let of_any = self.ticket().map(|_| has_same_keys(after));
+        tags.map(move |tag| Condition::NothingAfter { tag, after }).chain(of_any)
+    }
+
+    /// Notes that the driver has just chosen the line of a root that this instance starts, if it has one.
+    pub(crate) fn note_line_chosen(&mut self, queuing: Option<&Queuing>) {
+        if queuing.is_some() {
+            self.line_chosen_at = self.ops.applied();
+        }
+    }
+
+    /// The condition of the step by which that root enters (L7). No condition reaches back beyond the
+    /// horizon, which a checkpoint may have moved since.
+    pub(crate) async fn condition_of_start(&self) -> ProtocolResult<Condition, O> {
+        let (chosen_at, horizon) = (self.line_chosen_at, self.identity.horizon);
+        if chosen_at < horizon
+            && let Some(release) =
+                self.ops.last(tag::new_keys(), horizon).await.map_err(Stop::Ops)?
+            && release.seq > chosen_at
+        {
+            return Err(Stop::RunLost);
+        }
+        Ok(has_same_keys(chosen_at.max(horizon)))
     }
 
     /// Adds to a Finish what this root needs to leave its line, as of the position `at` (L4). Returns whether
@@ -156,12 +180,19 @@ impl<O: Ops> Attempt<O> {
     }
 }
 
-/// The tag that the record with this Init needs, if a root enters a line by it (L1).
-pub(crate) fn tag_of_entry(init: &Init) -> Option<Tag> {
+/// The condition that no release has changed the keys of a queue after a position (L7).
+pub(crate) fn has_same_keys(after: SeqNum) -> Condition {
+    let after = if halfmoon_wire::broken!(EntryMissesRelease) { SeqNum::MAX } else { after };
+    Condition::NothingAfter { tag: tag::new_keys(), after }
+}
+
+/// The tags that the record with this Init needs, if a root enters a line by it (L1, L7).
+pub(crate) fn tags_of_entry(init: &Init) -> impl Iterator<Item = Tag> + use<> {
     let enters = |ticket: &Ticket| {
         ticket.number.is_none() && (ticket.has_turn || !broken!(WaiterEntersWithoutTag))
     };
-    init.ticket().filter(enters).map(|ticket| ticket.line.tag())
+    let entered = init.ticket().filter(enters).into_iter();
+    entered.flat_map(|Ticket { line, .. }| [line.tag(), tag::queue(line.queue)])
 }
 
 /// What the Suspend with this image writes for the root's line, besides its standing (L4).

@@ -206,6 +206,9 @@ impl<O: Ops> Attempt<O> {
         if carries_init {
             conditions.extend(self.conditions_of_entry());
         }
+        if body.detached().is_some_and(|init| init.ticket().is_some()) {
+            conditions.push(Box::pin(self.condition_of_start()).await?);
+        }
         let first_own = conditions.len();
         conditions.extend_from_slice(own);
         assert_rule!(conditions[0] == place_is_free, "S2: the place of a step is judged first");
@@ -216,7 +219,7 @@ impl<O: Ops> Attempt<O> {
         if carries_init {
             let init = entry.init.insert(self.first_init().await?);
             tags.extend([tag::init(self.identity.run), tag::intent()]);
-            tags.extend(queue::tag_of_entry(init));
+            tags.extend(queue::tags_of_entry(init));
         }
         add_tags_of(&entry.body, &mut tags);
 
@@ -240,7 +243,7 @@ impl<O: Ops> Attempt<O> {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
                     Ok(Logged::ConditionFailed(winner))
                 }
-                // The root's line has no room any more.
+                // The root's line has no room any more, or a queue has other keys.
                 _ if condition >= first_of_entry => Err(Stop::RunLost),
                 // The Init was there when this step was prepared, and has been trimmed since.
                 _ => Err(Stop::RootGone),
@@ -403,7 +406,7 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         Body::Suspend { writes } => tags.extend(tags_of(writes).chain([tag::intent()])),
         Body::Detached(init) | Body::Start { init, .. } => {
             tags.extend([tag::step(init.root), tag::init(ids::run_of(init)), tag::intent()]);
-            tags.extend(tags_of(body.listed_writes()).chain(queue::tag_of_entry(init)));
+            tags.extend(tags_of(body.listed_writes()).chain(queue::tags_of_entry(init)));
         }
         Body::Init
         | Body::Read { .. }

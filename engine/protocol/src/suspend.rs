@@ -104,7 +104,7 @@ pub enum Reason {
 pub enum Woke {
     /// The root belongs to this engine now.
     Yes,
-    /// The sequencer's clock has not reached the root's time, or the limits of its line have changed.
+    /// The sequencer's clock has not reached the root's time, or a release has changed its queue.
     Early,
     /// Another engine has woken the root first.
     Lost,
@@ -281,13 +281,27 @@ pub(crate) async fn read_image<O: Ops>(
 
 /// Wakes a root (Y3).
 pub async fn wake<O: Ops>(ops: &O, asleep: Asleep, reason: Reason) -> ProtocolResult<Woke, O> {
+    let others = asleep.image.other_objects();
+    wake_deleting(ops, asleep, others, reason).await
+}
+
+/// Wakes a root that has these objects in the wait table, besides its image.
+pub(crate) async fn wake_deleting<O: Ops>(
+    ops: &O,
+    asleep: Asleep,
+    others: Vec<Object>,
+    reason: Reason,
+) -> ProtocolResult<Woke, O> {
     let Asleep { mut image, seen_at, .. } = asleep;
     let object = wait::image(image.init.root);
 
     let mut conditions = vec![Condition::NothingAfter { tag: object.tag(), after: seen_at }];
-    let deleted = std::iter::once(object.clone()).chain(image.other_objects());
+    let deleted = std::iter::once(object.clone()).chain(others);
     let mut writes: Writes = deleted.map(|object| (object, None)).collect();
-    let mut tags = Vec::from_iter(queue::tag_of_entry(&image.init));
+    let mut tags = Vec::from_iter(queue::tags_of_entry(&image.init));
+    if !tags.is_empty() {
+        conditions.push(queue::has_same_keys(seen_at));
+    }
     match reason {
         Reason::Due => conditions.push(Condition::NotBefore { time_ns: image.due().at_ns }),
         Reason::Changed => {}

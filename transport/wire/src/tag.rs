@@ -25,6 +25,8 @@ enum Kind {
     Inbox = 13,
     Rivals = 14,
     Line = 15,
+    Queue = 16,
+    NewKeys = 17,
 }
 
 fn hash(kind: Kind, name: &[u8]) -> Tag {
@@ -100,6 +102,18 @@ pub fn rivals(run: RunId) -> Tag {
 /// The tag of the records by which roots enter the [line](crate::wait::line) with this name.
 pub(crate) fn line(name: &[u8]) -> Tag {
     hash(Kind::Line, name)
+}
+
+/// The tag of the records by which roots enter any line of the queue with this hash.
+#[must_use]
+pub fn queue(hash_of_queue: u64) -> Tag {
+    hash(Kind::Queue, &hash_of_queue.to_le_bytes())
+}
+
+/// The tag of the deployments that change the keys of a queue.
+#[must_use]
+pub fn new_keys() -> Tag {
+    hash(Kind::NewKeys, b"")
 }
 
 /// The tag of all records that write to the [wait table](crate::wait).

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use halfmoon::{App, Error, Function, Limits, Queue};
 use halfmoon_api::queues::{self, QueuesQuery};
-use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, NotDone, RootStatus, Wait};
+use halfmoon_registry::manifest::Manifest;
+use halfmoon_roots::command::{
+    Command, Deployed, Ended, Invoke, Invoked, NotDone, RootStatus, Wait,
+};
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::version::{REPAIRS, WAITING};
 use halfmoon_wire::{InstanceId, wait};
@@ -78,8 +81,25 @@ impl TestEngine {
         found.unwrap()
     }
 
+    /// Does something, and waits for its append. The log gets that in [`Self::let_appends_in`].
+    fn hold_append<T>(&mut self, act: impl FnOnce(&mut Self) -> T) -> T {
+        self.world.sequencer().loses_appends = true;
+        let (seen, acted) = (self.world.sequencer().appends_seen, act(self));
+        self.until("an append", |engine| engine.world.sequencer().appends_seen > seen);
+        acted
+    }
+
+    fn let_appends_in(&mut self) {
+        self.world.sequencer().loses_appends = false;
+        self.world.sequencer().drop_lanes();
+    }
+
+    fn begin_release(&mut self, app: &App) -> oneshot::Receiver<Deployed> {
+        self.begin_deploy(Manifest::parse(app.manifest().as_bytes()).unwrap(), None, b"new", false)
+    }
+
     /// Waits until all keys that the log has written to the wait table are deleted.
-    fn until_nothing_is_left(&mut self) {
+    pub(super) fn until_nothing_is_left(&mut self) {
         self.until("an empty wait table", |engine| {
             let entries = engine.entries();
             let writes = entries.iter().flat_map(|entry| entry.writes());
@@ -272,6 +292,54 @@ fn a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls() {
 }
 
 #[test]
+fn a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check() {
+    let app = |queue| app_with(Begun::default().function(&Gate::new_open()).queue(queue));
+    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let call = engine.hold_append(|engine| engine.invoke(request("a", 1)));
+    let release = engine.hold_append(|engine| engine.begin_release(&app(KEYED)));
+    engine.let_appends_in();
+    assert!(matches!(engine.answer(release), Err(NotDone::Refused(_))));
+    assert!(returned(&engine.answer(call)).is_some());
+}
+
+#[test]
+fn calls_that_a_release_of_other_keys_overtakes_enter_their_new_lines() {
+    let (begun, gate) = (Begun::default(), Gate::default());
+    let app = |queue| {
+        let gate = gate.clone();
+        let spawner = Function::new("spawner", move |ctx, input| {
+            gate.pass();
+            ctx.spawn("f", input).map(|_| Vec::new())
+        });
+        app_with(begun.function(&Gate::new_open()).queue(queue))
+            .function_with(spawner.timeout(HOUR / 6))
+    };
+    let mut engine = TestEngine::with_waits(app(Queue::new("q")));
+    let start_at_ns = Some(engine.world.log.borrow().clock_ns + HOUR_NS);
+    engine.call(Invoke { wait: Wait::Accepted, start_at_ns, ..request("a", 1) });
+    engine.until_waiting(1);
+    engine.start_with("spawner", r#"["a",2]"#);
+    engine.until_at_gate(&gate, 1);
+
+    let release = engine.hold_append(|engine| engine.begin_release(&app(KEYED)));
+    engine.hold_append(|engine| engine.pass(2 * HOUR_NS));
+    engine.hold_append(|_| gate.open());
+    // The first of these would be a holder, and the second a waiter.
+    let _callers = [3, 4].map(|number| {
+        engine.hold_append(|engine| {
+            engine.invoke(Invoke { wait: Wait::Accepted, ..request("a", number) })
+        })
+    });
+    engine.let_appends_in();
+    engine.answer(release).unwrap();
+
+    engine.until("all calls", |_| begun.0.lock().unwrap().len() == 4);
+    let entries = engine.entries();
+    let mut places = entries.iter().flat_map(|it| it.inits()).filter_map(|it| it.queuing.as_ref());
+    assert!(places.all(|it| it.key == b"a"));
+}
+
+#[test]
 fn old_code_spawns_into_the_line_that_a_key_has_now() {
     let (begun, gate) = (Begun::default(), Gate::default());
     let app = |queue| {
@@ -392,6 +460,14 @@ fn each_planted_bug_is_found() {
         (
             Broken::ReleaseSplitsKey,
             a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls,
+        ),
+        (
+            Broken::ReleaseMissesEntry,
+            a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check,
+        ),
+        (
+            Broken::EntryMissesRelease,
+            calls_that_a_release_of_other_keys_overtakes_enter_their_new_lines,
         ),
         (Broken::SpawnedIntoOldLine, old_code_spawns_into_the_line_that_a_key_has_now),
         (Broken::BinaryOfWaiterDropped, the_waiters_of_a_removed_function_run_its_last_version),

@@ -4,6 +4,7 @@
 //! record of the registry may have come since. That also makes a rollback safe without storing its binary
 //! again, because only such a record can name the binary as unused.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use halfmoon_client::{AppendRequest, Appended};
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Record, Registry, names, variables};
+use halfmoon_wire::limits::CONDITIONS_MAX;
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 
@@ -23,8 +25,8 @@ const BINARY_WITHIN_NS: u64 = 60_000_000_000;
 /// The most tries to append a record. A try fails if another record of the registry gets into the log first.
 const TRIES_MAX: u32 = 16;
 
-/// How long a queue has to be without calls before its keys may change, in ns. A request finds its line a
-/// moment before it enters, so a queue with steady traffic must not count as empty between two calls.
+/// How long a queue has to be without calls before its keys may change, in ns. The engines of earlier
+/// releases do not keep L7, so a queue with steady traffic must not count as empty between two calls.
 const QUIET_NS: u64 = 1_000_000_000;
 
 /// What a release has to know of the calls in queues.
@@ -301,17 +303,33 @@ async fn append_to_registry(
 }
 
 /// Appends a record, and returns its position. `None`: the log has a record of the registry that this engine
-/// had not applied.
+/// had not applied, or a root has entered a queue whose keys the record changes (L7 in the protocols).
 pub(super) async fn try_append(
     base: &Base,
     horizon: SeqNum,
     record: &Record,
     unused: &[Version],
 ) -> Result<Option<SeqNum>, NotDone> {
+    let (mut tags, mut unchanged) =
+        (BTreeSet::from([tag::registry()]), BTreeSet::from([tag::registry()]));
+    if let Record::Deploy(deploy) = record {
+        for (queue, _) in base.registry.borrow().rekeyed_by(deploy) {
+            tags.insert(tag::new_keys());
+            unchanged.extend((!broken!(ReleaseMissesEntry)).then(|| tag::queue(queue)));
+        }
+    }
+    if unchanged.len() > CONDITIONS_MAX {
+        let max = CONDITIONS_MAX - 1;
+        return Err(NotDone::refused(format!(
+            "a release may change the keys of {max} queues at most"
+        )));
+    }
+
+    let is_unchanged = |tag| Condition::NothingAfter { tag, after: base.log.applied() };
     let request = AppendRequest {
         horizon,
-        conditions: &[Condition::NothingAfter { tag: tag::registry(), after: base.log.applied() }],
-        tags: &[tag::registry()],
+        conditions: &unchanged.into_iter().map(is_unchanged).collect::<Vec<_>>(),
+        tags: &Vec::from_iter(tags),
         payload: &record.encode(unused).map_err(NotDone::refused)?,
     };
     match base.log.append(&request).await? {

@@ -835,7 +835,10 @@ async fn append_finish(
 /// Decides what follows if the protocols have stopped an attempt.
 async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
     match stop {
-        Stop::RunLost => Next::After(Setback::StartOver),
+        Stop::RunLost => {
+            turns::follow_new_keys(&calls.base, root);
+            Next::After(Setback::StartOver)
+        }
         Stop::Ended(ended) => answer_with_end(calls, root, *ended).await,
         Stop::Cancelled => after_cancel(calls, root).await,
         Stop::Asleep => Next::Left(hand_over_callers(calls, root)),

@@ -9,9 +9,9 @@ use halfmoon_wire::wait::Failures;
 use halfmoon_wire::wait::line::{Line, Queuing};
 use halfmoon_wire::{broken, tag};
 
-use super::attempts::{Passed, find_cancel, is_inherited};
+use super::attempts::{Passed, find_cancel, has_init, is_inherited};
 use super::rest::is_newly_asked;
-use super::{Root, surplus};
+use super::{Origin, Root, surplus};
 use crate::base::Base;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::messages::{Invoke, Invoked};
@@ -43,6 +43,17 @@ pub(super) async fn prepare(
         root.entry.replace(Some(Box::new(entry)));
     }
     Ok(Some(Box::new(queuing)))
+}
+
+/// Lets a request begin anew at the end of the log, if a release may have kept it out of its line (L7 in the
+/// protocols). It has had no effect, because it has no Init.
+pub(super) fn follow_new_keys(base: &Base, root: &Root) {
+    let has_line = matches!(&*root.origin.borrow(), Origin::Request(it) if it.queuing.is_some());
+    let is_outdated =
+        base.log.tag_len(tag::new_keys()) > 0 && base.deployments.last.get() > root.horizon.get();
+    if has_line && is_outdated && !has_init(base, root) {
+        root.horizon.set(base.log.applied());
+    }
 }
 
 /// Lets a root enter its line, and suspends it until its turn. Returns if that has met a conflict.
