@@ -3,17 +3,26 @@
 //!
 //! Nothing is replayed. The log takes no step after the request to cancel, so the Finish goes behind the last
 //! record in the root's stream, whoever has written that. Only the root's last Init has to be readable.
+//!
+//! A suspended root whose image cannot be read is woken with a *stand-in* for that image.
 
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::limits::PIECES_MAX;
+use halfmoon_wire::wait::line::{Queuing, Standing, Ticket};
+use halfmoon_wire::wait::{self, Carried, Due, Failures, Image, Rest};
+use halfmoon_wire::{FunctionName, InstanceId, NodeId, RunId, SeqNum};
 
 use crate::call::{Input, Point};
 use crate::finish::Ending;
 use crate::init::InitState;
-use crate::ops::StreamRecord;
-use crate::payload::{Body, Entry, Init};
-use crate::root::{Identity, steps_of};
+use crate::ops::{StreamRecord, Value as _};
+use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Stored};
+use crate::root::{self, Identity, steps_of};
 use crate::step_log::StepLog;
-use crate::{Attempt, Ops, ProtocolResult, Stop, ids};
+use crate::suspend::{Asleep, Reason, Woke, wake_deleting};
+use crate::{Attempt, Mode, Ops, ProtocolResult, Stop, ids};
+
+/// The first bytes of the keys that a Wake deletes in the wait table, besides the image.
+pub const KEYS_OF_SLEEPER: [u8; 4] = [wait::DUE, wait::NEED, wait::STANDING, wait::WATCH];
 
 impl<O: Ops> Attempt<O> {
     /// Ends a cancelled root without running its function. Call this on a new attempt, once this engine has
@@ -74,4 +83,80 @@ fn last_init(root: InstanceId, steps: &[StreamRecord]) -> Option<(&StreamRecord,
         let init = entry.init_of(root)?.clone();
         Some((record, entry, init))
     })
+}
+
+/// Whether one of the [`KEYS_OF_SLEEPER`] belongs to this root.
+#[must_use]
+pub fn is_key_of(root: InstanceId, key: &[u8]) -> bool {
+    Due::parse(key).map_or(key.ends_with(&root.0.to_be_bytes()), |due| due.root == root)
+}
+
+/// The stand-in for an image that cannot be read at the position `at`. It is set aside with this error, and
+/// has the root's Init if the log or the state store still has that.
+pub async fn stand_in<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    at: SeqNum,
+    error: String,
+) -> ProtocolResult<Image, O> {
+    let init = match known_init(ops, root).await {
+        Ok(Some(init)) => init,
+        Err(outage @ Stop::Ops(_)) => return Err(outage),
+        Ok(None) | Err(_) => Init {
+            root,
+            cursor: None,
+            function: FunctionName::unknown(),
+            version: [0; 32],
+            input: Stored::Inline(Vec::new()),
+            fingerprint: 0,
+            mode: Mode::Halfmoon,
+            read_only: false,
+            keeps_result: true,
+            trace: None,
+            seed: None,
+            launch: Launch::Plain,
+            provenance: Provenance::default(),
+            lineage: Lineage::default(),
+            queuing: None,
+        },
+    };
+
+    // The Finish deletes as many pieces of journals as there may be.
+    let pieces = vec![0; if ops.has_lineages() { PIECES_MAX } else { 0 }];
+    let failures = Failures { error, ..Failures::default() };
+    Ok(Image {
+        init,
+        run: RunId(root.0),
+        engine: NodeId(0),
+        declared_at: at,
+        chosen_version: None,
+        needs: Vec::new(),
+        now_ns: 0,
+        rest: Rest::SetAside,
+        carried: Carried { pieces, failures, ..Carried::default() },
+    })
+}
+
+/// An Init of a root, with its whole input.
+async fn known_init<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<Init>, O> {
+    let Some(beginning) = root::beginning(ops, root).await? else { return Ok(None) };
+    let input = Stored::Inline(root::input(ops, &beginning.init).await?.to_vec());
+    Ok(Some(Init { input, ..beginning.init }))
+}
+
+/// Wakes and cancels a root with the stand-in from the position `at`. `keys` are all of its keys.
+pub async fn cancel_unreadable<O: Ops>(
+    ops: &O,
+    mut image: Image,
+    keys: Vec<Vec<u8>>,
+    at: SeqNum,
+) -> ProtocolResult<Woke, O> {
+    // The root has to leave its line like any member, so that the next one gets its turn.
+    image.init.queuing =
+        keys.iter().find_map(|key| Standing::parse(key)).map(|Standing { line, member }| {
+            let ticket = Ticket { line, number: Some(member.number), has_turn: !member.is_waiter };
+            Box::new(Queuing { ticket: Some(ticket), ..Queuing::default() })
+        });
+    let others = keys.into_iter().map(wait::object).collect();
+    wake_deleting(ops, Asleep { image, since: at, seen_at: at }, others, Reason::Cancelled).await
 }

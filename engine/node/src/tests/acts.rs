@@ -8,10 +8,11 @@ use halfmoon_roots::command::{
     Cancelled, Command, Ended, Filter, Invoke, Invoked, RootStatus, State, Wait,
 };
 use halfmoon_wire::broken::Broken;
-use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::{InstanceId, Origin, RecordKind, RunId, tag};
+use halfmoon_wire::payload::{Body, Entry, Stored};
+use halfmoon_wire::{InstanceId, Origin, RecordKind, RunId, tag, wait};
 use tokio::sync::oneshot;
 
+use super::kinds::done;
 use super::providers::{Provider, tries};
 use super::suspended::app_with;
 use super::{Gate, TestEngine, assert_found, keyed};
@@ -84,6 +85,48 @@ fn force_ends_a_call_whatever_its_stream_has() {
         assert_eq!(engine.inner.unfinished_of_cluster(), 0, "{kind}");
         assert_eq!(engine.end_of(id), Ended::Cancelled, "{kind}");
         provider.gate.open();
+    }
+}
+
+#[test]
+fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_go_on() {
+    for is_trimmed in [false, true] {
+        let parent = Function::new("f", |ctx, _| Ok(ctx.call("child", "waits")?.to_vec()));
+        let child = Function::new("child", |ctx, input| {
+            if input == b"waits" {
+                ctx.promise("promises", "p", None)?;
+            }
+            Ok(Vec::new())
+        });
+        let app = app_with(parent.waits()).function_with(child.waits().queue(Queue::new("q")));
+        let mut engine = TestEngine::with_waits(app);
+        let parent = engine.start();
+        engine.until("the child's wait", |engine| {
+            let listed = engine.list(*filter(State::Waiting, "child")).listed;
+            listed.iter().filter_map(|it| it.error.as_ref()).any(|what| what.contains("promises"))
+        });
+        let id = engine.entries().iter().find_map(|it| it.body.detached()).unwrap().root;
+        let next = engine.start_with("child", "next");
+        engine.until_waiting(3);
+
+        let (image, nonsense) = (wait::image(id), Stored::Inline(b"nonsense".to_vec()));
+        let (tags, body) =
+            ([image.tag(), tag::waits()], Body::Change { writes: vec![(image, Some(nonsense))] });
+        let damage = Entry { instance: InstanceId(0), run: RunId(0), init: None, body }.encode();
+        engine.world.log.borrow_mut().put(RecordKind::Data, Origin::default(), &tags, &damage);
+        assert!(engine.end_or_parking(id).unwrap_err().contains("cancel --force"));
+        if is_trimmed {
+            engine.trim_once_suspended();
+        }
+        assert!(engine.ids_in(&[State::Waiting, State::Parked]).contains(&id));
+
+        let asked = engine.ask(|reply| Command::ForceCancel(id, reply));
+        assert!(matches!(asked, Cancelled::Asked(_)), "{asked:?}");
+        assert_eq!([id, next].map(|it| engine.end_of(it)), [Ended::Cancelled, done()]);
+        assert!(matches!(engine.end_of(parent), Ended::Failed(_)));
+        engine.until_listed(1);
+        engine.ask(|reply| Command::Dismiss(parent, reply)).unwrap();
+        engine.until_nothing_is_left();
     }
 }
 
@@ -212,6 +255,10 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         (Broken::ForceReplays, force_ends_a_call_whatever_its_stream_has),
         (Broken::ForceNeedsStart, force_ends_a_call_whatever_its_stream_has),
+        (
+            Broken::ForceNeedsImage,
+            force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_go_on,
+        ),
         (Broken::CancelDismissesDoubt, a_call_in_doubt_stays_listed_until_it_is_dismissed),
         (Broken::CancelledIsFailed, a_call_that_passes_its_cancel_on_is_listed_as_cancelled),
         (

@@ -3,6 +3,8 @@
 use std::rc::Rc;
 
 use halfmoon_protocol::suspend::{self, Asleep};
+use halfmoon_protocol::{Fault, Stop, force};
+use halfmoon_wire::wait::Image;
 use halfmoon_wire::{InstanceId, SeqNum};
 
 use super::Base;
@@ -29,5 +31,16 @@ impl Look {
     /// Reads the image of a root, if the root is suspended.
     pub(crate) async fn find(&self, root: InstanceId) -> Result<Option<Asleep>, Halt> {
         Box::pin(suspend::find(&self.ops, root, self.at())).await
+    }
+
+    /// The same for people. An image that cannot be read has a stand-in, so that they can find its root.
+    pub(crate) async fn show(&self, root: InstanceId) -> Result<Option<Image>, Halt> {
+        match self.find(root).await {
+            Err(Stop::Fault(fault @ Fault::Corrupt { .. })) => {
+                let error = format!("{fault}. Only `cancel --force` ends the call");
+                Box::pin(force::stand_in(&self.ops, root, self.at(), error)).await.map(Some)
+            }
+            found => Ok(found?.map(|asleep| asleep.image)),
+        }
     }
 }

@@ -58,8 +58,8 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
     // The look holds the log. So if the root is suspended after it, the log still shows that.
     let look = Look::new(&calls.base);
     if calls.base.intents.borrow().find(id).is_none() {
-        match look.find(id).await {
-            Ok(Some(asleep)) => return queues::status(calls, &asleep.image).await,
+        match look.show(id).await {
+            Ok(Some(image)) => return queues::status(calls, &image).await,
             Ok(None) => {}
             Err(stop) => return RootStatus::Unavailable(stop.to_string()),
         }
@@ -96,8 +96,8 @@ pub(crate) async fn function_of(calls: &Rc<Calls>, id: InstanceId) -> Option<Str
     if let Some(beginning) = root::beginning(&ops, id).await.ok()? {
         return Some(beginning.init.function.to_string());
     }
-    let image = match Look::new(&calls.base).find(id).await.ok()? {
-        Some(asleep) => asleep.image,
+    let image = match Look::new(&calls.base).show(id).await.ok()? {
+        Some(image) => image,
         None => sleepers::find_failure(&calls.base, id).await.ok()??,
     };
     Some(image.init.function.to_string())
@@ -153,7 +153,7 @@ pub(crate) async fn cancel(calls: &Rc<Calls>, asked: InstanceId, force: bool) ->
         | RootStatus::Parked { .. } => {}
     }
 
-    let how = match sleepers::cancel(&calls.base, id, force).await {
+    let how = match sleepers::cancel(calls, id, force).await {
         Ok(how) => how,
         Err(why) => return Cancelled::NotDone(why),
     };

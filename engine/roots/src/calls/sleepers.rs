@@ -70,7 +70,8 @@ impl Sleepers {
 
         for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
-            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE | wait::LINE))) {
+            if matches!(key.first(), Some(&(wait::IMAGE | wait::FAILURE | wait::LINE | wait::NEED)))
+            {
                 self.keys.note(key, exists, record.seq());
             }
             if !matches!(

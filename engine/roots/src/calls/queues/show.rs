@@ -167,7 +167,7 @@ fn split(head: &Head) -> [&[(Member, bool)]; 2] {
 async fn find(calls: &Calls, root: InstanceId) -> Result<Option<(Init, bool)>, Halt> {
     let look = Look::new(&calls.base);
     if calls.base.intents.borrow().find(root).is_none() {
-        let image = look.find(root).await?.map(|asleep| asleep.image);
+        let image = look.show(root).await?;
         return Ok(image.map(|it| (it.init, matches!(it.rest, Rest::Parked | Rest::SetAside))));
     }
     let is_parked = calls.roots.borrow().get(&root).is_some_and(|root| root.parked().is_some());

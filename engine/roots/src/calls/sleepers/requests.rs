@@ -8,14 +8,16 @@ use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Launch, Role};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
-use halfmoon_protocol::{Object, watch};
+use halfmoon_protocol::{Fault, Object, force, watch};
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Cancellation, Image, Rest};
+use halfmoon_wire::{InstanceId, broken};
 
+use super::keys::{end_of, list};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look, NotDone, tail_lease};
+use crate::calls::Calls;
 use crate::calls::messages::{Choice, Resolve, Resolved, Resumed};
 
 /// How often a request is tried while other records get in its way.
@@ -23,12 +25,35 @@ const TRIES_MAX: u32 = 16;
 
 /// Logs a request to cancel a root, whether it is suspended or not. A function that waits is told at a wait,
 /// unless `force` is set. Returns how the root is cancelled.
-pub(crate) async fn cancel(
-    base: &Rc<Base>,
-    id: InstanceId,
-    force: bool,
-) -> Result<Cancel, NotDone> {
-    cancel_by(base, id, if force { By::Force } else { By::Person }).await
+pub(crate) async fn cancel(calls: &Calls, id: InstanceId, force: bool) -> Result<Cancel, NotDone> {
+    let cancelled = cancel_by(&calls.base, id, if force { By::Force } else { By::Person }).await;
+    let may_be_unreadable = force && cancelled.is_err() && !broken!(ForceNeedsImage);
+    if may_be_unreadable && Box::pin(cancel_unreadable(calls, id)).await? {
+        return Ok(Cancel::AtOnce);
+    }
+    cancelled
+}
+
+/// Cancels a suspended root if its image cannot be read, and returns whether it has. Only the image names the
+/// root's other keys, so this goes through those of all sleepers.
+async fn cancel_unreadable(calls: &Calls, id: InstanceId) -> Result<bool, Halt> {
+    let look = Look::new(&calls.base);
+    let Err(Halt::Fault(fault @ Fault::Corrupt { .. })) = look.find(id).await else {
+        return Ok(false);
+    };
+    tracing::warn!(root = %id, %fault, "a cancelled call is ended, although its image cannot be read");
+
+    let mut keys = Vec::new();
+    for kind in force::KEYS_OF_SLEEPER {
+        let (mut from, end) = (vec![kind], end_of(&[kind]));
+        while from < end {
+            let page = list(calls, &from, &end).await.map_err(Halt::Ops)?;
+            keys.extend(page.keys.into_iter().filter(|key| force::is_key_of(id, key)));
+            from = page.end;
+        }
+    }
+    let image = force::stand_in(&look.ops, id, look.at(), fault.to_string()).await?;
+    Ok(force::cancel_unreadable(&look.ops, image, keys, look.at()).await? == Woke::Yes)
 }
 
 /// Who cancels a root. Only force and its own parent reach a part of an undo call.

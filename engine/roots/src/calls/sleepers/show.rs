@@ -7,12 +7,12 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
 use halfmoon_api::status::Suspended;
-use halfmoon_protocol::{Stop, failure};
+use halfmoon_protocol::Stop;
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Rest};
 
-use super::Deferral;
 use super::keys::{self, end_of};
+use super::{Deferral, find_failure};
 use crate::base::limits::Limits;
 use crate::base::ops::Halt;
 use crate::base::trail::key_text;
@@ -146,14 +146,14 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
     for some in chosen.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(&calls.base);
         let find = async |due: &Due| match due.queue.state {
-            wait::State::Failed => failure::find(&look.ops, due.root, look.at()).await,
+            wait::State::Failed => find_failure(&calls.base, due.root).await,
             wait::State::Waiting
             | wait::State::Retrying
             | wait::State::Parked
-            | wait::State::InLine => look.find(due.root).await,
+            | wait::State::InLine => look.show(due.root).await,
         };
         for found in join_all(some.iter().map(find)).await {
-            listed.extend(found?.map(|asleep| describe(&calls.base, &asleep.image)));
+            listed.extend(found?.map(|image| describe(&calls.base, &image)));
         }
     }
     Ok(listed)
@@ -175,10 +175,10 @@ async fn list_by_ids(
             for id in page.keys.iter().filter_map(|key| key.last_chunk()) {
                 let (look, id) = (Look::new(&calls.base), InstanceId(u128::from_be_bytes(*id)));
                 let found = match kind {
-                    wait::IMAGE => look.find(id).await?,
-                    _ => failure::find(&look.ops, id, look.at()).await?,
+                    wait::IMAGE => look.show(id).await?,
+                    _ => find_failure(&calls.base, id).await?,
                 };
-                let root = found.map(|asleep| describe(&calls.base, &asleep.image));
+                let root = found.map(|image| describe(&calls.base, &image));
                 listed.extend(root.filter(|root| listing::passes(filter, root)));
                 if listed.len() > filter.limit {
                     return Ok(listed);

@@ -37,10 +37,8 @@ pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result
 
     for some in keys.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(&calls.base);
-        let find = async |due: &Due| match look.find(due.root).await? {
-            Some(asleep) if force || is_news(&asleep.image) => {
-                wave_of(&look, asleep.image).await.map(Some)
-            }
+        let find = async |due: &Due| match look.show(due.root).await? {
+            Some(image) if force || is_news(&image) => wave_of(&look, image).await.map(Some),
             Some(_) | None => Ok(None),
         };
         for (due, wave) in some.iter().zip(join_all(some.iter().map(find)).await) {
@@ -85,8 +83,8 @@ async fn wave_of(look: &Look, mut image: Image) -> Result<usize, Halt> {
             return Ok(depth.min(1));
         }
         let Some(child) = image.watched().iter().find_map(child_in) else { break };
-        let Some(asleep) = look.find(child).await? else { break };
-        image = asleep.image;
+        let Some(of_child) = look.show(child).await? else { break };
+        image = of_child;
     }
     Ok(2)
 }
