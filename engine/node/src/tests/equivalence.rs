@@ -20,6 +20,8 @@ use super::kinds::{Kind, LONG};
 use super::{BINARY, Gate, TestEngine, assert_found};
 
 const SAGAS_DEFAULT: u64 = 24;
+/// The virtual time after which a saga counts as stuck, in ns. Most need less than a second.
+const END_WITHIN_NS: u64 = 20_000_000_000;
 const UNFINISHED: [State; 4] = [State::Running, State::Waiting, State::Retrying, State::Parked];
 /// The pause that the provider asks for. It is so short that a call stays on its engine.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -28,6 +30,8 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug)]
 struct Saga {
     payments: u8,
+    /// What it calls for each: `pay`, or `relay`, which waits and calls `pay`.
+    callee: &'static str,
     /// Whether it notes each refund before its payment, or after it.
     notes_first: bool,
     /// Whether it gives limits to its calls. A payment that fails is then retried, and otherwise parked.
@@ -134,7 +138,9 @@ impl Provider {
         });
         let refund =
             Function::new("refund", move |ctx, it| refunding.send(ctx, it[0], Request::Refund));
+        let relay = Function::new("relay", |ctx, payment| Ok(ctx.call("pay", payment)?.to_vec()));
         let app = App::new()
+            .function_with(Kind::Waits.of(relay))
             .function_with(Kind::Waits.of(Function::new("f", move |ctx, _| saga.run(ctx))))
             .function_with(kind.unwrap_or(Kind::Plain).of(refund));
         kind.map(|kind| kind.of(pay.max_attempts(1))).into_iter().fold(app, App::function_with)
@@ -180,8 +186,8 @@ impl Saga {
                 ctx.limit_next(Limits::new().retry_for(100 * LONG));
             }
             match self.leaves_last && payment + 1 == self.payments {
-                true => drop(ctx.begin_call("pay", [payment])?),
-                false => drop(ctx.call("pay", [payment])?),
+                true => drop(ctx.begin_call(self.callee, [payment])?),
+                false => drop(ctx.call(self.callee, [payment])?),
             }
             if !self.notes_first {
                 ctx.undo("refund", [payment]);
@@ -201,6 +207,7 @@ fn draw(seed: u64) -> (Saga, Vec<Act>) {
     let troubled = below(2) + u8::from(trouble == Trouble::NoRefunds);
     let saga = Saga {
         payments: troubled + 1 + below(2),
+        callee: if seed % 4 == 3 { "relay" } else { "pay" },
         notes_first: below(2) == 0,
         has_limits: below(2) == 0,
         leaves_last: trouble != Trouble::NoRefunds && below(4) == 0,
@@ -278,6 +285,11 @@ fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
     let mut choices = [Choice::Current, Choice::Recorded].into_iter().cycle().take(20);
     engine.until("the end of all calls", |engine| {
         engine.rounds(10);
+        if engine.world.now_ns > END_WITHIN_NS {
+            let left: Vec<_> =
+                engine.ids_in(&UNFINISHED).into_iter().map(|id| (id, engine.status(id))).collect();
+            panic!("calls do not end: {left:#?}");
+        }
         if !engine.ids_in(&[State::Parked]).is_empty() {
             engine.resume_all(&[State::Parked], choices.next().expect("a call stays parked"));
         }
@@ -297,9 +309,13 @@ fn each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases() {
     let first = setting("HALFMOON_FIRST_SAGA").unwrap_or(0);
     for seed in first..first + setting("HALFMOON_SAGAS").unwrap_or(SAGAS_DEFAULT) {
         let (saga, acts) = draw(seed);
-        for kind in Kind::ALL {
-            let passed = std::panic::catch_unwind(|| run_and_audit(saga, &acts, kind)).is_ok();
-            assert!(passed, "saga {seed}, {kind:?}: {saga:?}, {acts:?}");
+        // A run waits for most of its time.
+        let runs = Kind::ALL.map(|kind| {
+            let acts = acts.clone();
+            (kind, std::thread::spawn(move || run_and_audit(saga, &acts, kind)))
+        });
+        for (kind, run) in runs {
+            assert!(run.join().is_ok(), "saga {seed}, {kind:?}: {saga:?}, {acts:?}");
         }
     }
 }
@@ -308,6 +324,7 @@ fn each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases() {
 fn an_heir_goes_on_with_a_callee_that_has_sent_a_side_effect_and_has_no_step() {
     let saga = Saga {
         payments: 2,
+        callee: "pay",
         notes_first: true,
         has_limits: false,
         leaves_last: false,
@@ -322,6 +339,7 @@ fn each_planted_bug_is_found() {
     const fn with(trouble: Trouble) -> Saga {
         Saga {
             payments: 2,
+            callee: "pay",
             notes_first: false,
             has_limits: false,
             leaves_last: false,
