@@ -4,7 +4,7 @@
 //! or choose the version of the function that its further attempts run.
 
 use halfmoon_wire::wait::line::Queuing;
-use halfmoon_wire::{Condition, FunctionName, InstanceId, RunId, SeqNum, tag, wait};
+use halfmoon_wire::{Condition, FunctionName, InstanceId, RunId, SeqNum, ValueId, tag, wait};
 
 use crate::call::{Ended, Input, Point};
 use crate::checkpoint::LastCheckpoint;
@@ -13,7 +13,7 @@ use crate::kept_root::{self, KeptRootState};
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Seed, Stored, Trace};
 use crate::step_log::{self, collision, parse};
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids};
+use crate::{Attempt, Fault, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// A client's request to run a function.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -415,13 +415,23 @@ pub async fn cancel<O: Ops>(
 /// Otherwise, they run the one in the root's Init again.
 ///
 /// The choice is not a step, and its append has no conditions: the log checks which steps a root makes, and
-/// not which version makes them.
+/// not which version makes them. `starts` are bytes of the driver, for [`starts_of_choice`].
 pub async fn choose_version<O: Ops>(
     ops: &O,
     root: InstanceId,
     current: bool,
+    starts: Option<&[u8]>,
 ) -> ProtocolResult<SeqNum, O> {
-    let entry = Entry { instance: root, run: RunId(0), init: None, body: Body::Resume { current } };
+    let starts = match starts {
+        Some(bytes) => {
+            let (own, id, value) =
+                (Object::of_instance(root), ValueId(ops.nonce()), ops.inline(bytes));
+            Some(step_log::store(ops, INPUT_INLINE_MAX_BYTES, &own, id, &value).await?)
+        }
+        None => None,
+    };
+    let entry =
+        Entry { instance: root, run: RunId(0), init: None, body: Body::Resume { current, starts } };
     let append = Append {
         tags: vec![tag::resume(root)],
         conditions: Vec::new(),
@@ -448,13 +458,32 @@ pub async fn chosen_version<O: Ops>(attempt: &Attempt<O>) -> ProtocolResult<Opti
     for choice in choices.iter().rev().take_while(|choice| choice.seq > attempt.began) {
         let entry = parse(choice)?;
         // Another root may share the tag.
-        if let Body::Resume { current } = entry.body
+        if let Body::Resume { current, .. } = entry.body
             && entry.instance == root
         {
             return Ok(current.then_some(choice.seq));
         }
     }
     Ok(attempt.chosen_version)
+}
+
+/// The last starts that a choice of the version has brought in this run and after the position `after`, with
+/// the position of that choice.
+pub async fn starts_of_choice<O: Ops>(
+    attempt: &Attempt<O>,
+    after: SeqNum,
+) -> ProtocolResult<Option<(SeqNum, O::Value)>, O> {
+    let Identity { root, horizon, .. } = attempt.identity;
+    let choices = attempt.ops.stream(tag::resume(root)).await.map_err(Stop::Ops)?;
+    for choice in choices.iter().rev().take_while(|choice| choice.seq > after.max(horizon)) {
+        let entry = parse(choice)?;
+        if let Body::Resume { starts: Some(starts), .. } = &entry.body
+            && entry.instance == root
+        {
+            return Ok(Some((choice.seq, attempt.load(&Object::of_instance(root), starts).await?)));
+        }
+    }
+    Ok(None)
 }
 
 /// An attempt of a run that has no Init in the log. Another run of the root may still win.

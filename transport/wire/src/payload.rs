@@ -442,8 +442,9 @@ pub enum Body {
     Cancel,
     /// A choice of the function version for further attempts of the root `instance`. If `current` is true,
     /// they run the version that was deployed when this record was appended. Otherwise, they run the version
-    /// in the root's Init.
-    Resume { current: bool },
+    /// in the root's Init. `starts` has the calls and spawns that they have to repeat, since version
+    /// [`REPAIRS`](crate::version::REPAIRS).
+    Resume { current: bool, starts: Option<Stored> },
     /// A checkpoint. The root goes on from this record as a new run, and the record has the Init of that run.
     ///
     /// - `began` is the position at which the root began.
@@ -830,6 +831,7 @@ impl Entry {
         | Body::CallDone { result, .. }
         | Body::Finish { result, .. }
         | Body::Page { page: result, .. }
+        | Body::Resume { starts: Some(result), .. }
         | Body::Checkpoint { history: result, .. } = &self.body
         {
             take_large(&own, result);
@@ -952,7 +954,7 @@ impl Body {
                 trail.iter().for_each(|trail| trail.encode(out));
             }
             Self::Cancel => drop(out.u8(15)),
-            Self::Resume { current } => drop(out.u8(16).u8(u8::from(*current))),
+            Self::Resume { current, starts } => put_resume(out, *current, starts.as_ref()),
             Self::Checkpoint { began, resume_seq, history, woken } => {
                 let kind = if woken.is_some() { 23 } else { 17 };
                 out.u8(kind).seq(*began).option(*resume_seq, |out, resume_seq| {
@@ -1006,7 +1008,7 @@ impl Body {
             13 => Self::Begin,
             kind @ (14 | 29 | 34) => take_finish(reader, kind)?,
             15 => Self::Cancel,
-            16 => Self::Resume { current: reader.flag()? },
+            kind @ (16 | 35) => take_resume(reader, kind)?,
             kind @ (17 | 23) => Self::Checkpoint {
                 began: reader.seq()?,
                 resume_seq: reader.option(Reader::seq)?,
@@ -1085,6 +1087,18 @@ fn take_finish(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
         return Err(reader.invalid_value(0));
     }
     Ok(Body::Finish { status, result, point, writes, trail })
+}
+
+fn put_resume(out: &mut Writer<'_>, current: bool, starts: Option<&Stored>) {
+    out.u8(if starts.is_some() { 35 } else { 16 }).u8(u8::from(current));
+    if let Some(starts) = starts {
+        starts.encode(out);
+    }
+}
+
+fn take_resume(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
+    let current = reader.flag()?;
+    Ok(Body::Resume { current, starts: (kind == 35).then(|| Stored::decode(reader)).transpose()? })
 }
 
 fn put_writes(out: &mut Writer<'_>, writes: &[(Object, Option<Stored>)]) {

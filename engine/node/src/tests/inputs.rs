@@ -3,19 +3,28 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use halfmoon::{Error, Function};
+use halfmoon::{App, Error, Function};
+use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{Choice, Ended};
-use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::Broken;
+use halfmoon_wire::version::{LINEAGES, REPAIRS};
+use halfmoon_wire::{Incarnation, InstanceId, NodeId};
 
 use super::kinds::{Kind, done};
-use super::suspended::app_with;
-use super::{TestEngine, assert_found};
+use super::suspended::{HEIR, app_with};
+use super::{Gate, TestEngine, assert_found};
+
+/// Whom the function pays. It fails at an empty name, and its callee at `?`.
+type Employees = Arc<Mutex<&'static [&'static str]>>;
+/// Who was paid.
+type Books = Arc<Mutex<Vec<String>>>;
 
 /// Where a payroll is parked.
 #[derive(Clone, Copy, Debug)]
 enum Rests {
     OnDisk,
+    /// On disk, as 0.4.0 has left it.
+    BeforeUpgrade,
     /// An heir cannot suspend a call that has come no further.
     InMemory,
 }
@@ -24,49 +33,50 @@ enum Rests {
 struct Payroll {
     engine: TestEngine,
     id: InstanceId,
-    /// Whom the function pays. It fails at an empty name, and its callee at `?`.
-    employees: Arc<Mutex<&'static [&'static str]>>,
-    paid: Arc<Mutex<Vec<String>>>,
+    employees: Employees,
+    paid: Books,
+}
+
+/// Without a kind, the payments are spawned.
+fn app(kind: Option<Kind>, list: Employees, books: Books, at_gate: Gate) -> App {
+    let payroll = Function::new("f", move |ctx, _| {
+        let list = *list.lock().unwrap();
+        for employee in list {
+            match kind {
+                _ if employee.is_empty() => {
+                    at_gate.pass();
+                    return Err(Error::retry("a bug"));
+                }
+                Some(_) => drop(ctx.call("pay", employee)?),
+                None => drop(ctx.spawn("pay", employee)?),
+            }
+        }
+        Ok(Vec::new())
+    });
+    let pay = Function::new("pay", move |ctx, employee| {
+        ctx.read("t", "rates")?;
+        if employee == b"?" {
+            return Err(Error::retry("no such employee"));
+        }
+        let book = || books.lock().unwrap().push(String::from_utf8_lossy(employee).into_owned());
+        ctx.side_effect(|| {
+            book();
+            Vec::new()
+        })
+        .map(|_| Vec::new())
+    });
+
+    let app = app_with(Kind::Waits.of(payroll.max_attempts(1)));
+    app.function_with(kind.unwrap_or(Kind::Plain).of(pay))
 }
 
 impl Payroll {
-    /// Without a kind, the payments are spawned.
     fn parked(kind: Option<Kind>, rests: Rests, first: &'static [&'static str]) -> Self {
-        let (employees, paid) = (Arc::new(Mutex::new(first)), Arc::<Mutex<Vec<_>>>::default());
-        let (list, books, gate) =
-            (Arc::clone(&employees), Arc::clone(&paid), super::Gate::default());
-        let at_gate = gate.clone();
-        let payroll = Function::new("f", move |ctx, _| {
-            let list = *list.lock().unwrap();
-            for employee in list {
-                match kind {
-                    _ if employee.is_empty() => {
-                        at_gate.pass();
-                        return Err(Error::retry("a bug"));
-                    }
-                    Some(_) => drop(ctx.call("pay", employee)?),
-                    None => drop(ctx.spawn("pay", employee)?),
-                }
-            }
-            Ok(Vec::new())
-        });
-        let pay = Function::new("pay", move |ctx, employee| {
-            ctx.read("t", "rates")?;
-            if employee == b"?" {
-                return Err(Error::retry("no such employee"));
-            }
-            let book =
-                || books.lock().unwrap().push(String::from_utf8_lossy(employee).into_owned());
-            ctx.side_effect(|| {
-                book();
-                Vec::new()
-            })
-            .map(|_| Vec::new())
-        });
-
-        let app = app_with(Kind::Waits.of(payroll.max_attempts(1)));
-        let mut engine =
-            TestEngine::with_waits(app.function_with(kind.unwrap_or(Kind::Plain).of(pay)));
+        let (employees, paid, gate) =
+            (Arc::new(Mutex::new(first)), Books::default(), Gate::default());
+        let app = app(kind, Arc::clone(&employees), Arc::clone(&paid), gate.clone());
+        let version = if let Rests::BeforeUpgrade = rests { LINEAGES } else { REPAIRS };
+        let mut engine = TestEngine::with_version(app, version);
         let id = engine.start();
         if let Rests::InMemory = rests {
             engine.until("the bug", |engine| gate.arrived() > 0 && engine.inner.unfinished() == 1);
@@ -76,6 +86,12 @@ impl Payroll {
         engine.until_parked(id);
         match rests {
             Rests::OnDisk => engine.trim_once_suspended(),
+            Rests::BeforeUpgrade => {
+                engine.trim_once_suspended();
+                engine.world.set_version(REPAIRS);
+                engine = engine.replaced_by(HEIR);
+                engine.until("the upgrade", |engine| engine.inner.log().lane_version() == REPAIRS);
+            }
             Rests::InMemory => {
                 engine.go_on_for(Duration::from_millis(100));
                 assert_eq!(engine.inner.unfinished(), 1);
@@ -86,6 +102,30 @@ impl Payroll {
 
     fn release(&mut self) {
         self.engine.deploy(&self.engine.app.manifest(), None, b"mended");
+    }
+
+    /// Resumes the call with a new version that pays these. The old version keeps its own list.
+    fn mend(
+        &mut self,
+        kind: Option<Kind>,
+        choice: Choice,
+        employees: &'static [&'static str],
+    ) -> Result<Ended, String> {
+        let app =
+            app(kind, Arc::new(Mutex::new(employees)), Arc::clone(&self.paid), Gate::new_open());
+        let binary = employees.concat().into_bytes();
+        self.engine.control.apps.borrow_mut().insert(Version::of(&binary), app.clone());
+        self.engine.deploy(&app.manifest(), None, &binary);
+        self.engine.resume_with(self.id, Some(choice));
+        self.engine.end_or_parking(self.id)
+    }
+
+    /// Lets a third engine take the call over from the heir.
+    fn inherited(self) -> Self {
+        let third = (NodeId(11), Incarnation(1));
+        let engine = self.engine.replaced_by(third);
+        engine.world.log.borrow_mut().evict(HEIR, third);
+        Self { engine, ..self }
     }
 
     fn resume(
@@ -123,6 +163,84 @@ fn another_input_parks_the_call_until_a_person_accepts_it() {
 }
 
 #[test]
+fn an_heir_compares_the_inputs_from_before_a_resume() {
+    for kind in [Some(Kind::Plain), None] {
+        let mut payroll = Payroll::parked(kind, Rests::InMemory, &["e2", ""]);
+        payroll.release();
+        let why = payroll.resume(Choice::Current, &["e1", "e2"]).unwrap_err();
+
+        let mut payroll = payroll.inherited();
+        assert_eq!(payroll.engine.end_or_parking(payroll.id), Err(why), "{kind:?}");
+        assert_eq!(payroll.resume(Choice::Current, &["e2", "e1"]), Ok(done()));
+        assert_eq!(payroll.paid(), ["e2", "e1"], "{kind:?}");
+    }
+}
+
+#[test]
+fn an_heir_knows_that_other_inputs_are_accepted() {
+    let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::InMemory, &["e2", ""]);
+    payroll.release();
+    payroll.resume(Choice::CurrentWithOtherInputs, &["E2", ""]).unwrap_err();
+
+    *payroll.employees.lock().unwrap() = &["E2", "e1"];
+    let mut payroll = payroll.inherited();
+    assert_eq!(payroll.engine.end_or_parking(payroll.id), Ok(done()));
+    assert_eq!(payroll.paid(), ["e2", "e1"]);
+}
+
+#[test]
+fn an_attempt_makes_no_further_call_once_another_version_is_chosen() {
+    let gate = Gate::default();
+    let at_gate = gate.clone();
+    let function = Function::new("f", move |ctx, _| {
+        if ctx.attempt() == 1 {
+            return Err(Error::retry("away"));
+        }
+        at_gate.pass();
+        ctx.call("mark", "").map(|_| ctx.attempt().to_string().into())
+    });
+    let mut engine = TestEngine::with_waits(app_with(Kind::Plain.of(function)));
+    let id = engine.start();
+    engine.until_at_gate(&gate, 1);
+
+    engine.deploy(&engine.app.manifest(), None, b"mended");
+    engine.resume(id);
+    gate.open();
+    assert_eq!((engine.end_of(id), engine.count_writes()), (Ended::Returned("3".into()), 1));
+}
+
+#[test]
+fn the_inputs_of_a_call_from_before_an_upgrade_are_compared() {
+    for kind in [Some(Kind::Plain), Some(Kind::Queued), None] {
+        let mut payroll = Payroll::parked(kind, Rests::BeforeUpgrade, &["e2", ""]);
+        // The old version would go on now. A rehearsal must not.
+        *payroll.employees.lock().unwrap() = &["e2", "e3"];
+        let why = payroll.mend(kind, Choice::Current, &["e1", "e2"]).unwrap_err();
+        assert!(why.contains("has given another input"), "{why}");
+        assert_eq!(payroll.mend(kind, Choice::Current, &["e2", "e1"]), Ok(done()));
+        assert_eq!(payroll.paid(), ["e2", "e1"], "{kind:?}");
+    }
+
+    let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::BeforeUpgrade, &["e1", "?"]);
+    assert_eq!(payroll.mend(Some(Kind::Plain), Choice::Current, &["e1", "e2"]), Ok(done()));
+    assert_eq!(payroll.paid(), ["e1", "e2"]);
+}
+
+#[test]
+fn an_input_that_no_rehearsal_brings_out_has_to_be_accepted() {
+    let kind = Some(Kind::Plain);
+    let mut payroll = Payroll::parked(kind, Rests::BeforeUpgrade, &["e2", ""]);
+    *payroll.employees.lock().unwrap() = &[""];
+    for _ in 0..2 {
+        let why = payroll.mend(kind, Choice::Current, &["e1", "e2"]).unwrap_err();
+        assert!(why.contains("not known any more"), "{why}");
+        payroll.engine.trim_once_suspended();
+    }
+    assert_eq!(payroll.mend(kind, Choice::CurrentWithOtherInputs, &["e2", "e1"]), Ok(done()));
+    assert_eq!(payroll.paid(), ["e2", "e1"]);
+}
+
+#[test]
 fn the_same_version_is_not_compared() {
     let mut payroll = Payroll::parked(Some(Kind::Plain), Rests::OnDisk, &["at noon", ""]);
     assert_eq!(payroll.resume(Choice::Current, &["at night"]), Ok(done()));
@@ -142,5 +260,12 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         (Broken::InputsNotCompared, another_input_parks_the_call_until_a_person_accepts_it),
         (Broken::InputsNotCarried, another_input_parks_the_call_until_a_person_accepts_it),
+        (Broken::ChoiceWithoutStarts, an_heir_compares_the_inputs_from_before_a_resume),
+        (
+            Broken::OutdatedAttemptGoesOn,
+            an_attempt_makes_no_further_call_once_another_version_is_chosen,
+        ),
+        (Broken::NoRehearsal, the_inputs_of_a_call_from_before_an_upgrade_are_compared),
+        (Broken::UnknownInputPasses, an_input_that_no_rehearsal_brings_out_has_to_be_accepted),
     ]);
 }

@@ -123,6 +123,64 @@ fn a_success_during_a_cancel_counts_and_the_next_payment_is_not_begun() {
 }
 
 #[test]
+fn the_successes_among_several_calls_count_and_the_cancel_is_not_lost() {
+    // This caller overlooks all errors.
+    let caller = |ctx: &mut Ctx| {
+        let calls = [
+            ctx.begin_call("pay", "1")?,
+            ctx.begin_call("pay", "away")?,
+            ctx.begin_call("pay", "3")?,
+        ];
+        for _ in ctx.join_all(calls)?.into_iter().flatten() {
+            ctx.undo("mark", "refunded");
+        }
+        Ok(())
+    };
+    for kind in Kind::ALL {
+        let (bank, away) = (Provider::refusing(0), Provider::away_for(LONG));
+        let providers = [bank.clone(), away.clone()];
+        let pay = Function::new("pay", move |ctx, input| {
+            providers[usize::from(input == b"away")].charge(ctx)
+        });
+        let mut engine = TestEngine::with_waits(kind.app(caller, pay));
+        let id = engine.start();
+        // In a queue, the third payment waits behind the second.
+        let paid: u8 = if kind == Kind::Queued { 1 } else { 2 };
+        engine.until("a rest", |engine| {
+            (bank.requests(), away.requests(), engine.inner.unfinished()) == (paid.into(), 1, 0)
+        });
+
+        engine.cancel(id);
+        assert!(matches!(engine.end_of(id), Ended::InDoubt(_)), "{kind:?}");
+        assert_eq!(
+            (bank.requests(), engine.count_writes()),
+            (paid.into(), paid.into()),
+            "{kind:?}"
+        );
+    }
+}
+
+#[test]
+fn a_result_that_cannot_be_decoded_undoes_nothing() {
+    for kind in Kind::ALL {
+        let caller = Function::new("f", |ctx, _| {
+            ctx.undo("mark", "refunded");
+            ctx.call("pay", "")?.view::<u32>().map(|_| Vec::new())
+        });
+        let pay = kind.of(Provider::refusing(0).function("pay"));
+        let mut engine = TestEngine::with_waits(
+            app_with(Kind::Waits.of(caller.max_attempts(1))).function_with(pay),
+        );
+        let id = engine.start();
+        let why = engine.end_or_parking(id).unwrap_err();
+        assert!(
+            why.contains("a call has succeeded") && engine.count_writes() == 0,
+            "{kind:?}: {why}"
+        );
+    }
+}
+
+#[test]
 fn the_doubt_of_a_call_that_is_not_joined_is_listed() {
     for kind in Kind::ALL {
         let pay = Provider::away().function_with("pay", tries(1));
@@ -210,7 +268,7 @@ fn an_heir_learns_from_the_log_how_a_call_was_begun() {
         });
 
         engine.deploy(&app(after).manifest(), None, b"second");
-        let body = Body::Resume { current: true };
+        let body = Body::Resume { current: true, starts: None };
         engine.append_at(
             tag::resume(id),
             0,
@@ -260,5 +318,19 @@ fn each_planted_bug_is_found() {
             the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls,
         ),
         (Broken::LogForgetsKind, an_heir_learns_from_the_log_how_a_call_was_begun),
+        (
+            Broken::TimeoutNotPassedOn,
+            the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls,
+        ),
+        (
+            Broken::CancelDropsSiblings,
+            the_successes_among_several_calls_count_and_the_cancel_is_not_lost,
+        ),
+        (
+            Broken::CancelAmongResultsLost,
+            the_successes_among_several_calls_count_and_the_cancel_is_not_lost,
+        ),
+        (Broken::UnreadableResultUndoes, a_result_that_cannot_be_decoded_undoes_nothing),
+        (Broken::UnjoinedDoubtDropped, the_doubt_of_a_call_that_is_not_joined_is_listed),
     ]);
 }

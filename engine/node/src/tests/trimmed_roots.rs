@@ -213,7 +213,7 @@ fn a_version_that_was_chosen_for_an_earlier_call_with_the_key_does_not_count() {
 
     // The earlier call was resumed, and then given up without a trace.
     let request = keyed("f", "key", b"");
-    let body = Body::Resume { current: true };
+    let body = Body::Resume { current: true, starts: None };
     let payload = &Entry { instance: request.id, run: RunId(0), init: None, body }.encode();
     let tags = &[tag::resume(request.id)];
     let choice = AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags, payload };

@@ -102,7 +102,8 @@ fn a_sound_log_has_no_flaw_and_is_counted() {
     assert_eq!(counts, expected);
     assert_eq!(flaws(&log[..2]).1.unfinished, 1);
 
-    let chosen = (entry(ROOT, Body::Resume { current: true }), vec![(tag::resume(ROOT), 0)]);
+    let chosen =
+        (entry(ROOT, Body::Resume { current: true, starts: None }), vec![(tag::resume(ROOT), 0)]);
     assert_eq!(flaws(&[begin(), chosen, end(1)]).0, [], "a choice of the version is no step");
 }
 

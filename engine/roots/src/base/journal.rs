@@ -22,7 +22,13 @@
 //!   beyond that place. A function is not stopped where it may have sent a side effect: it is told there.
 //! - J8. Beside the journals, a tree keeps its [starts]: how each call and spawn was begun, and with which
 //!   input. Another version has to repeat those that have had an effect.
+//! - J9. A choice of another version takes the starts into the log, for an heir. An attempt that has begun
+//!   before the choice makes no further start.
+//! - J10. The journals of earlier releases have no starts. Before another version replays them, the root's
+//!   own version *rehearses* them: it gets their answers, and nothing is carried out. An input that this does
+//!   not bring out counts as different from any other.
 
+mod handover;
 mod kept;
 mod recorder;
 mod room;
@@ -38,6 +44,7 @@ use halfmoon_wire::payload::FENCE_IN_WORDS;
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
+pub(crate) use handover::Extent;
 pub(crate) use kept::{CallResult, Journals, Pin, Slot};
 pub(crate) use recorder::{Recorder, Replay};
 pub(crate) use room::{Room, TakenRoom};
@@ -244,6 +251,23 @@ impl Journal {
             entries = rest;
         }
         !self.is_cut
+    }
+
+    /// The calls and spawns outside of transactions, without their inputs.
+    fn starts(&self) -> Vec<Start> {
+        let (mut entries, mut starts, mut is_in_transaction) = (&self.bytes[..], Vec::new(), false);
+        while let Ok((asked, answer, rest)) = first_entry(entries) {
+            match (asked.kind, answer) {
+                (Kind::Begin, Recorded::Done) => is_in_transaction = true,
+                (_, Recorded::Committed) => is_in_transaction = false,
+                (Kind::Call | Kind::Spawn, _) if !is_in_transaction => {
+                    starts.push(Start::unknown(Way::of(asked.kind, Some(answer)), asked.names));
+                }
+                _ => {}
+            }
+            entries = rest;
+        }
+        starts
     }
 
     /// Parses the entries of a whole journal.

@@ -17,6 +17,7 @@ mod suspension;
 mod task;
 mod turns;
 mod unsuccessful;
+mod versions;
 
 use std::rc::Rc;
 
@@ -30,13 +31,14 @@ use crate::calls::seats::Seat;
 pub(crate) use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
 pub(crate) use keep::keep;
-pub(crate) use rest::{RestTable, resume, serve as serve_resting};
+pub(crate) use rest::{RestTable, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{Acceptance, KeyUse, Sight, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use surplus::suspend_queued;
 pub(crate) use suspension::relieve_log;
 pub(crate) use unsuccessful::Unsuccessful;
+pub(crate) use versions::resume;
 
 /// Requests may have the idempotency key of a root, but another input. They wait until the log says which
 /// request the key belongs to. At most this many of them may wait for one root.

@@ -40,7 +40,7 @@ use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 use crate::base::Base;
 use crate::base::flights::InFlight;
 use crate::base::hold::{Activity, Advice};
-use crate::base::journal::{Recorder, Slot};
+use crate::base::journal::{Extent, Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
 use crate::base::tree::{Awaited, Tree};
@@ -88,6 +88,8 @@ pub(crate) enum AttemptLost {
     Elsewhere,
     /// The root [moves](super::roots) to the end of the log.
     Moves,
+    /// The attempt has reached its [extent](Extent), and another version goes on.
+    OtherVersion,
     /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
     TooEarly(u64),
     /// A [webhook](crate::calls::webhooks) has declined its request. The root ends like this, and leaves no
@@ -104,6 +106,7 @@ impl AttemptLost {
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
             Self::Elsewhere => "another engine has the call".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
+            Self::OtherVersion => "another version goes on with the call".to_owned(),
             Self::TooEarly(_) => "the call waits for the rate of its queue".to_owned(),
             Self::Outage(why)
             | Self::Blamed(why)
@@ -374,7 +377,10 @@ impl Session {
             function: &self.plan.function.name,
             instance: self.attempt.identity().known_as,
             attempt: self.plan.attempt_number,
-            time_limit_ms: self.plan.step_limits.timeout_ms_or(limit_ms),
+            time_limit_ms: match broken!(TimeoutNotPassedOn) {
+                true => limit_ms,
+                false => self.plan.step_limits.timeout_ms_or(limit_ms),
+            },
             input: self.attempt.input(),
             tree: &self.tree.notes,
         };
@@ -411,7 +417,11 @@ impl Session {
 
     /// Carries out operations until the function ends.
     async fn serve_operations(&mut self) -> Result<Finished, Unanswered> {
+        let is_rehearsal = self.tree.journals.borrow().extent == Extent::Rehearsal;
         loop {
+            if is_rehearsal && !self.has_entries_ahead() {
+                return Err(Unanswered::Attempt(AttemptLost::OtherVersion));
+            }
             let message = match self.attempt.batched_writes() {
                 0 => self.next_message().await?,
                 _ => self.next_message_in_batch().await?,

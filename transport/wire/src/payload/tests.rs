@@ -93,7 +93,8 @@ fn bodies() -> Vec<Body> {
         Body::Begin,
         finish(Status::Cancelled, large(), Vec::new(), None),
         Body::Cancel,
-        Body::Resume { current: true },
+        Body::Resume { current: true, starts: None },
+        Body::Resume { current: false, starts: Some(Stored::Inline(vec![7])) },
         Body::Checkpoint {
             began: SeqNum(3),
             resume_seq: Some(SeqNum(4)),

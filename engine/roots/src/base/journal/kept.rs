@@ -25,11 +25,11 @@ use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
 use super::starts::Starts;
-use super::{JOURNALS_MAX_BYTES, Journal};
+use super::{Extent, JOURNALS_MAX_BYTES, Journal, Start};
 
 /// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) struct Slot(u128);
+pub(crate) struct Slot(pub(super) u128);
 
 /// The result of a callee.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -105,6 +105,11 @@ pub(crate) struct Journals {
     /// The active lane version. It says which parts of the encoding all nodes can read.
     lane_version: u16,
     pub(super) starts: Starts,
+    /// The position at which the root began, or was last woken.
+    pub(crate) began: SeqNum,
+    /// The position of the last choice of a version that has the starts (J9).
+    pub(crate) handed_over_at: SeqNum,
+    pub(crate) extent: Extent,
     /// The position of the last version whose other inputs a person has accepted.
     inputs_accepted_at: SeqNum,
     /// The number of functions that run, and whose journals are not here yet.
@@ -137,6 +142,11 @@ impl Journals {
         self.run.is_none()
     }
 
+    /// Whether an attempt of the root's function is over.
+    pub(crate) const fn have_attempt(&self) -> bool {
+        self.root.is_some()
+    }
+
     /// Whether these are the journals of this run.
     pub(crate) fn are_of(&self, run: RunId) -> bool {
         self.run == Some(run)
@@ -145,9 +155,19 @@ impl Journals {
     /// Prepares for another run, which has carried these encoded journals over. No attempt gets past the
     /// beginning of that run. So what was seen before it is of no use.
     pub(crate) fn begin_run(&mut self, run: RunId, woken: &[u8]) -> Result<(), DecodeError> {
-        let Self { running, inputs_accepted_at, .. } = *self;
-        *self = Self { run: Some(run), running, inputs_accepted_at, ..decode(woken)? };
+        let Self { running, inputs_accepted_at, extent, .. } = *self;
+        *self = Self { run: Some(run), running, inputs_accepted_at, extent, ..decode(woken)? };
         Ok(())
+    }
+
+    /// The journals for a rehearsal of what the root was woken with (J10).
+    pub(crate) fn for_rehearsal(&self) -> Self {
+        Self { woken: self.woken.clone(), extent: Extent::Rehearsal, ..Self::default() }
+    }
+
+    /// The journal of each instance that had not ended when the root was suspended.
+    pub(super) fn all_woken(&self) -> impl Iterator<Item = (Slot, &Journal)> {
+        self.woken.keys().filter_map(|slot| Some((*slot, &self.woken(*slot)?.journal)))
     }
 
     /// Prepares for an attempt whose journals may have this many bytes. Before lane version 8, they have to
@@ -237,7 +257,9 @@ impl Journals {
     /// Whether a callee is known to have had no effect. One that has ended has had one on its caller.
     pub(super) fn has_only_looked(&self, slot: Slot) -> bool {
         let Some(Kept::Unended(callee)) = self.callee(slot) else { return false };
-        !(callee.lacks_effect || callee.may_have_sent || callee.tries.count > 0)
+        // Another engine may have got further with it since the Wake.
+        let is_outdated = self.starts.are_inherited && !self.callees.contains_key(&slot);
+        !(is_outdated || callee.lacks_effect || callee.may_have_sent || callee.tries.count > 0)
             && callee.journal.only_looks()
             && (0..callee.journal.calls).all(|number| self.has_only_looked(slot.callee(number)))
     }
@@ -339,7 +361,7 @@ impl Journals {
         }
         let has_starts = !self.starts.of(slot).is_empty() && !broken!(InputsNotCarried);
         if has_starts && self.lane_version >= REPAIRS {
-            self.starts.encode(slot, out.u128(slot.0).u8(6));
+            Start::encode_all(self.starts.of(slot), out.u128(slot.0).u8(6));
         }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {

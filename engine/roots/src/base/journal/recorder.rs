@@ -136,10 +136,11 @@ impl Recorder {
         let mut all = self.all.borrow_mut();
         let is_free = earlier.way == Way::Callee
             && all.has_only_looked(self.slot.callee(self.own.journal.calls));
-        match all.starts.find(self.slot, self.starts).filter(|_| difference == Difference::Input) {
-            Some(earlier) if is_free => *earlier = now,
-            Some(earlier) if accepts_input => earlier.accept(version),
-            Some(_) | None => return Err(difference),
+        match (all.starts.find(self.slot, self.starts), difference) {
+            (Some(earlier), Difference::Input) if is_free => *earlier = now,
+            (Some(earlier), Difference::Input) if accepts_input => earlier.accept(version),
+            (_, Difference::Unknown) if is_free || accepts_input => {}
+            _ => return Err(difference),
         }
         Ok(())
     }

@@ -16,6 +16,11 @@ use halfmoon_wire::{DecodeError, Reader, Writer, broken};
 
 use super::{Kind, Recorded, Slot, hash};
 
+/// The version of a start that has had no effect, and so binds no version.
+const RELEASED: u64 = 0;
+/// The version of a start whose input is not known (J10).
+const UNKNOWN: u64 = u64::MAX;
+
 /// The way in which a function was started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
@@ -44,6 +49,8 @@ pub(crate) enum Difference {
     Way,
     Function,
     Input,
+    /// The earlier input is not known.
+    Unknown,
 }
 
 /// The starts of each instance, in order. Those of a callee stay when it ends, because it may run again.
@@ -51,6 +58,8 @@ pub(crate) enum Difference {
 pub(super) struct Starts {
     by_caller: BTreeMap<Slot, Vec<Start>>,
     count: usize,
+    /// Whether they have come from a choice of the version (J9).
+    pub(super) are_inherited: bool,
 }
 
 impl Way {
@@ -78,9 +87,16 @@ impl Start {
         Self { way, function: hash(Some(function.as_bytes())), input, version: short(version) }
     }
 
+    /// A start of which a journal tells only the way, and the hash of the function's name.
+    pub(super) const fn unknown(way: Way, function: u64) -> Self {
+        Self { way, function, input: 0, version: UNKNOWN }
+    }
+
     /// Whether a version has to repeat this start exactly.
     pub(super) fn binds(self, version: Version) -> bool {
-        self.way != Way::Refused && self.version != short(version) && !broken!(InputsNotCompared)
+        self.way != Way::Refused
+            && ![RELEASED, short(version)].contains(&self.version)
+            && !broken!(InputsNotCompared)
     }
 
     /// How `now` differs from this start.
@@ -89,6 +105,8 @@ impl Start {
             Some(Difference::Way)
         } else if self.function != now.function {
             Some(Difference::Function)
+        } else if self.version == UNKNOWN {
+            (!broken!(UnknownInputPasses)).then_some(Difference::Unknown)
         } else {
             (self.input != now.input).then_some(Difference::Input)
         }
@@ -97,6 +115,18 @@ impl Start {
     /// Lets a version pass with any input. The recorded input stays, so the earlier version still passes.
     pub(super) fn accept(&mut self, version: Version) {
         self.version = short(version);
+    }
+
+    /// Lets any version make another start in this one's place.
+    pub(super) const fn release(&mut self) {
+        self.version = RELEASED;
+    }
+
+    pub(super) fn encode_all(starts: &[Self], out: &mut Writer<'_>) {
+        out.u32(u32::try_from(starts.len()).unwrap_or(u32::MAX));
+        for Self { way, function, input, version } in starts {
+            out.u8(*way as u8).u64(*function).u64(*input).u64(*version);
+        }
     }
 }
 
@@ -109,6 +139,14 @@ impl Starts {
         self.by_caller.get(&caller).map_or(&[], Vec::as_slice)
     }
 
+    pub(super) fn all(&self) -> impl Iterator<Item = (Slot, &[Start])> {
+        self.by_caller.iter().map(|(caller, starts)| (*caller, &starts[..]))
+    }
+
+    pub(super) const fn are_full(&self) -> bool {
+        self.count >= STARTS_MAX
+    }
+
     pub(super) fn find(&mut self, caller: Slot, number: usize) -> Option<&mut Start> {
         self.by_caller.get_mut(&caller)?.get_mut(number)
     }
@@ -116,23 +154,23 @@ impl Starts {
     /// Notes the start with this number, unless an earlier attempt has made it.
     pub(super) fn note(&mut self, caller: Slot, number: usize, start: Start) {
         if let Some(earlier) = self.find(caller, number) {
-            if earlier.way == Way::Refused {
+            if earlier.way == Way::Refused || [RELEASED, UNKNOWN].contains(&earlier.version) {
                 *earlier = start;
             }
-        } else if self.count < STARTS_MAX && number == self.of(caller).len() {
+        } else {
+            self.add(caller, number, start);
+        }
+    }
+
+    /// Adds a start, if it is the next one of its caller.
+    pub(super) fn add(&mut self, caller: Slot, number: usize, start: Start) {
+        if !self.are_full() && number == self.of(caller).len() {
             self.by_caller.entry(caller).or_default().push(start);
             self.count += 1;
         }
     }
 
-    pub(super) fn encode(&self, caller: Slot, out: &mut Writer<'_>) {
-        out.u32(u32::try_from(self.of(caller).len()).unwrap_or(u32::MAX));
-        for Start { way, function, input, version } in self.of(caller) {
-            out.u8(*way as u8).u64(*function).u64(*input).u64(*version);
-        }
-    }
-
-    /// Parses the starts of one instance, and adds them.
+    /// Parses the starts of one instance. They replace those with the same numbers.
     pub(super) fn decode(
         &mut self,
         caller: Slot,
@@ -147,7 +185,11 @@ impl Starts {
                 other => return Err(reader.invalid_value(other.into())),
             };
             let (function, input, version) = (reader.u64()?, reader.u64()?, reader.u64()?);
-            self.note(caller, number, Start { way, function, input, version });
+            let start = Start { way, function, input, version };
+            match self.find(caller, number) {
+                Some(earlier) => *earlier = start,
+                None => self.add(caller, number, start),
+            }
         }
         Ok(())
     }

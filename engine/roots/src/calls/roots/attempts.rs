@@ -32,7 +32,7 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, Sight, journals, note_init, surplus, turns};
+use super::{Acceptance, Origin, Root, journals, note_init, surplus, turns, versions};
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
@@ -251,6 +251,7 @@ async fn after_loss(
             moves::move_to_end(&calls.base, root).await;
             Next::After(Setback::Moved)
         }
+        AttemptLost::OtherVersion => Next::After(Setback::StartOver),
         AttemptLost::TooEarly(at_ns) => Next::After(Setback::TooEarly(at_ns)),
         AttemptLost::Elsewhere => Next::Left(hand_over_callers(calls, root)),
         AttemptLost::Declined(ended) => {
@@ -526,7 +527,7 @@ async fn run(
         }
     }
 
-    let function = choose_function(&calls.base, root, &mut attempt).await?;
+    let function = versions::choose_function(&calls.base, root, &mut attempt).await?;
     let gate = arrival(&calls.base, root, &attempt).gate();
     let mut debt = None;
     if gate != Gate::Open {
@@ -537,6 +538,10 @@ async fn run(
     };
     let slot =
         journals::begin(&calls.base, root, &attempt, &function).await.map_err(AttemptLost::Stop)?;
+    if slot.is_some() && versions::has_choice(&calls.base, root) {
+        let found = Box::pin(versions::find_starts(calls, root, &attempt, function.version));
+        found.await.map_err(AttemptLost::Stop)?;
+    }
     root.tree.trail.borrow_mut().note_function(&function, root.attempts());
 
     // The parent of a child may be cancelled at any moment, and expects the child to undo its work.
@@ -609,7 +614,13 @@ async fn pass(
 }
 
 /// The plan for the function of a root, without a journal and in its first round.
-fn plan_of(base: &Base, root: &Root, function: Function, cancel: Cancel, watch: Rc<Watch>) -> Plan {
+pub(super) fn plan_of(
+    base: &Base,
+    root: &Root,
+    function: Function,
+    cancel: Cancel,
+    watch: Rc<Watch>,
+) -> Plan {
     Plan {
         function,
         slot: None,
@@ -664,30 +675,6 @@ pub(super) fn is_inherited(base: &Base, root: &Root) -> bool {
 /// over.
 fn start_over(suspended: Result<(), Halt>) -> AttemptLost {
     AttemptLost::Stop(suspended.err().unwrap_or(Stop::RunLost))
-}
-
-/// Chooses the version of the function that a root runs, and the positions in the log as of which the root
-/// sees other functions and tables. Usually, the root's Init decides both, whatever was deployed since. An
-/// operator who resumes the root can choose the version that is deployed at that time instead.
-async fn choose_function(
-    base: &Base,
-    root: &Root,
-    attempt: &mut Attempt<EngineOps>,
-) -> Result<Option<Function>, AttemptLost> {
-    if base.log.tag_len(tag::resume(root.id)) > 0 {
-        let chosen = root::chosen_version(attempt).await.map_err(AttemptLost::Stop)?;
-        attempt.note_chosen_version(chosen);
-    }
-
-    let (identity, chosen_at) = (attempt.identity(), attempt.chosen_version());
-    root.sight.set(Sight { positions: attempt.positions(), is_chosen: chosen_at.is_some() });
-
-    let (name, registry) = (&identity.function, base.registry.borrow());
-    let declared = registry.function(name, root.sight.get().positions.declared_at);
-    let own = registry.function_in(name, Version(identity.version));
-    // A root that is resumed after its function was removed has only its own version.
-    let function = if chosen_at.is_some() { declared.or(own) } else { own.or(declared) };
-    Ok(function.cloned())
 }
 
 /// Answers the callers with an end that the log has. An earlier attempt has reached this end, or an attempt

@@ -51,6 +51,7 @@ pub(super) async fn begin(
         };
         let begun = journals.borrow_mut().begin_run(identity.run, &woken);
         begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
+        journals.borrow_mut().began = attempt.began();
     }
     journals
         .borrow_mut()

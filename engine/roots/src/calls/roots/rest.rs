@@ -19,12 +19,12 @@ use super::attempts::has_effects;
 use super::life::Event;
 use super::root::Whereabouts;
 use super::{Origin, Root};
+use crate::base::Base;
 use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::ops::EngineOps;
-use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
 use crate::calls::admission::Kind;
-use crate::calls::messages::{Choice, Invoked, Resumed, Wait};
+use crate::calls::messages::{Invoked, Wait};
 
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
 const LONG_REST_NS: u64 = 1_000_000_000;
@@ -164,6 +164,10 @@ pub(super) async fn raise_horizon(base: &Rc<Base>, root: &Root) {
         return;
     }
 
+    // The copy would let the choice be trimmed that has the root's starts (J9 in the journals).
+    if root.tree.journals.borrow().handed_over_at > root.horizon.get() {
+        return;
+    }
     let ops = EngineOps::new(Rc::clone(base), Rc::clone(&root.tree));
     match root::renew(ops, root.id).await {
         Ok(true) => {}
@@ -222,7 +226,7 @@ impl Root {
     }
 
     /// Notes an event that may end the root's rest. If it does, the root gets a task at once.
-    fn wake(&self, calls: &Calls, event: Event) {
+    pub(super) fn wake(&self, calls: &Calls, event: Event) {
         self.note(&calls.base, event);
         self.start_if_due(calls);
     }
@@ -233,40 +237,4 @@ impl Root {
         }
         self.assert_is_served(calls.base.now_ns());
     }
-}
-
-/// Makes the next attempt of a root start now. `choice` is the version that the attempt runs. The default is
-/// the version that is deployed now.
-pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice>) -> Resumed {
-    if root.parked().is_none() && root.life.borrow().retry_plan().is_none() {
-        return Resumed::Runs;
-    }
-    // Deployments that went through another engine a moment ago count, too.
-    if let Err(error) = tail_lease::renew(&calls.base).await {
-        return Resumed::NotDone(error.into());
-    }
-
-    // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
-    let choice = choice.unwrap_or(Choice::Current);
-    let changes_version = match choice {
-        Choice::Current => {
-            calls.base.deployments.last.get() > root.sight.get().positions.earliest()
-        }
-        Choice::CurrentWithOtherInputs => true,
-        Choice::Recorded => root.sight.get().is_chosen,
-    };
-    if changes_version {
-        // The choice goes into the log, so that an engine that takes the root over runs the same version.
-        let ops = calls.base.ops();
-        match root::choose_version(&ops, root.id, choice != Choice::Recorded).await {
-            Ok(at) if choice == Choice::CurrentWithOtherInputs => {
-                root.tree.journals.borrow_mut().accept_inputs_at(at)
-            }
-            Ok(_) => {}
-            Err(stop) => return Resumed::NotDone(stop.into()),
-        }
-    }
-
-    root.wake(calls, Event::Resumed);
-    Resumed::Yes
 }

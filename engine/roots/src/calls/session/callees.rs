@@ -328,11 +328,14 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the callees that still run, if the attempt is lost by a failure. Otherwise, each failure of
-    /// one callee would end the side effects of all others, and they would be sent again.
+    /// Waits for the callees that still run, if the attempt is lost by a failure or to another version.
+    /// Otherwise, one callee would end the side effects of all others, and they would be sent again.
     pub(super) async fn let_callees_end(&mut self, lost: AttemptLost) -> AttemptLost {
-        let is_failure = matches!(lost, AttemptLost::Blamed(_) | AttemptLost::SharedWorker { .. });
-        if !is_failure || broken!(CalleesNotAwaited) {
+        let may_wait = matches!(
+            lost,
+            AttemptLost::Blamed(_) | AttemptLost::SharedWorker { .. } | AttemptLost::OtherVersion
+        );
+        if !may_wait || broken!(CalleesNotAwaited) {
             return lost;
         }
 

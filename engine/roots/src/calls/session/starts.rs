@@ -15,8 +15,8 @@ use halfmoon_registry::Function;
 use halfmoon_wire::{broken, tag};
 
 use super::callees::cut_text;
-use super::{Session, Unanswered};
-use crate::base::journal::{Difference, Start, Way};
+use super::{AttemptLost, Session, Unanswered};
+use crate::base::journal::{Difference, Extent, Start, Way};
 use crate::base::ops::Halt;
 
 /// The most bytes of an input that an error shows.
@@ -24,7 +24,7 @@ const SHOWN_MAX_BYTES: usize = 80;
 
 impl Session {
     /// Stops the attempt if the operation is a call or a spawn, and another version has made another one.
-    pub(super) fn compare_start(&self, operation: &Operation) -> Result<(), Halt> {
+    pub(super) fn compare_start(&self, operation: &Operation) -> Result<(), Unanswered> {
         #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation starts a function")]
         let (way, function, input) = match operation {
             Operation::Call { function, input } | Operation::CallBegin { function, input } => {
@@ -35,6 +35,11 @@ impl Session {
             }
             _ => return Ok(()),
         };
+        if self.tree.journals.borrow().extent == Extent::UntilStart
+            && !broken!(OutdatedAttemptGoesOn)
+        {
+            return Err(Unanswered::Attempt(AttemptLost::OtherVersion));
+        }
 
         let (version, key) = (self.plan.function.version, self.next_key.as_deref());
         let accepts =
@@ -43,14 +48,17 @@ impl Session {
             let start = Start::new(way, function, &input.bytes(), key, version);
             recorder.begin_start(start, version, accepts)
         });
-        let Some(Err(difference)) = compared else {
+        let counts = |it: &Difference| *it != Difference::Unknown || self.plan.is_version_chosen;
+        let Some(difference) = compared.and_then(Result::err).filter(counts) else {
             // The SDK looks for the id of a child in the answer to a `CallBegin` only if its function waits.
             let is_blind =
                 matches!(operation, Operation::CallBegin { .. }) && !self.plan.function.spec.waits;
             return match is_blind && self.remembered_way() == Some(Way::Child) {
-                true => Err(self.at_start(format!(
-                    "has begun {function} as a child, and has to be declared to wait"
-                ))),
+                true => Err(self
+                    .at_start(format!(
+                        "has begun {function} as a child, and has to be declared to wait"
+                    ))
+                    .into()),
                 false => Ok(()),
             };
         };
@@ -65,9 +73,14 @@ impl Session {
                 "has given another input. If both mean the same work, `resume --accept-inputs` lets the \
                  earlier one count for it"
             }
+            Difference::Unknown => {
+                "has given an input that is not known any more. If both mean the same work, `resume \
+                 --accept-inputs` lets the earlier one count for it"
+            }
         };
         Err(self
-            .at_start(format!("{verb} {function} with `{input}`, where another version {earlier}")))
+            .at_start(format!("{verb} {function} with `{input}`, where another version {earlier}"))
+            .into())
     }
 
     /// Checks that a function which ends has repeated the calls and spawns of other versions.
@@ -171,7 +184,8 @@ impl Session {
     }
 
     /// Whether another engine may have begun the next call as a callee, before the root was resumed with this
-    /// version. Such a callee may have sent a side effect, although it has no step.
+    /// version. Such a callee may have sent a side effect, although it has no step. A choice from before lane
+    /// version 9 has no starts that would tell.
     async fn may_be_unseen_callee(&self, function: &str) -> Result<bool, Halt> {
         let root = self.attempt.identity().root;
         let is_heir =

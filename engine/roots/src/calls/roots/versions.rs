@@ -1,0 +1,178 @@
+//! Which version of its function a root runs, and how a person moves it to another one. That version has to
+//! repeat the calls and spawns of the earlier ones (J8 to J10 in the [journals](crate::base::journal)).
+
+use std::rc::Rc;
+
+use halfmoon_host::sync::first_of;
+use halfmoon_protocol::root::{self, Start, Started};
+use halfmoon_protocol::{Attempt, Fault, Stop};
+use halfmoon_registry::Function;
+use halfmoon_registry::manifest::Version;
+use halfmoon_wire::version::REPAIRS;
+use halfmoon_wire::{SeqNum, broken, tag};
+
+use super::attempts::{is_inherited, plan_of};
+use super::life::Event;
+use super::rest::{is_cancelled, wait_for_forced_cancel};
+use super::{Root, Sight};
+use crate::base::journal::{Extent, Slot};
+use crate::base::ops::{EngineOps, Halt};
+use crate::base::tree::Tree;
+use crate::base::{Base, NotDone, tail_lease};
+use crate::calls::Calls;
+use crate::calls::messages::{Choice, Resumed};
+use crate::calls::session::{self, AttemptLost, Cancel, Plan};
+
+/// Chooses the version of the function that a root runs, and the positions in the log as of which the root
+/// sees other functions and tables. Usually, the root's Init decides both, whatever was deployed since. An
+/// operator who resumes the root can choose the version that is deployed at that time instead.
+pub(super) async fn choose_function(
+    base: &Base,
+    root: &Root,
+    attempt: &mut Attempt<EngineOps>,
+) -> Result<Option<Function>, AttemptLost> {
+    if root.tree.journals.borrow().extent == Extent::UntilStart {
+        // The choice may still be on its way to the log.
+        let _turn = Box::pin(root.change.acquire()).await;
+        root.tree.journals.borrow_mut().extent = Extent::Whole;
+    }
+    if base.log.tag_len(tag::resume(root.id)) > 0 {
+        let chosen = root::chosen_version(attempt).await.map_err(AttemptLost::Stop)?;
+        attempt.note_chosen_version(chosen);
+    }
+
+    let is_chosen = attempt.chosen_version().is_some();
+    root.sight.set(Sight { positions: attempt.positions(), is_chosen });
+    Ok(function_of(base, attempt))
+}
+
+fn function_of(base: &Base, attempt: &Attempt<EngineOps>) -> Option<Function> {
+    let (identity, registry) = (attempt.identity(), base.registry.borrow());
+    let declared = registry.function(&identity.function, attempt.positions().declared_at);
+    let own = registry.function_in(&identity.function, Version(identity.version));
+    // A root that is resumed after its function was removed has only its own version.
+    let function =
+        if attempt.chosen_version().is_some() { declared.or(own) } else { own.or(declared) };
+    function.cloned()
+}
+
+/// Whether a person has chosen a version for a root.
+pub(super) fn has_choice(base: &Base, root: &Root) -> bool {
+    root.sight.get().is_chosen || base.log.tag_len(tag::resume(root.id)) > 0
+}
+
+/// Gives the journals of such a root the starts that this engine has not seen, before `version` runs.
+pub(super) async fn find_starts(
+    calls: &Rc<Calls>,
+    root: &Root,
+    attempt: &Attempt<EngineOps>,
+    version: Version,
+) -> Result<(), Halt> {
+    let journals = &root.tree.journals;
+    let known_at = journals.borrow().handed_over_at;
+    if let Some((seq, starts)) = root::starts_of_choice(attempt, known_at).await? {
+        let taken = journals.borrow_mut().take_over(seq, &starts.bytes());
+        taken.map_err(|source| Fault::Corrupt { seq, source })?;
+    }
+
+    // A root may be suspended once more between its choice and its next attempt.
+    let has_run_another = root.tree.trail.borrow().version.is_some_and(|last| last != version);
+    let is_new =
+        attempt.chosen_version().is_some_and(|at| at >= attempt.began() || has_run_another);
+    let can_be_accepted = calls.base.log.lane_version() >= REPAIRS;
+    if is_new && can_be_accepted && journals.borrow().lack_starts() && !broken!(NoRehearsal) {
+        rehearse(calls, root).await?;
+    }
+    Ok(())
+}
+
+/// Lets the version that a root began with replay its journals, in a tree of its own (J10).
+async fn rehearse(calls: &Rc<Calls>, root: &Root) -> Result<(), Halt> {
+    let (base, tree) = (&calls.base, Tree::new(Vec::new(), calls.base.now_ns()));
+    tree.journals.replace(root.tree.journals.borrow().for_rehearsal());
+    let ops = EngineOps::new(Rc::clone(base), Rc::clone(&tree));
+    let start = Start { root: root.id, cursor: SeqNum::ZERO, seed: None, request: None };
+    let Started::Run(mut attempt) = root::start(ops, start).await? else {
+        return Err(Stop::RunLost);
+    };
+    attempt.note_chosen_version(None);
+
+    if let Some(function) = function_of(base, &attempt) {
+        let plan = Plan {
+            slot: Some(Slot::ROOT),
+            is_version_chosen: false,
+            round: attempt.identity().lineage.round,
+            positions: attempt.positions(),
+            is_last: false,
+            is_repeat: false,
+            ..plan_of(base, root, function, Cancel::Ignored, Rc::default())
+        };
+        // However it ends, the starts up to there count.
+        let rehearsal = Box::pin(session::run(calls, &tree, plan, attempt));
+        drop(first_of(rehearsal, wait_for_forced_cancel(base, root)).await);
+    }
+    root.tree.journals.borrow_mut().learn_from(&tree.journals.borrow());
+    if is_cancelled(base, root) { Err(Stop::Cancelled) } else { Ok(()) }
+}
+
+/// Makes the next attempt of a root start now. `choice` is the version that the attempt runs. The default is
+/// the version that is deployed now.
+pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice>) -> Resumed {
+    if root.parked().is_none() && root.life.borrow().retry_plan().is_none() {
+        return Resumed::Runs;
+    }
+    // Deployments that went through another engine a moment ago count, too.
+    if let Err(error) = tail_lease::renew(&calls.base).await {
+        return Resumed::NotDone(error.into());
+    }
+
+    // The last attempt failed with the deployments that it saw. A later deployment may have fixed the cause.
+    let choice = choice.unwrap_or(Choice::Current);
+    let changes_version = match choice {
+        Choice::Current => {
+            calls.base.deployments.last.get() > root.sight.get().positions.earliest()
+        }
+        Choice::CurrentWithOtherInputs => true,
+        Choice::Recorded => root.sight.get().is_chosen,
+    };
+    if changes_version && let Err(why) = log_choice(&calls.base, root, choice).await {
+        return Resumed::NotDone(why);
+    }
+
+    root.wake(calls, Event::Resumed);
+    Resumed::Yes
+}
+
+/// Puts a choice into the log, so that an heir runs the same version, and compares the same starts (J9).
+async fn log_choice(base: &Rc<Base>, root: &Root, choice: Choice) -> Result<(), NotDone> {
+    let (journals, ops) = (&root.tree.journals, base.ops());
+    if is_inherited(base, root)
+        && root.life.borrow().is_attempted()
+        && !journals.borrow().have_attempt()
+    {
+        let why = "the call was just taken over, and is replayed; send the request again";
+        return Err(NotDone::unavailable(why));
+    }
+    journals.borrow_mut().extent = Extent::UntilStart;
+
+    let accepts_inputs = choice == Choice::CurrentWithOtherInputs;
+    let hand_over = || {
+        journals.borrow().hand_over(accepts_inputs).filter(|_| base.log.lane_version() >= REPAIRS)
+    };
+    let (current, mut starts) = (choice != Choice::Recorded, hand_over());
+    let mut at = root::choose_version(&ops, root.id, current, starts.as_deref()).await?;
+    // A start may have been under way.
+    if starts != hand_over() {
+        starts = hand_over();
+        at = root::choose_version(&ops, root.id, current, starts.as_deref()).await?;
+    }
+
+    let mut journals = journals.borrow_mut();
+    if starts.is_some() {
+        journals.handed_over_at = at;
+    }
+    if accepts_inputs {
+        journals.accept_inputs_at(at);
+    }
+    Ok(())
+}
