@@ -1,5 +1,7 @@
 //! Log lines on standard error.
 
+mod database;
+
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +39,10 @@ pub fn start(verbose: u8, info: bool, filter: Option<&str>, node: Option<String>
         .with_env_filter(EnvFilter::new(filter.unwrap_or(level)))
         .with_writer(Lines { node, is_journal })
         .with_target(false);
-    if is_journal { lines.without_time().init() } else { lines.init() }
+    // With some features, `init` would pass on all that any dependency tells the crate `log`.
+    let lines = if is_journal { lines.without_time().into() } else { lines.into() };
+    tracing::dispatcher::set_global_default(lines).expect("logging starts only once");
+    database::pass_on();
 }
 
 /// Whether standard error goes to systemd's journal.
@@ -248,6 +253,26 @@ mod tests {
         let expected = "<3>storage-2 ERROR a\n<3>storage-2 b\n<4>storage-2  WARN c\n\
                         <6>storage-2  INFO d\n<7>storage-2 DEBUG e\n";
         assert_eq!(written, expected);
+    }
+
+    #[test]
+    fn the_errors_of_the_embedded_database_reach_the_log() {
+        let buffer = Buffer::default();
+        let writer = buffer.clone();
+        let lines = tracing_subscriber::fmt().with_target(false).with_ansi(false).without_time();
+        database::pass_on();
+        tracing::subscriber::with_default(
+            lines.with_writer(move || writer.clone()).finish(),
+            || {
+                log::error!(target: "fjall::worker_pool", "a");
+                log::warn!(target: "lsm_tree", "b");
+                log::info!(target: "fjall", "c");
+                log::error!(target: "rustls::conn", "d");
+            },
+        );
+
+        let written = String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap();
+        assert_eq!(written, "ERROR the embedded database: a\n WARN the embedded database: b\n");
     }
 
     #[test]
