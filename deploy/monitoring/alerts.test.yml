@@ -28,6 +28,7 @@ tests:
       - { series: 'halfmoon_storage_state_whole{job="halfmoon",instance="s1"}', values: '1x1000' }
       - { series: 'halfmoon_storage_log_segments{job="halfmoon",instance="s1"}', values: '3x1000' }
       - { series: 'halfmoon_storage_copied_bytes_total{job="halfmoon",instance="s1"}', values: '0x1000' }
+      - { series: 'halfmoon_storage_state_lag_seconds{job="halfmoon",instance="s1"}', values: '0+15x6 0x993' }
       # This storage node is a spare.
       - { series: 'halfmoon_storage_state_whole{job="halfmoon",instance="s4"}', values: '0x1000' }
       - { series: 'halfmoon_storage_log_segments{job="halfmoon",instance="s4"}', values: '0x1000' }
@@ -149,6 +150,17 @@ tests:
         eval_time: 10m
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonStorageBehind",alertstate="firing",severity="warning",instance="q1",job="halfmoon",node="3"}', value: 1 }
+
+  - name: each fold takes longer than the one before
+    interval: 15s
+    input_series:
+      - { series: 'halfmoon_storage_state_lag_seconds{job="halfmoon",instance="s1"}', values: '0x20 0+15x8 0+15x16 0+15x32 0+15x64' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 10m }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 20m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonStateStoreBehind",alertstate="firing",severity="warning",instance="s1",job="halfmoon"}', value: 1 }
 
   - name: a new member gets nothing
     interval: 15s

@@ -70,6 +70,15 @@ groups:
           summary: Storage node {{ $labels.node }} is more than a minute behind the others.
           help: docs/operating/alerts.md#halfmoonstoragebehind
 
+      # The lag begins at 0 again with each fold, also while the node falls further behind.
+      - alert: HalfmoonStateStoreBehind
+        expr: max_over_time(halfmoon_storage_state_lag_seconds[5m]) >= 60
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The state store of the node at {{ $labels.instance }} does not keep up with its writes.
+          help: docs/operating/alerts.md#halfmoonstatestorebehind
+
       # The condition on segments leaves out spares, which have no log and nothing to copy.
       - alert: HalfmoonCopyStalled
         expr: |

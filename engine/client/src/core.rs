@@ -126,6 +126,8 @@ pub(crate) struct Member {
     pub(crate) node: NodeId,
     /// The node's region for large values; `None` until the node has named it.
     pub(crate) staging: Option<Staging>,
+    /// Whether the node has said on its present lane that its state store is behind.
+    pub(crate) is_store_behind: bool,
     pub(crate) outbox: Outbox,
     pub(crate) pace: Pace,
 }
@@ -320,6 +322,7 @@ impl Core {
             && let Some(member) = outboxes.member(node)
         {
             member.staging = None;
+            member.is_store_behind = false;
             member.pace.note_lane_lost();
         }
 
@@ -441,7 +444,13 @@ impl Outboxes {
 
 impl Member {
     pub(crate) fn new(node: NodeId) -> Self {
-        Self { node, staging: None, outbox: Outbox::default(), pace: Pace::default() }
+        Self {
+            node,
+            staging: None,
+            is_store_behind: false,
+            outbox: Outbox::default(),
+            pace: Pace::default(),
+        }
     }
 }
 

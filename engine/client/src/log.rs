@@ -199,6 +199,14 @@ impl Log {
         without.map(|member| member.node).collect()
     }
 
+    /// The members whose state stores have fallen behind their writes.
+    #[must_use]
+    pub fn members_with_store_behind(&self) -> Vec<NodeId> {
+        let outboxes = self.0.outboxes.borrow();
+        let behind = outboxes.members.iter().filter(|member| member.is_store_behind);
+        behind.map(|member| member.node).collect()
+    }
+
     /// The number and the address of the forwarder, if this engine has tried in vain to reach it for five
     /// seconds. By then, the sequencer has replaced a forwarder that has ended.
     #[must_use]

@@ -190,6 +190,9 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     behind.retain(|node| !lost.contains(node));
     problems.extend(lost.iter().map(|node| format!("storage node {node} cannot be reached")));
     problems.extend(behind.iter().map(|node| format!("storage node {node} is behind the log")));
+    for node in calls.base.log.members_with_store_behind() {
+        problems.push(format!("the state store of storage node {node} is behind its writes"));
+    }
     problems.extend(calls.base.log.unreachable_forwarder().map(|(node, address)| {
         format!("engine {me} cannot reach its forwarder, engine {node} at {address}")
     }));

@@ -72,6 +72,9 @@ pub enum Unready {
     /// The node lacks some of the log, or does not know yet whether it does.
     #[error("the node catches up with the log")]
     CatchingUp,
+    /// The embedded database is too slow for its writes, or hangs.
+    #[error("the node's state store is more than a minute behind its writes")]
+    StoreBehind,
 }
 
 /// A callback that gets the reason when the cluster cannot count on the node, and `None` once it can.

@@ -53,6 +53,6 @@ pub use role::Role;
 pub use run::{run, run_with};
 pub use scrub::ScrubPace;
 pub use state::{
-    BinaryPiece, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, Synced,
+    BinaryPiece, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, StoreSize, Synced,
 };
 pub use views::MergedViews;

@@ -142,6 +142,11 @@ pub const STORE_FULL_BUFFERS_MAX: usize = 3;
 /// With more written buffers than this that are not merged, writes wait for merges. Each read may have to
 /// look into all of them. From 20 on, the database would slow writes down itself.
 pub const STORE_UNMERGED_MAX: usize = 16;
+/// The state store counts as behind if one write, or one cycle of garbage collection, lasts this long. Both
+/// usually take less than a second, but may have to wait for a merge.
+pub const STORE_LAG_MAX: Duration = Duration::from_secs(60);
+/// How often a node looks whether its state store is behind, and how large that is.
+pub const STORE_WATCH_EVERY: Duration = Duration::from_secs(1);
 /// The journal of the embedded database is flushed once it has gained this many bytes. A flush of the log may
 /// have to wait for that.
 pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;

@@ -7,6 +7,7 @@ mod messages;
 mod readiness;
 mod refilling;
 mod room;
+mod store_lag;
 mod viewing;
 
 use std::collections::VecDeque;
@@ -47,6 +48,7 @@ use copying::Copying;
 use readiness::Readiness;
 use refilling::RefillReport;
 use room::Room;
+use store_lag::StoreLag;
 use viewing::Viewing;
 
 /// A storage node without a thread of its own. The thread that hosts it calls [`Role::turn`].
@@ -86,6 +88,7 @@ struct Core<D: Disk> {
     collecting: Collecting,
     viewing: Viewing,
     room: Room,
+    store_lag: StoreLag,
     /// Lanes of engines that wait for a *staging region*, the memory into which an engine writes large
     /// values.
     waiting_for_staging: VecDeque<LaneId>,
@@ -248,6 +251,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             collecting: Collecting::new(),
             viewing: Viewing::default(),
             room: Room::default(),
+            store_lag: StoreLag::new(now),
             lanes: Lanes::default(),
             sequencer: None,
             unreported: None,
@@ -315,6 +319,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         core.copy_state()?;
         core.refill_state()?;
         let has_more_garbage = core.collect_garbage();
+        core.watch_store();
 
         // Write to the disk, and send the answers.
         core.carry_out_effects();

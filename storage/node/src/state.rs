@@ -51,7 +51,7 @@ use crate::state::writing::DelayedWrite;
 
 pub use entry::{Put, PutRule};
 pub(crate) use entry::{PutAssembler, StateEntry};
-pub use key_value::{BinaryPiece, KeyValue, KeyValueEvent, Synced};
+pub use key_value::{BinaryPiece, KeyValue, KeyValueEvent, StoreSize, Synced};
 pub(crate) use request::PeerRequest;
 pub use scan::{Page, Pair};
 pub use selection::Selection;
@@ -251,6 +251,17 @@ impl<F: Clone> State<F> {
     /// The position up to which the log is folded, durably.
     pub(crate) fn durably_folded(&self) -> SeqNum {
         if broken!(FoldedBeforeDurable) { self.folded } else { self.durably_folded }
+    }
+
+    /// The size of the database.
+    pub(crate) fn size(&self) -> StoreSize {
+        self.database.size()
+    }
+
+    /// A number for the write that the database works on. It changes when a batch or a task ends.
+    pub(crate) fn write_under_way(&self) -> Option<u64> {
+        let is_writing = !self.applying.is_empty() || self.garbage.is_busy || self.is_syncing;
+        is_writing.then_some(self.applied_batches)
     }
 
     /// Closes the database ([`KeyValue::close`]).

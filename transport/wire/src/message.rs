@@ -64,15 +64,30 @@ pub struct NodeStatus {
     pub start: SeqNum,
     /// Everything up to this position is folded into the node's state store.
     pub folded: SeqNum,
+    /// More about the state store. Since version [`REPAIRS`](crate::version::REPAIRS).
+    pub store: Option<StoreStatus>,
+}
+
+/// The status of a storage node's state store.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct StoreStatus {
+    /// Bytes of the store's files.
+    pub bytes: u64,
+    /// Whether the store has fallen behind its writes.
+    pub is_behind: bool,
 }
 
 impl NodeStatus {
     fn encode(&self, out: &mut Writer<'_>) {
+        out.u8(if self.store.is_some() { STATUS_WITH_STORE } else { STATUS });
         out.epoch(self.promised).seq(self.end).epoch(self.epoch).seq(self.durable);
         out.u64(self.copied_bytes).seq(self.start).seq(self.folded);
+        if let Some(store) = self.store {
+            out.u64(store.bytes).u8(u8::from(store.is_behind));
+        }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    fn decode(kind: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             promised: reader.epoch()?,
             end: reader.seq()?,
@@ -81,6 +96,10 @@ impl NodeStatus {
             copied_bytes: reader.u64()?,
             start: reader.seq()?,
             folded: reader.seq()?,
+            store: match kind {
+                STATUS => None,
+                _ => Some(StoreStatus { bytes: reader.u64()?, is_behind: reader.flag()? }),
+            },
         })
     }
 }
@@ -321,7 +340,8 @@ pub enum Message<'a> {
     },
     /// Asks a storage node for its status.
     AskStatus,
-    /// The status of a storage node. This is for information only: it promises nothing.
+    /// The status of a storage node. This is for information only: it promises nothing. Engines get it
+    /// unasked when [`StoreStatus::is_behind`] changes.
     Status(NodeStatus),
     /// Asks a storage node or a sequencer for its pace. The node answers at once, so the asker can time a
     /// round trip.
@@ -453,6 +473,8 @@ const SEALED: u8 = 9;
 const READ_LOG: u8 = 12;
 const LOG_CHUNK: u8 = 13;
 const TAIL_WITH_TIME: u8 = 29;
+const STATUS: u8 = 31;
+const STATUS_WITH_STORE: u8 = 32;
 const UNFOLLOW: u8 = 44;
 const ASK_SOURCE: u8 = 45;
 const SOURCE: u8 = 46;
@@ -518,7 +540,7 @@ impl<'a> Message<'a> {
             }
             Self::StateAnswer { token, reply } => reply.encode(out.u8(16).u64(*token)),
             Self::AskStatus => drop(out.u8(30)),
-            Self::Status(status) => status.encode(out.u8(31)),
+            Self::Status(status) => status.encode(&mut out),
             Self::AskPace => drop(out.u8(42)),
             Self::Pace { flush_ns, transport } => drop(out.u8(43).u64(*flush_ns).text(transport)),
             Self::Welcome { .. }
@@ -638,7 +660,7 @@ impl<'a> Message<'a> {
             },
             22 => Self::Leave,
             30 => Self::AskStatus,
-            31 => Self::Status(NodeStatus::decode(&mut reader)?),
+            STATUS | STATUS_WITH_STORE => Self::Status(NodeStatus::decode(kind, &mut reader)?),
             40 => Self::AskContact,
             41 => Self::Contact { epoch: reader.epoch()?, silence_ns: reader.u64()? },
             42 => Self::AskPace,

@@ -144,6 +144,7 @@ fn samples() -> Vec<Message<'static>> {
             copied_bytes: 1 << 30,
             start: SeqNum(3),
             folded: SeqNum(5),
+            store: None,
         }),
     ]);
     samples.extend([Message::AskPace, Message::Pace { flush_ns: 90_000, transport: "rdma" }]);
@@ -252,7 +253,7 @@ fn range_sample() -> Message<'static> {
     Message::State { token: 1, epoch: Epoch(2), request }
 }
 
-/// The messages of a refill.
+/// The messages of a refill, and of a copy.
 fn refill_samples() -> Vec<Message<'static>> {
     let compare = |outline| {
         let request = StateRequest::Compare { after: b"c", upto: b"v", outline };
@@ -261,7 +262,9 @@ fn refill_samples() -> Vec<Message<'static>> {
     let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
     let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
     let missed = Message::StateAnswer { token: 1, reply };
-    vec![compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed]
+    let store = Some(StoreStatus { bytes: 1 << 40, is_behind: true });
+    let status = Message::Status(NodeStatus { store, ..NodeStatus::default() });
+    vec![compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed, status]
 }
 
 #[test]

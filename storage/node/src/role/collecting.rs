@@ -247,6 +247,12 @@ impl Collecting {
         self.written_bytes += bytes;
     }
 
+    /// When the current cycle began, unless it is over. The log is folded up to `folded`.
+    pub(super) fn cycle_under_way(&self, folded: SeqNum) -> Option<Instant> {
+        let cycle = &self.cycle;
+        self.cycle_began.filter(|_| folded < cycle.goal || cycle.must_delete || cycle.must_sweep)
+    }
+
     /// Whether it is time for the next cycle.
     fn is_cycle_due(&self, every: Duration, now: Instant) -> bool {
         self.written_bytes >= FOLD_AFTER_BYTES
@@ -446,8 +452,7 @@ impl<D: Disk> Core<D> {
 
         let goal = if broken!(FoldedPastSafePoint) { committed } else { found.safe_point.prev() };
         let folded = self.state.folded();
-        let cycle = &self.collecting.cycle;
-        let is_cycle_over = folded >= cycle.goal && !cycle.must_delete && !cycle.must_sweep;
+        let is_cycle_over = self.collecting.cycle_under_way(folded).is_none();
         let is_due =
             self.must_make_room() || self.collecting.is_cycle_due(self.config.fold_every, self.now);
         if is_cycle_over && goal > folded && is_due {

@@ -4,8 +4,9 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_log::{LogState, StreamOutcome, WelcomeInfo};
 use halfmoon_transport::{Event, LaneId, RegionId};
+use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{
-    Epoch, Hello, Message, NodeId, NodeStatus, Role as PeerRole, SeqNum, StateRequest,
+    Epoch, Hello, Message, NodeId, NodeStatus, Role as PeerRole, SeqNum, StateRequest, StoreStatus,
 };
 
 use super::Core;
@@ -99,7 +100,11 @@ impl<D: Disk> Core<D> {
         }
 
         self.refill.lane_up(lane, &hello, version, self.now);
-        self.lanes.add(lane, hello);
+        let is_engine = hello.role == PeerRole::Engine;
+        self.lanes.add(lane, hello, version);
+        if is_engine && self.store_lag.is_behind() {
+            self.tell_engines_of_store();
+        }
         if let Some(fetch) = &mut self.fetch {
             let step = fetch.lane_up(lane, self.now);
             self.send_fetch_request(step);
@@ -151,7 +156,7 @@ impl<D: Disk> Core<D> {
                 self.handle_state_request(role, &PeerRequest { id, epoch, content: request });
             }
             Message::AskPace => self.asking_pace.push(lane),
-            Message::AskStatus => self.lanes.send(lane, &Message::Status(self.status())),
+            Message::AskStatus => self.send_status(lane),
             Message::StateAnswer { token, reply } if role == PeerRole::Storage => {
                 self.add_copied_page(lane, token, &reply);
                 self.add_missed_page(lane, token, &reply);
@@ -238,10 +243,16 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    fn status(&self) -> NodeStatus {
+    pub(super) fn send_status(&mut self, lane: LaneId) {
+        let knows_stores = self.lanes.get(lane).is_some_and(|lane| lane.version >= REPAIRS);
+        let store = knows_stores.then(|| StoreStatus {
+            bytes: self.state.size().bytes,
+            is_behind: self.store_lag.is_behind(),
+        });
+
         let (epoch, durable) = self.replica.watermark().unwrap_or_default();
         let log = self.replica.log().accepted();
-        NodeStatus {
+        let status = NodeStatus {
             promised: log.promised,
             end: log.end,
             epoch,
@@ -249,7 +260,9 @@ impl<D: Disk> Core<D> {
             copied_bytes: self.metrics.copied_bytes.load(Ordering::Relaxed),
             start: log.trimmed,
             folded: self.state.folded(),
-        }
+            store,
+        };
+        self.lanes.send(lane, &Message::Status(status));
     }
 
     /// Closes the lane of a peer that has sent a message which its role may not send.

@@ -54,6 +54,9 @@ impl<D: Disk> Core<D> {
             Readiness::Behind { .. } => true,
             Readiness::CaughtUp => self.fetch.is_some(),
         };
-        is_behind.then_some(Unready::CatchingUp)
+        if is_behind {
+            return Some(Unready::CatchingUp);
+        }
+        self.store_lag.is_behind().then_some(Unready::StoreBehind)
     }
 }

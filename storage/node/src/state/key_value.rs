@@ -21,6 +21,15 @@ pub struct Synced {
     pub folded: SeqNum,
 }
 
+/// How large a database was a moment ago.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct StoreSize {
+    /// The bytes of its files, without journals.
+    pub bytes: u64,
+    /// The most written buffers of a keyspace that wait for a merge.
+    pub unmerged_buffers: u64,
+}
+
 /// An embedded database with keys and values. Each call returns at once, and [`KeyValue::next`] returns the
 /// results. The results of reads have the id that was passed in.
 ///
@@ -29,6 +38,11 @@ pub struct Synced {
 pub trait KeyValue {
     /// How much was durable when the database was opened. The database may also have some later writes.
     fn synced(&self) -> Synced;
+
+    /// The size of the database, for operators. The default is for databases without files.
+    fn size(&self) -> StoreSize {
+        StoreSize::default()
+    }
 
     /// Applies writes, which are in the order of the state log. If several have the same key, the one that
     /// [`Put::beats`] the others takes effect.

@@ -15,6 +15,7 @@ mod journals;
 mod merge;
 mod overlap;
 mod separate;
+mod size;
 mod view;
 mod writeback;
 
@@ -33,7 +34,7 @@ use halfmoon_transport::Wake;
 use crate::limits::STORE_READERS;
 use crate::stagger::Stagger;
 use crate::state::entry::Put;
-use crate::state::key_value::{KeyValue, KeyValueEvent, Synced};
+use crate::state::key_value::{KeyValue, KeyValueEvent, StoreSize, Synced};
 use crate::state::selection::Selection;
 use crate::{NodeError, RoleConfig};
 use buffers::Buffers;
@@ -42,6 +43,7 @@ use embedded::{Embedded, ReadTask, SMALL_CACHE_BYTES, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
 use merge::GarbageCounter;
 pub(crate) use separate::{CellsPlace, separate_cells};
+use size::SizeGauge;
 use view::DatabaseView;
 
 /// The handle of the embedded database.
@@ -57,6 +59,7 @@ pub(crate) struct Store {
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
     files: StoreFiles,
+    size: SizeGauge,
     view: DatabaseView,
     /// `None` once the database is closed.
     embedded: Option<Embedded>,
@@ -103,9 +106,11 @@ impl Store {
             events,
             threads: Vec::new(),
             files: embedded.files(),
+            size: SizeGauge::default(),
             view: embedded.view.clone(),
             embedded: Some(embedded.clone()),
         };
+        store.size.measure(&embedded);
         store.start_readers(&embedded, &reports)?;
         store.start_writers(embedded, reports, setup.stagger)?;
         Ok(store)
@@ -120,7 +125,8 @@ impl Store {
         let ((merges, merge_requests), merged) = (sync_channel(1), embedded.clone());
         self.spawn("store-merge", move || merge::run(&merged, merge_requests, stagger))?;
         let ((writeback, new_files), sent) = (sync_channel(1), embedded.clone());
-        self.spawn("store-writeback", move || writeback::run(&sent, &new_files))?;
+        let size = self.size.clone();
+        self.spawn("store-writeback", move || writeback::run(&sent, &new_files, &size))?;
 
         let (writes, tasks) = channel();
         self.writes = Some(writes);
@@ -260,6 +266,10 @@ pub(crate) fn clear(path: &Path) -> io::Result<()> {
 impl KeyValue for Store {
     fn synced(&self) -> Synced {
         self.synced
+    }
+
+    fn size(&self) -> StoreSize {
+        self.size.read()
     }
 
     fn apply(&mut self, puts: Vec<Put>) {

@@ -551,6 +551,44 @@ fn a_busy_log_is_folded_before_the_period_is_over() {
     assert_eq!(answer, BaseAnswer::Value(upto, b"last".to_vec()));
 }
 
+#[test]
+fn a_node_whose_fold_does_not_end_is_not_ready_and_tells_the_engines() {
+    use halfmoon_storage::limits::{STORE_LAG_MAX, STORE_WATCH_EVERY};
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::open(dir.path(), 1);
+    let mut sequencer = Sequencer::open(1, &mut node);
+    sequencer.write(&object(1), inline(b"old"));
+    sequencer.wait_until_durable(&mut node);
+
+    // After a restart, a fold has to read the record from the disk. That read hangs.
+    drop(node);
+    let mut node = Node::open(dir.path(), 1);
+    let mut engine = Peer::dial(WireRole::Engine, 200, &mut node);
+    let mut sequencer = Sequencer::open(2, &mut node);
+    sequencer.report_progress(Progress::default());
+    run_until(&mut [&mut node], &mut [&mut sequencer.peer], |nodes, _| {
+        nodes[0].disk.control.borrow().read_bytes > 0
+    });
+    node.disk.control.borrow_mut().holds_completions = true;
+
+    let is_behind = |message: &Message<'_>| match message {
+        Message::Status(status) => status.store.map(|store| store.is_behind),
+        _ => None,
+    };
+    node.clock_ahead += STORE_LAG_MAX;
+    assert!(engine.expect(&mut [&mut node], is_behind));
+    assert_eq!(node.role.unready(), Some(Unready::StoreBehind));
+    assert!(node.role.metrics().snapshot().state_lag_seconds >= STORE_LAG_MAX.as_secs());
+    let mut later = Peer::dial(WireRole::Engine, 201, &mut node);
+    assert!(later.expect(&mut [&mut node], is_behind));
+
+    node.disk.control.borrow_mut().holds_completions = false;
+    sequencer.fold_all(&mut node);
+    node.clock_ahead += STORE_WATCH_EVERY;
+    assert!(!later.expect(&mut [&mut node], is_behind));
+    assert_eq!(node.role.unready(), None);
+}
+
 /// The value of an object, with the position of its record. `None` if there is no value.
 type BaseValue = Option<(u64, Vec<u8>)>;
 

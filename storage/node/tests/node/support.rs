@@ -115,6 +115,8 @@ pub struct Node {
     pub reactor: SharedReactor,
     pub address: String,
     pub disk: TestDisk,
+    /// How far the clock of the node is ahead.
+    pub clock_ahead: Duration,
     /// Why the node has ended.
     pub error: Option<NodeError>,
 }
@@ -155,7 +157,7 @@ impl Node {
         let published = address.parse().unwrap();
         let entry = NodeEntry::new(WireRole::Storage, node, incarnation, published);
         nodes::publish(&*meta, &entry).unwrap();
-        Ok(Self { role, cluster, reactor, address, disk, error: None })
+        Ok(Self { role, cluster, reactor, address, disk, clock_ahead: Duration::ZERO, error: None })
     }
 
     pub fn open(dir: &Path, node: u32) -> Self {
@@ -166,7 +168,7 @@ impl Node {
         if self.error.is_some() {
             return;
         }
-        match self.role.turn(Instant::now()) {
+        match self.role.turn(Instant::now() + self.clock_ahead) {
             Ok(_) => self.reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap(),
             Err(error) => self.error = Some(error),
         }

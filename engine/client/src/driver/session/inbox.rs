@@ -208,6 +208,12 @@ impl<D: Directory> Session<D> {
                 outboxes.change();
                 Ok(())
             }
+            Message::Status(status) => {
+                if let Some(member) = self.core.outboxes.borrow_mut().member(node) {
+                    member.is_store_behind = status.store.is_some_and(|store| store.is_behind);
+                }
+                Ok(())
+            }
             _ => Err(Fault::Unexpected("by a storage node")),
         }
     }

@@ -16,6 +16,8 @@ use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor
 use fjall::{AbstractTree as _, AnyTree, Keyspace, LsmError};
 
 use super::embedded::Embedded;
+use super::size::SizeGauge;
+use crate::limits::STORE_WATCH_EVERY;
 
 /// How often the thread looks whether the database has begun to write files.
 const LOOK_EVERY: Duration = Duration::from_millis(30);
@@ -84,7 +86,10 @@ impl CompactionFilter for BrakedMerge {
 }
 
 /// Runs until the sender of `new_files` is dropped. A message says that the database begins a file.
-pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>) {
+///
+/// The thread also measures the size of the database, because it never waits for a merge.
+pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>, size: &SizeGauge) {
+    let mut measured = Instant::now();
     let keyspaces = [&embedded.cells, &embedded.values];
     let mut sent: BTreeMap<PathBuf, Sent> = BTreeMap::new();
     let mut last_seen: Option<Instant> = None;
@@ -94,6 +99,10 @@ pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>) {
         let pause = if is_busy { STEP } else { LOOK_EVERY };
         if new_files.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
             return;
+        }
+        if measured.elapsed() >= STORE_WATCH_EVERY {
+            size.measure(embedded);
+            measured = Instant::now();
         }
 
         for keyspace in keyspaces.iter().filter(|keyspace| writes_files(keyspace)) {
