@@ -23,6 +23,7 @@ pub mod limits;
 mod locks;
 mod log_writer;
 mod metrics;
+mod open_files;
 mod pace;
 mod patience;
 mod reads;

@@ -154,6 +154,11 @@ pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
 /// The embedded database keeps values from this length on apart from their keys, in files of their own.
 pub const STORE_APART_BYTES: u32 = 4 << 10;
+/// The limit of open files for which a node asks. The unit for systemd has the same.
+pub const OPEN_FILES_WANTED: u64 = 1 << 16;
+/// The embedded database keeps as many files open as the limit divided by this number. The rest is for
+/// merges, segments and lanes.
+pub const STORE_OPEN_FILES_SHARE: u64 = 4;
 /// The most short reads of the embedded database that wait for the disk at the same time. Each takes a
 /// thread. The writing thread may have as many of its own.
 pub const STORE_READERS: usize = 16;

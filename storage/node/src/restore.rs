@@ -143,7 +143,8 @@ impl DirectoryFiller {
         let state_dir = SegmentDir::open(directory.path("state"), config.state_segment_bytes)?;
         let state_log = LogFiles::create(state_dir, config.state_log(identity.state))?;
         let wake = Arc::new(WaitingThread(std::thread::current()));
-        let database = Store::open(&directory.path("store"), &StoreSetup::new(config, wake))?;
+        let setup = StoreSetup::new(config, wake).with_small_cache();
+        let database = Store::open(&directory.path("store"), &setup)?;
 
         Ok(Restoration::Unfilled(Box::new(Self {
             directory,

@@ -36,10 +36,10 @@ use crate::stagger::Stagger;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, StoreSize, Synced};
 use crate::state::selection::Selection;
-use crate::{NodeError, RoleConfig};
+use crate::{NodeError, RoleConfig, open_files};
 use buffers::Buffers;
 pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
-use embedded::{Embedded, ReadTask, SMALL_CACHE_BYTES, WriteTask};
+use embedded::{Caches, Embedded, ReadTask, WriteTask};
 pub(crate) use files::{DamagedFile, StoreFiles};
 use merge::GarbageCounter;
 pub(crate) use separate::{CellsPlace, separate_cells};
@@ -71,18 +71,20 @@ pub(crate) struct StoreSetup {
     /// The threads of the store call this after each event.
     wake: Arc<dyn Wake>,
     stagger: Stagger,
-    /// The memory for blocks of the database.
-    cache_bytes: u64,
+    caches: Caches,
 }
 
 impl StoreSetup {
     pub(crate) fn new(config: &RoleConfig, wake: Arc<dyn Wake>) -> Self {
-        Self { wake, stagger: Stagger::of(config.node), cache_bytes: config.cache_bytes() }
+        let open_files = open_files::claim_for_store();
+        let caches = Caches { block_bytes: config.cache_bytes(), open_files };
+        Self { wake, stagger: Stagger::of(config.node), caches }
     }
 
-    /// The setup for a store that is read only once, and so needs no large cache.
+    /// The setup for a store that is read or written only once, and so needs no large cache.
     pub(crate) fn with_small_cache(&self) -> Self {
-        Self { cache_bytes: self.cache_bytes.min(SMALL_CACHE_BYTES), ..self.clone() }
+        let block_bytes = self.caches.block_bytes.min(Caches::SMALL.block_bytes);
+        Self { caches: Caches { block_bytes, ..Caches::SMALL }, ..self.clone() }
     }
 }
 
@@ -92,7 +94,7 @@ const GIVEN_UP: &str = "given-up";
 impl Store {
     /// Opens the database, and starts its threads.
     pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
-        let embedded = Embedded::open_with_cache(path, setup.cache_bytes)?;
+        let embedded = Embedded::open_with_cache(path, setup.caches)?;
         let (sender, events) = channel();
         let reports = Reports { sender, wake: setup.wake.clone() };
 

@@ -89,34 +89,44 @@ pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
 /// ended.
 pub(super) const CHECK_EVERY: Duration = Duration::from_millis(10);
 
-/// The memory for blocks of a database that is read only once.
-pub(super) const SMALL_CACHE_BYTES: u64 = 32 << 20;
+/// What the database may keep at hand.
+#[derive(Clone, Copy)]
+pub(super) struct Caches {
+    pub(super) block_bytes: u64,
+    pub(super) open_files: usize,
+}
+
+impl Caches {
+    /// The caches of a database that is read or written only once. A process may have one for each member.
+    pub(super) const SMALL: Self = Self { block_bytes: 32 << 20, open_files: 64 };
+}
 
 impl Embedded {
     /// Opens a database that is read only once.
     pub(super) fn open(path: &Path) -> Result<Self, NodeError> {
-        Self::open_with_cache(path, SMALL_CACHE_BYTES)
+        Self::open_with_cache(path, Caches::SMALL)
     }
 
     /// Repairs the journals of the database in `path`, and opens it.
-    pub(super) fn open_with_cache(path: &Path, cache_bytes: u64) -> Result<Self, NodeError> {
+    pub(super) fn open_with_cache(path: &Path, caches: Caches) -> Result<Self, NodeError> {
         let journals = journals::repair(path).map_err(NodeError::directory("read", path))?;
         if journals.cut_bytes > 0 {
             tracing::info!(store = %path.display(), bytes = journals.cut_bytes,
                 "the state store's journal ended in half a write, and was cut; the state log has it");
         }
 
-        Self::open_repaired(path, &journals, cache_bytes).map_err(|error| match is_damage(&error) {
+        Self::open_repaired(path, &journals, caches).map_err(|error| match is_damage(&error) {
             true => NodeError::StateDamaged { path: path.to_owned(), what: error.to_string() },
             false => NodeError::store(path)(error),
         })
     }
 
     /// Opens a database whose journals are repaired.
-    fn open_repaired(path: &Path, journals: &Journals, cache_bytes: u64) -> fjall::Result<Self> {
+    fn open_repaired(path: &Path, journals: &Journals, caches: Caches) -> fjall::Result<Self> {
         let brake = Brake::default();
         let database = Database::builder(path)
-            .cache_size(cache_bytes)
+            .cache_size(caches.block_bytes)
+            .max_cached_files(Some(caches.open_files))
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .manual_journal_persist(true)
             .worker_threads(1)
