@@ -104,6 +104,10 @@ pub const SCRUB_PIECE_BYTES: usize = 1 << 20;
 /// the disk has lost while the machine was off, before a reader needs it. It does not begin at once, because
 /// the start itself reads much.
 pub const SCRUB_STORE_AFTER: Duration = Duration::from_secs(10);
+/// A large state store is read fast enough for its check to take about this long. So it is checked daily.
+pub const SCRUB_STORE_WITHIN: Duration = Duration::from_secs(12 * 60 * 60);
+/// The most bytes per second that such a check reads. That is enough for 10 TiB.
+pub const SCRUB_BYTES_PER_S_MAX: u64 = 256 << 20;
 
 // The state store.
 

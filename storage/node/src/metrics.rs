@@ -32,6 +32,7 @@ halfmoon_transport::define_metrics! {
     views: counter "Views of the state that this node has taken for backups.";
     scrubs: counter "How often the logs on the disk were read to look for damage.";
     scrubbed_bytes: counter "Bytes of the logs that were read to look for damage.";
+    scrub_left_seconds: gauge "About how long the present check of the state store will still take.";
     direct_io: gauge "1 if all segment files bypass the page cache.";
     io_uring: gauge "1 if the node uses io_uring, 0 if the system refuses it.";
     flush_before_ack: gauge "1 if acknowledgements wait for the flush, 0 with memory-quorum.";

@@ -3,38 +3,49 @@
 //!
 //! The state store is also checked soon after each start. If a log is damaged, the node exits. If the state
 //! store is damaged, the node copies the state from its peers.
+//!
+//! A check of a large store takes hours. So the node notes the last file that it has checked, and the next
+//! check begins after that one. It goes from new files to old ones, so new files do not keep it from the old.
 
-use std::path::PathBuf;
+use std::fs;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use halfmoon_log::LogConfig;
 
 use crate::data_dir::Identity;
-use crate::limits::SCRUB_STORE_AFTER;
-use crate::metrics::{Metrics, add};
+use crate::limits::{SCRUB_BYTES_PER_S_MAX, SCRUB_STORE_AFTER, SCRUB_STORE_WITHIN};
+use crate::metrics::{Metrics, add, set};
 use crate::segment_dir::SegmentDir;
-use crate::state::{DamagedFile, StoreFiles};
+use crate::state::{FileId, Finding, StoreFiles};
 use crate::{NodeError, RoleConfig};
 
-/// How often a log that seems damaged is read before the node exits. The node may drop segments while they
-/// are read, which looks like damage.
+/// How often a log that seems damaged is read before the node exits.
 const TRIES_MAX: u32 = 5;
 
 /// How often the disk is checked, and how fast.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubPace {
-    /// The pause after each complete check.
+    /// The time from the beginning of one check to that of the next.
     pub every: Duration,
-    /// The bytes that are read per second. The rest of the disk's speed is for appends.
+    /// The bytes that are read per second, unless the store is too large for that. The rest of the disk's
+    /// speed is for appends.
     pub bytes_per_s: u64,
 }
 
 impl Default for ScrubPace {
     fn default() -> Self {
         Self { every: Duration::from_secs(24 * 60 * 60), bytes_per_s: 8 << 20 }
+    }
+}
+
+impl ScrubPace {
+    /// The bytes per second for a store of this size.
+    fn for_store(self, bytes: u64) -> u64 {
+        (bytes / SCRUB_STORE_WITHIN.as_secs()).clamp(1, SCRUB_BYTES_PER_S_MAX).max(self.bytes_per_s)
     }
 }
 
@@ -53,6 +64,8 @@ struct Work {
     store_files: Option<StoreFiles>,
     /// The directory of the state store.
     store: PathBuf,
+    /// The file that names the last file of the store that was checked.
+    place: PathBuf,
     /// Where damage of the state store is reported.
     damage: Sender<NodeError>,
     pace: ScrubPace,
@@ -90,6 +103,7 @@ impl Scrubber {
             state_log: CheckedLog { dir: dir("state"), config: config.state_log(identity.state) },
             store_files,
             store: config.data_dir.join("store"),
+            place: config.data_dir.join("checked"),
             damage: damage_sender.clone(),
             pace,
             stop: stop_receiver,
@@ -136,42 +150,36 @@ impl Work {
 
         let mut pause = first_pause;
         while self.pause(pause).is_ok() {
-            let before = self.metrics.snapshot();
-            self.check_log(&self.log, before.log_batches)?;
-            self.check_log(&self.state_log, before.state_batches)?;
+            let (began, before) = (Instant::now(), self.metrics.snapshot());
+            let note_read = |bytes| self.note_read(bytes, self.pace.bytes_per_s);
+            self.log.check(before.log_batches, note_read)?;
+            self.state_log.check(before.state_batches, note_read)?;
             self.check_store()?;
 
             add(&self.metrics.scrubs, 1);
             let bytes = self.metrics.snapshot().scrubbed_bytes - before.scrubbed_bytes;
             tracing::info!(bytes, "the logs on the disk are as they were written");
-            pause = self.pace.every;
+            pause = self.pace.every.saturating_sub(began.elapsed());
         }
 
         Ok(())
     }
 
-    /// Checks a log up to its last durable batch.
-    fn check_log(&self, log: &CheckedLog, last_batch: u64) -> Result<(), NodeError> {
-        let mut tries = 1;
-        loop {
-            match log.dir.scrub(log.config, last_batch, |bytes| self.note_read(bytes)) {
-                Ok(()) => return Ok(()),
-                Err(error) if tries == TRIES_MAX => return Err(error),
-                Err(error) => {
-                    tracing::debug!(%error, tries, "a log is read again");
-                    tries += 1;
-                }
-            }
-        }
-    }
-
     /// Checks the state store. Damage is reported, but is not an error here, because the node keeps running.
     fn check_store(&self) -> Result<(), NodeError> {
         let Some(files) = &self.store_files else { return Ok(()) };
-        let found = files
-            .find_damaged(0, |bytes| self.note_read(bytes))
-            .map_err(NodeError::directory("read", &self.store))?;
-        if let Some(DamagedFile { path, .. }) = found {
+        let mut left_bytes = files.bytes();
+        let bytes_per_s = self.pace.for_store(left_bytes);
+        let found = check_in_turn(files.list(), &self.place, |file| {
+            files.check(file, |bytes| {
+                left_bytes = left_bytes.saturating_sub(bytes as u64);
+                set(&self.metrics.scrub_left_seconds, left_bytes / bytes_per_s);
+                self.note_read(bytes, bytes_per_s)
+            })
+        });
+        set(&self.metrics.scrub_left_seconds, 0);
+
+        if let Finding::Damaged(path) = found.map_err(NodeError::directory("read", &self.store))? {
             let what = format!("{} is not what was written", path.display());
             // If the receiver is gone, the node has stopped already.
             self.damage.send(NodeError::StateDamaged { path: self.store.clone(), what }).ok();
@@ -181,9 +189,9 @@ impl Work {
 
     /// Counts the bytes that were read, and pauses so that no more are read per second than allowed. Returns
     /// `false` if the thread has to end.
-    fn note_read(&self, bytes: usize) -> bool {
+    fn note_read(&self, bytes: usize, bytes_per_s: u64) -> bool {
         add(&self.metrics.scrubbed_bytes, bytes as u64);
-        let micros = bytes as u64 * 1_000_000 / self.pace.bytes_per_s.max(1);
+        let micros = bytes as u64 * 1_000_000 / bytes_per_s.max(1);
         self.pause(Duration::from_micros(micros)).is_ok()
     }
 
@@ -195,3 +203,53 @@ impl Work {
         }
     }
 }
+
+impl CheckedLog {
+    /// Checks the log up to its last durable batch. For `pause`, see [`SegmentDir::scrub`].
+    fn check(&self, last_batch: u64, pause: impl Fn(usize) -> bool) -> Result<(), NodeError> {
+        let oldest = || self.dir.list().ok()?.first().copied();
+        let mut tries = 0;
+        loop {
+            let oldest_before = oldest();
+            let Err(error) = self.dir.scrub(self.config, last_batch, &pause) else { return Ok(()) };
+            // A segment that is dropped meanwhile looks like damage, so such a try does not count. There are
+            // at most as many of them as segments up to `last_batch`.
+            tries += u32::from(oldest() == oldest_before);
+            if tries == TRIES_MAX {
+                return Err(error);
+            }
+            tracing::debug!(%error, tries, "a log is read again");
+        }
+    }
+}
+
+/// Checks all of these files, which are in descending order. It begins after the one that the file `place`
+/// names. That only decides the order, so `place` need not be durable, or right.
+fn check_in_turn(
+    mut files: Vec<FileId>,
+    place: &Path,
+    mut check: impl FnMut(FileId) -> std::io::Result<Finding>,
+) -> std::io::Result<Finding> {
+    let checked = read_place(place).map_or(0, |last| files.partition_point(|file| *file >= last));
+    files.rotate_left(checked);
+
+    for file in files {
+        let finding = check(file)?;
+        if finding != Finding::NoDamage {
+            return Ok(finding);
+        }
+        if let Err(error) = fs::write(place, format!("{} {}\n", file.directory, file.number)) {
+            tracing::debug!(%error, "the check of the disk cannot note how far it is");
+        }
+    }
+    Ok(Finding::NoDamage)
+}
+
+fn read_place(place: &Path) -> Option<FileId> {
+    let text = fs::read_to_string(place).ok()?;
+    let (directory, number) = text.trim_end().split_once(' ')?;
+    Some(FileId { directory: directory.parse().ok()?, number: number.parse().ok()? })
+}
+
+#[cfg(test)]
+mod tests;

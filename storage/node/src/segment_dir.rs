@@ -303,7 +303,7 @@ impl SegmentDir {
     }
 
     /// Lists the segments, the oldest first.
-    fn list(&self) -> Result<Vec<SegmentId>, NodeError> {
+    pub(crate) fn list(&self) -> Result<Vec<SegmentId>, NodeError> {
         let list = || {
             let mut ids = Vec::new();
             for entry in fs::read_dir(&self.path)? {

@@ -56,7 +56,7 @@ pub(crate) use request::PeerRequest;
 pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
-    CellsPlace, DamagedFile, LoggedWrites, Store, StoreFiles, StoreSetup, clear, damaged_files,
+    CellsPlace, FileId, Finding, LoggedWrites, Store, StoreFiles, StoreSetup, clear, damaged_files,
     give_up, is_given_up, separate_cells, visit_contents,
 };
 

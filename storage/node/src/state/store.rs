@@ -40,7 +40,7 @@ use crate::{NodeError, RoleConfig, open_files};
 use buffers::Buffers;
 pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
 use embedded::{Caches, Embedded, ReadTask, WriteTask};
-pub(crate) use files::{DamagedFile, StoreFiles};
+pub(crate) use files::{FileId, Finding, StoreFiles};
 use merge::GarbageCounter;
 pub(crate) use separate::{CellsPlace, separate_cells};
 use size::SizeGauge;

@@ -7,7 +7,6 @@ use fjall::Keyspace;
 use halfmoon_fold::key::Kind;
 
 use super::embedded::{Embedded, winners};
-use super::files::DamagedFile;
 use crate::NodeError;
 use crate::state::entry::Put;
 
@@ -43,15 +42,7 @@ pub(crate) fn visit_contents(
 /// Lists the damaged files of the store at `path`.
 pub(crate) fn damaged_files(path: &Path) -> Result<Vec<PathBuf>, NodeError> {
     let files = Embedded::open(path)?.files();
-    let no_pause = |_| true;
-    let (mut damaged, mut from) = (Vec::new(), 0);
-    while let Some(DamagedFile { number, path: file }) =
-        files.find_damaged(from, no_pause).map_err(NodeError::directory("read", path))?
-    {
-        damaged.push(file);
-        from = number + 1;
-    }
-    Ok(damaged)
+    files.damaged(|_| {}).collect::<Result<_, _>>().map_err(NodeError::directory("read", path))
 }
 
 /// Calls `visit` with the contents that a keyspace would have after these writes. Nothing is written.

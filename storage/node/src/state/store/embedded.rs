@@ -221,8 +221,8 @@ impl Embedded {
     fn describe_damage(&self, error: &fjall::Error) -> Option<String> {
         if matches!(error, fjall::Error::Poisoned) {
             // A thread of the database has failed without saying why. So the files are checked.
-            let damaged = self.files().find_damaged(0, |_| true).ok()??;
-            return Some(format!("{} is not what was written", damaged.path.display()));
+            let damaged = self.files().damaged(|_| {}).next()?.ok()?;
+            return Some(format!("{} is not what was written", damaged.display()));
         }
         let is_io = matches!(error, fjall::Error::Io(_) | fjall::Error::Storage(LsmError::Io(_)));
         (is_damage(error) && !is_io).then(|| error.to_string())

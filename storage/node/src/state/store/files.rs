@@ -16,59 +16,102 @@ use crate::reread::reread;
 #[derive(Clone)]
 pub(crate) struct StoreFiles(pub(super) Vec<Keyspace>);
 
-/// A file that does not match its checksum, or cannot be read.
-pub(crate) struct DamagedFile {
-    /// The number of the file in the order of the search.
-    pub(crate) number: usize,
-    pub(crate) path: PathBuf,
+/// Names a file of a store. Within a directory, newer files have higher numbers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct FileId {
+    /// Twice the index of the keyspace for its table files, and one more for its long values.
+    pub(crate) directory: usize,
+    pub(crate) number: u64,
+}
+
+/// What the check of a file has found.
+#[derive(PartialEq, Eq, Debug)]
+pub(crate) enum Finding {
+    /// The file matches its checksum, or the store no longer has it.
+    NoDamage,
+    /// The file does not match its checksum, or cannot be read.
+    Damaged(PathBuf),
+    /// The check was stopped.
+    Stopped,
 }
 
 impl StoreFiles {
-    /// Checks the files one after another, and returns the first damaged one. The first `from` files are
-    /// skipped. `pause` is called with the length of each piece that is read, and returns `false` to stop.
-    pub(crate) fn find_damaged(
-        &self,
-        from: usize,
-        pause: impl Fn(usize) -> bool,
-    ) -> io::Result<Option<DamagedFile>> {
-        // As long as these versions exist, the database does not delete their files.
-        let versions: Vec<_> =
-            self.0.iter().map(|keyspace| keyspace.tree.current_version()).collect();
-        let mut files = Vec::new();
-        for version in &versions {
-            for table in version.iter_tables() {
-                files.push((&**table.path, table.checksum().into_u128()));
-            }
-            for values in version.blob_files.iter() {
-                files.push((values.path(), values.checksum().into_u128()));
-            }
-        }
+    /// The bytes of all files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.0.iter().map(Keyspace::disk_space).sum()
+    }
 
-        for (number, (path, checksum)) in files.into_iter().enumerate().skip(from) {
-            match is_sound(path, checksum, &pause)? {
-                Some(true) => {}
-                Some(false) => return Ok(Some(DamagedFile { number, path: path.to_owned() })),
-                None => return Ok(None),
-            }
+    /// Lists the files, in descending order.
+    pub(crate) fn list(&self) -> Vec<FileId> {
+        let mut files = Vec::new();
+        for (index, keyspace) in self.0.iter().enumerate() {
+            let version = keyspace.tree.current_version();
+            let tables = version.iter_tables().map(|table| (2 * index, table.id()));
+            let values = version.blob_files.iter().map(|values| (2 * index + 1, values.id()));
+            files.extend(
+                tables.chain(values).map(|(directory, number)| FileId { directory, number }),
+            );
         }
-        Ok(None)
+        files.sort_unstable_by(|a, b| b.cmp(a));
+        files
+    }
+
+    /// Checks a file of [`Self::list`]. `pause` is called with the length of each piece that is read, and
+    /// returns `false` to stop.
+    pub(crate) fn check(
+        &self,
+        file: FileId,
+        pause: impl FnMut(usize) -> bool,
+    ) -> io::Result<Finding> {
+        // The database deletes no file while it has a handle. A version has the handles of all files, so
+        // it is dropped at once.
+        let version = || self.0[file.directory / 2].tree.current_version();
+        if file.directory.is_multiple_of(2) {
+            let table = version().iter_tables().find(|table| table.id() == file.number).cloned();
+            let Some(table) = table else { return Ok(Finding::NoDamage) };
+            compare(&table.path, table.checksum().into_u128(), pause)
+        } else {
+            let values = version().blob_files.get(file.number).cloned();
+            let Some(values) = values else { return Ok(Finding::NoDamage) };
+            compare(values.path(), values.checksum().into_u128(), pause)
+        }
+    }
+
+    /// Checks one file after another, and returns the damaged ones. `note_read` is called with the length of
+    /// each piece.
+    pub(crate) fn damaged(
+        &self,
+        mut note_read: impl FnMut(usize),
+    ) -> impl Iterator<Item = io::Result<PathBuf>> {
+        self.list().into_iter().filter_map(move |file| {
+            let no_pause = |bytes| {
+                note_read(bytes);
+                true
+            };
+            match self.check(file, no_pause) {
+                Ok(Finding::NoDamage | Finding::Stopped) => None,
+                Ok(Finding::Damaged(path)) => Some(Ok(path)),
+                Err(error) => Some(Err(error)),
+            }
+        })
     }
 }
 
-/// Whether the file matches its checksum. `None` if `pause` has stopped the check.
-fn is_sound(
+/// Compares a file with its checksum.
+fn compare(
     path: &Path,
     checksum: u128,
-    pause: impl Fn(usize) -> bool,
-) -> io::Result<Option<bool>> {
+    mut pause: impl FnMut(usize) -> bool,
+) -> io::Result<Finding> {
     let mut hasher = Xxh3Default::new();
     let hash = |piece: &[u8]| {
         hasher.update(piece);
         pause(piece.len())
     };
     match reread(path, hash) {
-        Ok(is_whole) => Ok(is_whole.then(|| hasher.digest128() == checksum)),
-        Err(error) if is_unreadable(&error) => Ok(Some(false)),
-        Err(error) => Err(error),
+        Ok(false) => Ok(Finding::Stopped),
+        Ok(true) if hasher.digest128() == checksum => Ok(Finding::NoDamage),
+        Err(error) if !is_unreadable(&error) => Err(error),
+        Ok(true) | Err(_) => Ok(Finding::Damaged(path.to_owned())),
     }
 }

@@ -217,6 +217,24 @@ mod tests {
     }
 
     #[test]
+    fn a_check_of_the_disk_keeps_only_the_file_that_it_reads() {
+        let dir = tempfile::tempdir().unwrap();
+        let embedded = Embedded::open(dir.path()).unwrap();
+        for _ in 0..3 {
+            embedded.values.insert("b", "value").unwrap();
+            embedded.values.tree.flush_active_memtable(0).unwrap();
+        }
+
+        let mut counts = Vec::new();
+        let merge_meanwhile = |_| {
+            merge(&embedded, &embedded.values).unwrap();
+            counts.push(table_files(&embedded.values));
+        };
+        assert_eq!(embedded.files().damaged(merge_meanwhile).count(), 0);
+        assert_eq!(counts, [2]);
+    }
+
+    #[test]
     fn a_reader_keeps_the_files_that_a_merge_replaces() {
         let dir = tempfile::tempdir().unwrap();
         let embedded = Embedded::open(dir.path()).unwrap();
