@@ -14,6 +14,7 @@ use halfmoon_transport::{ListenError, TrafficGauge};
 use halfmoon_wire::{NodeId, Versions};
 
 use crate::NodeError;
+use crate::limits::{LAG_LEAST_BYTES, LAG_ROOM_SHARE, LAG_SEGMENTS_MAX};
 use crate::metrics::Metrics;
 use crate::scrub::ScrubPace;
 
@@ -53,7 +54,7 @@ pub struct RoleConfig {
     /// How long the node keeps the result of a root with an idempotency key, counted from the end of the
     /// root.
     pub keep_results: Duration,
-    /// Bytes of the trimmed log that are kept for members that lag behind.
+    /// The most bytes of the trimmed log that are kept for members that lag behind.
     pub lag_bytes: u64,
     /// Removes the flush from writes. The tests of power loss then have to fail.
     #[cfg(feature = "fault-injection")]
@@ -155,6 +156,12 @@ impl RoleConfig {
         }
     }
 
+    /// How many trimmed segments are kept for members that lag behind, with this much room on the disk.
+    pub(crate) fn lag_segments(&self, free_bytes: u64) -> u64 {
+        let by_room = (free_bytes / LAG_ROOM_SHARE).min(LAG_SEGMENTS_MAX * self.segment_bytes);
+        by_room.max(LAG_LEAST_BYTES).min(self.lag_bytes) / self.segment_bytes
+    }
+
     /// The memory of each of the state store's two caches, in bytes.
     pub(crate) const fn cache_bytes(&self) -> u64 {
         self.caches_bytes / 2
@@ -195,5 +202,19 @@ impl Config {
             on_wait: Arc::new(|_| {}),
             on_unready: Arc::new(|_| {}),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_log_that_is_kept_for_an_absent_member_follows_the_free_disk() {
+        let config = RoleConfig::new(PathBuf::new(), NodeId(1), 1);
+        assert_eq!([0, 2, 20, 1000].map(|gib| config.lag_segments(gib << 30)), [8, 8, 80, 256]);
+
+        let with_short_segments = RoleConfig { segment_bytes: 4 << 20, ..config };
+        assert_eq!(with_short_segments.lag_segments(1 << 40), LAG_SEGMENTS_MAX);
     }
 }

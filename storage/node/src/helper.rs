@@ -6,6 +6,7 @@ mod queue;
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
@@ -16,6 +17,7 @@ use halfmoon_wire::{Epoch, NodeId, Role};
 
 use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
+use crate::error::room;
 use crate::host::{Helper, HelperEvent, LogKind, Segment};
 use crate::limits::FILL_PAUSE;
 use crate::repair;
@@ -39,6 +41,7 @@ enum Task {
 pub(crate) struct HelperThread {
     tasks: Option<Sender<Task>>,
     due: Arc<DueBytes>,
+    free_bytes: Arc<AtomicU64>,
     events: Receiver<HelperEvent<Arc<File>>>,
     thread: Option<JoinHandle<()>>,
     directory: DataDir,
@@ -73,12 +76,16 @@ impl HelperThread {
         let directory = work.directory.clone();
         let unwritten_identity = is_new.then_some(work.identity);
         work.reserve.hold();
+        let free_bytes = Arc::new(AtomicU64::new(work.free_bytes()));
+        let measured = free_bytes.clone();
 
         let thread = std::thread::Builder::new()
             .name("storage-helper".to_owned())
             .spawn(move || {
                 while let Some(task) = queue.take() {
-                    let Some(event) = work.carry_out(task, &mut queue) else { continue };
+                    let event = work.carry_out(task, &mut queue);
+                    measured.store(work.free_bytes(), Ordering::Relaxed);
+                    let Some(event) = event else { continue };
                     if event_sender.send(event).is_err() {
                         return;
                     }
@@ -88,7 +95,7 @@ impl HelperThread {
             .map_err(|source| NodeError::Thread { name: "storage-helper", source })?;
 
         let (tasks, thread) = (Some(tasks), Some(thread));
-        Ok(Self { tasks, due, events, thread, directory, unwritten_identity })
+        Ok(Self { tasks, due, free_bytes, events, thread, directory, unwritten_identity })
     }
 
     fn send_task(&self, task: Task) -> Result<(), NodeError> {
@@ -112,6 +119,10 @@ impl Helper<Arc<File>> for HelperThread {
 
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
         self.send_task(Task::Recycle(log, id))
+    }
+
+    fn free_bytes(&self) -> u64 {
+        self.free_bytes.load(Ordering::Relaxed)
     }
 
     fn find(&mut self, node: NodeId) -> Result<(), NodeError> {
@@ -171,6 +182,10 @@ impl HelperWork {
             }
             Task::GiveUpState => Some(self.give_up_state()),
         }
+    }
+
+    fn free_bytes(&self) -> u64 {
+        room(&self.directory.path("log")).unwrap_or(0)
     }
 
     fn dir(&self, log: LogKind) -> &SegmentDir {

@@ -81,6 +81,11 @@ pub trait Helper<F> {
     /// Recycles the file of a segment that the log has dropped.
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 
+    /// The free bytes of the disk when the helper last prepared or recycled a segment; 0 if it does not know.
+    fn free_bytes(&self) -> u64 {
+        0
+    }
+
     /// Looks up the address of a peer.
     fn find(&mut self, node: NodeId) -> Result<(), NodeError>;
 

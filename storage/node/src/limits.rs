@@ -236,9 +236,18 @@ pub const FOLD_AFTER_BYTES: u64 = 24 << 20;
 /// How long the result of a root with an idempotency key is kept by default, counted from the end of the
 /// root.
 pub const KEEP_RESULTS: Duration = Duration::from_secs(24 * 60 * 60);
-/// How many bytes of the trimmed log are kept by default, for members that lag behind. A member that lags
-/// further behind copies the state.
-pub const LAG_MAX_BYTES: u64 = 512 << 20;
+/// The most bytes of the trimmed log that are kept by default, for members that lag behind. A member that
+/// lags further behind copies the state. A node reads all of them when it starts.
+pub const LAG_MAX_BYTES: u64 = 16 << 30;
+/// This many of those bytes are kept as long as the disk is not full.
+pub const LAG_LEAST_BYTES: u64 = 512 << 20;
+/// More are kept up to the free bytes of the disk divided by this number.
+pub const LAG_ROOM_SHARE: u64 = 4;
+/// The most segments that are kept in this way. Each is an open file.
+pub const LAG_SEGMENTS_MAX: u64 = 512;
+/// Other tasks of the helper wait for at most this many dropped segments. Hundreds are dropped when a member
+/// has caught up, and the log must not wait for its next segment until they are deleted.
+pub const RECYCLED_FIRST_MAX: usize = 8;
 /// Records are collected in memory until they have this many bytes. Then they are folded together, in one
 /// batch of the embedded database.
 pub const FOLD_PIECE_BYTES: usize = 4 << 20;

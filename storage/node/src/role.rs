@@ -621,13 +621,14 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Drops trimmed segments of the log. Up to `lag_bytes` of them are kept for members that lag behind,
-    /// unless the disk is full.
+    /// Drops trimmed segments of the log. Some are kept for members that lag behind, unless the disk is full.
     fn drop_segments(&mut self) -> Result<(), NodeError> {
-        let kept_max = self.config.lag_bytes / self.config.segment_bytes;
+        let kept_max = self.config.lag_segments(self.helper.free_bytes());
         loop {
             let log = self.replica.log_mut();
-            let are_too_many = log.trimmed_segments() as u64 > kept_max;
+            // The first condition saves counting in most turns.
+            let are_too_many = self.log_writer.segment_count() as u64 > kept_max
+                && log.trimmed_segments() as u64 > kept_max;
             let must_free = are_too_many || self.room.error().is_some();
             let keep_after = if must_free { SeqNum::MAX } else { self.collecting.folded_by_all() };
 

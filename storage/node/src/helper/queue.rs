@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::Task;
 use crate::host::LogKind;
-use crate::limits::FILL_CHECK_EVERY;
+use crate::limits::{FILL_CHECK_EVERY, RECYCLED_FIRST_MAX};
 
 /// For each log, how many bytes of its next segment should be ready by now. The main thread sets them.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl DueBytes {
 /// The helper thread's end of its queue.
 pub(super) struct TaskQueue {
     receiver: Receiver<Task>,
-    /// The tasks that have arrived during pauses.
+    /// The tasks that have arrived, and are not taken yet.
     arrived: VecDeque<Task>,
     /// Whether a pause has found that the node ends.
     is_ending: bool,
@@ -50,7 +50,10 @@ impl TaskQueue {
 
     /// Waits for the next task. `None` once the node ends, and all tasks are taken.
     pub(super) fn take(&mut self) -> Option<Task> {
-        self.arrived.pop_front().or_else(|| self.receiver.recv().ok())
+        self.arrived.extend(self.receiver.try_iter());
+        let other = self.arrived.iter().position(|task| !matches!(task, Task::Recycle(..)));
+        let next = other.filter(|recycled| *recycled > RECYCLED_FIRST_MAX).unwrap_or(0);
+        self.arrived.remove(next).or_else(|| self.receiver.recv().ok())
     }
 
     /// Whether the thread may pause after it has filled this many bytes of the log's next segment.
@@ -121,6 +124,18 @@ mod tests {
         assert!(matches!(queue.take(), Some(Task::Recycle(..))));
         assert!(matches!(queue.take(), Some(Task::Prepare(..))));
         assert!(matches!(queue.take(), Some(Task::RecordAllState)));
+    }
+
+    #[test]
+    fn the_next_segment_does_not_wait_until_many_old_ones_are_deleted() {
+        let (mut queue, sender, _) = queue();
+        (0..100).for_each(|id| sender.send(Task::Recycle(LogKind::Log, SegmentId(id))).unwrap());
+        sender.send(Task::Prepare(LogKind::Log, SegmentId(101))).unwrap();
+
+        assert!(matches!(queue.take(), Some(Task::Prepare(..))));
+        for expected in 0..100 {
+            assert!(matches!(queue.take(), Some(Task::Recycle(_, id)) if id.0 == expected));
+        }
     }
 
     #[test]
