@@ -13,6 +13,7 @@
 
 #![forbid(unsafe_code)]
 
+mod progress;
 mod replicas;
 mod state;
 
@@ -30,6 +31,10 @@ pub use state::StateReport;
 
 /// The most flaws that a report describes. The others are only counted.
 const FLAWS_DESCRIBED_MAX: usize = 100;
+
+/// The most trimmed records that are compared and audited. Each takes memory, and nodes may keep a hundred
+/// million of them for a member that is away.
+const TRIMMED_COMPARED_MAX: u64 = 1 << 20;
 
 /// Why a check could not be made.
 #[derive(Debug, thiserror::Error)]
@@ -178,18 +183,21 @@ fn check(
     }
 
     progress("comparing the replicas' logs");
-    let reference = replicas::compare(&nodes, quorum, info, &mut report);
+    let trimmed = nodes.iter().map(Inspection::trimmed).max().unwrap_or_default();
+    let from = SeqNum(trimmed.0.saturating_sub(TRIMMED_COMPARED_MAX));
+    let reference = replicas::compare(&nodes, from, quorum, info, &mut report);
 
     let mut named_values = Vec::new();
     if let Some(reference) = reference {
         progress("auditing the log");
-        named_values = audit(reference, payloads, &mut report);
+        named_values = audit(reference, from, payloads, &mut report);
     }
 
     progress("comparing the replicas' state");
     // After the removal of a member, the others need some time to make up for its copy of each value.
     let is_refilling = info.is_some_and(|info| !info.refilling().is_empty());
-    state::compare(&nodes, quorum - usize::from(is_refilling), &named_values, &mut report);
+    let holders = quorum - usize::from(is_refilling);
+    state::compare(&nodes, holders, &named_values, &mut report, progress);
     Ok(report)
 }
 
@@ -221,8 +229,14 @@ fn note_missing_members(info: &ClusterInfo, nodes: &[Inspection], report: &mut R
     }
 }
 
-/// Checks the records of one log. Returns the values that they name, which the state stores must have.
-fn audit(node: &Inspection, payloads: Payloads, report: &mut Report) -> Vec<StoredValue> {
+/// Checks the records of one log from a position on. Returns the values that they name, which the state
+/// stores must have.
+fn audit(
+    node: &Inspection,
+    from: SeqNum,
+    payloads: Payloads,
+    report: &mut Report,
+) -> Vec<StoredValue> {
     let Report { on_quorum, start, safe_point, .. } = *report;
     let mut log_audit = LogAudit::default();
     let mut step_audit: Option<StepAudit> = None;
@@ -230,6 +244,9 @@ fn audit(node: &Inspection, payloads: Payloads, report: &mut Report) -> Vec<Stor
 
     let read = node.records(|record| {
         let seq = record.seq();
+        if seq < from {
+            return;
+        }
         log_audit.record(record, |flaw| report.flaw(|| format!("record {seq}: {flaw}")));
 
         // The audit of steps is created at the first record of the log. All earlier records are trimmed.

@@ -10,7 +10,7 @@
 
 use halfmoon_meta::ClusterInfo;
 use halfmoon_storage::Inspection;
-use halfmoon_wire::{RecordKind, SafePoint};
+use halfmoon_wire::{RecordKind, SafePoint, SeqNum};
 use serde::Serialize;
 
 use crate::Report;
@@ -60,11 +60,17 @@ struct SafePointRecord {
 }
 
 impl LogSummary {
-    /// Reads a node's log. If a part cannot be read, that is a flaw, and the log ends before it.
-    fn read(node: &Inspection, report: &mut Report) -> Self {
+    /// Reads a node's log from a position on, and at least its last record. If a part cannot be read, that is
+    /// a flaw, and the log ends before it.
+    fn read(node: &Inspection, from: SeqNum, report: &mut Report) -> Self {
         let promised = node.promised().0;
         let mut log = Self { promised, first: 1, records: Vec::new(), safe_points: Vec::new() };
+        let mut passed_over = 0_u64;
         let read = node.records(|record| {
+            if record.seq() < from.min(node.end()) {
+                passed_over += 1;
+                return;
+            }
             let position = record.seq().0;
             if log.records.is_empty() {
                 log.first = position;
@@ -86,6 +92,12 @@ impl LogSummary {
 
         if let Err(error) = read {
             report.flaw(|| format!("node {}: {error}", node.node()));
+        }
+        if passed_over > 0 {
+            report.note(format!(
+                "of {passed_over} trimmed records of node {}, only the checksums were compared",
+                node.node()
+            ));
         }
 
         log
@@ -115,14 +127,16 @@ impl LogSummary {
     }
 }
 
-/// Compares the logs. Returns the node with the reference, or `None` if all logs are empty.
+/// Compares the logs from a position on. Returns the node with the reference, or `None` if all are empty.
 pub(crate) fn compare<'a>(
     nodes: &'a [Inspection],
+    from: SeqNum,
     quorum: usize,
     info: Option<&ClusterInfo>,
     report: &mut Report,
 ) -> Option<&'a Inspection> {
-    let logs: Vec<LogSummary> = nodes.iter().map(|node| LogSummary::read(node, report)).collect();
+    let logs: Vec<LogSummary> =
+        nodes.iter().map(|node| LogSummary::read(node, from, report)).collect();
     let best = (0..logs.len()).max_by_key(|index| logs[*index].recency())?;
     let reference = &logs[best];
     if reference.records.is_empty() {

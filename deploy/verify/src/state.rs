@@ -2,21 +2,21 @@
 //!
 //! A state store has *cells*, *stored values*, *bases* and binaries of functions. The glossary in
 //! `ARCHITECTURE.md` explains these words.
+//!
+//! The stores are read side by side, in the order of their keys. So only one key is in memory at a time.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod copies;
+
+use std::collections::BTreeSet;
 
 use halfmoon_protocol::audit::StoredValue;
-use halfmoon_storage::{Base, BaseValue, Inspection, StateItem};
-use halfmoon_wire::payload::Object;
-use halfmoon_wire::{ObjectKey, SeqNum, ValueId, WriteRank};
-use rustc_hash::FxHashMap;
+use halfmoon_storage::{Inspection, NodeError, StateItem, StateReader};
+use halfmoon_wire::ObjectKey;
+use rustc_hash::FxHashSet;
 use serde::Serialize;
 
-use crate::Report;
-
-/// The cursor in the rank of a cell is a position in the log. In `unlogged` namespaces it is a time instead,
-/// in ns since 1970. This value tells the two apart: positions are below it, and times are above it.
-const TIMESTAMP_MIN: u64 = 1 << 56;
+use crate::{Report, progress};
+use copies::{Copies, name};
 
 /// The number of items in the state stores. In JSON, stored values have their older name, `versions`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
@@ -40,43 +40,19 @@ pub struct StateReport {
     pub binaries: u64,
 }
 
-/// The items of all state stores, merged.
-#[derive(Default)]
-struct Stores {
-    /// The cells, by table and key.
-    cells: BTreeMap<(String, Vec<u8>), NewestCell>,
-    /// The stored values, by the hash of the object and their id.
-    values: FxHashMap<(u64, ValueId), Value>,
-    /// The bases, by the hash of the object.
-    bases: FxHashMap<u64, NewestBase>,
-    /// The hashes of the binaries.
-    binaries: BTreeSet<[u8; 32]>,
+/// The state stores that are being read. One that fails is left out from then on.
+struct Stores<'a> {
+    open: Vec<Store<'a>>,
+    /// The number of nodes, with those whose stores are not read.
+    nodes: usize,
+    quorum: usize,
 }
 
-/// The newest value that any node has of a cell.
-struct NewestCell {
-    /// The place of the write in the order of writes.
-    rank: WriteRank,
-    value_hash: u64,
-    /// The number of nodes with this value.
-    holders: usize,
-}
-
-/// A stored value.
-struct Value {
-    hash: u64,
-    /// The number of nodes with this value.
-    holders: usize,
-    /// Whether a record or a base names the value.
-    is_named: bool,
-}
-
-/// The newest base that any node has of an object. Nodes may have folded the log up to different positions.
-struct NewestBase {
-    position: SeqNum,
-    hash: u64,
-    /// The stored value that the base names.
-    named_value: Option<StoredValue>,
+struct Store<'a> {
+    node: &'a Inspection,
+    reader: StateReader,
+    /// Damaged files explain an error, and are already reported.
+    has_damaged_files: bool,
 }
 
 /// Compares the state stores of all nodes that are not running. They must have all `named_values`, which are
@@ -86,50 +62,67 @@ pub(crate) fn compare(
     quorum: usize,
     named_values: &[StoredValue],
     report: &mut Report,
+    mut tell: impl FnMut(&str),
 ) {
-    let mut stores = Stores::default();
-    let mut checked = 0;
-    // The checked nodes that have all of the state, and do not copy it from others any more.
-    let mut complete = 0;
-
+    let mut stores = Stores { open: Vec::new(), nodes: nodes.len(), quorum };
     for node in nodes.iter().filter(|node| !node.is_running()) {
-        let id = node.node().0;
-        let has_damaged_files = report_damaged_files(node, report);
-        match node.state(|item| stores.add(id, item, report)) {
-            Ok(()) => {
-                checked += 1;
-                complete += usize::from(node.has_state());
-            }
-            // The damaged files explain the error, and are already reported.
+        let has_damaged_files = report_damaged_files(node, report, &mut tell);
+        match node.read_state() {
+            Ok(reader) => stores.open.push(Store { node, reader, has_damaged_files }),
             Err(_) if has_damaged_files => {}
-            Err(error) => report.flaw(|| format!("node {id}: {error}")),
+            Err(error) => report.flaw(|| format!("node {}: {error}", node.node())),
         }
     }
 
-    if checked == 0 {
-        return;
+    let mut counts = StateReport::default();
+    let mut named_by_records = FxHashSet::default();
+    for value in named_values.iter().filter(|value| named_by_records.insert(*value)) {
+        counts.values_named += u64::from(stores.check_named(value, report));
     }
 
-    let needed = holders_needed(quorum, nodes.len(), complete);
-    stores.check_named_values(named_values, needed, report);
+    let mut meter = progress::meter("comparing the replicas' state", tell);
+    let (mut done, total) = (0, stores.open.iter().map(|store| store.reader.bytes()).sum());
+    let mut binaries = BTreeSet::new();
+    while let Some(key) = stores.next_key() {
+        let mut copies = Copies::None;
+        stores.ask_each(report, |Store { node, reader, .. }, report| {
+            if reader.key() == Some(&key) {
+                done += reader.advance(|item| {
+                    if let StateItem::Binary { hash, .. } = item {
+                        binaries.insert(hash);
+                    }
+                    copies.add(node.node().0, &item, report);
+                })?;
+            }
+            Ok(())
+        });
+        meter(done, total);
 
-    let cells_behind = stores.cells.values().filter(|cell| cell.holders < needed).count();
-    let values_named = stores.values.values().filter(|value| value.is_named).count();
-    report.state = Some(StateReport {
-        nodes: checked,
-        cells: stores.cells.len() as u64,
-        cells_behind: cells_behind as u64,
-        values: stores.values.len() as u64,
-        values_named: values_named as u64,
-        bases: stores.bases.len() as u64,
-        binaries: stores.binaries.len() as u64,
-    });
+        match copies {
+            Copies::None => {}
+            Copies::Cell { holders, .. } => {
+                counts.cells += 1;
+                counts.cells_behind += u64::from(holders < stores.holders_needed());
+            }
+            Copies::Value { .. } => counts.values += 1,
+            Copies::Base { named_value, .. } => {
+                counts.bases += 1;
+                if let Some(value) = named_value.filter(|value| !named_by_records.contains(value)) {
+                    counts.values_named += u64::from(stores.check_named(&value, report));
+                }
+            }
+        }
+    }
+
+    let (nodes, binaries) = (stores.open.len() as u64, binaries.len() as u64);
+    report.state = (nodes > 0).then_some(StateReport { nodes, binaries, ..counts });
 }
 
 /// Reports the damaged files of a node's store, and returns whether there are any.
-fn report_damaged_files(node: &Inspection, report: &mut Report) -> bool {
+fn report_damaged_files(node: &Inspection, report: &mut Report, tell: impl FnMut(&str)) -> bool {
+    let doing = format!("reading the files of node {}", node.node());
     // If the store cannot be opened, the later check of its contents reports that.
-    let damaged = node.damaged_files().unwrap_or_default();
+    let damaged = node.damaged_files(progress::meter(&doing, tell)).unwrap_or_default();
     for file in &damaged {
         report.flaw(|| {
             format!(
@@ -156,186 +149,60 @@ fn holders_needed(quorum: usize, nodes: usize, complete: usize) -> usize {
     quorum.saturating_sub(members - complete)
 }
 
-impl Stores {
-    /// Adds an item of a node's store, and compares it with those of other nodes.
-    fn add(&mut self, node: u32, item: StateItem<'_>, report: &mut Report) {
-        match item {
-            StateItem::Cell { object, rank, value } => {
-                // A tombstone has the hash 0, which no value has.
-                let value_hash = value.map_or(0, |value| hash(value) | 1);
-                self.add_cell(node, object, rank, value_hash, report);
-            }
-            StateItem::Value { object, id, value } => {
-                self.add_value(node, object, id, hash(value), report);
-            }
-            StateItem::Base { object, base } => self.add_base(node, object, &base, report),
-            StateItem::Result { .. } => {}
-            StateItem::Binary { hash, damaged, .. } => {
-                self.binaries.insert(hash);
-                if damaged {
-                    report.flaw(|| format!("node {node}: a binary does not match its hash"));
-                }
-            }
-            StateItem::Unknown { key } => {
-                report.flaw(|| {
-                    format!("node {node}: the state store has a key of an unknown kind: {key:02x?}")
-                });
-            }
-        }
+impl Stores<'_> {
+    /// The lowest key that is not read yet.
+    fn next_key(&self) -> Option<Vec<u8>> {
+        self.open.iter().filter_map(|store| store.reader.key()).min().map(<[u8]>::to_vec)
     }
 
-    /// Adds a cell. The newest write counts. Nodes that have the same write must have the same value.
-    fn add_cell(
-        &mut self,
-        node: u32,
-        object: ObjectKey<'_>,
-        rank: WriteRank,
-        value_hash: u64,
-        report: &mut Report,
-    ) {
-        let (cursor, end) = (rank.cursor, report.end);
-        if cursor.0 > end && cursor.0 < TIMESTAMP_MIN {
-            report.flaw(|| {
-                format!(
-                    "node {node}: the cell of {} was written at {cursor}, and the log ends at {end}",
-                    name(object)
-                )
-            });
-        }
-
-        let key = (object.table.to_owned(), object.key.to_vec());
-        let newest = self.cells.entry(key).or_insert(NewestCell { rank, value_hash, holders: 0 });
-        if rank < newest.rank {
-            return;
-        }
-        if rank > newest.rank {
-            *newest = NewestCell { rank, value_hash, holders: 0 };
-        }
-
-        newest.holders += 1;
-        if value_hash != newest.value_hash {
-            report.flaw(|| {
-                format!(
-                    "node {node}: the cell of {} has the same rank as on another node, but a \
-                     different value",
-                    name(object)
-                )
-            });
-        }
+    fn holders_needed(&self) -> usize {
+        let complete = self.open.iter().filter(|store| store.node.has_state()).count();
+        holders_needed(self.quorum, self.nodes, complete)
     }
 
-    /// Adds a stored value. It must be the same on all nodes.
-    fn add_value(
+    /// Calls `ask` for each store. An error is a flaw.
+    fn ask_each(
         &mut self,
-        node: u32,
-        object: ObjectKey<'_>,
-        id: ValueId,
-        hash: u64,
         report: &mut Report,
+        mut ask: impl FnMut(&mut Store<'_>, &mut Report) -> Result<(), NodeError>,
     ) {
-        let key = (object_hash(object), id);
-        let known = self.values.entry(key).or_insert(Value { hash, holders: 0, is_named: false });
-        known.holders += 1;
+        self.open.retain_mut(|store| {
+            let Err(error) = ask(store, report) else { return true };
+            if !store.has_damaged_files {
+                report.flaw(|| format!("node {}: {error}", store.node.node()));
+            }
+            false
+        });
+    }
 
-        if known.hash != hash {
+    /// Checks that enough nodes have a value that a record or a base names. Returns whether any node has it.
+    ///
+    /// A value is durable before a record names it. Once the record is folded, the base of the object names
+    /// the value.
+    fn check_named(
+        &mut self,
+        StoredValue { object, id }: &StoredValue,
+        report: &mut Report,
+    ) -> bool {
+        let object = ObjectKey { table: &object.table, key: &object.key };
+        let mut holders = 0;
+        self.ask_each(report, |store, _| {
+            holders += usize::from(store.reader.has_value(object, *id)?);
+            Ok(())
+        });
+
+        if holders < self.holders_needed() {
             report.flaw(|| {
                 format!(
-                    "node {node}: stored value {:032x} of {} differs from that on another node",
+                    "stored value {:032x} of {} is needed, and only {holders} nodes have it",
                     id.0,
                     name(object)
                 )
             });
         }
+        holders > 0
     }
-
-    /// Adds a base. The newest one counts. Bases of the same position must be the same on all nodes.
-    fn add_base(&mut self, node: u32, object: ObjectKey<'_>, base: &Base<'_>, report: &mut Report) {
-        let (position, hash) = (base.seq, hash(&base.encode()));
-        let key = object_hash(object);
-        if let Some(newest) = self.bases.get(&key)
-            && newest.position >= position
-        {
-            if newest.position == position && newest.hash != hash {
-                report.flaw(|| {
-                    let name = name(object);
-                    format!("node {node}: the base of {name} at {position} differs on another node")
-                });
-            }
-            return;
-        }
-
-        let named_value = if let BaseValue::Large(id) = base.value {
-            let object = Object { table: object.table.to_owned(), key: object.key.to_vec() };
-            Some(StoredValue { object, id })
-        } else {
-            None
-        };
-        self.bases.insert(key, NewestBase { position, hash, named_value });
-    }
-
-    /// Checks that at least `needed` nodes have each value that a record or a base names.
-    ///
-    /// A value is durable before a record names it. Once the record is folded, the base of the object names
-    /// the value.
-    fn check_named_values(
-        &mut self,
-        named_by_records: &[StoredValue],
-        needed: usize,
-        report: &mut Report,
-    ) {
-        let named_by_bases = self.bases.values().filter_map(|base| base.named_value.as_ref());
-        for StoredValue { object, id } in named_by_records.iter().chain(named_by_bases) {
-            let object = ObjectKey { table: &object.table, key: &object.key };
-            let mut holders = 0;
-            if let Some(value) = self.values.get_mut(&(object_hash(object), *id)) {
-                value.is_named = true;
-                holders = value.holders;
-            }
-
-            if holders < needed {
-                report.flaw(|| {
-                    format!(
-                        "stored value {:032x} of {} is needed, and only {holders} nodes have it",
-                        id.0,
-                        name(object)
-                    )
-                });
-            }
-        }
-    }
-}
-
-/// The first bytes of a BLAKE3 hash. They are enough to tell contents apart.
-fn hash(bytes: &[u8]) -> u64 {
-    blake3::hash(bytes).as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
-}
-
-fn object_hash(object: ObjectKey<'_>) -> u64 {
-    let mut hasher = blake3::Hasher::new();
-    hasher.update(&(object.table.len() as u64).to_le_bytes());
-    hasher.update(object.table.as_bytes()).update(object.key);
-    hasher.finalize().as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
-}
-
-fn name(object: ObjectKey<'_>) -> String {
-    format!("{}/{}", object.table, String::from_utf8_lossy(object.key))
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_node_that_was_not_checked_may_be_one_of_the_quorum() {
-        let quorum = 2;
-        assert_eq!(holders_needed(quorum, 3, 3), 2);
-        assert_eq!(holders_needed(quorum, 3, 2), 1);
-        assert_eq!(holders_needed(quorum, 3, 1), 0);
-        assert_eq!(holders_needed(quorum, 3, 0), 0);
-
-        // There are three members, and the directory of one is lost.
-        assert_eq!(holders_needed(quorum, 2, 2), 1);
-        // There are four members until a change of members is committed.
-        assert_eq!(holders_needed(quorum, 4, 3), 1);
-    }
-}
+mod tests;

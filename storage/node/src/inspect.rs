@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use halfmoon_files::Files;
-use halfmoon_fold::Base;
+use halfmoon_fold::{Base, key};
 use halfmoon_log::limits::TAIL_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId, Recovered, extract};
 use halfmoon_wire::payload::KeptRoot;
@@ -19,7 +19,7 @@ use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
 use crate::host::PutReader;
 use crate::segment_dir::{EmptyLog, SegmentDir};
-use crate::state::{LoggedWrites, StateEntry, damaged_files, visit_contents};
+use crate::state::{AllPairs, LoggedWrites, StateEntry, damaged_files};
 
 /// How many times the log of a running node is read, at most, if it seems damaged. A batch that was read in
 /// the middle of its write is whole the next time.
@@ -169,6 +169,12 @@ impl Inspection {
         self.log.summary().end
     }
 
+    /// The last position that the log has trimmed. The node may still have earlier records.
+    #[must_use]
+    pub const fn trimmed(&self) -> SeqNum {
+        self.log.summary().trimmed
+    }
+
     /// The number of files of the log.
     #[must_use]
     pub const fn segments(&self) -> usize {
@@ -203,15 +209,15 @@ impl Inspection {
     }
 
     /// Lists the damaged files of the node's state store. Other members have their contents, and the node
-    /// copies them once it runs.
+    /// copies them once it runs. `progress` gets the bytes that were read, and those of all files.
     ///
     /// # Errors
     /// The same as for [`Self::state`].
-    pub fn damaged_files(&self) -> Result<Vec<PathBuf>, NodeError> {
+    pub fn damaged_files(&self, progress: impl FnMut(u64, u64)) -> Result<Vec<PathBuf>, NodeError> {
         if self.is_running() {
             return Err(NodeError::Locked { path: self.root.clone() });
         }
-        damaged_files(&self.root.join("store"))
+        damaged_files(&self.root.join("store"), progress)
     }
 
     /// Calls `visit` with every item in the state store. The embedded database is opened as the node does at
@@ -220,6 +226,18 @@ impl Inspection {
     /// # Errors
     /// [`NodeError::Locked`] if the node runs; another error if the store is damaged.
     pub fn state(&self, mut visit: impl FnMut(StateItem<'_>)) -> Result<(), NodeError> {
+        let mut reader = self.read_state()?;
+        while reader.key().is_some() {
+            reader.advance(&mut visit)?;
+        }
+        Ok(())
+    }
+
+    /// Opens the state store, to read it key by key.
+    ///
+    /// # Errors
+    /// The same as for [`Self::state`].
+    pub fn read_state(&self) -> Result<StateReader, NodeError> {
         if self.is_running() {
             return Err(NodeError::Locked { path: self.root.clone() });
         }
@@ -233,33 +251,73 @@ impl Inspection {
         // A node that is copying the state may lack what the copy will still bring.
         let trimmed = if self.identity.has_all_state { log.summary().trimmed.0 } else { 0 };
         let written = LoggedWrites { trimmed, puts: &puts.finish()? };
-        let mut binary = BinaryCheck::default();
-        visit_contents(&self.root.join("store"), written, |key, stored| {
-            match StateEntry::parse(key, stored) {
-                Some(StateEntry::Cell { object, rank, value }) => {
-                    visit(StateItem::Cell { object, rank, value });
-                }
-                Some(StateEntry::Value { object, id, value }) => {
-                    visit(StateItem::Value { object, id, value });
-                }
-                Some(StateEntry::Base { object, base }) => visit(StateItem::Base { object, base }),
-                Some(StateEntry::Result { root, past }) => visit(StateItem::Result { root, past }),
-                Some(StateEntry::Piece { hash, offset, total, bytes }) => {
-                    if let Some(previous) = binary.add_piece(hash, offset, total, bytes) {
-                        visit(previous);
-                    }
-                }
-                Some(StateEntry::Note) => {}
-                // The key `!synced`, in which the embedded database records how much of it is durable.
-                None if key.first() == Some(&b'!') => {}
-                None => visit(StateItem::Unknown { key }),
+        let mut pairs = AllPairs::open(&self.root.join("store"), written)?;
+        Ok(StateReader { next: pairs.take()?, pairs, binary: BinaryCheck::default() })
+    }
+}
+
+/// Reads a state store in the order of its keys, so that several stores can be compared side by side.
+pub struct StateReader {
+    pairs: AllPairs,
+    next: Option<fjall::KvPair>,
+    binary: BinaryCheck,
+}
+
+impl StateReader {
+    /// The bytes of the store's files.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.pairs.bytes()
+    }
+
+    /// The next key, as it is stored. `None` at the end.
+    #[must_use]
+    pub fn key(&self) -> Option<&[u8]> {
+        self.next.as_ref().map(|(key, _)| &**key)
+    }
+
+    /// Moves past the next key, and calls `visit` with its item, if it has one. A binary is visited some time
+    /// after its last key. Returns the bytes of the key and its value.
+    ///
+    /// # Errors
+    /// The store is damaged.
+    pub fn advance(&mut self, mut visit: impl FnMut(StateItem<'_>)) -> Result<u64, NodeError> {
+        let Some((key, stored)) = self.next.take() else { return Ok(0) };
+        match StateEntry::parse(&key, &stored) {
+            Some(StateEntry::Cell { object, rank, value }) => {
+                visit(StateItem::Cell { object, rank, value });
             }
-        })?;
-        if let Some(last) = binary.finish() {
-            visit(last);
+            Some(StateEntry::Value { object, id, value }) => {
+                visit(StateItem::Value { object, id, value });
+            }
+            Some(StateEntry::Base { object, base }) => visit(StateItem::Base { object, base }),
+            Some(StateEntry::Result { root, past }) => visit(StateItem::Result { root, past }),
+            Some(StateEntry::Piece { hash, offset, total, bytes }) => {
+                if let Some(previous) = self.binary.add_piece(hash, offset, total, bytes) {
+                    visit(previous);
+                }
+            }
+            Some(StateEntry::Note) => {}
+            // Such keys are about the embedded database itself, as `!synced` is.
+            None if key.first() == Some(&b'!') => {}
+            None => visit(StateItem::Unknown { key: &key }),
         }
 
-        Ok(())
+        self.next = self.pairs.take()?;
+        if self.next.is_none()
+            && let Some(last) = self.binary.finish()
+        {
+            visit(last);
+        }
+        Ok((key.len() + stored.len()) as u64)
+    }
+
+    /// Whether the store has this stored value, before or after the next key.
+    ///
+    /// # Errors
+    /// The store is damaged.
+    pub fn has_value(&self, object: ObjectKey<'_>, id: ValueId) -> Result<bool, NodeError> {
+        self.pairs.contains(&key::value(object, id))
     }
 }
 

@@ -56,8 +56,8 @@ pub(crate) use request::PeerRequest;
 pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
-    CellsPlace, FileId, Finding, LoggedWrites, Store, StoreFiles, StoreSetup, clear, damaged_files,
-    give_up, is_given_up, separate_cells, visit_contents,
+    AllPairs, CellsPlace, FileId, Finding, LoggedWrites, Store, StoreFiles, StoreSetup, clear,
+    damaged_files, give_up, is_given_up, separate_cells,
 };
 
 /// The state store of one node.

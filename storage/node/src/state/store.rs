@@ -38,7 +38,7 @@ use crate::state::key_value::{KeyValue, KeyValueEvent, StoreSize, Synced};
 use crate::state::selection::Selection;
 use crate::{NodeError, RoleConfig, open_files};
 use buffers::Buffers;
-pub(crate) use contents::{LoggedWrites, damaged_files, visit_contents};
+pub(crate) use contents::{AllPairs, LoggedWrites, damaged_files};
 use embedded::{Caches, Embedded, ReadTask, WriteTask};
 pub(crate) use files::{FileId, Finding, StoreFiles};
 use merge::GarbageCounter;

@@ -202,7 +202,8 @@ fn a_member_with_a_damaged_value_serves_its_other_values_until_it_can_copy_the_s
     let file = files(&store).into_iter().max_by_key(file_len).unwrap();
     // This offset is within one of the first values.
     damage(&file, LONG_BYTES as u64 * 2);
-    let damaged = Inspection::open(&dir.path().join("node-1")).unwrap().damaged_files().unwrap();
+    let damaged =
+        Inspection::open(&dir.path().join("node-1")).unwrap().damaged_files(|_, _| {}).unwrap();
     assert_eq!(damaged, [file]);
 
     let mut one = Node::open(dir.path(), 1);

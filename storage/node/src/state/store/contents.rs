@@ -1,10 +1,12 @@
 //! Reads a whole store while its node does not run.
 
 use std::collections::BTreeMap;
+use std::iter::Peekable;
+use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
-use fjall::Keyspace;
-use halfmoon_fold::key::Kind;
+use fjall::{Keyspace, KvPair};
+use halfmoon_fold::Key;
 
 use super::embedded::{Embedded, winners};
 use crate::NodeError;
@@ -18,54 +20,118 @@ pub(crate) struct LoggedWrites<'a> {
     pub(crate) trimmed: u64,
 }
 
-/// Calls `visit` with every key and its value, as the node would see them after its next start. Cells come
-/// first. Apart from that, keys ascend.
-pub(crate) fn visit_contents(
+/// All keys with their values, as the node would see them after its next start. Nothing is written.
+pub(crate) struct AllPairs {
+    /// The pairs of each keyspace that are not taken yet.
+    keyspaces: [Peekable<Pairs>; 2],
+    writes: BTreeMap<Key, Put>,
+    /// The key that was taken last.
+    last_key: fjall::UserKey,
+    embedded: Embedded,
+}
+
+type Pairs = Box<dyn Iterator<Item = fjall::Result<KvPair>>>;
+
+impl AllPairs {
+    pub(crate) fn open(path: &Path, logged: LoggedWrites<'_>) -> Result<Self, NodeError> {
+        let embedded = Embedded::open(path)?;
+        let found = embedded.synced.entries;
+        if found < logged.trimmed {
+            return Err(NodeError::StoreBehind { found, expected: logged.trimmed });
+        }
+
+        let pairs = |keyspace: &Keyspace| -> Pairs {
+            Box::new(keyspace.iter().map(fjall::Guard::into_inner))
+        };
+        let writes = winners(logged.puts).into_values().map(|put| (put.key.clone(), put.clone()));
+        Ok(Self {
+            keyspaces: [pairs(&embedded.cells).peekable(), pairs(&embedded.values).peekable()],
+            writes: writes.collect(),
+            last_key: "".into(),
+            embedded,
+        })
+    }
+
+    /// The bytes of the store's files.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.embedded.files().bytes()
+    }
+
+    /// Whether the store has this key, wherever it is in the order.
+    pub(crate) fn contains(&self, key: &[u8]) -> Result<bool, NodeError> {
+        let is_stored = self.embedded.keyspace(key).contains_key(key);
+        Ok(is_stored.map_err(self.embedded.failed())? || self.writes.contains_key(key))
+    }
+
+    /// Takes the next key in ascending order, with its value.
+    pub(crate) fn take(&mut self) -> Result<Option<KvPair>, NodeError> {
+        let later = (Bound::Excluded(&*self.last_key), Bound::Unbounded);
+        let put = self.writes.range::<[u8], _>(later).next().map(|(_, put)| put);
+
+        // An error has no key, and so comes first.
+        let heads = self.keyspaces.iter_mut().filter_map(|pairs| {
+            let key = pairs.peek()?.as_ref().ok().map(|(key, _)| key.clone());
+            Some((key, pairs))
+        });
+        let first = heads.min_by(|(a, _), (b, _)| a.cmp(b));
+        let due = first.filter(|(key, _)| put.is_none_or(|put| key.as_deref() <= Some(&*put.key)));
+        let stored = due.and_then(|(_, pairs)| pairs.next()).transpose();
+        let stored = stored.map_err(self.embedded.failed())?;
+
+        let takes_effect = |put: &&Put| {
+            stored.as_ref().is_none_or(|(key, value)| **key == *put.key && put.beats(value))
+        };
+        let written = put.filter(takes_effect).map(|put| ((*put.key).into(), (*put.value).into()));
+        Ok(written.or(stored).inspect(|(key, _)| self.last_key = key.clone()))
+    }
+}
+
+/// Lists the damaged files of the store at `path`. `progress` gets the bytes that were read, and those of all
+/// files.
+pub(crate) fn damaged_files(
     path: &Path,
-    logged: LoggedWrites<'_>,
-    mut visit: impl FnMut(&[u8], &[u8]),
-) -> Result<(), NodeError> {
-    let embedded = Embedded::open(path)?;
-    let found = embedded.synced.entries;
-    if found < logged.trimmed {
-        return Err(NodeError::StoreBehind { found, expected: logged.trimmed });
-    }
-
-    let (cells, others): (Vec<_>, Vec<_>) =
-        logged.puts.iter().partition(|put| Kind::Cell.matches(&put.key));
-    for (keyspace, puts) in [(&embedded.cells, cells), (&embedded.values, others)] {
-        visit_merged(keyspace, winners(puts), &mut visit).map_err(embedded.failed())?;
-    }
-    Ok(())
-}
-
-/// Lists the damaged files of the store at `path`.
-pub(crate) fn damaged_files(path: &Path) -> Result<Vec<PathBuf>, NodeError> {
+    mut progress: impl FnMut(u64, u64),
+) -> Result<Vec<PathBuf>, NodeError> {
     let files = Embedded::open(path)?.files();
-    files.damaged(|_| {}).collect::<Result<_, _>>().map_err(NodeError::directory("read", path))
+    let (mut done, total) = (0, files.bytes());
+    let damaged = files.damaged(|bytes| {
+        done += bytes as u64;
+        progress(done, total);
+    });
+    damaged.collect::<Result<_, _>>().map_err(NodeError::directory("read", path))
 }
 
-/// Calls `visit` with the contents that a keyspace would have after these writes. Nothing is written.
-fn visit_merged(
-    keyspace: &Keyspace,
-    mut writes: BTreeMap<&[u8], &Put>,
-    visit: &mut impl FnMut(&[u8], &[u8]),
-) -> fjall::Result<()> {
-    for pair in keyspace.iter() {
-        let (key, value) = pair.into_inner()?;
-        // First visit the new keys that sort before this one.
-        while let Some(next) = writes.first_entry().filter(|next| **next.key() < *key) {
-            let (new_key, put) = next.remove_entry();
-            visit(new_key, &put.value);
-        }
-        match writes.remove(&*key) {
-            Some(put) if put.beats(&value) => visit(&key, &put.value),
-            Some(_) | None => visit(&key, &value),
-        }
-    }
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::{SeqNum, WriteRank};
 
-    for (key, put) in writes {
-        visit(key, &put.value);
+    use super::*;
+    use crate::PutRule;
+    use crate::state::entry::cell_head;
+
+    #[test]
+    fn both_keyspaces_and_the_state_log_are_merged_in_the_order_of_keys() {
+        let value = |at| cell_head(WriteRank { cursor: SeqNum(at), ..WriteRank::default() }, false);
+        let dir = tempfile::tempdir().unwrap();
+        let embedded = Embedded::open(dir.path()).unwrap();
+        for key in ["b1", "c1", "c3", "v1"] {
+            embedded.keyspace(key.as_bytes()).insert(key, value(5)).unwrap();
+        }
+        drop(embedded);
+
+        let puts = [("v2", 1), ("c1", 4), ("c2", 2), ("c2", 1), ("c3", 6)].map(|(key, at)| {
+            let key = Key::from(key.as_bytes());
+            Put { rule: PutRule::of(&key), key, value: value(at).into(), last_entry: 0 }
+        });
+        let logged = LoggedWrites { puts: &puts, trimmed: 0 };
+        let mut contents = AllPairs::open(dir.path(), logged).unwrap();
+        for (key, at) in [("b1", 5), ("c1", 5), ("c2", 2), ("c3", 6), ("v1", 5), ("v2", 1)] {
+            assert_eq!(contents.take().unwrap(), Some((key.into(), value(at).into())));
+        }
+        assert_eq!(contents.take().unwrap(), None);
+        assert_eq!(
+            [b"v1", b"v2", b"v3"].map(|key| contents.contains(key).unwrap()),
+            [true, true, false]
+        );
     }
-    Ok(())
 }
