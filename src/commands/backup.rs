@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use halfmoon_backup::save::{Progress, save};
-use halfmoon_backup::{Manifest, Target, check, utc};
+use halfmoon_backup::{Forecast, Manifest, Target, check, utc};
 use halfmoon_cluster::output::complain;
 use halfmoon_cluster::private;
 use serde_json::json;
@@ -22,16 +22,19 @@ pub(crate) fn run(options: &cli::Backup) -> anyhow::Result<ExitCode> {
     let mut lines = ProgressLines::new(!options.json);
     let backup = if options.check {
         let backup = target.newest_of_any_cluster()?;
-        check::check(&backup, |bytes| lines.progress("read", bytes))?;
+        let total = backup.manifest.bytes();
+        check::check(&backup, |bytes| lines.progress("read", bytes, total))?;
         backup
     } else {
         let meta = node::open_metadata(&options.cluster)?;
+        let mut total = 0;
         save(&*meta, &target, u64::from(options.mib_per_s) << 20, |progress| match progress {
-            Progress::Cut { position } => {
+            Progress::Cut { position, state_bytes } => {
+                total = state_bytes;
                 lines.print(&format!("the backup ends at position {position}"))
             }
-            Progress::Log(bytes) => lines.progress("log", bytes),
-            Progress::State(bytes) => lines.progress("state", bytes),
+            Progress::Log(bytes) => lines.progress("log", bytes, 0),
+            Progress::State(bytes) => lines.progress("state", bytes, total),
         })?
     };
 
@@ -84,11 +87,12 @@ pub(crate) struct ProgressLines {
     is_enabled: bool,
     /// When the last line of [`Self::progress`] was printed.
     printed_at: Option<Instant>,
+    forecast: Forecast,
 }
 
 impl ProgressLines {
-    pub(crate) const fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, printed_at: None }
+    pub(crate) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, printed_at: None, forecast: Forecast::default() }
     }
 
     pub(crate) fn print(&self, line: &str) {
@@ -97,11 +101,12 @@ impl ProgressLines {
         }
     }
 
-    /// Prints how many bytes are done, at most once a second.
-    pub(crate) fn progress(&mut self, what: &str, bytes: u64) {
+    /// Prints how many bytes are done, at most once a second. `total` is 0 if it is not known.
+    pub(crate) fn progress(&mut self, what: &str, bytes: u64, total: u64) {
         if self.printed_at.is_none_or(|at| at.elapsed() >= PROGRESS_EVERY) {
-            self.printed_at = Some(Instant::now());
-            self.print(&format!("{what}: {}", node::bytes(bytes)));
+            let now = *self.printed_at.insert(Instant::now());
+            let left = (total > 0).then(|| self.forecast.describe(bytes, total, now));
+            self.print(&format!("{what}: {}{}", node::bytes(bytes), left.unwrap_or_default()));
         }
     }
 }

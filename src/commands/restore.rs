@@ -35,9 +35,10 @@ pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
     let mut lines = ProgressLines::new(!options.json);
     lines.print(&format!("{place}: {}", describe(manifest)));
     let store = halfmoon_meta::open(&meta)?;
+    let total = manifest.bytes();
     let NewCluster { info, has_filled_any, unfinished } =
         restore(&backup, &*store, &members, &directories, options.paused, |bytes| {
-            lines.progress("restored", bytes)
+            lines.progress("restored", bytes, total)
         })
         .map_err(|error| explain(error, options))?;
 

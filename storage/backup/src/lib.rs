@@ -26,6 +26,7 @@ mod time;
 mod unfinished;
 
 pub use error::BackupError;
+pub use halfmoon_storage::Forecast;
 pub use manifest::Manifest;
 pub use target::{Backup, Target};
 pub use time::utc;

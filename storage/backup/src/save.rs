@@ -7,13 +7,16 @@
 //! 3. The state is merged from the views.
 //! 4. The manifest is written.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use halfmoon_meta::{ClusterInfo, MemberSet, MetaStore, backups, cluster, nodes as meta_nodes};
 use halfmoon_storage::MergedViews;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
-use halfmoon_wire::{Epoch, Message, NodeId, Records, SeqNum, StateReply, StateRequest, StateView};
+use halfmoon_wire::{
+    Epoch, Message, NodeId, NodeStatus, Records, SeqNum, StateReply, StateRequest, StateView,
+};
 
 use crate::cut;
 use crate::limits::{
@@ -35,6 +38,8 @@ pub enum Progress {
     Cut {
         /// The last position of the log that the backup will have.
         position: SeqNum,
+        /// About how many bytes the state has; 0 if the storage nodes do not say.
+        state_bytes: u64,
     },
     /// The number of bytes of the log that have been read so far.
     Log(u64),
@@ -58,6 +63,8 @@ struct Views {
     all: Vec<NodeView>,
     /// How many of the views have to be merged, so that no acknowledged write is missing.
     needed: usize,
+    /// The size of the smallest state store that has a view; 0 if none is known.
+    state_bytes: u64,
 }
 
 /// The log of a backup.
@@ -135,7 +142,7 @@ fn try_to_save(meta: &dyn MetaStore, output: &mut Output<'_>) -> Result<Manifest
     if cluster::read(meta)?.members.version != info.members.version {
         return Err(BackupError::MembersChanged);
     }
-    (output.progress)(Progress::Cut { position: views.cut });
+    (output.progress)(Progress::Cut { position: views.cut, state_bytes: views.state_bytes });
 
     let ask = |lane, epoch, from| ask_for_records(&mut nodes, lane, epoch, from);
     let log = read_log(&views, output, ask)?;
@@ -197,8 +204,10 @@ fn take_views(
         if let Some(cut) = cut::choose(&views, needed) {
             let all: Vec<NodeView> = cut.views.iter().map(|index| answers.views[*index]).collect();
             let epoch = all[0].view.epoch;
-            if is_committed(nodes, quorum, epoch, cut.position)? {
-                return Ok(Views { cut: cut.position, all, needed });
+            if let Some(statuses) = await_commit(nodes, quorum, epoch, cut.position)? {
+                let stores = all.iter().filter_map(|view| statuses.get(&view.lane)?.store);
+                let state_bytes = stores.map(|store| store.bytes).min().unwrap_or(0);
+                return Ok(Views { cut: cut.position, all, needed, state_bytes });
             }
             refusals.push(format!("no quorum has flushed the log up to position {}", cut.position));
         } else {
@@ -293,19 +302,19 @@ fn ask_for_views(
     Ok(answers)
 }
 
-/// Waits until a quorum has flushed the log of this epoch up to a position. Returns `false` if that takes too
-/// long, or if a later epoch begins.
-fn is_committed(
+/// Waits until a quorum has flushed the log of this epoch up to a position. Returns the statuses of its
+/// nodes, or `None` if that takes too long, or if a later epoch begins.
+fn await_commit(
     nodes: &mut Nodes,
     quorum: usize,
     epoch: Epoch,
     position: SeqNum,
-) -> Result<bool, BackupError> {
+) -> Result<Option<BTreeMap<LaneId, NodeStatus>>, BackupError> {
     let deadline = Instant::now() + ANSWER_TIMEOUT;
-    let mut flushed: Vec<LaneId> = Vec::new();
+    let mut flushed = BTreeMap::new();
     while Instant::now() < deadline {
         for (_, lane) in nodes.connected() {
-            if !flushed.contains(&lane) {
+            if !flushed.contains_key(&lane) {
                 nodes.send(lane, &Message::AskStatus.to_bytes());
             }
         }
@@ -315,20 +324,19 @@ fn is_committed(
             let NodeEvent::Message(lane, message) = event else { continue };
             let Ok(Message::Status(status)) = Message::parse(&message) else { continue };
             if status.promised > epoch {
-                return Ok(false);
+                return Ok(None);
             }
 
-            let has_flushed = status.epoch == epoch && status.durable >= position;
-            if has_flushed && !flushed.contains(&lane) {
-                flushed.push(lane);
+            if status.epoch == epoch && status.durable >= position {
+                flushed.insert(lane, status);
             }
             if flushed.len() >= quorum {
-                return Ok(true);
+                return Ok(Some(flushed));
             }
         }
     }
 
-    Ok(false)
+    Ok(None)
 }
 
 /// Reads the log up to the cut. One node is asked until it does not answer, has no more records, or sends a
@@ -582,7 +590,8 @@ mod tests {
             bytes: 0,
             max_bytes_per_second: u64::MAX,
         };
-        let views = Views { cut: SeqNum(1), all: (0..3).map(view_of).collect(), needed: 2 };
+        let views =
+            Views { cut: SeqNum(1), all: (0..3).map(view_of).collect(), needed: 2, state_bytes: 0 };
 
         // Each node answers only once.
         let mut answers = [Some(b"damaged".to_vec()), Some(record(2)), Some(record(1))];
