@@ -98,6 +98,9 @@ const ELSEWHERE: &[Rule] = &[
     Rule::LateCellTaken,
     Rule::BinaryPutForgotten,
     Rule::ResultDeletedEarly,
+    // `storage/node/src/state/store/gaps/tests.rs`. The simulator has a database of its own.
+    Rule::GapOutlivesWrite,
+    Rule::GapMissesWrite,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
     Rule::OvertakenReadCached,

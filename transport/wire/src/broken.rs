@@ -143,6 +143,10 @@ rules! {
     TombstoneDeletedDuringRefill,
     /// A member reports that it has copied the state before the copy is durable.
     CopiedBeforeDurable,
+    /// A range of the state store still counts as empty after a key was written into it.
+    GapOutlivesWrite,
+    /// A scan notes a range as empty although a key was written into it meanwhile.
+    GapMissesWrite,
     /// A function gets the timestamp at its cursor, even if the log's time has gone back since it began.
     TimeGoesBack,
     /// A storage node folds all that is committed, and not only what lies below the safe point.

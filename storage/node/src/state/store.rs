@@ -11,6 +11,7 @@ mod close;
 mod contents;
 mod embedded;
 mod files;
+mod gaps;
 mod journals;
 mod merge;
 mod overlap;

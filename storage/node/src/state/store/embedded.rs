@@ -16,6 +16,7 @@ use halfmoon_fold::{Key, Outcome, StoreContents, Task, TaskResult, Writes};
 use halfmoon_wire::SeqNum;
 
 use super::files::StoreFiles;
+use super::gaps::{self, Gaps};
 use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
 use super::overlap;
@@ -78,6 +79,7 @@ pub(super) struct Embedded {
     pub(super) values: Keyspace,
     pub(super) view: DatabaseView,
     pub(super) brake: Brake,
+    pub(super) gaps: Arc<Gaps>,
 }
 
 /// The key of the *sync note*, which says how much of the node's logs the database has durably. The note also
@@ -150,6 +152,7 @@ impl Embedded {
             values,
             view: DatabaseView::default(),
             brake,
+            gaps: Arc::new(Gaps::new(gaps::COST_LEAST)),
         })
     }
 
@@ -305,6 +308,7 @@ impl Embedded {
             }
         }
         batch.commit()?;
+        self.gaps.note_written(changes.iter().filter_map(|(key, value)| value.and(Some(*key))));
         Ok(bytes)
     }
 
@@ -474,8 +478,14 @@ impl StoreContents for Embedded {
     }
 
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {
-        let keys = self.keyspace(from).range(from..upto).take(max);
-        keys.map(|pair| Ok(Arc::from(&*pair.key()?))).collect()
+        // The keyspaces share their gaps, so a range must not reach into the keys of the other one.
+        let Some((keyspace, _, end)) = self.ranges().into_iter().find(|(.., end)| from < *end)
+        else {
+            return Ok(Vec::new());
+        };
+        self.gaps.scan((from, upto.min(end)), max, |from, upto| {
+            keyspace.range(from..upto).map(|pair| Ok(Arc::from(&*pair.key()?)))
+        })
     }
 
     fn read_each<I: Sync, T: Send>(

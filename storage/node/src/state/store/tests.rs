@@ -116,6 +116,23 @@ fn the_database_gets_half_of_the_memory_for_caches() {
     assert_eq!(store.unwrap().embedded.as_ref().unwrap().database.cache_capacity(), 1 << 29);
 }
 
+#[test]
+fn a_scan_of_the_database_leaps_over_a_gap_until_a_key_is_written_into_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut embedded = Embedded::open(dir.path()).unwrap();
+    embedded.gaps = Arc::new(gaps::Gaps::new(Duration::ZERO));
+    assert!(embedded.keys(b"v", b"w", 9).unwrap().is_empty());
+
+    // The gaps do not learn of the first key. So it shows whether its range is read.
+    embedded.values.insert("v1", "value").unwrap();
+    let key: Arc<[u8]> = Arc::from(*b"v2");
+    let put =
+        Put { rule: crate::PutRule::Always, key: key.clone(), value: key.clone(), last_entry: 0 };
+    let mut garbage = GarbageCounter::new(sync_channel(1).0, Stagger::of(NodeId(1)));
+    embedded.write(WriteTask::Apply(vec![put]), &mut garbage).unwrap();
+    assert_eq!(embedded.keys(b"v", b"w", 9).unwrap(), [key]);
+}
+
 struct Unheard;
 
 impl Wake for Unheard {
