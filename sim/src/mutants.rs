@@ -106,6 +106,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::OvertakenReadCached,
     Rule::MovedWriteMissed,
     Rule::StampTrustedAfterCopy,
+    Rule::BookmarkBeforeValues,
+    Rule::BookmarkOutlivesLoss,
+    // `storage/node/src/copy/tests.rs`
+    Rule::BookmarkForgetsFolded,
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,

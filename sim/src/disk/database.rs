@@ -31,6 +31,8 @@ pub(crate) struct DatabaseFiles {
     folded: SeqNum,
     /// The snapshot that is kept for a backup.
     view: Option<Contents>,
+    /// The bookmark that survives a crash for sure.
+    persisted_bookmark: Vec<u8>,
 }
 
 /// All keys, with their values.
@@ -43,6 +45,8 @@ enum Change {
     Puts(Vec<Put>),
     /// What garbage collection writes. `None` deletes a key.
     Collected(BTreeMap<Key, Option<Arc<[u8]>>>),
+    /// A new bookmark.
+    Bookmark(Vec<u8>),
 }
 
 /// The database as one process of its node uses it.
@@ -135,6 +139,9 @@ impl DatabaseFiles {
     fn persist(&mut self, upto: u64) -> Synced {
         for change in std::mem::take(&mut self.unpersisted) {
             self.persisted.apply(&change);
+            if let Change::Bookmark(bookmark) = change {
+                self.persisted_bookmark = bookmark;
+            }
         }
         self.synced = Synced { entries: upto, folded: self.folded };
         self.synced
@@ -182,6 +189,7 @@ impl DatabaseFiles {
 impl Contents {
     fn apply(&mut self, change: &Change) {
         match change {
+            Change::Bookmark(_) => {}
             Change::Puts(puts) => {
                 for put in puts {
                     if self.0.get(&put.key).is_none_or(|current| put.beats(current)) {
@@ -282,6 +290,19 @@ impl SimDatabase {
 impl KeyValue for SimDatabase {
     fn synced(&self) -> Synced {
         self.synced
+    }
+
+    fn bookmark(&self) -> Vec<u8> {
+        let database = &self.drive.0.borrow().database;
+        let last = database.unpersisted.iter().rev().find_map(|change| match change {
+            Change::Bookmark(bookmark) => Some(bookmark),
+            Change::Puts(_) | Change::Collected(_) => None,
+        });
+        last.unwrap_or(&database.persisted_bookmark).clone()
+    }
+
+    fn set_bookmark(&mut self, bookmark: Vec<u8>) {
+        self.drive.0.borrow_mut().database.change(Change::Bookmark(bookmark));
     }
 
     fn apply(&mut self, puts: Vec<Put>) {

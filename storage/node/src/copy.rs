@@ -20,6 +20,9 @@
 //!   node gets the value of the source that has folded furthest. Keys are copied at different times, so they
 //!   are folded up to different positions. This node goes on folding from the lowest of these positions. The
 //!   log still has all records after it, because at least one source has folded everything that was trimmed.
+//! - C7. A *bookmark* has the point of C3 and the position of C6. It is written after the values up to that
+//!   point, and is void if the store has lost any write. After a crash, the copy goes on from there, as if all
+//!   sources had failed. But if the log then lacks records after the position, the copy begins anew.
 
 pub(crate) mod feed;
 
@@ -29,7 +32,9 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
-use halfmoon_wire::{Epoch, Hello, Message, NodeId, Role, SeqNum, StateReply, broken};
+use halfmoon_wire::{
+    Epoch, Hello, Message, NodeId, Reader, Role, SeqNum, StateReply, Writer, broken,
+};
 
 use crate::limits::{COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
 use crate::patience::Patience;
@@ -60,6 +65,10 @@ pub(crate) struct StateCopy {
     merged_upto: Arc<[u8]>,
     /// Every merged key includes the effects of the log at least up to here (C6).
     folded: SeqNum,
+    /// The bytes of the merged keys and values.
+    merged_bytes: u64,
+    /// The position in the bookmark from which this copy has gone on (C7).
+    resumed_at: Option<SeqNum>,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
     /// The token of the last request.
@@ -130,6 +139,8 @@ impl StateCopy {
             fallback_nodes: VecDeque::new(),
             merged_upto: Arc::from([]),
             folded: SeqNum::MAX,
+            merged_bytes: 0,
+            resumed_at: None,
             unused_lanes: Vec::new(),
             last_token: 0,
         }
@@ -148,6 +159,48 @@ impl StateCopy {
     /// Takes each key from at least this many sources, if there are that many other members.
     pub(crate) fn with_sources(self, sources_min: usize) -> Self {
         Self { sources_min, ..self }
+    }
+
+    /// Lets a new copy go on from a [`Self::bookmark`], unless that is empty (C7).
+    pub(crate) fn with_bookmark(self, bookmark: &[u8]) -> Self {
+        let mut reader = Reader::new(bookmark, "bookmark");
+        let (Ok(folded), Ok(merged_bytes)) = (reader.seq(), reader.u64()) else { return self };
+        let folded = if broken!(BookmarkForgetsFolded) { self.folded } else { folded };
+        let merged_upto = reader.take_rest().into();
+        Self { merged_upto, folded, merged_bytes, resumed_at: Some(folded), ..self }
+    }
+
+    /// Says how far the copy is: `folded u64 | merged bytes u64 | last merged key`.
+    pub(crate) fn bookmark(&self) -> Vec<u8> {
+        let mut bookmark = Vec::new();
+        Writer(&mut bookmark).seq(self.folded).u64(self.merged_bytes).raw(&self.merged_upto);
+        bookmark
+    }
+
+    /// Whether the copy has gone on from a bookmark.
+    pub(crate) const fn is_resumed(&self) -> bool {
+        self.resumed_at.is_some()
+    }
+
+    /// The bytes that are merged, with those before the bookmark.
+    pub(crate) const fn merged_bytes(&self) -> u64 {
+        self.merged_bytes
+    }
+
+    /// Notes that this node's log begins after `start`. Returns whether the copy begins anew for that (C7).
+    pub(crate) fn note_log_start(&mut self, start: SeqNum, now: Instant) -> bool {
+        if self.resumed_at.take_if(|folded| *folded < start).is_none() {
+            return false;
+        }
+        (self.merged_upto, self.folded, self.merged_bytes) = (Arc::from([]), SeqNum::MAX, 0);
+        for source in &mut self.sources {
+            source.feed = Feed::after(Arc::from([]));
+            if let Stage::Asked { .. } = source.stage {
+                self.unused_lanes.extend(source.lane());
+                (source.stage, source.due) = (Stage::Waiting, now);
+            }
+        }
+        true
     }
 
     /// Creates a copy that merges the views which these nodes keep for a backup. None of the nodes is still
@@ -334,6 +387,7 @@ impl StateCopy {
             }
         }
 
+        self.merged_bytes += newest.as_ref().map_or(0, |put| key.len() + put.value.len()) as u64;
         self.merged_upto = key;
         newest
     }

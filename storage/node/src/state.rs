@@ -6,6 +6,7 @@
 //! only see durable values: a read that finds a value in the overlay waits until that is flushed.
 
 mod answer;
+mod bookmarks;
 mod cache;
 mod collecting;
 mod comparing;
@@ -40,6 +41,7 @@ use crate::log_writer::LogWriter;
 use crate::metrics::{Metrics, add, set};
 use crate::stagger::Stagger;
 use crate::state::answer::{Pending, ValueForm, Wanted};
+use crate::state::bookmarks::Bookmarks;
 use crate::state::cache::Cache;
 use crate::state::collecting::GarbageNotes;
 use crate::state::comparing::OwnOutline;
@@ -105,6 +107,7 @@ pub(crate) struct State<F> {
     /// Whether this node has everything that any quorum acknowledged before the node was a member. Until then
     /// it answers no reads, because its values may be old.
     has_all_state: bool,
+    bookmarks: Bookmarks,
     scans: Scans,
     views: Views,
     own_outline: OwnOutline,
@@ -158,7 +161,7 @@ const SYNC_DIVISOR: u64 = 2;
 impl<F: Clone> State<F> {
     /// Opens the state store, and replays the writes that the state log has not trimmed.
     pub(crate) fn open(parts: StateParts<F>, metrics: Arc<Metrics>) -> Result<Self, NodeError> {
-        let StateParts { log: OpenedLog { log, segments }, mut puts, database, .. } = parts;
+        let StateParts { log: OpenedLog { log, segments }, mut puts, mut database, .. } = parts;
         let trimmed = log.accepted().trimmed.0;
         let Synced { entries, folded } = database.synced();
         // If a copy is under way, it will bring the missing entries.
@@ -168,6 +171,7 @@ impl<F: Clone> State<F> {
 
         puts.retain(|put| put.last_entry > trimmed);
         let garbage = GarbageNotes::new(&log, folded);
+        let bookmarks = Bookmarks::open(&mut *database, trimmed, parts.has_all_state);
         let mut state = Self {
             log,
             writer: LogWriter::new(LogKind::StateLog, segments, parts.flushes, parts.stagger),
@@ -193,6 +197,7 @@ impl<F: Clone> State<F> {
             has_room: true,
             promised: Epoch(0),
             has_all_state: parts.has_all_state,
+            bookmarks,
             scans: Scans::default(),
             views: Views::default(),
             own_outline: OwnOutline::None,

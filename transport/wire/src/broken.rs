@@ -143,6 +143,12 @@ rules! {
     TombstoneDeletedDuringRefill,
     /// A member reports that it has copied the state before the copy is durable.
     CopiedBeforeDurable,
+    /// A copy gets a bookmark before the embedded database has the values up to there.
+    BookmarkBeforeValues,
+    /// A copy goes on from its bookmark although the embedded database has lost writes.
+    BookmarkOutlivesLoss,
+    /// A copy that goes on from its bookmark forgets how little was folded into its first keys.
+    BookmarkForgetsFolded,
     /// A range of the state store still counts as empty after a key was written into it.
     GapOutlivesWrite,
     /// A scan notes a range as empty although a key was written into it meanwhile.

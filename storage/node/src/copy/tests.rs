@@ -210,6 +210,13 @@ impl Fixture {
         }
     }
 
+    /// Lets the node crash, and go on from a bookmark. The values after it are lost.
+    fn restart(&mut self, bookmark: &[u8]) {
+        self.copy = StateCopy::new(OWN, Vec::new()).with_bookmark(bookmark);
+        self.copy.enter_epoch(Epoch(2), &[NodeId(1), NodeId(2), OWN], self.now);
+        self.merged.retain(|key, _| **key <= *self.copy.merged_upto);
+    }
+
     /// Continues until the copy is over.
     fn finish(&mut self) {
         for _ in 0..10_000 {
@@ -252,6 +259,10 @@ enum Event {
     Refuse { node: u32 },
     /// The merged values are taken.
     TakeMerged,
+    /// A bookmark becomes durable.
+    Bookmark,
+    /// The node crashes.
+    Crash,
     /// A source gets a write.
     Put { node: u32, key: u8, cursor: u64 },
 }
@@ -264,6 +275,8 @@ fn any_event() -> impl Strategy<Value = Event> {
         1 => node.clone().prop_map(|node| Event::LaneDown { node }),
         1 => node.clone().prop_map(|node| Event::Refuse { node }),
         3 => Just(Event::TakeMerged),
+        2 => Just(Event::Bookmark),
+        1 => Just(Event::Crash),
         2 => (node, 0u8..12, 1u64..60)
             .prop_map(|(node, key, cursor)| Event::Put { node, key, cursor }),
     ]
@@ -292,8 +305,11 @@ proptest! {
             }
         }
 
+        let mut bookmark = Vec::new();
         for event in events {
             match event {
+                Event::Bookmark => bookmark = fixture.copy.bookmark(),
+                Event::Crash => fixture.restart(&bookmark),
                 Event::CarryOutSteps => fixture.carry_out_steps(),
                 Event::Answer { node } => fixture.answer(node),
                 Event::Refuse { node } => {
@@ -404,6 +420,41 @@ fn the_copy_counts_as_folded_only_as_far_as_the_furthest_source_was_at_its_first
 
     fixture.finish();
     assert_eq!(fixture.copy.folded(), SeqNum(20));
+}
+
+#[test]
+fn a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it() {
+    for (log_start, keys, folded) in [(10, 1..5, 10), (11, 0..5, 20)] {
+        let mut fixture = Fixture::new(&[1, 2]);
+        for source in fixture.sources.values_mut() {
+            (0..5).for_each(|key| source.put_cell(key, 1));
+            source.folded = 10;
+        }
+        while fixture.merged.is_empty() {
+            fixture.carry_out_steps();
+            [1, 2].into_iter().for_each(|node| fixture.answer(node));
+            fixture.take_merged();
+        }
+
+        fixture.restart(&fixture.copy.bookmark());
+        fixture.merged.clear();
+        fixture.sources.values_mut().for_each(|source| source.folded = 20);
+        fixture.carry_out_steps();
+        fixture.copy.note_log_start(SeqNum(log_start), fixture.now);
+        fixture.answer(1);
+        fixture.finish();
+        assert_eq!(fixture.copy.folded(), SeqNum(folded));
+        assert!(fixture.merged.into_keys().eq(keys.map(cell_key)));
+    }
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    broken::set(Some(broken::Broken::BookmarkForgetsFolded));
+    let test = a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it;
+    let has_passed = std::panic::catch_unwind(test).is_ok();
+    broken::set(None);
+    assert!(!has_passed);
 }
 
 #[test]

@@ -422,9 +422,15 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// The position up to which this node has folded its log, or is folding it. `None` if it copies the
-    /// state. See [`WelcomeInfo::folded`](halfmoon_log::WelcomeInfo::folded).
+    /// The position up to which this node has folded its log, or is folding it. `None` if it copies all of
+    /// the state. See [`WelcomeInfo::folded`](halfmoon_log::WelcomeInfo::folded).
     pub(super) fn folded_for_catching_up(&self) -> Option<SeqNum> {
+        if self.copying.is_resumed() {
+            // What the sources had folded does not show that the records in this log are committed. But a
+            // record of this log names as its start only what a quorum has folded of the records before it.
+            let newest = self.replica.log().safe_point(SeqNum::MAX);
+            return Some(newest.map_or(SeqNum::ZERO, |found| found.start));
+        }
         (!self.copying.must_copy()).then(|| self.state.folded().max(self.collecting.cycle.goal))
     }
 

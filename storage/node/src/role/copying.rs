@@ -112,6 +112,11 @@ impl Copying {
         self.is_copying() || self.lost_state.is_some()
     }
 
+    /// Whether a copy has gone on from its bookmark, and so needs the log from there on.
+    pub(super) fn is_resumed(&self) -> bool {
+        matches!(&self.stage, Stage::Copy(copy) if copy.is_resumed())
+    }
+
     /// Whether the node has found that it lacks a part of the state, and is about to copy it.
     pub(super) const fn has_damage(&self) -> bool {
         self.damage.is_some()
@@ -150,7 +155,7 @@ impl<D: Disk> Core<D> {
                 if old_database.is_some() {
                     copy = copy.with_own_store();
                 }
-                self.copying.stage = Stage::Copy(self.start_copy(copy));
+                self.go_on_with(copy);
                 tracing::info!(node = %self.config.node,
                     "this node lacks some of the state, and copies it from its peers");
             }
@@ -169,13 +174,23 @@ impl<D: Disk> Core<D> {
             }
             (false, false) if self.copying.under_way().is_none() => {
                 let copy = StateCopy::new(self.config.node, replaced).with_sources(sources_needed);
-                self.copying.stage = Stage::Copy(self.start_copy(copy));
+                self.go_on_with(copy);
                 tracing::info!(node = %self.config.node, "this node copies the state from its peers");
             }
             (false, false) => {}
         }
 
         Ok(())
+    }
+
+    /// Starts a copy of the state where the last process has left it.
+    fn go_on_with(&mut self, copy: StateCopy) {
+        let copy = copy.with_bookmark(&self.state.take_bookmark());
+        if copy.is_resumed() {
+            tracing::info!(node = %self.config.node, bytes = copy.merged_bytes(),
+                "the copy of the state goes on where it was");
+        }
+        self.copying.stage = Stage::Copy(self.start_copy(copy));
     }
 
     /// Starts a copy, which has to know the epoch that the node is in.
@@ -305,7 +320,8 @@ impl<D: Disk> Core<D> {
     fn begin_next_stage(&mut self) -> Result<(), NodeError> {
         let now = self.now;
         match &mut self.copying.stage {
-            Stage::Copy(copy) if copy.is_over() => {
+            // While the log lacks its next records, they may turn out to be gone (C7).
+            Stage::Copy(copy) if copy.is_over() && !(copy.is_resumed() && self.fetch.is_some()) => {
                 self.closing.extend(copy.lanes());
                 self.copying.folded = copy.folded();
                 self.copying.stage = Stage::Flush;
@@ -386,6 +402,7 @@ impl<D: Disk> Core<D> {
     pub(super) fn finish_copy(&mut self, in_metadata_store: bool) {
         if !self.state.has_all_state() {
             self.state.set_has_all_state();
+            self.state.remove_bookmark();
             self.request_tail();
             tracing::info!(node = %self.config.node, bytes = self.copying.received_bytes,
                 "this node has all of the state");
@@ -400,6 +417,12 @@ impl<D: Disk> Core<D> {
     /// Writes merged values, as far as there is room in this turn.
     fn write_copied(&mut self) {
         let Stage::Copy(copy) = &mut self.copying.stage else { return };
+        if copy.note_log_start(self.replica.log().accepted().trimmed, self.now) {
+            self.state.remove_bookmark();
+            tracing::warn!(node = %self.config.node,
+                "this node has missed more of the log than the others keep, so its copy begins anew");
+        }
+
         let mut bytes = 0;
         while bytes < COPY_TURN_BYTES
             && self.state.has_room_to_copy()
@@ -408,6 +431,9 @@ impl<D: Disk> Core<D> {
             bytes += put.key.len() + put.value.len();
             let last_entry = self.state.put_copied(put);
             self.copying.last_entry = self.copying.last_entry.max(last_entry);
+        }
+        if bytes > 0 {
+            self.state.offer_bookmark(copy.bookmark());
         }
     }
 }

@@ -44,6 +44,14 @@ pub trait KeyValue {
         StoreSize::default()
     }
 
+    /// The *bookmark* that the database had when it was opened: a few bytes that say how far it was filled.
+    /// They are empty if there is none.
+    fn bookmark(&self) -> Vec<u8>;
+
+    /// Replaces the bookmark, before later writes. This has no event. If the bookmark survives a crash, so do
+    /// the writes whose events were returned before this call.
+    fn set_bookmark(&mut self, bookmark: Vec<u8>);
+
     /// Applies writes, which are in the order of the state log. If several have the same key, the one that
     /// [`Put::beats`] the others takes effect.
     fn apply(&mut self, puts: Vec<Put>);

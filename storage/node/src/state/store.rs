@@ -275,6 +275,14 @@ impl KeyValue for Store {
         self.size.read()
     }
 
+    fn bookmark(&self) -> Vec<u8> {
+        self.embedded.as_ref().map_or_else(Vec::new, |embedded| embedded.bookmark.clone())
+    }
+
+    fn set_bookmark(&mut self, bookmark: Vec<u8>) {
+        self.send_write(WriteTask::SetBookmark(bookmark));
+    }
+
     fn apply(&mut self, puts: Vec<Put>) {
         self.send_write(WriteTask::Apply(puts));
     }

@@ -102,6 +102,7 @@ struct Calls {
     scans: Vec<u64>,
     /// If this is set, writes wait here until the test applies them.
     held_writes: Option<Vec<Put>>,
+    bookmark: Vec<u8>,
     events: VecDeque<KeyValueEvent>,
 }
 
@@ -111,6 +112,14 @@ struct TestDatabase(Rc<RefCell<Calls>>);
 impl KeyValue for TestDatabase {
     fn synced(&self) -> Synced {
         Synced::default()
+    }
+
+    fn bookmark(&self) -> Vec<u8> {
+        self.0.borrow().bookmark.clone()
+    }
+
+    fn set_bookmark(&mut self, bookmark: Vec<u8>) {
+        self.0.borrow_mut().bookmark = bookmark;
     }
 
     fn run_task(&mut self, _: Task) {
@@ -470,11 +479,38 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
 }
 
 #[test]
+fn a_bookmark_follows_its_values_into_the_database() {
+    let mut fixture = Fixture::new();
+    fixture.put_cell(&key::cell(OBJECT), 1);
+    fixture.state.offer_bookmark(vec![1]);
+    assert!(fixture.calls.borrow().bookmark.is_empty());
+
+    fixture.handle_events();
+    assert_eq!(fixture.calls.borrow().bookmark, [1]);
+}
+
+#[test]
+fn a_bookmark_is_removed_if_the_database_has_lost_writes_or_the_copy_is_over() {
+    for (trimmed, has_all_state, left) in [(0, false, &[1][..]), (1, false, &[]), (0, true, &[])] {
+        let Fixture { mut state, calls, .. } = Fixture::new();
+        calls.borrow_mut().bookmark = vec![1];
+        state.bookmarks = Bookmarks::open(&mut *state.database, trimmed, has_all_state);
+        assert_eq!(state.take_bookmark(), left);
+        assert_eq!(calls.borrow().bookmark, left);
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     let overlapping = overlapping::no_reader_gets_an_older_cell_than_was_known_when_it_asked;
     let bugs: &[(Broken, fn())] = &[
         (Broken::CopyFoldedTooFar, a_page_says_how_far_the_log_was_folded_before_it_was_read),
+        (Broken::BookmarkBeforeValues, a_bookmark_follows_its_values_into_the_database),
+        (
+            Broken::BookmarkOutlivesLoss,
+            a_bookmark_is_removed_if_the_database_has_lost_writes_or_the_copy_is_over,
+        ),
         (Broken::OvertakenReadCached, overlapping),
         (Broken::MovedWriteMissed, overlapping),
         (

@@ -165,6 +165,7 @@ impl<F: Clone> State<F> {
             self.move_to_cache(put);
         }
 
+        self.write_bookmark_if_due();
         if self.unsynced_bytes >= self.log.config().segment_bytes / SYNC_DIVISOR {
             self.persist();
         }

@@ -672,6 +672,12 @@ fn two_members(dir: &Path) -> Members {
 /// Adds a member with an empty disk. When this returns, it has all of the log, and has begun to copy the
 /// state.
 fn add_member(members: &mut Members, dir: &Path) {
+    welcome_member(members, dir);
+    members.sequencers[2].wait_until_caught_up(&mut Vec::from_iter(&mut members.nodes));
+}
+
+/// Adds a member with an empty disk. When this returns, its welcome is on the way.
+fn welcome_member(members: &mut Members, dir: &Path) {
     let new_members = [1, 2, 4].map(NodeId);
     let meta = FileStore::open(dir.join("meta")).unwrap();
     cluster::propose_members(&meta, &new_members).unwrap();
@@ -680,8 +686,7 @@ fn add_member(members: &mut Members, dir: &Path) {
         nodes.iter_mut().map(|node| Sequencer::open_with(2, &new_members, node)).collect();
     nodes.push(Node::open(dir, 4));
     let mut nodes = nodes.iter_mut().collect::<Vec<_>>();
-    let mut joined = sequencers[0].join(*folded, &mut nodes);
-    joined.wait_until_caught_up(&mut nodes);
+    let joined = sequencers[0].join(*folded, &mut nodes);
     sequencers.push(joined);
 }
 
@@ -714,6 +719,65 @@ fn a_new_member_copies_the_state_while_the_others_fold_and_trim() {
     // Nothing more is written, so no later write can hide a value that the new member has missed.
     members.fold(3);
     members.check_last_member();
+}
+
+/// Stops a new member in the middle of its copy. The others go on in a later epoch, and keep `lag_bytes` of
+/// log for it. Returns how much of the state it receives after its start, in percent.
+fn share_copied_after_restart(lag_bytes: u64) -> u64 {
+    let dir = tempfile::tempdir().unwrap();
+    let open = |node| {
+        Node::try_open(RoleConfig { lag_bytes, ..config(dir.path(), node) }, dir.path()).unwrap()
+    };
+    let mut nodes = Vec::from([1, 2].map(open));
+    let sequencers = nodes.iter_mut().map(|node| Sequencer::open(1, node)).collect();
+    let mut members = Members { nodes, sequencers, folded: 0 };
+    members.write_round(0);
+    members.fold(2);
+    welcome_member(&mut members, dir.path());
+
+    // The sources pause once the first values are on their way into the new member's database.
+    let Members { nodes, sequencers, .. } = &mut members;
+    let is_writing = |node: &Node| node.role.metrics().snapshot().state_overlay_bytes > 0;
+    let peers = &mut [&mut sequencers[2].peer];
+    run_until(&mut Vec::from_iter(&mut *nodes), peers, |nodes, _| is_writing(nodes[2]));
+    run_until(&mut [&mut nodes[2]], &mut [], |nodes, _| !is_writing(nodes[0]));
+    assert!(!has_all_state(&nodes.pop().unwrap()));
+
+    let new_members = [1, 2, 4].map(NodeId);
+    *sequencers = nodes.iter_mut().map(|it| Sequencer::open_with(3, &new_members, it)).collect();
+    for round in 1..4 {
+        members.write_round(round);
+        for (sequencer, node) in members.sequencers.iter_mut().zip(&mut members.nodes) {
+            let start = sequencer.fold_all(node);
+            sequencer.report_progress(Progress { start, ..Progress::default() });
+            run_until(&mut [node], &mut [&mut sequencer.peer], |nodes, _| {
+                nodes[0].role.metrics().snapshot().log_start == start && nodes[0].role.is_idle()
+            });
+            sequencer.history.retain(|start| start.epoch == Epoch(3));
+            members.folded = start;
+        }
+    }
+
+    let Members { nodes, sequencers, folded } = &mut members;
+    nodes.push(open(4));
+    let mut all = Vec::from_iter(nodes);
+    let mut joined = sequencers[0].join(*folded, &mut all);
+    joined.wait_until_caught_up(&mut all);
+    run_until(&mut all, &mut [], |nodes, _| has_all_state(nodes[2]));
+    sequencers.push(joined);
+    members.fold(3);
+    members.check_last_member();
+    100 * members.nodes[2].role.metrics().snapshot().copied_bytes / (2 * 48 * 9000)
+}
+
+#[test]
+fn a_copy_goes_on_after_a_restart_and_folds_what_was_written_meanwhile() {
+    assert!(share_copied_after_restart(u64::MAX) < 60);
+}
+
+#[test]
+fn a_copy_begins_anew_if_the_log_of_the_meantime_is_gone() {
+    assert!(share_copied_after_restart(0) >= 90);
 }
 
 #[test]

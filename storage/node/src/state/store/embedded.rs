@@ -40,6 +40,7 @@ pub(super) enum WriteTask {
     Apply(Vec<Put>),
     RunTask(Task),
     Persist { last_entry: u64 },
+    SetBookmark(Vec<u8>),
     KeepView,
     DropView,
 }
@@ -65,6 +66,8 @@ pub(super) struct Embedded {
     pub(super) path: PathBuf,
     /// How much was durable when the database was opened.
     pub(super) synced: Synced,
+    /// The bookmark at that time.
+    pub(super) bookmark: Vec<u8>,
     /// The position up to which the log is folded. Only the writing thread's clone of this struct keeps it up
     /// to date.
     folded: SeqNum,
@@ -83,9 +86,12 @@ pub(super) struct Embedded {
 }
 
 /// The key of the *sync note*, which says how much of the node's logs the database has durably. The note also
-/// names the journal (the database's own write-ahead file) to which it was written. No other key begins with
-/// `!`.
+/// names the journal (the database's own write-ahead file) to which it was written. No key of the state
+/// begins with `!`.
 pub(super) const SYNCED_KEY: &[u8; 7] = b"!synced";
+
+/// The key of the [bookmark](crate::KeyValue::bookmark).
+const BOOKMARK_KEY: &[u8] = b"!bookmark";
 
 /// How often a thread checks whether the database has written its newest table, or whether readers have
 /// ended.
@@ -144,6 +150,7 @@ impl Embedded {
         Ok(Self {
             path: path.to_owned(),
             synced,
+            bookmark: cells.get(BOOKMARK_KEY)?.map_or_else(Vec::new, |found| found.to_vec()),
             folded: synced.folded,
             unflushed_bytes: 0,
             database,
@@ -258,6 +265,10 @@ impl Embedded {
                 self.unflushed_bytes = 0;
                 let synced = Synced { entries: last_entry, folded: self.folded };
                 KeyValueEvent::Persisted(synced)
+            }
+            WriteTask::SetBookmark(bookmark) => {
+                self.cells.insert(BOOKMARK_KEY, bookmark).map_err(self.failed())?;
+                return Ok(None);
             }
             WriteTask::KeepView => {
                 self.view.keep(self);
