@@ -110,6 +110,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::BookmarkOutlivesLoss,
     // `storage/node/src/copy/tests.rs`
     Rule::BookmarkForgetsFolded,
+    Rule::DigestLacksValues,
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use halfmoon_api::Credentials;
+use halfmoon_backup::Forecast;
 use halfmoon_cluster::cluster_nodes::{self, ClusterNodes, Lanes, State};
 use halfmoon_cluster::{Joining, stop};
 use halfmoon_meta::{ClusterInfo, MetaStore, cluster, nodes};
@@ -229,7 +230,7 @@ impl Watch {
     /// member. Prints each stage, and how much is copied.
     async fn follow(&self) -> anyhow::Result<Joining> {
         let mut printed_order = None;
-        let mut copied_bytes = 0;
+        let (mut copied_bytes, mut forecast) = (0, Forecast::default());
         let mut copied_asked_at = Instant::now();
         let mut has_explained_slowness = false;
         let mut has_named_unreachable = false;
@@ -280,7 +281,7 @@ impl Watch {
                 }
                 Joining::Copying if copied_asked_at.elapsed() > COPIED_EVERY => {
                     if let Some(new) = new {
-                        copied_bytes = self.say_copied(new, copied_bytes)?;
+                        copied_bytes = self.say_copied(new, copied_bytes, &mut forecast)?;
                     }
                     copied_asked_at = Instant::now();
                 }
@@ -321,14 +322,17 @@ impl Watch {
 
     /// Prints how much the new member has copied, if the number of bytes differs from `before`. Returns the
     /// new number.
-    fn say_copied(&self, new: NodeId, before: u64) -> anyhow::Result<u64> {
+    fn say_copied(&self, new: NodeId, before: u64, forecast: &mut Forecast) -> anyhow::Result<u64> {
         let status = cluster_nodes::storage_status(&*self.meta, new)?;
         let Some(now) = status.map(|status| status.copied_bytes) else {
             self.say(&format!("{new} does not answer"));
             return Ok(before);
         };
         if now != before {
-            self.say(&format!("{new} has copied {}", bytes(now)));
+            let rest =
+                status.and_then(|status| status.store).map_or(0, |store| store.bytes_to_copy);
+            let left = forecast.describe(now, now.saturating_add(rest), Instant::now());
+            self.say(&format!("{new} has copied {}{left}", bytes(now)));
         }
 
         Ok(now)

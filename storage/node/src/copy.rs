@@ -21,8 +21,10 @@
 //!   are folded up to different positions. This node goes on folding from the lowest of these positions. The
 //!   log still has all records after it, because at least one source has folded everything that was trimmed.
 //! - C7. A *bookmark* has the point of C3 and the position of C6. It is written after the values up to that
-//!   point, and is void if the store has lost any write. After a crash, the copy goes on from there, as if all
-//!   sources had failed. But if the log then lacks records after the position, the copy begins anew.
+//!   point, and is void if the store has lost any write. After a crash, the copy goes on from there, as if
+//!   all sources had failed. But if the log then lacks records after the position, the copy begins anew.
+//! - C8. The first source sends its pages. Each other one gets a digest of these entries, and sends its own
+//!   page only if that does not begin with them. Either way, the copy learns exactly what the source has.
 
 pub(crate) mod feed;
 
@@ -32,13 +34,15 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::cluster;
 use halfmoon_transport::LaneId;
+use halfmoon_wire::limits::SCAN_PAGE_BYTES;
+use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{
-    Epoch, Hello, Message, NodeId, Reader, Role, SeqNum, StateReply, Writer, broken,
+    Epoch, Hello, Message, NodeId, Reader, Role, SeqNum, StateReply, StateRequest, Writer, broken,
 };
 
-use crate::limits::{COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
+use crate::limits::{COPY_AHEAD_BYTES, COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
 use crate::patience::Patience;
-use crate::state::{Put, PutRule};
+use crate::state::{PageDigest, Pair, Put, PutRule};
 use feed::Feed;
 pub use feed::PageError;
 
@@ -87,6 +91,10 @@ struct Source {
     patience: Patience,
     /// What the source has sent.
     feed: Feed,
+    /// Whether the source's lane has a version in which it confirms entries (C8).
+    can_confirm: bool,
+    /// The entries that the last request has asked the source to confirm.
+    offered: Vec<Pair>,
 }
 
 /// The stage that the copy has reached with one source.
@@ -279,7 +287,13 @@ impl StateCopy {
 
     /// Notes that a lane is up. Returns `false` if the peer is not the node that was dialled. Such a peer is
     /// refused, because two sources might otherwise be the same node.
-    pub(crate) fn lane_up(&mut self, lane: LaneId, hello: &Hello, now: Instant) -> bool {
+    pub(crate) fn lane_up(
+        &mut self,
+        lane: LaneId,
+        hello: &Hello,
+        version: u16,
+        now: Instant,
+    ) -> bool {
         let is_dialled_on_lane = |source: &Source| source.stage == Stage::Dialling(lane);
         let Some(index) = self.sources.iter().position(is_dialled_on_lane) else { return true };
         let source = &mut self.sources[index];
@@ -289,6 +303,7 @@ impl StateCopy {
         }
 
         source.stage = Stage::Ready(Route::Lane(lane));
+        source.can_confirm = version >= REPAIRS;
         source.due = now;
         true
     }
@@ -328,8 +343,8 @@ impl StateCopy {
         self.add_page_from(Route::OwnStore, token, reply, now)
     }
 
-    /// Handles a source's answer, which is a page or a refusal. Ignores it if no source has this request
-    /// open.
+    /// Handles a source's answer, which is a page, a confirmation or a refusal. Ignores it if no source has
+    /// this request open.
     fn add_page_from(
         &mut self,
         route: Route,
@@ -344,7 +359,12 @@ impl StateCopy {
         let source = &mut self.sources[index];
         source.stage = Stage::Ready(route);
 
-        let StateReply::Page { items, end, folded } = reply else {
+        let offered = std::mem::take(&mut source.offered);
+        let result = if let StateReply::Page { items, end, folded } = reply {
+            source.feed.add_page(items, *end, *folded)
+        } else if let StateReply::Same { folded } = reply {
+            source.feed.add_confirmed(offered, *folded).map(|()| 0)
+        } else {
             tracing::debug!(node = %source.node, ?reply, "a peer cannot send its state now");
             source.feed.forget_partial();
             // The source is up, and may soon be able to answer, while other nodes may be gone for good. So it
@@ -357,7 +377,6 @@ impl StateCopy {
             return Ok(0);
         };
 
-        let result = source.feed.add_page(items, *end, *folded);
         if result.is_ok() {
             source.patience.answered(now);
             source.due = now;
@@ -421,12 +440,13 @@ impl StateCopy {
 
     /// Returns the next step with one source, if it is due.
     fn next_step_with(&mut self, index: usize, now: Instant) -> Option<CopyStep> {
-        let source = &mut self.sources[index];
+        let (source, earlier) = self.sources[..=index].split_last_mut()?;
         if now < source.due {
             return None;
         }
         if source.stage == Stage::Waiting && source.node == self.own_node {
             source.stage = Stage::Ready(Route::OwnStore);
+            source.can_confirm = false;
         }
 
         match source.stage {
@@ -436,7 +456,7 @@ impl StateCopy {
                 Some(CopyStep::LookUp(source.node))
             }
             Stage::Ready(route) => {
-                let request = source.feed.next_request()?;
+                let request = source.next_request(earlier.first())?;
                 self.last_token += 1;
                 let (token, epoch) = (self.last_token, self.epoch);
                 let step = match route {
@@ -477,7 +497,31 @@ impl Source {
     /// Creates a source that is asked for the keys after `after`.
     fn new(node: NodeId, after: Arc<[u8]>, now: Instant) -> Self {
         let (feed, patience) = (Feed::after(after), Patience::new(COPY_TIMEOUT, now));
-        Self { node, stage: Stage::Waiting, due: now, retry_after: COPY_RETRY_MIN, patience, feed }
+        Self {
+            node,
+            stage: Stage::Waiting,
+            due: now,
+            retry_after: COPY_RETRY_MIN,
+            patience,
+            feed,
+            can_confirm: false,
+            offered: Vec::new(),
+        }
+    }
+
+    /// Returns the next request, if one is due. `first` is the first source, unless that is this one (C8).
+    fn next_request(&mut self, first: Option<&Self>) -> Option<StateRequest<'_>> {
+        let enough_bytes = if self.can_confirm { COPY_AHEAD_BYTES } else { SCAN_PAGE_BYTES };
+        let (scan, after) = (self.feed.next_request_below(enough_bytes)?, self.feed.last_key());
+        self.offered = match first.filter(|_| self.can_confirm && !self.feed.has_partial()) {
+            Some(first) => first.feed.page_after(after)?,
+            None => Vec::new(),
+        };
+        if self.offered.is_empty() {
+            return Some(scan);
+        }
+        let PageDigest { count, digest } = PageDigest::of(&self.offered);
+        Some(StateRequest::ScanUnless { after, count, digest })
     }
 
     /// Delays the next step with this source, with exponential backoff.

@@ -197,6 +197,9 @@ pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;
 pub const COPY_OVERLAY_MAX_BYTES: usize = 8 << 20;
 /// The most bytes of state that are copied in one turn of the main thread.
 pub const COPY_TURN_BYTES: usize = 1 << 20;
+/// A source of a copy is asked until this many of its bytes wait to be merged. So the first source sends the
+/// next pages while the others confirm earlier ones.
+pub const COPY_AHEAD_BYTES: usize = 1 << 20;
 /// How long a source of a copy may take at first to answer. Its embedded database may have to write much
 /// before. Slow sources get more time.
 pub const COPY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -55,6 +55,7 @@ pub use entry::{Put, PutRule};
 pub(crate) use entry::{PutAssembler, StateEntry};
 pub use key_value::{BinaryPiece, KeyValue, KeyValueEvent, StoreSize, Synced};
 pub(crate) use request::PeerRequest;
+pub(crate) use scan::PageDigest;
 pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
@@ -446,7 +447,7 @@ impl<F: Clone> State<F> {
         if let StateRequest::Scan { after, offset } = content
             && self.has_view(id.lane)
         {
-            let wanted = Wanted::Page { after: after.into() };
+            let wanted = Wanted::Page { after: after.into(), known: None };
             self.scan_view(Pending { id, wanted }, offset, lanes);
             return Ok(());
         }
@@ -503,8 +504,13 @@ impl<F: Clone> State<F> {
                 self.read_binaries(lanes);
             }
             StateRequest::Scan { after, offset } => {
-                let wanted = Wanted::Page { after: after.into() };
+                let wanted = Wanted::Page { after: after.into(), known: None };
                 self.scan(Pending { id, wanted }, epoch, offset, lanes);
+            }
+            StateRequest::ScanUnless { after, count, digest } => {
+                let known = Some(Box::new(PageDigest { count, digest }));
+                let wanted = Wanted::Page { after: after.into(), known };
+                self.scan(Pending { id, wanted }, epoch, 0, lanes);
             }
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
             StateRequest::ListRange { from, end, .. } => self.list_range(id, from, end, lanes),

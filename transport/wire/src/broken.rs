@@ -149,6 +149,8 @@ rules! {
     BookmarkOutlivesLoss,
     /// A copy that goes on from its bookmark forgets how little was folded into its first keys.
     BookmarkForgetsFolded,
+    /// A source of a copy confirms the entries of another one if it has the same keys.
+    DigestLacksValues,
     /// A range of the state store still counts as empty after a key was written into it.
     GapOutlivesWrite,
     /// A scan notes a range as empty although a key was written into it meanwhile.

@@ -75,6 +75,8 @@ pub struct StoreStatus {
     pub bytes: u64,
     /// Whether the store has fallen behind its writes.
     pub is_behind: bool,
+    /// About how many bytes the node still has to copy; 0 if it does not copy, or does not know.
+    pub bytes_to_copy: u64,
 }
 
 impl NodeStatus {
@@ -83,7 +85,7 @@ impl NodeStatus {
         out.epoch(self.promised).seq(self.end).epoch(self.epoch).seq(self.durable);
         out.u64(self.copied_bytes).seq(self.start).seq(self.folded);
         if let Some(store) = self.store {
-            out.u64(store.bytes).u8(u8::from(store.is_behind));
+            out.u64(store.bytes).u8(u8::from(store.is_behind)).u64(store.bytes_to_copy);
         }
     }
 
@@ -98,7 +100,11 @@ impl NodeStatus {
             folded: reader.seq()?,
             store: match kind {
                 STATUS => None,
-                _ => Some(StoreStatus { bytes: reader.u64()?, is_behind: reader.flag()? }),
+                _ => Some(StoreStatus {
+                    bytes: reader.u64()?,
+                    is_behind: reader.flag()?,
+                    bytes_to_copy: reader.u64()?,
+                }),
             },
         })
     }

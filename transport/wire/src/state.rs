@@ -163,6 +163,17 @@ pub enum StateRequest<'a> {
         /// the value.
         offset: u32,
     },
+    /// Like a [`Self::Scan`] without an offset, from a member that has got entries from another node. If the
+    /// page begins with just these, the answer is [`StateReply::Same`]. Since version
+    /// [`REPAIRS`](crate::version::REPAIRS).
+    ScanUnless {
+        /// The page begins after this stored key.
+        after: &'a [u8],
+        /// The number of entries.
+        count: u32,
+        /// The BLAKE3 hash of their keys and values, each with its length (u32) before it.
+        digest: [u8; 32],
+    },
     /// Lists the objects of a table in the order of keys: either those with a cell, or those with a base. The
     /// answer is a [`StateReply::Page`] with the objects' keys, and without values. Since version
     /// [`SWITCHING`](crate::version::SWITCHING).
@@ -295,6 +306,11 @@ pub enum StateReply<'a> {
         /// Whether this is the last page.
         end: bool,
         /// When the node read the page, it had folded the log at least up to here.
+        folded: SeqNum,
+    },
+    /// The node's next entries are those that a [`StateRequest::ScanUnless`] describes.
+    Same {
+        /// When the node read them, it had folded the log at least up to here.
         folded: SeqNum,
     },
     /// The first entries in the range of a [`StateRequest::Compare`] that the member lacks, or has in an
@@ -496,9 +512,10 @@ impl<'a> StateRequest<'a> {
             Self::Scan { after, offset } => {
                 out.u8(8).bytes(after).u32(offset);
             }
-            Self::View { from } => {
-                out.u8(11).seq(from);
+            Self::ScanUnless { after, count, digest } => {
+                out.u8(19).bytes(after).u32(count).raw(&digest);
             }
+            Self::View { from } => drop(out.u8(11).seq(from)),
             Self::Compare { after, upto, outline } => {
                 outline.encode(out.u8(16).bytes(after).bytes(upto));
             }
@@ -535,6 +552,11 @@ impl<'a> StateRequest<'a> {
                 root: reader.instance()?,
                 min_folded: reader.seq()?,
                 landing: reader.option(Landing::decode)?,
+            },
+            19 => Self::ScanUnless {
+                after: reader.bytes(STORED_KEY_MAX_BYTES)?,
+                count: reader.u32()?,
+                digest: take_hash(reader)?,
             },
             11 => Self::View { from: reader.seq()? },
             16 => Self::Compare {
@@ -631,6 +653,9 @@ impl<'a> StateReply<'a> {
             Self::TooOld => {
                 out.u8(9);
             }
+            Self::Same { folded } => {
+                out.u8(17).seq(*folded);
+            }
             Self::View(view) => view.encode(out.u8(10)),
             Self::Page { items, end, folded } => {
                 put_page(out.u8(8).u8(u8::from(*end)).seq(*folded), items);
@@ -661,6 +686,7 @@ impl<'a> StateReply<'a> {
                 Self::Page { end: reader.flag()?, folded: reader.seq()?, items: take_page(reader)? }
             }
             9 => Self::TooOld,
+            17 => Self::Same { folded: reader.seq()? },
             16 => Self::Missed {
                 end: reader.flag()?,
                 latest: reader.seq()?,

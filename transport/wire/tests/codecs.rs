@@ -262,9 +262,19 @@ fn refill_samples() -> Vec<Message<'static>> {
     let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
     let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
     let missed = Message::StateAnswer { token: 1, reply };
-    let store = Some(StoreStatus { bytes: 1 << 40, is_behind: true });
+    let store = Some(StoreStatus { bytes: 1 << 40, is_behind: true, bytes_to_copy: 9 });
     let status = Message::Status(NodeStatus { store, ..NodeStatus::default() });
-    vec![compare(Outline::Digest(7)), compare(Outline::Whole(b"keys")), missed, status]
+    let request = StateRequest::ScanUnless { after: b"c", count: 3, digest: [7; 32] };
+    let unless = Message::State { token: 1, epoch: Epoch(2), request };
+    let same = Message::StateAnswer { token: 1, reply: StateReply::Same { folded: SeqNum(5) } };
+    vec![
+        compare(Outline::Digest(7)),
+        compare(Outline::Whole(b"keys")),
+        missed,
+        status,
+        unless,
+        same,
+    ]
 }
 
 #[test]

@@ -2,12 +2,13 @@
 //! sources.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use halfmoon_wire::limits::SCAN_PAGE_BYTES;
 use halfmoon_wire::{SeqNum, StateRequest, StoredItem};
 
-use crate::state::{Pair, StateEntry};
+use crate::state::{Page, Pair, StateEntry};
 
 /// An error in a page of the state. No storage node sends such a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -64,7 +65,12 @@ impl Feed {
 
     /// Returns the next request, unless there is enough to merge, or the source has sent everything.
     pub(crate) fn next_request(&self) -> Option<StateRequest<'_>> {
-        let has_enough = self.partial.is_none() && self.bytes >= SCAN_PAGE_BYTES;
+        self.next_request_below(SCAN_PAGE_BYTES)
+    }
+
+    /// Like [`Self::next_request`], if this many bytes are enough.
+    pub(crate) fn next_request_below(&self, enough_bytes: usize) -> Option<StateRequest<'_>> {
+        let has_enough = self.partial.is_none() && self.bytes >= enough_bytes;
         if self.has_ended || has_enough {
             return None;
         }
@@ -85,8 +91,7 @@ impl Feed {
         if (items.is_empty() && !end) || items.iter().any(has_nothing) {
             return Err(PageError::Nothing);
         }
-        let is_oldest = self.pairs.is_empty() && self.partial.is_none();
-        self.folded = if is_oldest { folded } else { self.folded.min(folded) };
+        self.note_folded(folded);
 
         let mut bytes = 0;
         for item in items {
@@ -98,6 +103,33 @@ impl Feed {
         }
         self.has_ended = end;
         Ok(bytes)
+    }
+
+    /// Returns the entries after a key, as many as another source would read for a page. `None` if there are
+    /// none so far, but more may come.
+    pub(crate) fn page_after(&self, key: &[u8]) -> Option<Vec<Pair>> {
+        let later = self.pairs.range(self.pairs.partition_point(|(found, _)| **found <= *key)..);
+        let Ok(page) = Page::take(later.cloned().map(Ok::<_, Infallible>));
+        (self.has_ended || !page.items.is_empty()).then_some(page.items)
+    }
+
+    /// Adds entries of another feed, which the source has confirmed as its next ones.
+    pub(crate) fn add_confirmed(
+        &mut self,
+        pairs: Vec<Pair>,
+        folded: SeqNum,
+    ) -> Result<(), PageError> {
+        self.last_key = pairs.last().ok_or(PageError::Nothing)?.0.clone();
+        self.note_folded(folded);
+        self.bytes += pairs.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        self.pairs.extend(pairs);
+        Ok(())
+    }
+
+    /// Notes how far the source had folded the log when it read the page that is added next.
+    fn note_folded(&mut self, folded: SeqNum) {
+        let is_oldest = self.pairs.is_empty() && self.partial.is_none();
+        self.folded = if is_oldest { folded } else { self.folded.min(folded) };
     }
 
     /// The position up to which the source had folded the log, at least, when it read the buffered values.

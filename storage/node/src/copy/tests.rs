@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use halfmoon_fold::key;
-use halfmoon_wire::{Incarnation, ObjectKey, SeqNum, StateRequest, StoredItem, ValueId, WriteRank};
+use halfmoon_wire::{Incarnation, ObjectKey, SeqNum, StoredItem, ValueId, WriteRank};
 use proptest::prelude::*;
 
 use super::*;
@@ -23,6 +23,7 @@ struct PageRequest {
     after: Vec<u8>,
     /// How many bytes of the first value the copy already has.
     offset: usize,
+    known: Option<PageDigest>,
 }
 
 /// A node with the state.
@@ -36,6 +37,9 @@ struct TestSource {
     partly_sent: Option<(Vec<u8>, Vec<u8>)>,
     /// The log is folded up to here.
     folded: u64,
+    /// The version of its lanes.
+    version: u16,
+    sent_bytes: usize,
 }
 
 impl TestSource {
@@ -59,7 +63,9 @@ impl TestSource {
 
     /// Answers the last request with a page.
     fn answer(&mut self, copy: &mut StateCopy, now: Instant) {
-        let Some(PageRequest { lane, token, after, offset }) = self.request.take() else { return };
+        let Some(PageRequest { lane, token, after, offset, known }) = self.request.take() else {
+            return;
+        };
         let partly_sent = self.partly_sent.take();
         let pairs: Vec<_> = if offset == 0 {
             let after = (Bound::Excluded(after), Bound::Unbounded);
@@ -71,6 +77,14 @@ impl TestSource {
             copy.add_page(lane, token, &unknown, now).unwrap();
             return;
         };
+
+        let shared =
+            Vec::from_iter(pairs.iter().map(|(key, value)| (key[..].into(), value[..].into())));
+        if known.is_some_and(|known| known.begins(&shared)) {
+            let same = StateReply::Same { folded: SeqNum(self.folded) };
+            copy.add_page(lane, token, &same, now).unwrap();
+            return;
+        }
 
         let (mut room, mut end, mut items) = (PAGE_BYTES, offset == 0, Vec::new());
         for (index, (key, value)) in pairs.iter().enumerate() {
@@ -91,7 +105,7 @@ impl TestSource {
         }
 
         let reply = StateReply::Page { items, end, folded: SeqNum(self.folded) };
-        copy.add_page(lane, token, &reply, now).unwrap();
+        self.sent_bytes += copy.add_page(lane, token, &reply, now).unwrap();
     }
 }
 
@@ -160,7 +174,7 @@ impl Fixture {
         self.lane_count += 1;
         let lane = LaneId::from_raw(self.lane_count);
         self.copy.dialled(node, Some(lane), self.now);
-        assert!(self.copy.lane_up(lane, &hello(node), self.now));
+        assert!(self.copy.lane_up(lane, &hello(node), self.sources[&node].version, self.now));
 
         let source = self.sources.get_mut(&node).unwrap();
         source.lane = Some(lane);
@@ -173,7 +187,11 @@ impl Fixture {
         let Ok(Message::State { token, epoch, request }) = Message::parse(message) else {
             panic!("a copy sends only requests for the state");
         };
-        let StateRequest::Scan { after, offset } = request else {
+        let (after, offset, known) = if let StateRequest::Scan { after, offset } = request {
+            (after, offset, None)
+        } else if let StateRequest::ScanUnless { after, count, digest } = request {
+            (after, 0, Some(PageDigest { count, digest }))
+        } else {
             panic!("a copy asks only for pages");
         };
         assert_eq!(epoch, Epoch(2));
@@ -181,7 +199,8 @@ impl Fixture {
         let mut sources = self.sources.values_mut();
         let source = sources.find(|source| source.lane == Some(lane)).unwrap();
         let (after, offset) = (after.to_vec(), offset as usize);
-        source.request = Some(PageRequest { lane, token, after, offset });
+        assert!(known.is_none() || source.version >= REPAIRS);
+        source.request = Some(PageRequest { lane, token, after, offset, known });
     }
 
     /// Lets a source answer its last request.
@@ -288,8 +307,14 @@ proptest! {
         cells in prop::collection::vec((1u32..3, 0u8..12, 1u64..60), 0..40),
         values in prop::collection::vec((1u32..3, 0u8..12), 0..10),
         events in prop::collection::vec(any_event(), 0..120),
+        common in prop::collection::vec((0u8..12, 30u64..90), 0..20),
+        versions in [REPAIRS - 1..=REPAIRS, REPAIRS - 1..=REPAIRS],
     ) {
         let mut fixture = Fixture::new(&[1, 2]);
+        for (source, version) in fixture.sources.values_mut().zip(versions) {
+            source.version = version;
+            common.iter().for_each(|(key, cursor)| source.put_cell(*key, *cursor));
+        }
         for (node, key, cursor) in cells {
             fixture.source(node).put_cell(key, cursor);
         }
@@ -449,12 +474,39 @@ fn a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it() {
 }
 
 #[test]
+fn a_further_source_sends_only_the_pages_in_which_it_differs() {
+    let mut fixture = Fixture::new(&[1, 2, 3, 4]);
+    for source in fixture.sources.values_mut() {
+        source.version = REPAIRS;
+        (0..100).for_each(|key| source.put_cell(2 * key, 1));
+    }
+    // Source 3 has a newer cell, one between the others, and one after them.
+    [20, 41, 255].into_iter().for_each(|key| fixture.source(3).put_cell(key, 2));
+    fixture.source(2).folded = 7;
+
+    fixture.finish();
+    assert!(fixture.merged == fixture.sources[&NodeId(3)].stored);
+    assert_eq!(fixture.copy.folded(), SeqNum(7));
+    let [first, same, different] = [1, 2, 3].map(|node| fixture.source(node).sent_bytes);
+    assert!(same == 0 && different < first / 5, "{first}, {same}, {different}");
+}
+
+#[test]
 fn each_planted_bug_is_found() {
-    broken::set(Some(broken::Broken::BookmarkForgetsFolded));
-    let test = a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it;
-    let has_passed = std::panic::catch_unwind(test).is_ok();
-    broken::set(None);
-    assert!(!has_passed);
+    use halfmoon_wire::broken::Broken;
+    let bugs: [(Broken, fn()); 2] = [
+        (
+            Broken::BookmarkForgetsFolded,
+            a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it,
+        ),
+        (Broken::DigestLacksValues, a_further_source_sends_only_the_pages_in_which_it_differs),
+    ];
+    for (bug, test) in bugs {
+        broken::set(Some(bug));
+        let has_passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!has_passed, "no assertion fails with {bug:?}");
+    }
 }
 
 #[test]
@@ -466,7 +518,7 @@ fn a_peer_that_is_not_the_dialled_node_is_refused_as_a_source() {
 
     let lane = LaneId::from_raw(1);
     copy.dialled(NodeId(1), Some(lane), now);
-    assert!(!copy.lane_up(lane, &hello(NodeId(2)), now));
+    assert!(!copy.lane_up(lane, &hello(NodeId(2)), REPAIRS, now));
     assert_eq!(copy.next_step(now), Some(CopyStep::LookUp(NodeId(2))));
     assert_eq!(copy.next_step(now), Some(CopyStep::Close(lane)));
 }

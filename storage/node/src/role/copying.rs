@@ -10,7 +10,7 @@ use std::time::Instant;
 use halfmoon_fold::{Fold, Task};
 use halfmoon_meta::ClusterInfo;
 use halfmoon_transport::LaneId;
-use halfmoon_wire::{NodeId, SeqNum, StateReply, StoredItem, broken};
+use halfmoon_wire::{NodeId, NodeStatus, SeqNum, StateReply, StoredItem, broken};
 
 use super::Core;
 use crate::copy::{CopyStep, StateCopy};
@@ -18,7 +18,7 @@ use crate::disk::Disk;
 use crate::host::LostState;
 use crate::limits::{COPY_LOG_EVERY, COPY_RETRY_MAX, COPY_TURN_BYTES};
 use crate::metrics::{add, set};
-use crate::{KeyValueEvent, NodeError};
+use crate::{Forecast, KeyValueEvent, NodeError};
 
 /// The state of this node's copy.
 pub(super) struct Copying {
@@ -27,6 +27,9 @@ pub(super) struct Copying {
     record: Option<StateRecord>,
     /// The bytes that were received.
     received_bytes: u64,
+    /// The size of the largest state store among the sources; 0 if none has told it.
+    source_bytes: u64,
+    forecast: Forecast,
     /// The last entry of the state log that holds a copied value.
     last_entry: u64,
     /// The position up to which the log is folded into the copy.
@@ -79,11 +82,13 @@ enum Stage {
 
 impl Copying {
     /// `has_all_state` and `lost_state` are what the node's directory says.
-    pub(super) const fn new(has_all_state: bool, lost_state: Option<LostState>) -> Self {
+    pub(super) fn new(has_all_state: bool, lost_state: Option<LostState>) -> Self {
         Self {
             stage: if has_all_state { Stage::Complete } else { Stage::Unknown },
             record: None,
             received_bytes: 0,
+            source_bytes: 0,
+            forecast: Forecast::default(),
             last_entry: 0,
             folded: SeqNum::ZERO,
             last_logged: None,
@@ -131,11 +136,23 @@ impl Copying {
         matches!(self.stage, Stage::Copy(_))
     }
 
+    pub(super) fn note_source(&mut self, status: &NodeStatus) {
+        self.source_bytes = self.source_bytes.max(status.store.map_or(0, |store| store.bytes));
+    }
+
+    /// About how many bytes are still to be copied.
+    pub(super) fn bytes_left(&self) -> u64 {
+        let Stage::Copy(copy) = &self.stage else { return 0 };
+        self.source_bytes.saturating_sub(copy.merged_bytes())
+    }
+
     fn log_progress(&mut self, now: Instant) {
+        let Stage::Copy(copy) = &self.stage else { return };
         let is_due = |last| now.saturating_duration_since(last) >= COPY_LOG_EVERY;
         if self.last_logged.is_none_or(is_due) {
             self.last_logged = Some(now);
-            tracing::info!(bytes = self.received_bytes, "copying the state from peers");
+            let left = self.forecast.describe(copy.merged_bytes(), self.source_bytes, now);
+            tracing::info!(bytes = self.received_bytes, "copying the state from peers{left}");
         }
     }
 }

@@ -93,7 +93,7 @@ impl<D: Disk> Core<D> {
         }
 
         if let Some(copy) = self.copying.under_way()
-            && !copy.lane_up(lane, &hello, self.now)
+            && !copy.lane_up(lane, &hello, version, self.now)
         {
             tracing::warn!(%lane, found = %hello.node, "the peer is not the dialled node");
             return self.closing.push(lane);
@@ -104,6 +104,10 @@ impl<D: Disk> Core<D> {
         self.lanes.add(lane, hello, version);
         if is_engine && self.store_lag.is_behind() {
             self.tell_engines_of_store();
+        }
+        if self.copying.under_way().is_some_and(|copy| copy.lanes().any(|own| own == lane)) {
+            // The answer says how much there is to copy.
+            self.lanes.send(lane, &Message::AskStatus);
         }
         if let Some(fetch) = &mut self.fetch {
             let step = fetch.lane_up(lane, self.now);
@@ -157,6 +161,9 @@ impl<D: Disk> Core<D> {
             }
             Message::AskPace => self.asking_pace.push(lane),
             Message::AskStatus => self.send_status(lane),
+            Message::Status(status) if role == PeerRole::Storage => {
+                self.copying.note_source(&status)
+            }
             Message::StateAnswer { token, reply } if role == PeerRole::Storage => {
                 self.add_copied_page(lane, token, &reply);
                 self.add_missed_page(lane, token, &reply);
@@ -227,7 +234,10 @@ impl<D: Disk> Core<D> {
 
         if self.state.has_view(lane) {
             self.note_view_read(lane);
-        } else if matches!(request.content, StateRequest::Scan { .. }) {
+        } else if matches!(
+            request.content,
+            StateRequest::Scan { .. } | StateRequest::ScanUnless { .. }
+        ) {
             if role != PeerRole::Storage {
                 let why = "it asked for all of the state, but is not a storage node";
                 return self.lanes.close(lane, &why);
@@ -248,6 +258,7 @@ impl<D: Disk> Core<D> {
         let store = knows_stores.then(|| StoreStatus {
             bytes: self.state.size().bytes,
             is_behind: self.store_lag.is_behind(),
+            bytes_to_copy: self.copying.bytes_left(),
         });
 
         let (epoch, durable) = self.replica.watermark().unwrap_or_default();

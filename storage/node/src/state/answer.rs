@@ -9,9 +9,9 @@ use halfmoon_wire::{Landing, SeqNum, StateReply, StoredCell, ValueSource, WriteR
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::MESSAGE_HEAD_BYTES;
-use crate::state::Selection;
 use crate::state::comparing::Comparison;
 use crate::state::entry::{CELL_HEAD_BYTES, parse_cell};
+use crate::state::{PageDigest, Selection};
 
 /// The answer to a read of a large value while many others wait to be sent.
 pub(super) const LANE_BUSY: StateReply<'static> =
@@ -34,8 +34,8 @@ pub(super) enum Wanted {
     Value { form: ValueForm, key: Arc<[u8]>, landing: Option<Landing> },
     /// The piece of a binary that begins at an offset.
     Binary { hash: [u8; 32], offset: u64 },
-    /// The first page of the state after this key.
-    Page { after: Arc<[u8]> },
+    /// The first page of the state after this key, unless it begins with the entries that the peer knows.
+    Page { after: Arc<[u8]>, known: Option<Box<PageDigest>> },
     /// The keys of a table's objects.
     ObjectKeys(WantedKeys),
     /// What another member has missed in a range of keys.

@@ -82,6 +82,7 @@ pub(super) fn parse_put(
         | StateRequest::GetResult { .. }
         | StateRequest::GetBinary { .. }
         | StateRequest::Scan { .. }
+        | StateRequest::ScanUnless { .. }
         | StateRequest::List { .. }
         | StateRequest::ListRange { .. }
         | StateRequest::ListCells { .. }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use halfmoon_fold::key;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::{SCAN_ITEMS_MAX, SCAN_PAGE_BYTES};
-use halfmoon_wire::{Epoch, ObjectKey, SeqNum, StateReply, StoredItem, broken};
+use halfmoon_wire::{Epoch, ObjectKey, SeqNum, StateReply, StoredItem, Writer, broken};
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::{SCANS_MAX, STATE_READS_MAX};
@@ -55,6 +55,34 @@ impl Page {
 
         page.end = true;
         Ok(page)
+    }
+}
+
+/// Stands for some entries in a [`ScanUnless`](halfmoon_wire::StateRequest::ScanUnless).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct PageDigest {
+    pub(crate) count: u32,
+    pub(crate) digest: [u8; 32],
+}
+
+impl PageDigest {
+    pub(crate) fn of(items: &[Pair]) -> Self {
+        // The hash is quick only for long inputs, so the entries are joined first.
+        let mut bytes = Vec::new();
+        for (key, value) in items {
+            Writer(&mut bytes).bytes(key).bytes(if broken!(DigestLacksValues) {
+                &[]
+            } else {
+                value
+            });
+        }
+        let count = u32::try_from(items.len()).unwrap_or(u32::MAX);
+        Self { count, digest: *blake3::hash(&bytes).as_bytes() }
+    }
+
+    /// Whether `items` begin with the entries.
+    pub(crate) fn begins(&self, items: &[Pair]) -> bool {
+        items.get(..self.count as usize).is_some_and(|first| Self::of(first) == *self)
     }
 }
 
@@ -203,7 +231,7 @@ impl<F: Clone> State<F> {
             let wanted = pending.wanted.clone();
             let id = self.note_database_read(pending, false);
             match wanted {
-                Wanted::Page { after } => self.database.scan(id, after),
+                Wanted::Page { after, .. } => self.database.scan(id, after),
                 Wanted::ObjectKeys(keys) => self.database.select(id, keys.selection),
                 Wanted::Missed(comparison) => self.database.select(id, comparison.selection()),
                 Wanted::Durable | Wanted::Value { .. } | Wanted::Binary { .. } => {}
@@ -214,7 +242,10 @@ impl<F: Clone> State<F> {
     /// Answers a request with the page that the database has read for it.
     pub(super) fn finish_page(&mut self, read: &DatabaseRead, page: &Page, lanes: &mut Lanes) {
         match &read.pending.wanted {
-            Wanted::Page { after } => {
+            Wanted::Page { known: Some(known), .. } if known.begins(&page.items) => {
+                read.pending.answer(StateReply::Same { folded: read.folded }, lanes);
+            }
+            Wanted::Page { after, .. } => {
                 let (items, end, folded) = self.fit_page(read, after, page, lanes);
                 read.pending.answer(StateReply::Page { items, end, folded }, lanes);
             }
@@ -279,7 +310,7 @@ impl<F: Clone> State<F> {
             return false;
         }
 
-        let Wanted::Page { after } = &pending.wanted else { return true };
+        let Wanted::Page { after, .. } = &pending.wanted else { return true };
         let offset = offset as usize;
         let is_requested = |sent: &PartlySent| sent.after == *after && offset < sent.value.len();
         let Some(rest) = partly_sent.filter(is_requested) else {

@@ -70,6 +70,7 @@ impl Views {
             | StateRequest::GetResult { .. }
             | StateRequest::GetBinary { .. }
             | StateRequest::Scan { .. }
+            | StateRequest::ScanUnless { .. }
             | StateRequest::List { .. }
             | StateRequest::ListRange { .. }
             | StateRequest::ListCells { .. }
@@ -164,7 +165,7 @@ impl<F: Clone> State<F> {
         if self.continue_value(&pending, offset, lanes) {
             return;
         }
-        let Wanted::Page { after } = &pending.wanted else { return };
+        let Wanted::Page { after, .. } = &pending.wanted else { return };
         let after = after.clone();
         if self.database_reads.len() >= STATE_READS_MAX {
             return pending.answer(StateReply::Failed("busy: too many reads"), lanes);

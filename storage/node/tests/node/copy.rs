@@ -176,7 +176,7 @@ fn a_new_member_copies_what_either_of_two_members_has() {
     assert_eq!(stored_value(&mut to_four, &mut four, 4).as_ref(), Some(&long));
     assert_eq!(stored_value(&mut to_four, &mut four, 5), None);
     assert_eq!(get_binary(&mut to_four, &mut four), binary().1);
-    assert!(four.role.metrics().snapshot().copied_bytes > 4 * long.len() as u64);
+    assert!(four.role.metrics().snapshot().copied_bytes > 2 * long.len() as u64);
 
     // The state was copied. After a restart without any peers, the node still has it.
     drop((one, two, four));

@@ -767,7 +767,7 @@ fn share_copied_after_restart(lag_bytes: u64) -> u64 {
     sequencers.push(joined);
     members.fold(3);
     members.check_last_member();
-    100 * members.nodes[2].role.metrics().snapshot().copied_bytes / (2 * 48 * 9000)
+    100 * members.nodes[2].role.metrics().snapshot().copied_bytes / (48 * 9000)
 }
 
 #[test]

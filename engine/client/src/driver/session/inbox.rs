@@ -333,7 +333,7 @@ fn copied(reply: StateReply<'_>) -> Reply {
             Reply::Keys { items, is_last: end }
         }
         // An engine never asks a storage node to take a view of its state, or to compare it.
-        StateReply::View(_) | StateReply::Missed { .. } => Reply::Failed,
+        StateReply::View(_) | StateReply::Missed { .. } | StateReply::Same { .. } => Reply::Failed,
         StateReply::Failed(why) => {
             tracing::debug!(why, "a storage node cannot serve a request");
             Reply::Failed
