@@ -3,8 +3,9 @@
 use halfmoon_wire::limits::{STORED_KEY_MAX_BYTES, STORED_VALUE_MAX_BYTES};
 use halfmoon_wire::{Epoch, Records, SeqNum};
 
+use crate::manifest::Part;
 use crate::parts::{self, Entry};
-use crate::{Backup, BackupError};
+use crate::{Backup, BackupError, Target};
 
 /// A piece of a backup that has passed its checks.
 pub(crate) enum Content<'a> {
@@ -12,6 +13,8 @@ pub(crate) enum Content<'a> {
     Records(&'a [u8]),
     /// An entry of the state store.
     Entry(Entry<'a>),
+    /// The end of a file.
+    EndOfPart(&'a Part),
 }
 
 /// Reads all files of a backup, and compares them with what was written. `progress` is called with the number
@@ -19,17 +22,24 @@ pub(crate) enum Content<'a> {
 ///
 /// # Errors
 /// [`BackupError::Damaged`] names the first file that differs from what was written.
-pub fn check(backup: &Backup, progress: impl FnMut(u64)) -> Result<(), BackupError> {
-    read_checked(backup, progress, |_| Ok(()))
+pub fn check(backup: &Backup, mut progress: impl FnMut(u64)) -> Result<(), BackupError> {
+    let mut bytes = 0;
+    let mut visit = |content: Content<'_>| {
+        if let Content::EndOfPart(part) = content {
+            bytes += part.bytes;
+            progress(bytes);
+        }
+        Ok(())
+    };
+    read_log(backup, &mut visit)?;
+    read_state(&backup.target, &backup.manifest.state, visit)
 }
 
-/// Does what [`check`] does, and calls `visit` with all of the backup: first the log, and then the state.
-pub(crate) fn read_checked(
+/// Checks the log of a backup, and calls `visit` with it.
+pub(crate) fn read_log(
     Backup { manifest, target }: &Backup,
-    mut progress: impl FnMut(u64),
     mut visit: impl FnMut(Content<'_>) -> Result<(), BackupError>,
 ) -> Result<(), BackupError> {
-    let mut bytes = 0;
     let mut position = SeqNum(manifest.start);
     let mut epoch = Epoch(if manifest.start == 0 { 0 } else { manifest.start_epoch[0] });
     parts::read_each(target, &manifest.log, |part, content| {
@@ -38,9 +48,8 @@ pub(crate) fn read_checked(
             let next = record.ok().filter(|next| next.seq() == position && next.epoch() >= epoch);
             epoch = next.ok_or_else(|| parts::not_parsed(target, part))?.epoch();
         }
-        bytes += part.bytes;
-        progress(bytes);
-        visit(Content::Records(content))
+        visit(Content::Records(content))?;
+        visit(Content::EndOfPart(part))
     })?;
 
     if position != manifest.cut() {
@@ -48,15 +57,21 @@ pub(crate) fn read_checked(
         let why = format!("its log ends at {position}, and not at {}", manifest.cut());
         return Err(BackupError::Damaged { place, why });
     }
+    Ok(())
+}
 
-    parts::read_each(target, &manifest.state, |part, mut rest| {
-        bytes += part.bytes;
-        progress(bytes);
+/// Checks parts of a backup's state, and calls `visit` with them.
+pub(crate) fn read_state(
+    target: &Target,
+    parts: &[Part],
+    mut visit: impl FnMut(Content<'_>) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    parts::read_each(target, parts, |part, mut rest| {
         while !rest.is_empty() {
             let entry = parts::take_entry(&mut rest).filter(fits_state_store);
             visit(Content::Entry(entry.ok_or_else(|| parts::not_parsed(target, part))?))?;
         }
-        Ok(())
+        visit(Content::EndOfPart(part))
     })
 }
 

@@ -11,7 +11,7 @@ use halfmoon_meta::{ClusterError, ClusterInfo, MetaStore, pause};
 use halfmoon_storage::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration, RoleConfig};
 use halfmoon_wire::{Epoch, EpochStart, Incarnation, NodeId, SeqNum};
 
-use crate::check::{Content, read_checked};
+use crate::check::{Content, read_log, read_state};
 use crate::manifest::Manifest;
 use crate::parts::Entry;
 use crate::unfinished::Counter;
@@ -92,26 +92,45 @@ fn no_member(node: NodeId, members: &[NodeId]) -> BackupError {
     BackupError::NotAMember { node: node.0, members }
 }
 
-/// Writes the whole backup to each of these directories.
+/// Writes the backup to each of these directories, except for the parts of the state that all of them have.
 fn fill(
     backup: &Backup,
     directories: &mut [(NodeId, Box<DirectoryFiller>)],
-    progress: impl FnMut(u64),
+    mut progress: impl FnMut(u64),
 ) -> Result<Option<Unfinished>, BackupError> {
-    if directories.is_empty() {
-        return Ok(None);
-    }
+    let earlier = directories.iter().map(|(_, directory)| directory.earlier_parts()).min();
+    let Some((earlier_parts, bookmark)) = earlier else { return Ok(None) };
+    let (folded, parts) = (SeqNum(backup.manifest.folded), &backup.manifest.state[..]);
+    let split = usize::try_from(earlier_parts).ok().and_then(|count| parts.split_at_checked(count));
+    let ((done, rest), mut counter) = split
+        .zip(Counter::with_bookmark(folded, &bookmark))
+        .unwrap_or_else(|| (parts.split_at(0), Counter::new(folded)));
 
-    let mut counter = Counter::new(SeqNum(backup.manifest.folded));
-    read_checked(backup, progress, |content| {
+    let mut bytes = done.iter().map(|part| part.bytes).sum();
+    let mut add = |content: Content<'_>, state_parts: Option<u64>| {
         counter.add(&content);
         for (_, directory) in &mut *directories {
-            match &content {
-                Content::Records(records) => directory.add_records(records)?,
-                Content::Entry(Entry { key, value }) => directory.add_value(key, value)?,
+            match (&content, state_parts) {
+                (Content::Records(records), _) => directory.add_records(records)?,
+                (Content::Entry(Entry { key, value }), _) => directory.add_value(key, value)?,
+                (Content::EndOfPart(_), Some(count)) => {
+                    directory.end_part(count, counter.bookmark())?
+                }
+                (Content::EndOfPart(_), None) => {}
             }
         }
+        if let Content::EndOfPart(part) = content {
+            bytes += part.bytes;
+            progress(bytes);
+        }
         Ok(())
+    };
+
+    read_log(backup, |content| add(content, None))?;
+    let mut count = done.len() as u64;
+    read_state(&backup.target, rest, |content| {
+        count += u64::from(matches!(content, Content::EndOfPart(_)));
+        add(content, Some(count))
     })?;
     Ok(Some(counter.finish()))
 }
@@ -183,3 +202,5 @@ mod tests {
 
 #[cfg(test)]
 mod fuzzing;
+#[cfg(test)]
+mod interrupted;

@@ -7,6 +7,7 @@ use halfmoon_fold::{Base, BaseValue};
 use halfmoon_wire::payload::{self, Entry, Intent};
 use halfmoon_wire::wait::{self, Due};
 use halfmoon_wire::{InstanceId, RecordKind, RecordRef, Records, SeqNum, tag};
+use serde::{Deserialize, Serialize};
 
 use crate::check::Content;
 
@@ -26,12 +27,21 @@ pub(crate) struct Counter {
     folded: SeqNum,
     /// The roots that have an Init and no end.
     running: BTreeSet<InstanceId>,
-    /// The suspended roots of the state, plus those that later records suspend, minus those that they wake.
+    of_state: OfState,
+    /// The roots that later records suspend, minus those that they wake.
     suspended: i64,
-    /// The keys of the schedules in the state.
-    schedules: BTreeSet<Vec<u8>>,
-    /// The writes of later records to such keys, in order, each with whether the key exists after it.
+    /// The writes of later records to schedules, in order, each with whether the key exists after it.
     schedule_writes: Vec<(Vec<u8>, bool)>,
+}
+
+/// What the entries of the state say. They come in the order of their keys.
+#[derive(Default, Serialize, Deserialize)]
+struct OfState {
+    /// The last key of the wait table that was counted.
+    last_key: Vec<u8>,
+    suspended: i64,
+    /// The keys of the schedules.
+    schedules: BTreeSet<Vec<u8>>,
 }
 
 impl Counter {
@@ -45,7 +55,18 @@ impl Counter {
                 Records::again(records).flatten().for_each(|record| self.add_record(record))
             }
             Content::Entry(entry) => self.add_entry(entry.key, entry.value),
+            Content::EndOfPart(_) => {}
         }
+    }
+
+    /// What was counted of the state so far, for [`Self::with_bookmark`].
+    pub(crate) fn bookmark(&self) -> Vec<u8> {
+        serde_json::to_vec(&self.of_state).expect("these are only numbers")
+    }
+
+    /// Goes on from what an earlier counter has counted of the state. Its entries may be added once more.
+    pub(crate) fn with_bookmark(folded: SeqNum, bookmark: &[u8]) -> Option<Self> {
+        Some(Self { of_state: serde_json::from_slice(bookmark).ok()?, ..Self::new(folded) })
     }
 
     fn add_entry(&mut self, stored_key: &[u8], value: &[u8]) {
@@ -55,14 +76,16 @@ impl Counter {
             return;
         };
         if object.table != wait::TABLE
+            || *object.key <= *self.of_state.last_key
             || !Base::parse(value).is_ok_and(|base| base.value != BaseValue::Deleted)
         {
             return;
         }
 
-        self.suspended += i64::from(is_to_be_woken(object.key));
+        self.of_state.last_key = object.key.to_vec();
+        self.of_state.suspended += i64::from(is_to_be_woken(object.key));
         if object.key.starts_with(&[wait::SCHEDULE]) {
-            self.schedules.insert(object.key.to_vec());
+            self.of_state.schedules.insert(object.key.to_vec());
         }
     }
 
@@ -98,16 +121,17 @@ impl Counter {
         }
     }
 
-    pub(crate) fn finish(mut self) -> Unfinished {
+    pub(crate) fn finish(self) -> Unfinished {
+        let OfState { suspended, mut schedules, .. } = self.of_state;
         for (key, exists) in self.schedule_writes {
             if exists {
-                self.schedules.insert(key);
+                schedules.insert(key);
             } else {
-                self.schedules.remove(&key);
+                schedules.remove(&key);
             }
         }
-        let calls = self.running.len() as u64 + self.suspended.max(0).cast_unsigned();
-        Unfinished { calls, schedules: self.schedules.len() as u64 }
+        let calls = self.running.len() as u64 + (suspended + self.suspended).max(0).cast_unsigned();
+        Unfinished { calls, schedules: schedules.len() as u64 }
     }
 }
 

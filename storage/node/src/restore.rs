@@ -5,9 +5,12 @@
 //!
 //! | file | means |
 //! |---|---|
-//! | `restoring` | something is missing; the next try begins anew |
+//! | `restoring` | something is missing. If the file has the same identity, the next try keeps the state store |
 //! | `restored` | everything is there, but no node can start with the directory yet |
 //! | `identity` | the directory belongs to a node, which can start with it |
+//!
+//! While the store is filled, its sync note counts the *parts* of the backup's state that it has, in place of
+//! entries of the state log. So a part counts only if the journals confirm it.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -15,6 +18,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::Thread;
+use std::time::{Duration, Instant};
 
 use halfmoon_files::{Files, WriteError, Writer};
 use halfmoon_fold::{Fold, Task};
@@ -29,14 +33,14 @@ use crate::host::Segment;
 use crate::limits::{APPLY_MAX, COPY_TURN_BYTES};
 use crate::role::check_settings;
 use crate::segment_dir::SegmentDir;
-use crate::state::{KeyValue as _, KeyValueEvent, Put, PutRule, Store, StoreSetup};
+use crate::state::{KeyValue as _, KeyValueEvent, Put, PutRule, Store, StoreSetup, is_given_up};
 use crate::{NodeError, RoleConfig};
 
 const RESTORING: &str = "restoring";
 const RESTORED: &str = "restored";
 
-/// The subdirectories of a node. A restoration removes those of an earlier try.
-const SUBDIRECTORIES: [&str; 3] = ["log", "state", "store"];
+/// How long the filled store may take to write its buffers. It may have to end a merge first.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The files that a directory may have before a restoration.
 const HARMLESS_FILES: [&str; 4] = ["lock", "lost+found", "identity", "identity.new"];
@@ -130,7 +134,22 @@ impl DirectoryFiller {
         if Identity::read(&directory.path(RESTORED))?.is_some_and(is_same_identity) {
             return Ok(Restoration::Filled(FilledDirectory { directory }));
         }
-        clear(&directory)?;
+
+        let wake = Arc::new(WaitingThread(std::thread::current()));
+        let setup = StoreSetup::new(config, wake).with_small_cache();
+        let earlier = Identity::read(&directory.path(RESTORING)).ok().flatten();
+        let kept =
+            earlier.filter(|found| is_same_identity(*found)).map(|_| reopen(&directory, &setup));
+        let database = match kept.transpose()?.flatten() {
+            Some(database) => database,
+            None => {
+                clear(&directory)?;
+                let database = Store::open(&directory.path("store"), &setup)?;
+                directory.write_identity(RESTORING, &identity)?;
+                database
+            }
+        };
+        remove(&directory, "log").and_then(|()| remove(&directory, "state"))?;
 
         let log_dir = SegmentDir::open(directory.path("log"), config.segment_bytes)?;
         let mut log = LogFiles::create(log_dir, config.log(identity.log))?;
@@ -142,9 +161,6 @@ impl DirectoryFiller {
 
         let state_dir = SegmentDir::open(directory.path("state"), config.state_segment_bytes)?;
         let state_log = LogFiles::create(state_dir, config.state_log(identity.state))?;
-        let wake = Arc::new(WaitingThread(std::thread::current()));
-        let setup = StoreSetup::new(config, wake).with_small_cache();
-        let database = Store::open(&directory.path("store"), &setup)?;
 
         Ok(Restoration::Unfilled(Box::new(Self {
             directory,
@@ -185,6 +201,21 @@ impl DirectoryFiller {
         Ok(())
     }
 
+    /// How many parts of the state an earlier try has left here, and the bookmark of the last one, or of a
+    /// later one. All records have to be added again.
+    #[must_use]
+    pub fn earlier_parts(&self) -> (u64, Vec<u8>) {
+        (self.database.synced().entries, self.database.bookmark())
+    }
+
+    /// Notes durably that the first `count` parts of the state are added.
+    pub fn end_part(&mut self, count: u64, bookmark: Vec<u8>) -> Result<(), NodeError> {
+        self.write_puts()?;
+        self.database.set_bookmark(bookmark);
+        self.database.persist(count);
+        self.wait_for(|event| matches!(event, KeyValueEvent::Persisted(_)))
+    }
+
     /// Makes everything durable. `folded` is the position up to which the log is folded into the state.
     pub fn finish(mut self, folded: SeqNum) -> Result<FilledDirectory, NodeError> {
         self.write_records()?;
@@ -197,7 +228,9 @@ impl DirectoryFiller {
         self.database.run_task(Task::Fold(empty_fold));
         self.database.persist(0);
         self.wait_for(|event| matches!(event, KeyValueEvent::Persisted(_)))?;
-        drop(self.database);
+        self.database.set_bookmark(Vec::new());
+        // This removes the journals, whose counts of parts would seem to confirm entries of the state log.
+        self.database.close(Instant::now() + CLOSE_TIMEOUT);
 
         self.directory.write_identity(RESTORED, &self.identity)?;
         let restoring = self.directory.path(RESTORING);
@@ -329,23 +362,36 @@ fn check_is_usable(directory: &Path) -> Result<(), NodeError> {
     }
 }
 
-/// Removes the files of an earlier try, and notes that this one has begun.
+/// Opens the store of an earlier try. `None` if it is damaged, or has no whole part.
+fn reopen(directory: &DataDir, setup: &StoreSetup) -> Result<Option<Store>, NodeError> {
+    let path = directory.path("store");
+    match Store::open(&path, setup) {
+        Ok(store) => Ok((store.synced().entries > 0 && !is_given_up(&path)).then_some(store)),
+        Err(error) if error.is_state_lost() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Removes the store of an earlier try, and notes that this one has begun.
 fn clear(directory: &DataDir) -> Result<(), NodeError> {
     let restoring = directory.path(RESTORING);
     File::create(&restoring)
-        .and_then(|_| sync_dir(&directory.path("")))
+        .and_then(|file| file.sync_all())
+        .and_then(|()| sync_dir(&directory.path("")))
         .map_err(NodeError::directory("write", &restoring))?;
 
     let restored = directory.path(RESTORED);
     if restored.exists() {
         fs::remove_file(&restored).map_err(NodeError::directory("remove", &restored))?;
     }
-    for name in SUBDIRECTORIES {
-        let path = directory.path(name);
-        if path.exists() {
-            fs::remove_dir_all(&path).map_err(NodeError::directory("remove", &path))?;
-        }
-    }
+    remove(directory, "store")
+}
 
-    Ok(())
+/// Removes a subdirectory, if it exists.
+fn remove(directory: &DataDir, name: &str) -> Result<(), NodeError> {
+    let path = directory.path(name);
+    if !path.exists() {
+        return Ok(());
+    }
+    fs::remove_dir_all(&path).map_err(NodeError::directory("remove", &path))
 }
