@@ -2,10 +2,12 @@
 //! new records.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use halfmoon_order::Window;
+use halfmoon_order::window::Span;
 use halfmoon_transport::lanes::LaneMap;
-use halfmoon_transport::{Carrier, Endpoint, LaneId, PeerLane, SendError, Transport};
+use halfmoon_transport::{Carrier, Endpoint, LaneId, PeerLane, SendError, Shared, Transport};
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, SeqNum};
 
@@ -24,6 +26,9 @@ const STREAM_HEADER_BYTES: usize = 17;
 /// One stream message has at most this many bytes of records.
 const STREAM_MAX_BYTES: usize = MESSAGE_MAX_BYTES - STREAM_HEADER_BYTES;
 
+/// The most stream messages that peers share in one turn. So many long ones are more than a ring takes.
+const SHARED_MAX: usize = 32;
+
 /// A node at the other end of a lane.
 #[derive(Debug)]
 pub(crate) struct Peer {
@@ -35,7 +40,15 @@ pub(crate) struct Peer {
     /// The next record that the peer gets. `None` if it does not follow the stream.
     pub(crate) next_record: Option<SeqNum>,
     pub(crate) outbox: Outbox,
-    /// A buffer for the fixed part of stream messages.
+}
+
+/// The stream messages of one turn. Most peers get the same ones, which are checksummed and copied once.
+#[derive(Debug, Default)]
+pub(crate) struct StreamMessages {
+    epoch: Epoch,
+    /// Each message, by the positions of its records.
+    sent: Vec<(Range<SeqNum>, Shared)>,
+    /// A buffer for the fixed part of a message.
     header: Vec<u8>,
 }
 
@@ -76,15 +89,8 @@ impl Peers {
 
     pub(crate) fn add(&mut self, lane: LaneId, hello: &Hello, version: u16) {
         let Hello { role, node, incarnation, .. } = *hello;
-        let peer = Peer {
-            role,
-            node,
-            incarnation,
-            version,
-            next_record: None,
-            outbox: Outbox::default(),
-            header: Vec::with_capacity(STREAM_HEADER_BYTES),
-        };
+        let peer =
+            Peer { role, node, incarnation, version, next_record: None, outbox: Outbox::default() };
         self.map.insert(lane, peer);
         // The answer to an append waits for the storage nodes, so they get the stream before all other peers.
         let index = if role == Role::Storage { 0 } else { self.lanes.len() };
@@ -175,18 +181,45 @@ impl Outbox {
     }
 }
 
+impl StreamMessages {
+    /// Begins a turn. In another epoch, the same positions may have other records.
+    pub(crate) fn begin(&mut self, epoch: Epoch) {
+        self.epoch = epoch;
+        self.sent.clear();
+    }
+
+    fn send<T: Transport>(
+        &mut self,
+        span: Span<'_>,
+        lane: LaneId,
+        endpoint: &mut Endpoint<T>,
+    ) -> Result<(), SendError> {
+        let positions = span.first..span.next;
+        let known = self.sent.iter().position(|(sent, _)| *sent == positions);
+        let index = known.unwrap_or_else(|| {
+            self.sent.truncate(SHARED_MAX - 1);
+            self.sent.push((positions, Shared::default()));
+            self.sent.len() - 1
+        });
+
+        self.header.clear();
+        Message::Stream { epoch: self.epoch, first: span.first, records: &[] }
+            .encode(&mut self.header);
+        endpoint.send_shared(lane, &[&self.header, span.records], &mut self.sent[index].1)
+    }
+}
+
 impl Peer {
     /// Whether the sender of `hello` is this node, in whatever incarnation.
     fn is_same_node(&self, hello: &Hello) -> bool {
         (self.role, self.node) == (hello.role, hello.node)
     }
 
-    /// Sends the messages that wait, and then the stream of `epoch` from the peer's position on, until the
-    /// lane is full.
+    /// Sends the messages that wait, and then the stream from the peer's position on, until the lane is full.
     pub(crate) fn deliver<T: Transport>(
         &mut self,
         lane: LaneId,
-        epoch: Epoch,
+        stream: &mut StreamMessages,
         window: Option<&Window>,
         endpoint: &mut Endpoint<T>,
         counts: &mut Snapshot,
@@ -215,9 +248,7 @@ impl Peer {
 
         let lane_max = endpoint.max_message_bytes(lane).saturating_sub(STREAM_HEADER_BYTES);
         while let Some(span) = window.span(*next, lane_max.min(STREAM_MAX_BYTES)) {
-            self.header.clear();
-            Message::Stream { epoch, first: span.first, records: &[] }.encode(&mut self.header);
-            match endpoint.send(lane, &[&self.header, span.records]) {
+            match stream.send(span, lane, endpoint) {
                 Ok(()) => {
                     *next = span.next;
                     counts.stream_messages += 1;

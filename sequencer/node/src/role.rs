@@ -20,7 +20,7 @@ use crate::epoch::{OpenEpoch, TailAsker};
 use crate::host::{ClusterView, NewEpoch, Now, Options, Request, RoleError, Status, Turn};
 use crate::members::Member;
 use crate::metrics::{Metrics, Snapshot};
-use crate::peers::{Delivery, Peers};
+use crate::peers::{Delivery, Peers, StreamMessages};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
 use heartbeats::Heartbeats;
@@ -70,6 +70,7 @@ struct Core {
     read_timeout_ns: u64,
     storage_lanes: StorageLanes,
     peers: Peers,
+    stream: StreamMessages,
     /// The lanes that the endpoint has to close.
     closing: Vec<LaneId>,
     requests: VecDeque<Request>,
@@ -150,6 +151,7 @@ impl<T: Transport> Role<T> {
             storage_lanes: StorageLanes::new(),
             options,
             peers: Peers::new(),
+            stream: StreamMessages::default(),
             closing: Vec::new(),
             requests: VecDeque::new(),
             failure: None,
@@ -565,6 +567,7 @@ impl Core {
         };
         let window = open.map(|open| &open.window);
 
+        self.stream.begin(self.epoch);
         let mut follows_storage = false;
         for index in 0..self.peers.lanes().len() {
             let lane = self.peers.lanes()[index];
@@ -576,7 +579,7 @@ impl Core {
             }
             follows_storage = is_storage;
 
-            match peer.deliver(lane, self.epoch, window, endpoint, &mut self.counts) {
+            match peer.deliver(lane, &mut self.stream, window, endpoint, &mut self.counts) {
                 Delivery::Done => {}
                 Delivery::Behind => {
                     peer.next_record = None;

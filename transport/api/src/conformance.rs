@@ -58,6 +58,7 @@ macro_rules! conformance_tests {
         $crate::conformance_tests!(@each $world, messages:
             messages_of_all_sizes_arrive_whole_and_in_order,
             a_message_that_arrives_in_pieces_is_not_taken_for_corrupt,
+            shared_messages_arrive_on_each_lane_whatever_its_version_and_pace,
             hellos_are_exchanged,
             a_write_is_in_place_before_the_message_after_it,
             a_full_lane_reports_when_it_has_room_again,

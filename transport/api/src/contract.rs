@@ -127,9 +127,7 @@ impl<'a> Source<'a> {
     #[inline]
     pub fn len(&self) -> usize {
         match self {
-            Source::Bytes { head, parts, tail } => {
-                head.len() + parts.iter().map(|part| part.len()).sum::<usize>() + tail.len()
-            }
+            Source::Bytes { head, parts, tail } => head.len() + len_of(parts) + tail.len(),
             Source::Memory { len, .. } => *len,
         }
     }
@@ -137,6 +135,16 @@ impl<'a> Source<'a> {
     /// Whether there is nothing to write.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+}
+
+/// The bytes of all parts. Most messages have one or two, and a loop would cost more than their sum.
+#[inline]
+pub(crate) fn len_of(parts: &[&[u8]]) -> usize {
+    match parts {
+        [whole] => whole.len(),
+        [first, second] => first.len() + second.len(),
+        _ => parts.iter().map(|part| part.len()).sum(),
     }
 }
 
@@ -386,6 +394,20 @@ pub trait Transport {
         source: Source<'_>,
         token: Option<Token>,
     ) -> Result<(), PostError>;
+
+    /// Posts a write of [`Source::Bytes`] whose `parts` and `tail` go to other lanes, too. A transport may
+    /// copy them once for all, and note in `copy` where they are. The first of these calls passes `None`.
+    /// `head` ends at the end of a word.
+    #[inline]
+    fn post_shared(
+        &mut self,
+        lane: LaneId,
+        to: RemoteSpan,
+        source: Source<'_>,
+        _copy: &mut Option<u64>,
+    ) -> Result<(), PostError> {
+        self.post_write(lane, to, source, None)
+    }
 
     /// Publishes a word (T6). `to` is aligned, and no other kind of write goes there. The word may appear
     /// only when the peer polls, and so after later writes. Over RDMA, this costs nothing if the word is at

@@ -133,6 +133,14 @@ pub enum SendError {
     },
 }
 
+/// What is made only once for a message that goes to several lanes: see [`Endpoint::send_shared`].
+#[derive(Debug, Default)]
+pub struct Shared {
+    crc: Option<u32>,
+    /// Where the transport has its copy.
+    copy: Option<u64>,
+}
+
 /// The lanes of one node, over a transport. An endpoint belongs to one thread.
 pub struct Endpoint<T> {
     transport: T,
@@ -279,11 +287,38 @@ impl<T: Transport> Endpoint<T> {
     /// Sends a message that consists of `parts`, which are copied during the call. It leaves with the next
     /// [`flush`](Self::flush) or [`poll`](Self::poll).
     pub fn send(&mut self, lane: LaneId, parts: &[&[u8]]) -> Result<(), SendError> {
+        self.send_by(lane, parts, &mut None, |transport, to, entry| {
+            transport.post_write(lane, to, entry, None)
+        })
+    }
+
+    /// Like [`send`](Self::send), for a message that other lanes get, too. All calls with one `shared` have
+    /// to pass the same bytes.
+    pub fn send_shared(
+        &mut self,
+        lane: LaneId,
+        parts: &[&[u8]],
+        shared: &mut Shared,
+    ) -> Result<(), SendError> {
+        self.send_by(lane, parts, &mut shared.crc, |transport, to, entry| {
+            transport.post_shared(lane, to, entry, &mut shared.copy)
+        })
+    }
+
+    /// Places a message in the peer's ring. `post` hands its entry to the transport.
+    #[inline]
+    fn send_by(
+        &mut self,
+        lane: LaneId,
+        parts: &[&[u8]],
+        crc: &mut Option<u32>,
+        post: impl FnOnce(&mut T, RemoteSpan, Source<'_>) -> Result<(), PostError>,
+    ) -> Result<(), SendError> {
         let state = self.lanes.get_mut(lane).filter(|state| !state.closing);
         let state = state.ok_or(SendError::Dead)?;
         let peer = state.peer.as_mut().ok_or(SendError::Dead)?;
 
-        let placement = match peer.writer.place(parts) {
+        let placement = match peer.writer.place_with(parts, crc) {
             Ok(placement) if self.transport.has_room(lane) => placement,
             Err(PlaceError::TooLong { len, limit }) => {
                 return Err(SendError::TooLong { len, limit });
@@ -306,7 +341,7 @@ impl<T: Transport> Endpoint<T> {
         let entry = Source::Bytes { head: &placement.header, parts, tail };
         // A *pad* is an entry that fills the rest of the ring. If it was posted but the message is refused,
         // the same pad is posted again with the next message.
-        if let Err(error) = self.transport.post_write(lane, to(placement.offset), entry, None) {
+        if let Err(error) = post(&mut self.transport, to(placement.offset), entry) {
             return Err(self.send_error(lane, error, 0));
         }
 
@@ -346,8 +381,8 @@ impl<T: Transport> Endpoint<T> {
         let Self { sent_on, lanes, transport, .. } = self;
         // A lane without room is tried again later.
         if !sent_on.is_empty() {
-            sent_on.retain(|lane| {
-                lanes.get_mut(*lane).is_some_and(|state| !state.publish_extent(*lane, transport))
+            retain(sent_on, |lane| {
+                lanes.get_mut(lane).is_some_and(|state| !state.publish_extent(lane, transport))
             });
         }
         transport.flush();
@@ -385,27 +420,30 @@ impl<T: Transport> Endpoint<T> {
     }
 
     /// Visits each unsettled lane once. Returns whether one of them may have more messages.
+    #[inline(never)]
     fn visit_lanes(&mut self, handle: &mut impl FnMut(Event<'_>)) -> bool {
-        let mut lanes = mem::take(&mut self.unsettled);
-        lanes.sort_unstable();
-        lanes.dedup();
+        let Self { unsettled, lanes, transport, .. } = self;
+        if unsettled.len() > 1 {
+            unsettled.sort_unstable();
+            unsettled.dedup();
+        }
 
         let mut more = false;
-        lanes.retain(|lane| {
-            let Some(state) = self.lanes.get_mut(*lane) else { return false };
-            let visited = state.read(*lane, TURN_MESSAGES, handle).and_then(|has_more| {
+        retain(unsettled, |lane| {
+            let Some(state) = lanes.get_mut(lane) else { return false };
+            let visited = state.read(lane, TURN_MESSAGES, handle).and_then(|has_more| {
                 more |= has_more;
-                Ok(state.exchange_credit(*lane, &mut self.transport, handle)? || has_more)
+                Ok(state.exchange_credit(lane, transport, handle)? || has_more)
             });
             visited.unwrap_or_else(|Corrupt| {
-                self.close_with(*lane, DownReason::Corrupt);
+                state.close(lane, transport, DownReason::Corrupt);
                 false
             })
         });
-        self.unsettled = lanes;
         more
     }
 
+    #[inline(never)]
     fn handle_occurrence(&mut self, occurrence: Occurrence, handle: &mut impl FnMut(Event<'_>)) {
         match occurrence {
             Occurrence::Incoming { lane } => {
@@ -468,7 +506,7 @@ impl<T: Transport> Endpoint<T> {
         }
 
         let Greeting { version, region: inbound, ring_id, ring_bytes, hello } = greeting;
-        let writer = RingWriter::new(ring_bytes, ring_id);
+        let writer = RingWriter::new(ring_bytes, ring_id).for_version(version);
         state.peer = Some(Peer { version, inbound, ring_bytes, writer });
         // The peer's first messages may be here already.
         self.unsettled.push(lane);
@@ -476,11 +514,8 @@ impl<T: Transport> Endpoint<T> {
     }
 
     fn close_with(&mut self, lane: LaneId, reason: DownReason) {
-        if let Some(state) = self.lanes.get_mut(lane).filter(|state| !state.closing) {
-            // The peer reads the last messages only if the extent covers them.
-            state.publish_extent(lane, &mut self.transport);
-            state.closing = true;
-            self.transport.close(lane, reason);
+        if let Some(state) = self.lanes.get_mut(lane) {
+            state.close(lane, &mut self.transport, reason);
         }
     }
 
@@ -512,11 +547,35 @@ impl<T: Transport> Endpoint<T> {
     }
 }
 
+/// Like [`Vec::retain`], which costs more than its work if there are only one or two lanes.
+#[inline(always)]
+fn retain(lanes: &mut Vec<LaneId>, mut is_kept: impl FnMut(LaneId) -> bool) {
+    let (all, mut kept) = (lanes.as_mut_slice(), 0);
+    for index in 0..all.len() {
+        if is_kept(all[index]) {
+            all.swap(kept, index);
+            kept += 1;
+        }
+    }
+    lanes.truncate(kept);
+}
+
 /// The peer has written an invalid entry, extent or credit.
 struct Corrupt;
 
 impl Lane {
+    #[cold]
+    fn close(&mut self, lane: LaneId, transport: &mut impl Transport, reason: DownReason) {
+        if !self.closing {
+            // The peer reads the last messages only if the extent covers them.
+            self.publish_extent(lane, transport);
+            self.closing = true;
+            transport.close(lane, reason);
+        }
+    }
+
     /// Reports up to `limit` messages. Returns whether there may be more.
+    #[inline(always)]
     fn read(
         &mut self,
         lane: LaneId,
@@ -542,6 +601,7 @@ impl Lane {
     }
 
     /// Tells the peer how far its ring is filled. Returns `false` if the lane has no room for that now.
+    #[inline(always)]
     fn publish_extent(&mut self, lane: LaneId, transport: &mut impl Transport) -> bool {
         let Some(peer) = self.peer.as_mut().filter(|_| !self.closing) else { return true };
         let Some(extent) = peer.writer.extent_due() else { return true };
@@ -555,6 +615,7 @@ impl Lane {
 
     /// Tells the peer how far its messages are read, and learns the same from the peer. Reports when there is
     /// room again. Returns whether the lane still waits for room.
+    #[inline]
     fn exchange_credit(
         &mut self,
         lane: LaneId,

@@ -51,7 +51,7 @@ pub use contract::{
     Access, DialError, DownReason, ExposeError, LaneId, ListenError, Occurrence, PostError,
     RegionId, RemoteSpan, Source, Token, Traffic, Transport, TransportTraffic, Wake,
 };
-pub use endpoint::{Endpoint, EndpointOptions, Event, SendError, Turn};
+pub use endpoint::{Endpoint, EndpointOptions, Event, SendError, Shared, Turn};
 pub use gauge::TrafficGauge;
 pub use local::{LocalNet, LocalTransport};
 pub use memory::{HeapMemory, Memory};

@@ -12,8 +12,10 @@
 //!
 //! A *position* counts bytes, and never wraps. The position of the first entry equals the ring's size.
 //!
-//! The CRC covers position, length, kind, ring id and payload. Every entry repeats the *id* of its ring, so
-//! that no entry of an earlier ring is accepted.
+//! The CRC of a message is that of its payload, mixed with its position and length. So a payload for several
+//! rings is read only once. Pads, and messages on lanes of older versions, have a CRC over position, length,
+//! kind, ring id and payload. Every entry repeats the *id* of its ring, so that no entry of an earlier ring
+//! is accepted.
 //!
 //! Two more words go with each ring:
 //!
@@ -37,9 +39,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use halfmoon_wire::Crc32c;
+use halfmoon_wire::{Crc32c, crc32c, version};
 use thiserror::Error;
 
+use crate::contract::len_of;
 use crate::memory::{self, WORD};
 
 /// Bytes of an entry's header.
@@ -60,11 +63,14 @@ pub const MESSAGE_DIVISOR: usize = 4;
 /// The receiver writes the credit each time it has read another `1 / CREDIT_DIVISOR` of the ring.
 pub const CREDIT_DIVISOR: usize = 8;
 
-/// The kind of an entry with a message.
-const MESSAGE: u32 = 1;
+/// The kind of an entry with a message, on a lane of an older version.
+const OLDER_MESSAGE: u32 = 1;
 
 /// The kind of an entry that covers the rest of a lap.
 const PAD: u32 = 2;
+
+/// The kind of an entry with a message.
+const MESSAGE: u32 = 3;
 
 /// The longest message that a ring of this size carries, in bytes.
 ///
@@ -81,8 +87,22 @@ pub fn is_ring_size(bytes: usize) -> bool {
 }
 
 /// Bytes of an entry with a payload of `len`.
+#[inline]
 fn entry_bytes(len: usize) -> usize {
     HEADER_BYTES + len.next_multiple_of(WORD)
+}
+
+/// The CRC of a payload.
+#[inline]
+fn crc_of(parts: &[&[u8]]) -> u32 {
+    match parts {
+        [whole] => crc32c(whole),
+        _ => crc_of_several(parts),
+    }
+}
+
+fn crc_of_several(parts: &[&[u8]]) -> u32 {
+    parts.iter().fold(&mut Crc32c::default(), |crc, part| crc.add(part)).value()
 }
 
 /// The header of an entry.
@@ -96,6 +116,7 @@ struct Header {
 
 impl Header {
     /// The CRC of these fields, and of the parts of the payload.
+    #[inline(never)]
     fn crc(self, payload: &[&[u8]]) -> u32 {
         let mut bytes = [0; 20];
         bytes[..8].copy_from_slice(&self.position.to_le_bytes());
@@ -111,14 +132,15 @@ impl Header {
         crc.value()
     }
 
+    /// Ties the CRC of a payload to this entry. What an earlier lap has left at its place has another result.
+    fn mix(self, payload_crc: u32) -> u32 {
+        payload_crc ^ self.position as u32 ^ (self.position >> 32) as u32 ^ self.len
+    }
+
+    #[inline]
     fn encode(self, crc: u32) -> [u8; HEADER_BYTES] {
-        let mut bytes = [0; HEADER_BYTES];
-        bytes[..8].copy_from_slice(&self.position.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.len.to_le_bytes());
-        bytes[12..16].copy_from_slice(&self.kind.to_le_bytes());
-        bytes[16..20].copy_from_slice(&crc.to_le_bytes());
-        bytes[20..].copy_from_slice(&self.ring_id.to_le_bytes());
-        bytes
+        let word = |low: u32, high: u32| (u64::from(high) << 32 | u64::from(low)).to_le();
+        bytemuck::cast([self.position.to_le(), word(self.len, self.kind), word(crc, self.ring_id)])
     }
 }
 
@@ -186,6 +208,8 @@ impl Placement {
 pub struct RingWriter {
     size: u64,
     ring_id: u32,
+    /// The kind of the entries with messages.
+    kind: u32,
     /// Where the next entry begins.
     position: u64,
     /// The last credit: the receiver has read the ring up to here.
@@ -201,10 +225,21 @@ impl RingWriter {
         assert!(is_ring_size(size));
         let max_message = max_message_bytes(size);
         let size = size as u64;
-        Self { size, ring_id, position: size, credit: size, extent: size, max_message }
+        let kind = OLDER_MESSAGE;
+        Self { size, ring_id, kind, position: size, credit: size, extent: size, max_message }
+    }
+
+    /// Lets the writer use what a reader of this lane version knows. Without this, it writes for all readers.
+    #[must_use]
+    pub fn for_version(self, version: u16) -> Self {
+        Self {
+            kind: if version >= version::SHARED_CHECKSUMS { MESSAGE } else { OLDER_MESSAGE },
+            ..self
+        }
     }
 
     /// Notes the credit, as the receiver has written it.
+    #[inline]
     pub fn note_credit(&mut self, credit: u64) -> Result<(), BadCredit> {
         // The word is zero until the first credit arrives.
         if credit == 0 && self.credit == self.size {
@@ -219,32 +254,48 @@ impl RingWriter {
     }
 
     /// Whether a message of `len` bytes could be placed now.
+    #[inline]
     pub fn fits(&self, len: usize) -> bool {
-        self.start(len) + entry_bytes(len) as u64 <= self.credit + self.size
+        self.free_place(len).is_some()
     }
 
     /// Finds the place of the next message, and makes its header. The place stays free until
     /// [`commit`](Self::commit) is called.
     pub fn place(&self, parts: &[&[u8]]) -> Result<Placement, PlaceError> {
-        let len = parts.iter().map(|part| part.len()).sum::<usize>();
+        self.place_with(parts, &mut None)
+    }
+
+    /// Like [`place`](Self::place). `payload_crc` keeps the CRC of `parts` for other rings.
+    #[inline]
+    pub(crate) fn place_with(
+        &self,
+        parts: &[&[u8]],
+        payload_crc: &mut Option<u32>,
+    ) -> Result<Placement, PlaceError> {
+        debug_assert!(
+            payload_crc.is_none_or(|crc| crc == crc_of(parts)),
+            "this is another payload"
+        );
+        let len = len_of(parts);
         let limit = self.max_message;
         let too_long = PlaceError::TooLong { len, limit };
         if len > limit {
             return Err(too_long);
         }
-        if !self.fits(len) {
-            return Err(PlaceError::Full);
-        }
+        let (start, offset) = self.free_place(len).ok_or(PlaceError::Full)?;
 
-        let start = self.start(len);
         let payload_len = u32::try_from(len).map_err(|_| too_long)?;
         let header =
-            Header { position: start, len: payload_len, kind: MESSAGE, ring_id: self.ring_id };
+            Header { position: start, len: payload_len, kind: self.kind, ring_id: self.ring_id };
+        let crc = match self.kind {
+            MESSAGE => header.mix(*payload_crc.get_or_insert_with(|| crc_of(parts))),
+            _ => header.crc(parts),
+        };
 
         Ok(Placement {
-            pad: self.pad_before(start),
-            offset: start % self.size,
-            header: header.encode(header.crc(parts)),
+            pad: if start == self.position { None } else { self.pad_before(start) },
+            offset,
+            header: header.encode(crc),
             zero_bytes: len.next_multiple_of(WORD) - len,
             next: start + entry_bytes(len) as u64,
         })
@@ -266,12 +317,15 @@ impl RingWriter {
         self.extent = extent;
     }
 
-    /// Returns the position where a message of `len` bytes would begin. If it does not fit into the rest of
-    /// this lap, that is the start of the next one.
-    fn start(&self, len: usize) -> u64 {
-        let left = self.size - self.position % self.size;
-        let wraps = left < entry_bytes(len) as u64;
-        if wraps { self.position + left } else { self.position }
+    /// Returns the position and the offset where a message of `len` bytes would begin, if there is room. If
+    /// it does not fit into the rest of this lap, that is the start of the next one.
+    #[inline]
+    fn free_place(&self, len: usize) -> Option<(u64, u64)> {
+        let (offset, bytes) = (self.position % self.size, entry_bytes(len) as u64);
+        let left = self.size - offset;
+        let (start, offset) =
+            if left < bytes { (self.position + left, 0) } else { (self.position, offset) };
+        (start + bytes <= self.credit + self.size).then_some((start, offset))
     }
 
     /// Returns the pad entry that covers the ring from the current position to `start`, with its offset.
@@ -323,6 +377,7 @@ impl RingReader {
     }
 
     /// Notes the extent, as the sender has written it.
+    #[inline]
     pub fn note_extent(&mut self, extent: u64) -> Result<(), BadExtent> {
         // The word is zero until the first extent arrives.
         if extent == 0 && self.extent == self.size {
@@ -343,10 +398,11 @@ impl RingReader {
     pub fn next(&mut self, words: &[AtomicU64]) -> ReadResult<'_> {
         // This loops twice at most: after a pad comes the start of a lap, where no pad may be.
         for _ in 0..2 {
-            if self.position >= self.extent || self.expected() >= self.extent {
+            if self.position >= self.extent {
                 return ReadResult::Nothing;
             }
             match self.read_entry(words) {
+                Entry::BeyondExtent => return ReadResult::Nothing,
                 Entry::Corrupt => return ReadResult::Corrupt,
                 Entry::Pad { next } => self.position = next,
                 Entry::Message { next } => {
@@ -360,10 +416,12 @@ impl RingReader {
 
     /// The position where the next entry begins. At the end of a lap, some bytes may be skipped before that
     /// entry. The skipped bytes count as read only together with the entry, because the sender would refuse a
-    /// credit for them until it has placed the entry.
-    fn expected(&self) -> u64 {
-        let left = self.size - self.position % self.size;
-        if left < HEADER_BYTES as u64 { self.position + left } else { self.position }
+    /// credit for them until it has placed the entry. The entry's offset in the ring is returned, too.
+    #[inline]
+    fn expected(&self) -> (u64, u64) {
+        let offset = self.position % self.size;
+        let left = self.size - offset;
+        if left < HEADER_BYTES as u64 { (self.position + left, 0) } else { (self.position, offset) }
     }
 
     /// Returns the credit, if it has to be written now.
@@ -379,8 +437,10 @@ impl RingReader {
 
     /// Checks the entry at the expected position. Copies its payload, if it is a message.
     fn read_entry(&mut self, words: &[AtomicU64]) -> Entry {
-        let expected = self.expected();
-        let offset = expected % self.size;
+        let (expected, offset) = self.expected();
+        if expected >= self.extent {
+            return Entry::BeyondExtent;
+        }
         let index = usize::try_from(offset).unwrap_or(usize::MAX) / WORD;
         let Some([word_0, word_1, word_2]) = words.get(index..index + 3) else {
             return Entry::Corrupt;
@@ -399,11 +459,15 @@ impl RingReader {
 
         match kind {
             PAD if header.crc(&[]) == crc && next == end_of_lap => Entry::Pad { next },
-            MESSAGE if len as usize <= self.max_message => {
+            MESSAGE | OLDER_MESSAGE if len as usize <= self.max_message => {
                 self.copy.resize(len as usize, 0);
                 let payload = offset + HEADER_BYTES as u64;
                 let is_whole = memory::copy_out(words, payload, &mut self.copy).is_ok()
-                    && header.crc(&[&self.copy]) == crc;
+                    && crc
+                        == match kind {
+                            MESSAGE => header.mix(crc32c(&self.copy)),
+                            _ => header.crc(&[&self.copy]),
+                        };
                 if is_whole { Entry::Message { next } } else { Entry::Corrupt }
             }
             _ => Entry::Corrupt,
@@ -413,6 +477,7 @@ impl RingReader {
 
 /// An entry that was checked. `next` is the position after it.
 enum Entry {
+    BeyondExtent,
     Corrupt,
     Pad {
         next: u64,

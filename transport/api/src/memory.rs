@@ -26,6 +26,9 @@ pub trait Memory: Send + Sync + 'static {
 /// A checksum is computed in pieces of this size, which fit into the L1 cache.
 const CRC_PIECE_BYTES: usize = 4096;
 
+/// This many words are copied out without a jump between them.
+const LINE_WORDS: usize = 8;
+
 /// Bytes in a word.
 pub const WORD: usize = size_of::<u64>();
 
@@ -107,6 +110,7 @@ pub fn copy_in(words: &[AtomicU64], offset: u64, bytes: &[u8]) -> Result<(), Out
 }
 
 /// Fills `into` with the bytes that begin at `offset`.
+#[inline(always)]
 pub fn copy_out(words: &[AtomicU64], offset: u64, into: &mut [u8]) -> Result<(), OutOfBounds> {
     let start = check_bounds(words, offset, into.len())?;
     let mut index = start / WORD;
@@ -123,14 +127,25 @@ pub fn copy_out(words: &[AtomicU64], offset: u64, into: &mut [u8]) -> Result<(),
     }
 
     let (whole_words, last) = rest.as_chunks_mut::<WORD>();
-    for (word, bytes) in words[index.min(words.len())..].iter().zip(whole_words.iter_mut()) {
-        *bytes = word.load(Ordering::Acquire).to_ne_bytes();
+    let (lines, further) =
+        words[index.min(words.len())..][..whole_words.len()].as_chunks::<LINE_WORDS>();
+    let (into_lines, into_further) = whole_words.as_chunks_mut::<LINE_WORDS>();
+    for (line, into) in lines.iter().zip(into_lines) {
+        load_words(line, into);
     }
+    load_words(further, into_further);
     if !last.is_empty() {
         let word = words[index + whole_words.len()].load(Ordering::Acquire).to_ne_bytes();
         last.copy_from_slice(&word[..last.len()]);
     }
     Ok(())
+}
+
+#[inline]
+fn load_words(words: &[AtomicU64], into: &mut [[u8; WORD]]) {
+    for (word, bytes) in words.iter().zip(into) {
+        *bytes = word.load(Ordering::Acquire).to_ne_bytes();
+    }
 }
 
 /// Appends the `len` bytes that begin at `offset` to `into`.
@@ -179,9 +194,9 @@ mod tests {
     proptest! {
         #[test]
         fn copies_in_and_out_behave_like_those_of_a_byte_vector(
-            size in 1usize..12,
+            size in 1usize..24,
             writes in prop::collection::vec((0usize..100, prop::collection::vec(any::<u8>(), 0..40)), 0..12),
-            reads in prop::collection::vec((0usize..100, 0usize..40), 0..6),
+            reads in prop::collection::vec((0usize..100, 0usize..160), 0..6),
         ) {
             let memory = HeapMemory::new(size * WORD);
             let mut model = vec![0u8; size * WORD];

@@ -43,7 +43,8 @@ impl Settings {
     }
 
     /// The settings that were chosen, or the default.
-    pub(crate) fn chosen() -> Self {
+    #[must_use]
+    pub fn chosen() -> Self {
         CHOSEN.get().cloned().unwrap_or_default()
     }
 }

@@ -68,7 +68,7 @@ impl CompletionQueues {
 }
 
 impl Watch for CompletionQueues {
-    #[inline]
+    #[inline(always)]
     fn ready(&mut self) -> bool {
         for shared in &self.queues {
             if !shared.queue.take(&mut self.finished) {

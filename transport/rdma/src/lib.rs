@@ -42,6 +42,7 @@ mod message;
 mod note;
 mod rdma;
 mod registrar;
+mod shared_copies;
 mod staging;
 #[cfg(any(test, feature = "testing"))]
 pub mod stand_in;

@@ -1,9 +1,9 @@
 //! A *link* is this node's end of the RDMA connection that carries a lane. The link queues writes and notes
 //! for the peer, and handles what the adapter reports.
 //!
-//! A posted write is not handed to the adapter at once. `flush` makes a *chain* of everything that may leave:
-//! work requests that are handed over together. If there are writes, the last one carries an immediate, or
-//! a note follows it.
+//! A posted write is not handed to the adapter at once. It joins the *chain*: work requests that `flush`
+//! hands over together. A write that cannot leave yet waits in a queue, and so does everything after it. If
+//! a chain has writes, the last one carries an immediate, or a note follows it.
 //!
 //! The adapter does the requests in order, and reports the end of only a few. When it reports one, all
 //! requests before it have ended, too.
@@ -38,6 +38,7 @@ use crate::verbs::{
 use crate::work::LinkId;
 
 pub(crate) use inbound::LinkEvent;
+use outbound::Owed;
 
 /// The limit of bytes queued on a lane, as over TCP. Above it, the lane takes no more writes.
 pub(crate) const QUEUE_BYTES: usize = 8 << 20;
@@ -53,8 +54,7 @@ const STAGING_BYTES: usize = 1 << 20;
 /// is copied first.
 pub(crate) const DIRECT_BYTES: usize = 16 << 10;
 
-/// The most bytes of one work request. A longer write consists of several requests, which the adapter does
-/// one after the other.
+/// A longer write consists of several work requests, which the adapter does one after the other.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// Some notes of the peer are questions, for example where a region is. Each answer is a note, too, and needs
@@ -102,7 +102,8 @@ pub(crate) struct Link {
     proof: Option<Registration>,
     /// Where the peer's regions are, as far as it has said.
     remotes: FxHashMap<u32, Remote>,
-    /// Writes and notes that have to leave, in order.
+    owed: Owed,
+    /// Writes and notes that have to leave after the chain, in order.
     queue: VecDeque<Item>,
     /// Bytes in `queue`, with [`ITEM_BYTES`] for each item.
     queued_bytes: usize,
@@ -111,7 +112,7 @@ pub(crate) struct Link {
     /// How many notes in `queue` answer the peer.
     queued_answers: usize,
     /// Which part of the staging area is in use.
-    staging: Staging,
+    staging: Staging<{ STAGING_BYTES as u64 }>,
     /// How many writes in `queue` still wait for room in the staging area. Later writes get their room after
     /// these.
     unstaged: usize,
@@ -246,11 +247,12 @@ impl Link {
             stage: Stage::New,
             version: Version::Notes,
             remotes: FxHashMap::default(),
+            owed: Owed::Nothing,
             queue: VecDeque::new(),
             queued_bytes: 0,
             urgent: VecDeque::new(),
             queued_answers: 0,
-            staging: Staging::new(STAGING_BYTES as u64),
+            staging: Staging::default(),
             unstaged: 0,
             batches: VecDeque::new(),
             unreported: Batch::default(),
@@ -272,6 +274,7 @@ impl Link {
     }
 
     /// Gives a group of slots to the adapter.
+    #[inline(never)]
     fn free_slots(&self, first: usize) -> io::Result<()> {
         self.pair.post_receives(|index| {
             let slot = first + index;
@@ -369,8 +372,6 @@ impl Link {
 pub(crate) mod rogue {
     //! What a peer does that breaks the rules. No counter includes these requests.
 
-    use halfmoon_transport::memory;
-
     use super::*;
     use crate::note::{NOTE_BYTES, Note};
     use crate::work::RemoteKey;
@@ -388,7 +389,7 @@ pub(crate) mod rogue {
         /// Sends bytes as a note. They leave from the end of the staging area.
         pub(crate) fn send_uncounted(&mut self, note: &[u8; NOTE_BYTES]) {
             let offset = STAGING_OFFSET + STAGING_BYTES - NOTE_SLOT_BYTES;
-            memory::copy_in(self.pair.buffers(), offset as u64, note).unwrap();
+            self.pair.buffers().put(offset, note);
             self.pair.add_note(offset);
             self.pair.post(REQUEST_ID).unwrap();
         }
@@ -403,7 +404,7 @@ pub(crate) mod rogue {
 
         /// Writes to any address, with any key.
         pub(crate) fn write_anywhere(&mut self, to: RemoteKey, bytes: &[u8]) {
-            memory::copy_in(self.pair.buffers(), STAGING_OFFSET as u64, bytes).unwrap();
+            self.pair.buffers().put(STAGING_OFFSET, bytes);
             self.pair.add_write(None, STAGING_OFFSET, bytes.len(), to);
             self.pair.report_last();
             self.pair.post(REQUEST_ID).unwrap();

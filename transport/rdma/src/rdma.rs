@@ -4,13 +4,14 @@
 //! *trial* finds out whether a lane over TCP could use RDMA by now.
 //!
 //! This file has the state of the transport, and ends lanes. The modules below it decide whether a lane uses
-//! RDMA (`negotiation`), try RDMA again later (`trial`), handle what links report (`links`), and notice
-//! adapters that come or go (`hotplug`).
+//! RDMA (`negotiation`), try RDMA again later (`trial`), handle what links report (`links`), queue writes
+//! (`writes`), and notice adapters that come or go (`hotplug`).
 
 mod hotplug;
 mod links;
 mod negotiation;
 mod trial;
+mod writes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,7 @@ use crate::exposures::Exposures;
 use crate::link::{DIRECT_BYTES, LinkEvent, Stage};
 use crate::link_table::LinkTable;
 use crate::message::{Message, Version};
+use crate::shared_copies::SharedCopies;
 use crate::trial_schedule::TrialSchedule;
 use crate::verbs::Device;
 use crate::work::Finished;
@@ -90,6 +92,7 @@ pub struct Rdma {
     /// The addresses of lanes that this side has dialled, until it greets the peer.
     dialled_addresses: BTreeMap<LaneId, String>,
     exposures: Exposures,
+    copies: SharedCopies,
     occurrences: Vec<Occurrence>,
     /// A buffer that is empty between calls. Its memory is kept, so that a turn does not allocate.
     tcp_occurrences: Vec<Occurrence>,
@@ -243,6 +246,7 @@ impl Rdma {
             renewed: None,
             dialled_addresses: BTreeMap::new(),
             exposures: Exposures::new(waker),
+            copies: SharedCopies::default(),
             occurrences: Vec::new(),
             tcp_occurrences: Vec::new(),
             link_events: Vec::new(),
@@ -272,6 +276,7 @@ impl Rdma {
     }
 
     /// Takes the events or the alarms of the adapters, and asks for the next ones.
+    #[inline(never)]
     fn take_events(&mut self) {
         let done = self.reactor.borrow_mut().take(self.user);
         let (Some(done), Some(events)) = (done, &self.events) else { return };
@@ -383,16 +388,11 @@ impl Rdma {
     }
 
     /// Handles what the adapters have reported.
-    #[inline]
+    #[inline(always)]
     fn poll_links(&mut self) {
         if self.links.queues.borrow_mut().ready() {
             self.handle_reports();
         }
-    }
-
-    /// The transport for a lane that has no open link. It is an error if the lane does not use TCP.
-    fn tcp_for(&mut self, lane: LaneId) -> Result<&mut Tcp, PostError> {
-        if self.lanes.contains_key(&lane) { Err(PostError::Dead) } else { Ok(&mut self.tcp) }
     }
 }
 
@@ -463,6 +463,7 @@ impl Transport for Rdma {
         self.ask_peers_to_leave(region);
     }
 
+    #[inline(always)]
     fn post_write(
         &mut self,
         lane: LaneId,
@@ -470,26 +471,30 @@ impl Transport for Rdma {
         source: Source<'_>,
         token: Option<Token>,
     ) -> Result<(), PostError> {
-        let Some(link) = self.links.open(lane) else {
-            return self.tcp_for(lane)?.post_write(lane, to, source, token);
+        let link = self.links.open(lane).filter(|_| token.is_none());
+        let Some(len) = link.and_then(|link| link.write_now(to, &source)) else {
+            return self.queue_write(lane, to, source, token);
         };
-
-        // If the memory is already registered, a long write leaves directly from there.
-        let len = source.len();
-        let registered = match &source {
-            Source::Memory { memory, .. } if len >= DIRECT_BYTES => {
-                self.exposures.registration_of(memory, link.device())
-            }
-            Source::Memory { .. } | Source::Bytes { .. } => None,
-        };
-        let is_copied = matches!(source, Source::Memory { .. }) && registered.is_none();
-
-        link.push_write(to, source, token, registered)?;
         self.posted_bytes += len as u64;
-        self.copied_bytes += if is_copied { len as u64 } else { 0 };
         Ok(())
     }
 
+    #[inline]
+    fn post_shared(
+        &mut self,
+        lane: LaneId,
+        to: RemoteSpan,
+        source: Source<'_>,
+        copy: &mut Option<u64>,
+    ) -> Result<(), PostError> {
+        // A copy of a short message costs less than a second work request.
+        if source.len() >= DIRECT_BYTES && self.queue_shared(lane, to, &source, copy).is_some() {
+            return Ok(());
+        }
+        self.post_write(lane, to, source, None)
+    }
+
+    #[inline]
     fn publish(&mut self, lane: LaneId, to: RemoteSpan, word: u64) -> Result<(), PostError> {
         match self.links.open(lane) {
             Some(link) => link.publish(to, word),
@@ -524,7 +529,7 @@ impl Transport for Rdma {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>) {
         self.written.clear();
         self.poll_tcp();

@@ -6,30 +6,26 @@
 
 /// Says which part of the ring is in use. A *position* counts all bytes that were ever taken, with those that
 /// were skipped at the end of the ring. Its offset in the ring is the position modulo the ring's size.
-#[derive(Debug)]
-pub(crate) struct Staging {
-    size: u64,
+#[derive(Debug, Default)]
+pub(crate) struct Staging<const SIZE: u64> {
     /// The position after the last piece that was taken.
     taken: u64,
     /// The position up to which pieces were given back.
     given_back: u64,
 }
 
-impl Staging {
-    pub(crate) const fn new(size: u64) -> Self {
-        Self { size, taken: 0, given_back: 0 }
-    }
-
+impl<const SIZE: u64> Staging<SIZE> {
     /// Takes a piece of `len` bytes, if there is room. Returns its offset.
+    #[inline(always)]
     pub(crate) fn take(&mut self, len: usize) -> Option<usize> {
         if self.given_back == self.taken {
             // Nothing is in use, so the next piece can start at the beginning of the ring.
-            self.taken = self.taken.next_multiple_of(self.size);
+            self.taken = self.taken.next_multiple_of(SIZE);
             self.given_back = self.taken;
         }
         let start = self.start(len as u64)?;
         self.taken = start + len as u64;
-        usize::try_from(start % self.size).ok()
+        usize::try_from(start % SIZE).ok()
     }
 
     /// The length of the longest piece that can be taken now. The end of the ring is used if it has room for
@@ -37,10 +33,10 @@ impl Staging {
     /// `min_len` bytes fits.
     pub(crate) fn longest(&self, min_len: usize) -> usize {
         if self.given_back == self.taken {
-            return usize::try_from(self.size).unwrap_or(usize::MAX);
+            return usize::try_from(SIZE).unwrap_or(usize::MAX);
         }
-        let to_end = self.size - self.taken % self.size;
-        let free = self.size - (self.taken - self.given_back);
+        let to_end = SIZE - self.taken % SIZE;
+        let free = SIZE - (self.taken - self.given_back);
         // There may be too little room at the end of the ring, while there is enough at the beginning.
         let at_end = to_end.min(free);
         let at_beginning = free.saturating_sub(to_end);
@@ -59,10 +55,11 @@ impl Staging {
     }
 
     /// The position where the next piece begins, if it fits.
+    #[inline]
     fn start(&self, len: u64) -> Option<u64> {
-        let to_end = self.size - self.taken % self.size;
+        let to_end = SIZE - self.taken % SIZE;
         let start = if len <= to_end { self.taken } else { self.taken + to_end };
-        (len <= self.size && start + len <= self.given_back + self.size).then_some(start)
+        (len <= SIZE && start + len <= self.given_back + SIZE).then_some(start)
     }
 }
 
@@ -82,7 +79,7 @@ mod tests {
             end_position: u64,
         }
 
-        let mut staging = Staging::new(64);
+        let mut staging = Staging::<64>::default();
         let mut held: VecDeque<Piece> = VecDeque::new();
         let mut random = 7u64;
         let mut refused = 0;
@@ -113,7 +110,7 @@ mod tests {
 
     #[test]
     fn an_empty_ring_takes_a_piece_of_its_own_size() {
-        let mut staging = Staging::new(64);
+        let mut staging = Staging::<64>::default();
         staging.take(10).unwrap();
         assert_eq!(staging.take(64), None);
 

@@ -15,7 +15,6 @@ use std::os::fd::{BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use halfmoon_transport::{HeapMemory, Memory};
 use rdma_sys::{
@@ -122,6 +121,9 @@ pub(crate) struct Registration {
 // SAFETY: a region may be used and deregistered on another thread than the one that has registered it.
 unsafe impl Send for Registration {}
 
+/// Registered memory that no peer and no other thread reaches.
+pub(crate) struct OwnMemory(Rc<Registration>);
+
 /// The queue where the adapter reports the work requests that have ended.
 pub(crate) struct CompletionQueue {
     device: Arc<Device>,
@@ -137,9 +139,7 @@ pub(crate) struct QueuePair {
     inline_bytes: usize,
     completions: Rc<CompletionQueue>,
     /// The memory of notes, and of copies of other bytes that are sent.
-    buffers: Arc<HeapMemory>,
-    /// The registration of `buffers`.
-    registered: Registration,
+    buffers: OwnMemory,
     /// The *chain*: work requests that the next [`post`](Self::post) hands over together.
     chain: Vec<(ibv_send_wr, ibv_sge)>,
 }
@@ -346,6 +346,7 @@ impl Registration {
     }
 
     /// Describes some of the bytes to the adapter. Panics if they are not within the memory.
+    #[inline(always)]
     fn range(&self, offset: usize, len: usize) -> ibv_sge {
         assert!(offset.checked_add(len).is_some_and(|end| end <= self.len));
         // SAFETY: the region lives as long as `self`, and the library does not change it.
@@ -388,6 +389,39 @@ impl Drop for Registration {
     }
 }
 
+impl OwnMemory {
+    pub(crate) fn new(device: &Arc<Device>, len: usize) -> io::Result<Self> {
+        Ok(Self(Rc::new(Registration::new(device, Arc::new(HeapMemory::new(len)), Reach::Local)?)))
+    }
+
+    pub(crate) const fn registration(&self) -> &Rc<Registration> {
+        &self.0
+    }
+
+    /// Copies bytes to `offset`, much faster than word by word. Returns the offset after them. Panics if they
+    /// do not fit.
+    #[inline(always)]
+    pub(crate) fn put(&self, offset: usize, bytes: &[u8]) -> usize {
+        if !bytes.is_empty() {
+            let to = self.0.range(offset, bytes.len()).addr as *mut u8;
+            // SAFETY: the range is within the memory. That consists of atomics, so it may change behind a
+            // shared reference, and `bytes` is no part of it. No other thread has the memory.
+            unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), to, bytes.len()) };
+        }
+        offset + bytes.len()
+    }
+
+    /// Like [`Self::put`], for the parts of a write.
+    #[inline(always)]
+    pub(crate) fn put_parts(&self, offset: usize, head: &[u8], parts: &[&[u8]], tail: &[u8]) {
+        let mut offset = self.put(offset, head);
+        for part in parts {
+            offset = self.put(offset, part);
+        }
+        self.put(offset, tail);
+    }
+}
+
 impl CompletionQueue {
     /// A queue for as many queue pairs as the adapter allows.
     pub(crate) fn new(device: &Arc<Device>) -> io::Result<Rc<Self>> {
@@ -423,7 +457,7 @@ impl CompletionQueue {
     }
 
     /// Appends the work requests that have ended to `finished`. Returns `false` if the queue cannot be read.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn take(&self, finished: &mut Vec<Finished>) -> bool {
         let mut entries = [const { MaybeUninit::<ibv_wc>::uninit() }; REPORTS_PER_CALL];
         loop {
@@ -431,8 +465,10 @@ impl CompletionQueue {
             // SAFETY: the queue exists, and the array has room for this many.
             let count = unsafe { rdma_sys::ibv_poll_cq(self.queue.as_ptr(), room, into) };
             let Ok(count @ 1..) = usize::try_from(count) else { return count == 0 };
-            // SAFETY: the library has just filled these entries.
-            finished.extend(entries[..count].iter().map(|entry| unsafe { decode(entry.as_ptr()) }));
+            for entry in &entries[..count] {
+                // SAFETY: the library has just filled this entry.
+                finished.push(unsafe { decode(entry.as_ptr()) });
+            }
             if count < REPORTS_PER_CALL {
                 return true;
             }
@@ -462,8 +498,7 @@ impl QueuePair {
         buffer_bytes: usize,
     ) -> io::Result<Self> {
         let device = &completions.device;
-        let buffers = Arc::new(HeapMemory::new(buffer_bytes));
-        let registered = Registration::new(device, buffers.clone(), Reach::Local)?;
+        let buffers = OwnMemory::new(device, buffer_bytes)?;
 
         let (pair, inline_bytes) = first_accepted(INLINE_BYTES, |inline| {
             // SAFETY: all zero is a valid value of this plain structure.
@@ -485,7 +520,7 @@ impl QueuePair {
             Ok((check_pointer(pair)?, wanted.cap.max_inline_data.min(inline) as usize))
         })?;
 
-        let pair = Self { pair, inline_bytes, completions, buffers, registered, chain: Vec::new() };
+        let pair = Self { pair, inline_bytes, completions, buffers, chain: Vec::new() };
         pair.bind(address)?;
         Ok(pair)
     }
@@ -496,8 +531,8 @@ impl QueuePair {
     }
 
     /// The memory of notes, and of copies of other bytes that are sent.
-    pub(crate) fn buffers(&self) -> &[AtomicU64] {
-        self.buffers.words()
+    pub(crate) const fn buffers(&self) -> &OwnMemory {
+        &self.buffers
     }
 
     /// The number of the queue pair.
@@ -589,7 +624,7 @@ impl QueuePair {
             let (next, sg_list) = (ptr::null_mut(), ptr::null_mut());
             (
                 ibv_recv_wr { wr_id, next, sg_list, num_sge: 1 },
-                self.registered.range(offset, NOTE_BYTES),
+                self.buffers.0.range(offset, NOTE_BYTES),
             )
         });
 
@@ -619,15 +654,33 @@ impl QueuePair {
         request.wr.rdma = rdma_sys::rdma_t { remote_addr: to.address, rkey: to.rkey };
     }
 
+    /// Lets the last request of the chain, which is a write, also write the bytes at `offset` in the buffers.
+    /// Returns `false` unless they follow its own bytes, here and at the peer.
+    #[inline]
+    pub(crate) fn extend_write(&mut self, offset: usize, len: usize, to: RemoteKey) -> bool {
+        let Some((request, own)) = self.chain.last_mut() else { return false };
+        // SAFETY: the union consists of integers, and all its bytes have a value.
+        let target = unsafe { request.wr.rdma };
+        let (more, own_len) = (self.buffers.0.range(offset, len), u64::from(own.length));
+        let follows = (own.lkey, own.addr + own_len) == (more.lkey, more.addr)
+            && (target.rkey, target.remote_addr + own_len) == (to.rkey, to.address);
+        if follows {
+            own.length += more.length;
+            if own.length as usize > self.inline_bytes {
+                request.send_flags &= !ibv_send_flags::IBV_SEND_INLINE.0;
+            }
+        }
+        follows
+    }
+
     /// Adds the note to the chain that is at `offset` in the buffers.
     pub(crate) fn add_note(&mut self, offset: usize) {
         self.add(None, offset, NOTE_BYTES).opcode = ibv_wr_opcode::IBV_WR_SEND;
     }
 
-    #[inline]
+    #[inline(always)]
     fn add(&mut self, from: Option<&Registration>, offset: usize, len: usize) -> &mut ibv_send_wr {
-        let (index, range) =
-            (self.chain.len(), from.unwrap_or(&self.registered).range(offset, len));
+        let (index, range) = (self.chain.len(), from.unwrap_or(&self.buffers.0).range(offset, len));
         // SAFETY: all zero is a valid value of these plain structures and unions of integers.
         self.chain.push((unsafe { mem::zeroed() }, range));
         let (request, _) = &mut self.chain[index];
@@ -640,6 +693,7 @@ impl QueuePair {
     }
 
     /// Lets the last request of the chain, which is a write, carry a number to the peer's completion queue.
+    #[inline]
     pub(crate) fn set_immediate(&mut self, value: u32) {
         let (request, _) = self.chain.last_mut().expect("the chain ends with a write");
         request.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;

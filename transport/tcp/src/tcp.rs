@@ -652,7 +652,7 @@ impl Transport for Tcp {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     fn poll(&mut self, occurrences: &mut Vec<Occurrence>) {
         self.received.clear();
         if self.reactor.borrow().has_done(self.user) {

@@ -6,7 +6,7 @@ use halfmoon_wire::Versions;
 
 use super::{Joined, Node, RING_BYTES, SeenEvent, Site, join, pair, wait_until};
 use crate::contract::{Access, DownReason, RemoteSpan, Source, Token, Transport};
-use crate::endpoint::{EndpointOptions, SendError};
+use crate::endpoint::{EndpointOptions, SendError, Shared};
 use crate::mailbox;
 use crate::memory::{self, HeapMemory, Memory};
 
@@ -73,6 +73,38 @@ pub fn a_message_that_arrives_in_pieces_is_not_taken_for_corrupt<T: Transport>(
         });
     }
     assert!(receiver.seen.iter().all(|seen| *seen == SeenEvent::Message(to_sender, bytes.clone())));
+}
+
+/// Short and long messages go to three peers. The last one is of an older release, and gets them later.
+pub fn shared_messages_arrive_on_each_lane_whatever_its_version_and_pace<T: Transport>(
+    mut world: impl FnMut() -> Site<T>,
+) {
+    let mut sender = Node::new(world(), b"sender");
+    let mut peers = [Versions::OURS, Versions::OURS, Versions::up_to(0)].map(|versions| {
+        let options = EndpointOptions { versions, ..EndpointOptions::new(Vec::new()) };
+        let mut peer = Node::with(world(), options);
+        let address = peer.endpoint.listen(peer.address).expect("it listens");
+        let lanes = join(&mut sender, &mut peer, &address);
+        (peer, lanes)
+    });
+    let mut messages = [5, 20_001, 300, 16_384, 40_003].map(|len| {
+        ((0..=250).cycle().skip(len % 100).take(len).collect::<Vec<u8>>(), Shared::default())
+    });
+
+    for (peer, (to_peer, to_sender)) in &mut peers {
+        let mut expected = Vec::new();
+        for (bytes, shared) in &mut messages {
+            let parts = [&bytes[..3], &bytes[3..]];
+            sender.endpoint.send_shared(*to_peer, &parts, shared).expect("there is room");
+            expected.push(SeenEvent::Message(*to_sender, bytes.clone()));
+        }
+        wait_until("the messages", || {
+            sender.turn();
+            peer.turn();
+            peer.seen.len() == expected.len()
+        });
+        assert!(peer.seen == expected, "other messages have arrived");
+    }
 }
 
 /// Each side gets the hello of the other.

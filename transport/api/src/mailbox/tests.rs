@@ -3,6 +3,7 @@
 
 use std::collections::VecDeque;
 
+use halfmoon_wire::Versions;
 use proptest::prelude::*;
 
 use super::*;
@@ -23,7 +24,12 @@ struct Write {
 
 /// An empty ring.
 fn new_ring() -> (HeapMemory, RingWriter, RingReader) {
-    (HeapMemory::new(SIZE), RingWriter::new(SIZE, RING_ID), RingReader::new(SIZE, RING_ID))
+    ring_of(Versions::OURS.newest())
+}
+
+fn ring_of(version: u16) -> (HeapMemory, RingWriter, RingReader) {
+    let writer = RingWriter::new(SIZE, RING_ID).for_version(version);
+    (HeapMemory::new(SIZE), writer, RingReader::new(SIZE, RING_ID))
 }
 
 /// The writes for a message: the pad, if there is one, and the entry.
@@ -84,8 +90,9 @@ proptest! {
     fn every_message_is_read_once_and_whole_and_in_order(
         lens in prop::collection::vec(message_len(), 1..200),
         paces in prop::collection::vec(0usize..6, 1..50),
+        version in 8u16..=9,
     ) {
-        let (memory, mut writer, mut reader) = new_ring();
+        let (memory, mut writer, mut reader) = ring_of(version);
         let mut queue = VecDeque::new();
         let mut sent = 0;
         let mut paces = paces.iter().cycle();
@@ -154,9 +161,9 @@ proptest! {
     /// M4: one byte of the header or the payload is changed.
     #[test]
     fn an_entry_with_a_changed_byte_is_corrupt(
-        len in 1usize..300, index in 0usize..324, flipped_bits in 1u8..=255,
+        len in 1usize..300, index in 0usize..324, flipped_bits in 1u8..=255, version in 8u16..=9,
     ) {
-        let (memory, mut writer, mut reader) = new_ring();
+        let (memory, mut writer, mut reader) = ring_of(version);
         let message = payload(len, 1);
         let placement = writer.place(&[&message]).unwrap();
         let mut entry = writes(&placement, &message).remove(0);
@@ -212,6 +219,18 @@ fn an_entry_of_an_earlier_lap_is_not_read_again() {
     // Even if the extent claims that there is a new entry, the old one is not accepted.
     reader.note_extent(2 * SIZE as u64 + 64).unwrap();
     assert_eq!(reader.next(memory.words()), ReadResult::Corrupt);
+
+    // Nor is it if the first word of a new entry has arrived.
+    memory.words()[0].store((2 * SIZE as u64).to_le(), Ordering::Release);
+    reader.note_extent(3 * SIZE as u64).unwrap();
+    assert_eq!(reader.next(memory.words()), ReadResult::Corrupt);
+}
+
+#[test]
+fn a_reader_of_version_8_gets_the_entries_that_it_knows() {
+    let header = ring_of(8).1.place(&[b"old"]).unwrap().header;
+    let covered = [&header[..16], &header[20..], b"old"].concat();
+    assert_eq!(header[12..20], [[1, 0, 0, 0], crc32c(&covered).to_le_bytes()].concat());
 }
 
 #[test]

@@ -72,6 +72,7 @@ impl Link {
         Ok(())
     }
 
+    #[inline(never)]
     fn take_note(
         &mut self,
         slot: usize,
@@ -79,8 +80,8 @@ impl Link {
         events: &mut Vec<LinkEvent>,
     ) -> Result<(), DownReason> {
         let mut bytes = [0; NOTE_BYTES];
-        let copied =
-            memory::copy_out(self.pair.buffers(), (slot * NOTE_SLOT_BYTES) as u64, &mut bytes);
+        let words = self.pair.buffers().registration().memory().words();
+        let copied = memory::copy_out(words, (slot * NOTE_SLOT_BYTES) as u64, &mut bytes);
         let note = Note::parse(&bytes).filter(|_| copied.is_ok() && len as usize == NOTE_BYTES);
         let note = note.ok_or(DownReason::Corrupt)?;
 

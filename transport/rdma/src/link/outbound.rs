@@ -3,7 +3,6 @@
 use std::io;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use halfmoon_transport::contract::MAX_WRITE_BYTES;
 use halfmoon_transport::memory::WORD;
@@ -13,11 +12,11 @@ use halfmoon_transport::{
 
 use super::{
     DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
-    QueuedWrite, SENT_NOTES_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
+    QueuedWrite, Remote, SENT_NOTES_OFFSET, STAGING_BYTES, STAGING_OFFSET, Stage,
 };
 use crate::message::Version;
 use crate::note::{Immediate, Note, NoteKind};
-use crate::verbs::{NOTES_DEPTH, Reach, Registration, SEND_DEPTH};
+use crate::verbs::{NOTES_DEPTH, OwnMemory, Reach, Registration, SEND_DEPTH};
 use crate::work::RemoteKey;
 
 /// The peer has a limited number of slots for notes. The last one is reserved for a note which says that this
@@ -37,7 +36,7 @@ const REPORT_BYTES: usize = STAGING_BYTES / 4;
 
 /// What the peer still has to be told about the writes of a chain.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Owed {
+pub(super) enum Owed {
     Nothing,
     /// The chain ends with a write, which can carry an immediate.
     Immediate,
@@ -46,9 +45,51 @@ enum Owed {
 }
 
 impl Link {
+    /// Adds a write without a token to the chain, if it can leave now and in one piece. Returns its length
+    /// then. Most writes take this way, and never get into the queue.
+    #[inline(always)]
+    pub(crate) fn write_now(&mut self, to: RemoteSpan, source: &Source<'_>) -> Option<usize> {
+        let Source::Bytes { head, parts, tail } = source else { return None };
+        let len = source.len();
+        let is_next = !self.has_waiting() && self.version == Version::Immediates && self.can_add();
+        if !is_next || !(1..=PIECE_BYTES).contains(&len) {
+            return None;
+        }
+        let target = self.remotes.get(&to.region.0)?.key(to.offset, len)?;
+        let offset = STAGING_OFFSET + self.staging.take(len)?;
+        self.pair.buffers().put_parts(offset, head, parts, tail);
+
+        // A request that ends a batch must not grow: its batch says how much of `staging` it frees.
+        let may_grow = self.owed == Owed::Immediate && self.unreported.requests > 0;
+        if may_grow && self.pair.extend_write(offset, len, target) {
+            self.count_bytes(len);
+        } else {
+            self.pair.add_write(None, offset, len, target);
+            self.count_request(len);
+        }
+        self.owed = Owed::Immediate;
+        Some(len)
+    }
+
+    /// Whether a write is known to be within a region of the peer.
+    pub(crate) fn is_in_bounds(&self, to: RemoteSpan, len: usize) -> bool {
+        self.remotes.get(&to.region.0).is_some_and(|remote| remote.key(to.offset, len).is_some())
+    }
+
+    /// Queues a write of `len` bytes that are at `offset` in `source`, even if the link has no room.
+    pub(crate) fn push_registered(
+        &mut self,
+        to: RemoteSpan,
+        source: Rc<Registration>,
+        offset: usize,
+        len: usize,
+    ) {
+        let data = Data::Registered { source, offset };
+        self.push(Item::Write(QueuedWrite { to, len, done: 0, data, token: None }));
+    }
+
     /// Queues a write. `registered` is the registration of the source, if the write can leave directly from
     /// the source's memory.
-    #[inline]
     pub(crate) fn push_write(
         &mut self,
         to: RemoteSpan,
@@ -66,11 +107,10 @@ impl Link {
 
         let data = match source {
             Source::Bytes { head, parts, tail } => {
-                let parts = std::iter::once(head).chain(parts.iter().copied()).chain([tail]);
                 let position_before = self.staging.position();
                 match self.stage_now(len) {
                     Some(offset) => {
-                        self.copy_to_staging(offset, parts);
+                        self.pair.buffers().put_parts(STAGING_OFFSET + offset, head, parts, tail);
                         if self.merge_into_last(to, len, offset, token) {
                             return Ok(());
                         }
@@ -78,7 +118,8 @@ impl Link {
                     }
                     None => {
                         let mut bytes = Vec::with_capacity(len);
-                        parts.for_each(|part| bytes.extend_from_slice(part));
+                        let all = std::iter::once(head).chain(parts.iter().copied()).chain([tail]);
+                        all.for_each(|part| bytes.extend_from_slice(part));
                         self.unstaged += 1;
                         Data::Bytes(bytes)
                     }
@@ -104,9 +145,17 @@ impl Link {
         Ok(())
     }
 
-    /// Queues a word that the peer sees only after all writes before it.
+    /// Sends a word that the peer sees only after all writes before it.
     #[inline]
     pub(crate) fn publish(&mut self, to: RemoteSpan, word: u64) -> Result<(), PostError> {
+        if self.queue.is_empty() && self.publish_by_immediate(to, word) {
+            return Ok(());
+        }
+        self.push_word(to, word)
+    }
+
+    #[inline(never)]
+    fn push_word(&mut self, to: RemoteSpan, word: u64) -> Result<(), PostError> {
         if self.version == Version::Notes {
             return self.push_write(to, Source::bytes(&word.to_le_bytes()), None, None);
         }
@@ -148,15 +197,6 @@ impl Link {
     /// bytes have to wait, or are too many for one work request.
     fn stage_now(&mut self, len: usize) -> Option<usize> {
         if self.unstaged > 0 || len > PIECE_BYTES { None } else { self.staging.take(len) }
-    }
-
-    fn copy_to_staging<'a>(&self, offset: usize, parts: impl Iterator<Item = &'a [u8]>) {
-        let words = self.pair.buffers();
-        let mut offset = (STAGING_OFFSET + offset) as u64;
-        parts.filter(|part| !part.is_empty()).for_each(|part| {
-            memory::copy_in(words, offset, part).expect("the room was taken for these bytes");
-            offset += part.len() as u64;
-        });
     }
 
     /// Makes the queued writes independent of these registrations, by copying their data. Requests that were
@@ -206,41 +246,30 @@ impl Link {
         is_continued
     }
 
-    /// Whether a flush may have something to hand over.
+    /// Whether a flush may have something to add to the chain.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
-        !self.queue.is_empty() || !self.urgent.is_empty() || self.owes_counters()
+        self.has_waiting() || self.owes_counters()
+    }
+
+    #[inline]
+    fn has_waiting(&self) -> bool {
+        !self.queue.is_empty() || !self.urgent.is_empty()
     }
 
     /// Hands everything that may leave over to the adapter.
+    #[inline(always)]
     pub(crate) fn flush(&mut self) -> io::Result<()> {
         if self.stage < Stage::Proving {
             return Ok(());
         }
 
-        let mut owed = Owed::Nothing;
-        while self.can_add() {
-            if let Some(kind) = self.urgent.pop_front() {
-                self.add_note(kind);
-                owed = Owed::Nothing;
-                continue;
-            }
-            match self.queue.front().filter(|_| self.asked_region.is_none()) {
-                Some(&Item::Note(kind)) => {
-                    self.pop();
-                    self.add_queued_note(kind, owed);
-                    owed = Owed::Nothing;
-                }
-                Some(Item::Write(_)) => {
-                    let Some(owed_for_write) = self.add_write() else { break };
-                    owed = owed.max(owed_for_write);
-                }
-                None => break,
-            }
+        if self.has_waiting() {
+            self.add_waiting();
         }
 
         // There is room for this: each write was added only because `can_add` was true.
-        match owed {
+        match self.owed {
             Owed::Nothing => {}
             Owed::Immediate => self.add_immediate(0),
             Owed::Note => self.add_note(NoteKind::Counters),
@@ -255,6 +284,28 @@ impl Link {
         self.pair.post(self.id.sending())
     }
 
+    /// Moves everything that may leave from the queues to the chain.
+    #[inline(never)]
+    fn add_waiting(&mut self) {
+        while self.can_add() {
+            if let Some(kind) = self.urgent.pop_front() {
+                self.add_note(kind);
+                continue;
+            }
+            match self.queue.front().filter(|_| self.asked_region.is_none()) {
+                Some(&Item::Note(kind)) => {
+                    self.pop();
+                    self.add_queued_note(kind);
+                }
+                Some(Item::Write(_)) => {
+                    let Some(owed) = self.add_write() else { break };
+                    self.owed = self.owed.max(owed);
+                }
+                None => break,
+            }
+        }
+    }
+
     /// Whether the peer needs a note just for its counters, and has room for it.
     #[inline]
     fn owes_counters(&self) -> bool {
@@ -267,6 +318,7 @@ impl Link {
     }
 
     /// Whether the chain can take another write with a note after it, or another note.
+    #[inline]
     fn can_add(&self) -> bool {
         self.peer_has_room(RESERVED_NOTES) && self.adapter_has_room()
     }
@@ -298,21 +350,34 @@ impl Link {
     }
 
     /// Adds a note from the queue to the chain. A published word needs none if an immediate can tell it.
-    fn add_queued_note(&mut self, kind: NoteKind, owed: Owed) {
+    fn add_queued_note(&mut self, kind: NoteKind) {
         if let NoteKind::Published { region, offset, word } = kind {
             let at = RemoteSpan { region: RegionId(region), offset };
-            if let Some((last_at, last_word)) = self.published.replace((at, word))
-                && (owed, last_at) == (Owed::Immediate, at)
-                && let Ok(growth @ ..=Immediate::GROWTH_MAX) =
-                    u32::try_from(word.wrapping_sub(last_word))
-            {
-                return self.add_immediate(growth);
+            if self.publish_by_immediate(at, word) {
+                return;
             }
+            self.published = Some((at, word));
         }
         self.add_note(kind);
     }
 
+    /// Lets the last write of the chain publish a word. Returns `false` if an immediate cannot tell it.
+    #[inline]
+    fn publish_by_immediate(&mut self, at: RemoteSpan, word: u64) -> bool {
+        if let Some((last_at, last_word)) = &mut self.published
+            && (self.owed, *last_at) == (Owed::Immediate, at)
+            && let Ok(growth @ ..=Immediate::GROWTH_MAX) =
+                u32::try_from(word.wrapping_sub(*last_word))
+        {
+            *last_word = word;
+            self.add_immediate(growth);
+            return true;
+        }
+        false
+    }
+
     /// Lets the last write of the chain carry an immediate.
+    #[inline]
     fn add_immediate(&mut self, growth: u32) {
         let counts = &mut self.counts;
         counts.notes_sent = counts.notes_sent.wrapping_add(1);
@@ -320,6 +385,7 @@ impl Link {
         let taken = counts.notes_freed().wrapping_sub(counts.reported_taken) as u8;
         counts.reported_taken = counts.notes_freed();
         self.pair.set_immediate(Immediate { taken, growth }.encode());
+        self.owed = Owed::Nothing;
     }
 
     /// Adds a note to the chain, with the counters as they are now.
@@ -338,9 +404,9 @@ impl Link {
 
         // The slot is free: requests end in order, and at most `SEND_DEPTH` of them are unfinished.
         let offset = SENT_NOTES_OFFSET + counts.notes_sent as usize % SEND_DEPTH * NOTE_SLOT_BYTES;
-        memory::copy_in(self.pair.buffers(), offset as u64, &note.encode())
-            .expect("the buffers have a slot for each request");
+        self.pair.buffers().put(offset, &note.encode());
         self.pair.add_note(offset);
+        self.owed = Owed::Nothing;
         self.count_request(0);
         self.wants_report = true;
     }
@@ -361,20 +427,19 @@ impl Link {
             return Some(Owed::Nothing);
         };
 
-        let end = first.to.offset.checked_add(first.len as u64);
-        if end.is_none_or(|end| end > remote.len) {
+        let Some(target) = remote.key(first.to.offset, first.len) else {
             // The write is out of bounds, so nothing more leaves. The peer takes the lane down, as if it had
             // received the write.
             self.asked_region = Some(region);
             self.urgent.push_back(NoteKind::OutOfBounds { region });
             return Some(Owed::Nothing);
-        }
+        };
         if first.len == 0 {
             self.pop();
             return Some(Owed::Note);
         }
 
-        let address = remote.address + first.to.offset + first.done as u64;
+        let address = target.address + first.done as u64;
         let len = piece_len(address, first.len - first.done, PIECE_BYTES);
         let (source, offset, len) = match &first.data {
             Data::Staged { offset, .. } => (None, STAGING_OFFSET + offset + first.done, len),
@@ -393,7 +458,7 @@ impl Link {
                 (None, offset, len)
             }
         };
-        self.pair.add_write(source, offset, len, RemoteKey { address, rkey: remote.rkey });
+        self.pair.add_write(source, offset, len, RemoteKey { address, ..target });
 
         let needs_note = first.token.is_some() || self.version == Version::Notes;
         first.done += len;
@@ -409,6 +474,11 @@ impl Link {
     fn count_request(&mut self, bytes: usize) {
         self.unfinished_requests += 1;
         self.unreported.requests += 1;
+        self.count_bytes(bytes);
+    }
+
+    #[inline]
+    fn count_bytes(&mut self, bytes: usize) {
         self.unreported.bytes += bytes;
         if self.unreported.bytes >= REPORT_BYTES {
             self.end_batch();
@@ -416,6 +486,7 @@ impl Link {
     }
 
     /// Lets the adapter report the last request of the chain, if there is one that it does not report yet.
+    #[inline(never)]
     fn end_batch(&mut self) {
         if self.unreported.requests > 0 && self.pair.report_last() {
             self.unreported.staged_until = self.staged_until();
@@ -450,6 +521,15 @@ fn piece_len(address: u64, left: usize, max_len: usize) -> usize {
     if bytes_of_last_word < max_len { max_len - bytes_of_last_word } else { max_len }
 }
 
+impl Remote {
+    /// Where a write at `offset` goes, if its `len` bytes are within the region.
+    #[inline]
+    fn key(&self, offset: u64, len: usize) -> Option<RemoteKey> {
+        let fits = offset.checked_add(len as u64)? <= self.len;
+        fits.then(|| RemoteKey { address: self.address + offset, rkey: self.rkey })
+    }
+}
+
 impl Item {
     /// What the item adds to the queued bytes.
     fn cost(&self) -> usize {
@@ -469,20 +549,19 @@ impl Data {
 
 impl QueuedWrite {
     /// Copies the next `len` bytes to `offset` in the link's buffers.
-    fn copy_to(&self, buffers: &[AtomicU64], offset: usize, len: usize) {
-        let copied = match &self.data {
+    fn copy_to(&self, buffers: &OwnMemory, offset: usize, len: usize) {
+        match &self.data {
             Data::Bytes(bytes) => {
-                memory::copy_in(buffers, offset as u64, &bytes[self.done..self.done + len])
+                buffers.put(offset, &bytes[self.done..self.done + len]);
             }
             Data::Memory { memory, offset: begin } => {
                 let mut bytes = Vec::with_capacity(len);
-                let from = (begin + self.done) as u64;
-                memory::append_out(memory.words(), from, len, &mut bytes)
-                    .and_then(|()| memory::copy_in(buffers, offset as u64, &bytes))
+                memory::append_out(memory.words(), (begin + self.done) as u64, len, &mut bytes)
+                    .expect("the source was checked when it was posted");
+                buffers.put(offset, &bytes);
             }
-            Data::Staged { .. } | Data::Registered { .. } => Ok(()),
-        };
-        copied.expect("the source was checked when it was posted, and the room was taken for it");
+            Data::Staged { .. } | Data::Registered { .. } => {}
+        }
     }
 }
 

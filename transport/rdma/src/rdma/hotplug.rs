@@ -101,6 +101,7 @@ impl Rdma {
             tracing::warn!(device = device.name(), "an RDMA device was removed, so its lanes end");
             self.end_lanes_of(&device);
             self.exposures.forget_device(&device);
+            self.copies.forget_device(&device);
         }
     }
 

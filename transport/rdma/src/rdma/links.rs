@@ -38,10 +38,15 @@ impl Rdma {
         self.finished.clear();
 
         if let Some(key) = broken {
-            for lane in self.links.lanes_where(|link| link.completions().key() == key) {
-                let why = "a completion queue does not work".to_owned();
-                self.link_failed(lane, DownReason::Adapter { why });
-            }
+            self.fail_links_of_queue(key);
+        }
+    }
+
+    #[cold]
+    fn fail_links_of_queue(&mut self, key: usize) {
+        for lane in self.links.lanes_where(|link| link.completions().key() == key) {
+            let why = "a completion queue does not work".to_owned();
+            self.link_failed(lane, DownReason::Adapter { why });
         }
     }
 
@@ -87,6 +92,7 @@ impl Rdma {
     }
 
     /// Handles a link whose adapter has not accepted work requests.
+    #[cold]
     pub(super) fn post_failed(&mut self, lane: LaneId, error: &io::Error) {
         let why = format!("the adapter refuses a work request: {error}");
         self.link_failed(lane, DownReason::Adapter { why });

@@ -58,7 +58,7 @@ impl Rdma {
     }
 
     /// Handles the events of the TCP connections, and what peers have said on them.
-    #[inline]
+    #[inline(always)]
     pub(super) fn poll_tcp(&mut self) {
         self.tcp.poll(&mut self.tcp_occurrences);
         if !self.tcp_occurrences.is_empty() {

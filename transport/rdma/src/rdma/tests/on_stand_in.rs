@@ -300,3 +300,60 @@ fn links_share_completion_queues_and_a_poll_names_only_lanes_with_writes() {
         assert_eq!(pair.node.transport.written_lanes(), Some(expected));
     }
 }
+
+#[test]
+fn writes_that_follow_each_other_are_one_work_request() {
+    let mut pair = Pair::new(Profile::BNXT);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let (memory, region) = pair.expose();
+
+    let before = pair.machine.counts().requests;
+    for index in (0..50).chain(51..100_u64) {
+        let (to, bytes) = (RemoteSpan { region, offset: 8 * index }, index.to_le_bytes());
+        pair.peer.transport.post_write(pair.to_node, to, Source::bytes(&bytes), None).unwrap();
+    }
+    pair.await_word(&memory, 99, 99);
+    pair.await_word(&memory, 50, 0);
+    assert_eq!(pair.machine.counts().requests - before, 2);
+}
+
+#[test]
+fn a_long_message_is_copied_once_and_its_copy_stays_until_each_lane_has_sent_it() {
+    const LEN: usize = 600 << 10;
+    let mut pair = Pair::new(Profile::MLX5);
+    // There are more messages than chunks.
+    let mut copies = [None; 9];
+    let lanes = [(); 2].map(|()| {
+        assert_eq!(pair.dial(), OVER_RDMA);
+        let memory = Arc::new(HeapMemory::new(copies.len() * LEN));
+        let region = pair.node.transport.expose(memory.clone(), Access::Any).unwrap();
+        pair.run_until("the region", |pair| pair.peer.transport.prepare(pair.to_node, region));
+        (pair.to_node, region, memory)
+    });
+
+    // The second round uses the chunks again.
+    for first in [1, 101] {
+        copies.fill(None);
+        let positions = lanes.each_ref().map(|(lane, region, _)| {
+            for (index, copy) in copies.iter_mut().enumerate() {
+                let to = RemoteSpan { region: *region, offset: (index * LEN) as u64 };
+                let bytes = vec![first + index as u8; LEN];
+                let source = Source::Bytes { head: &bytes[..8], parts: &[&bytes[8..]], tail: &[] };
+                pair.peer.transport.post_shared(*lane, to, source, copy).unwrap();
+            }
+            copies
+        });
+        assert_eq!((positions[0], copies.iter().flatten().count()), (positions[1], 8));
+
+        for (_, _, memory) in &lanes {
+            pair.await_word(memory, memory.words().len() - 1, u64::from_le_bytes([first + 8; 8]));
+            for (byte, found) in (first..).zip(bytes_of(memory).chunks(LEN)) {
+                assert!(found == vec![byte; LEN], "message {byte} has changed");
+            }
+        }
+        pair.peer.turn();
+    }
+
+    pair.machine.unplug();
+    pair.run_until("the release of the adapter", |pair| pair.machine.counts().open == 0);
+}
