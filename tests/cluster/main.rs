@@ -29,6 +29,7 @@ mod objects;
 mod older_engine;
 mod orders;
 mod page;
+mod pinning;
 mod queues;
 mod refusals;
 mod releases;

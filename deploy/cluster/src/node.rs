@@ -8,6 +8,7 @@ pub(crate) mod health;
 pub(crate) mod memory;
 pub mod notify;
 pub mod options;
+pub mod processor;
 pub(crate) mod reach;
 pub mod roles;
 pub mod settings;

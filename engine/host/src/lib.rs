@@ -257,6 +257,11 @@ pub trait Arena {
     /// A buffer for a value to land in. `None` if the worker is gone.
     fn lend(&self, len: usize) -> Option<Result<LentBuffer, AllocError>>;
 
+    /// Asks whether values may land in this arena. If not, they land in the engine's memory, and are copied.
+    fn admit_landing(&self) -> bool {
+        true
+    }
+
     /// Whether other functions run in the worker. They may soon give back buffers.
     fn is_shared(&self) -> bool {
         false

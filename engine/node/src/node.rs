@@ -21,7 +21,7 @@ use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
 use halfmoon_roots::{Engine, carry_out};
 use halfmoon_transport::metrics::note_turn;
-use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
+use halfmoon_transport::{ExposeError, Memory, RegionId, Traffic, Transport as _};
 use halfmoon_workers::workers::{Expose, Workers};
 
 use crate::config::Config;
@@ -49,6 +49,9 @@ const WORK_MAX: Duration = Duration::from_millis(5);
 const STOP_NOTICE_MIN: Duration = Duration::from_secs(1);
 /// The longest time that a stopped engine waits until its last messages have left.
 const LAST_MESSAGES_WITHIN: Duration = Duration::from_millis(200);
+/// The most memory of workers that RDMA adapters lock. That is 21 arenas, or five for each processor of a
+/// usual engine. Without a limit, hundreds of workers could lock all memory of a host.
+const LOCKED_ARENAS_MAX_BYTES: usize = 1 << 30;
 
 /// The engine's client of the log and the state store, which owns the lanes to the other nodes.
 type Lanes = Driver<Wire, MetaDirectory>;
@@ -128,6 +131,7 @@ impl Expose for ExposeOverLanes<'_> {
 impl Node {
     /// Runs turns until the engine has stopped, or cannot go on.
     fn serve(&mut self, stop: &AtomicBool) -> Result<(), RunError> {
+        let _pinned = halfmoon_reactor::pinning::pin();
         let mut stopped_at: Option<Instant> = None;
         loop {
             if stop.load(Ordering::Relaxed) && stopped_at.is_none() {
@@ -222,7 +226,10 @@ impl Node {
 
         // Functions wait for their answers, and nothing waits for metrics. So the answers go first.
         let waits_for_room = self.workers.flush();
-        self.update_metrics();
+        let traffic = self.driver.endpoint_mut().transport().traffic();
+        self.workers
+            .limit_locked_arenas((traffic.rdma.lanes > 0).then_some(LOCKED_ARENAS_MAX_BYTES));
+        self.update_metrics(traffic);
 
         let is_busy = pace.busy || command_count > 0 || self.engine.executor().has_ready();
         let sleep = if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room) };
@@ -245,8 +252,7 @@ impl Node {
         }
     }
 
-    fn update_metrics(&mut self) {
-        let traffic = self.driver.endpoint_mut().transport().traffic();
+    fn update_metrics(&self, traffic: Traffic) {
         let metrics = self.engine.metrics();
         self.config.traffic.update_if_due(Instant::now(), || traffic, self.driver.lanes());
 

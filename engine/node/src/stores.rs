@@ -62,6 +62,9 @@ impl Store for Postgres {
     fn send(&self, address: &[u8], request: Request) -> Answering {
         let (shared, address) = (Arc::clone(&self.0), address.to_vec());
         let (mut reply, answer) = oneshot::channel();
+        // The first use of the runtime starts its thread.
+        static START: std::sync::Once = std::sync::Once::new();
+        START.call_once(|| halfmoon_reactor::pinning::unpinned(|| drop(RUNTIME.enter())));
         RUNTIME.spawn(async move {
             // A request that is given up closes its connection, and the server rolls back.
             let answer = tokio::select! {

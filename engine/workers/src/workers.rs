@@ -119,6 +119,8 @@ pub struct Workers {
     exited_with_messages: RefCell<Vec<ExitedProcess>>,
     /// Memory of processes that are gone. Other nodes lose their access to it.
     withdrawn_regions: RefCell<Vec<RegionId>>,
+    /// See [`Self::limit_locked_arenas`].
+    locked_max_bytes: Cell<Option<usize>>,
 
     inbox: RefCell<Inbox>,
     spawner: Box<dyn Spawner>,
@@ -155,6 +157,7 @@ impl Workers {
             lost_workers: RefCell::default(),
             exited_with_messages: RefCell::default(),
             withdrawn_regions: RefCell::default(),
+            locked_max_bytes: Cell::new(None),
             inbox: RefCell::new(Inbox::default()),
             spawner,
             doorbell,

@@ -156,6 +156,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     let _replacer = Replacer::start(&config, cluster).map_err(RunError::Thread)?;
     tracing::info!(address = %published, "sequencer started");
 
+    let _pinned = halfmoon_reactor::pinning::pin();
     let clock = Clock { start: Instant::now() };
     while !stop.load(Ordering::Relaxed) {
         let now = clock.now();

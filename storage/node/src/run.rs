@@ -182,6 +182,7 @@ fn serve(
 
     let files = role.take_store_files();
     let scrubber = Scrubber::start(&config.role, config.scrub, files, metrics.clone())?;
+    let _pinned = halfmoon_reactor::pinning::pin();
     while !stop.load(Ordering::Relaxed) {
         turn(&mut role, &reactor, &config.traffic)?;
         if role.unready() != unready {

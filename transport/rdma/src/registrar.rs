@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::{Arc, mpsc};
 
-use halfmoon_reactor::Waker;
+use halfmoon_reactor::{Waker, pinning};
 use halfmoon_transport::Memory;
 
 use crate::verbs::{Device, Reach, Registration};
@@ -21,14 +21,16 @@ impl Registrar {
     pub(crate) fn start(waker: Waker) -> io::Result<Self> {
         let (orders, ordered) = mpsc::channel();
         let (done, results) = mpsc::channel();
-        std::thread::Builder::new().name("rdma-register".into()).spawn(move || {
+        let register = move || {
             for (device, memory) in ordered {
                 if done.send(Registration::new(&device, memory, Reach::Peer)).is_err() {
                     return;
                 }
                 waker.wake();
             }
-        })?;
+        };
+        let thread = std::thread::Builder::new().name("rdma-register".into());
+        pinning::unpinned(|| thread.spawn(register))?;
         Ok(Self { orders, results })
     }
 

@@ -9,12 +9,14 @@
 //! says which one is in use.
 //!
 //! Besides this, [`floor`] measures how fast a disk makes a write durable. No durable append can be faster.
+//! [`pinning`] keeps the waiting thread on one processor.
 //!
 //! The `unsafe` code of this package is in `uring.rs`.
 
 mod buffer;
 pub mod floor;
 mod op;
+pub mod pinning;
 mod poll;
 mod reactor;
 mod uring;

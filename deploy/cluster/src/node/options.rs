@@ -7,6 +7,7 @@ use clap::{Args, ValueEnum};
 use halfmoon_api::{Credentials, Token};
 use halfmoon_sequencer::SUSPECT_MS_DEFAULT;
 
+use crate::node::processor::Processor;
 use crate::node::settings::NodeSettings;
 use crate::paths;
 use crate::telemetry::logging;
@@ -165,6 +166,11 @@ pub struct Run {
     /// relieves the sequencer [default: none].
     #[arg(long, env = "HALFMOON_FORWARD", value_name = "ADDRESS:PORT")]
     pub forward: Option<std::net::SocketAddr>,
+
+    /// The processor to which the node's main thread is pinned. Other threads and workers are not pinned.
+    /// `auto`: a core that no other node has, near the RDMA adapter [default: none].
+    #[arg(long, env = "HALFMOON_PROCESSOR", value_name = "auto|NUMBER")]
+    pub processor: Option<Processor>,
 
     /// Give other sequencers time to become active before this one takes over. If another one is active
     /// already, this one is a standby in any case.

@@ -88,6 +88,8 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     };
 
     check_before_start(options, &role_options, &*meta)?;
+    let address = options.forward.unwrap_or(own_address(options.role, &role_options)).ip();
+    let _claim = options.processor.map(|processor| processor.choose(address)).transpose()?;
     certificate::watch()?;
     if notify::is_wanted() || options.quiet_start || options.http.is_some() {
         tell_when_ready(options, Arc::clone(&meta), health, Arc::clone(&stop))?;
@@ -104,16 +106,20 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn own_address(role: RoleName, options: &RoleOptions) -> SocketAddr {
+    match role {
+        RoleName::Engine => options.http.unwrap_or(ANY),
+        RoleName::Sequencer | RoleName::Storage => options.listen,
+    }
+}
+
 /// Refuses a node that other nodes could not reach or understand, or that would not be protected.
 fn check_before_start(
     options: &Run,
     role_options: &RoleOptions,
     meta: &dyn MetaStore,
 ) -> anyhow::Result<()> {
-    let own_address = match options.role {
-        RoleName::Engine => role_options.http.unwrap_or(ANY),
-        RoleName::Sequencer | RoleName::Storage => role_options.listen,
-    };
+    let own_address = own_address(options.role, role_options);
     anyhow::ensure!(
         options.forward.is_none_or(|address| !address.ip().is_unspecified()),
         "other engines are told the address of --forward, so it has to name one address of this machine"

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
 use halfmoon_meta::{ClusterError, MetaStore, NodeEntry, nodes, versions};
+use halfmoon_reactor::pinning::unpinned;
 use halfmoon_wire::Versions;
 
 use super::error::{RunError, system};
@@ -45,7 +46,8 @@ impl Publication {
                     versions::publish(&*meta, &entry, speaks)?;
                     nodes::publish(&*meta, &entry)
                 };
-                let thread = thread::Builder::new().name("publication".to_owned()).spawn(publish);
+                let thread = thread::Builder::new().name("publication".to_owned());
+                let thread = unpinned(|| thread.spawn(publish));
                 Stage::Publishing(thread.map_err(system("start a thread"))?)
             }
             Stage::Publishing(thread) if thread.is_finished() => {
@@ -79,7 +81,7 @@ impl Publication {
                 warn(&error);
             }
         };
-        match thread::Builder::new().name("withdrawal".to_owned()).spawn(withdraw) {
+        match unpinned(|| thread::Builder::new().name("withdrawal".to_owned()).spawn(withdraw)) {
             Ok(thread) => self.stage = Stage::Withdrawing(thread),
             Err(error) => warn(&error),
         }

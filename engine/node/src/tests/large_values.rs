@@ -67,6 +67,24 @@ fn a_worker_that_changes_a_value_after_its_write_is_killed() {
     assert_eq!(engine.counted(|m| &m.attempts_total), 2);
 }
 
+#[test]
+fn beyond_the_budget_of_locked_arenas_a_value_is_copied_to_its_worker() {
+    for (budget_bytes, landed) in [(0, 0), (halfmoon_channel::limits::ARENA_BYTES_DEFAULT, 2)] {
+        let app =
+            storing().function("read", |ctx, _| Ok(ctx.read("t", "k")?.unwrap()[..2].to_vec()));
+        let mut engine = TestEngine::new(app);
+        engine.workers.limit_locked_arenas(Some(budget_bytes));
+        engine.call(unkeyed("f", b"in"));
+        engine
+            .until("the buffer's return", |engine| engine.counted(|m| &m.value_buffers_lent) == 0);
+
+        for _ in 0..2 {
+            assert_eq!(returned(&engine.call(unkeyed("read", b""))), Some(&[7, 7][..]));
+        }
+        assert_eq!(engine.counted(|m| &m.values_landed_total), landed);
+    }
+}
+
 /// The number of values in the state store of the first node.
 fn count_stored(engine: &mut TestEngine) -> usize {
     engine.world.node(0).store.values.len()

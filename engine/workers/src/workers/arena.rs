@@ -4,6 +4,7 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
+use halfmoon_channel::limits::ARENA_BYTES_DEFAULT;
 use halfmoon_channel::{AllocError, Buffer};
 use halfmoon_host::{Arena, LentBuffer};
 
@@ -14,6 +15,14 @@ use crate::pool::WorkerId;
 pub(super) struct WorkerArena {
     workers: Rc<Workers>,
     worker: WorkerId,
+}
+
+impl Workers {
+    /// Limits the size of all arenas in which values land. An RDMA adapter locks a whole arena from its first
+    /// value to the end of its worker. `None`: the lanes lock nothing.
+    pub fn limit_locked_arenas(&self, max_bytes: Option<usize>) {
+        self.locked_max_bytes.set(max_bytes);
+    }
 }
 
 impl WorkerArena {
@@ -32,6 +41,16 @@ impl Arena for WorkerArena {
             Err(error) => return Some(Err(error)),
         };
         Some(Ok(LentBuffer { buffer, region, memory: process.channel.region() }))
+    }
+
+    fn admit_landing(&self) -> bool {
+        let Some(budget_bytes) = self.workers.locked_max_bytes.get() else { return true };
+        let mut processes = self.workers.processes.borrow_mut();
+        let locked = processes.values().filter(|process| process.is_arena_locked).count();
+        processes.get_mut(&self.worker).is_none_or(|process| {
+            process.is_arena_locked |= locked < budget_bytes / ARENA_BYTES_DEFAULT;
+            process.is_arena_locked
+        })
     }
 
     fn is_shared(&self) -> bool {

@@ -43,6 +43,8 @@ pub(super) struct WorkerProcess {
     pub(super) channel: EngineSide,
     /// The name by which storage nodes write to the channel's memory.
     pub(super) region: Option<RegionId>,
+    /// Whether that memory counts as locked by an adapter.
+    pub(super) is_arena_locked: bool,
     pub(super) pid: Option<u32>,
     /// The time for the worker's first message, its *hello*, once that time is over.
     pub(super) hello_was_due_in: Option<Duration>,
@@ -150,6 +152,7 @@ impl WorkerProcess {
         Self {
             channel,
             region: Some(region),
+            is_arena_locked: false,
             pid: None,
             hello_was_due_in: None,
             slow_hellos: 0,

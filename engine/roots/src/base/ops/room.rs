@@ -1,7 +1,7 @@
 //! Room for large values that the engine reads from the state store. A storage node writes such a value
 //! directly into memory that the engine names: the value *lands* there. Usually, this is the memory of the
-//! worker whose function reads the value. If there is no worker yet, the value lands in the engine's own
-//! memory ([`Scratch`]).
+//! worker whose function reads the value. If there is no worker yet, or too many arenas are locked, the value
+//! lands in the engine's own memory ([`Scratch`]).
 //!
 //! [`Scratch`]: crate::base::scratch::Scratch
 
@@ -25,7 +25,7 @@ const ROOM_PAUSE_NS: u64 = 2_000_000;
 impl EngineOps {
     /// Finds room for a value of `len` bytes.
     async fn find_room(&self, len: usize) -> Result<Room, OpsError> {
-        let Some(arena) = self.arena.borrow().clone() else {
+        let Some(arena) = self.arena.borrow().clone().filter(|arena| arena.admit_landing()) else {
             if let Some(room) = self.tree.batch_room.get() {
                 let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
                 self.tree.batch_room.set(Some(left));
