@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use anyhow::Context as _;
 
 use crate::build;
-use crate::run::{Tally, announce, has, must_run, root};
+use crate::run::{Tally, announce, has, must_run, root, succeeds};
 
 /// The operations whose instructions are counted: the name and a description of each.
 const COUNTED: [(&str, &str); 4] = [
@@ -113,6 +113,9 @@ fn count() -> anyhow::Result<Vec<(&'static str, u64)>> {
         counts.push((name, (many? - few?) / (REPETITIONS[1] - REPETITIONS[0])));
     }
     counts.extend(count_over_rdma(&program)?);
+    // The program prints the work requests of a lone append, and fails if they are too many.
+    let is_within = succeeds(Command::new(&program).args(["requests", "200"]))?;
+    anyhow::ensure!(is_within, "the count of work requests has failed");
     Ok(counts)
 }
 

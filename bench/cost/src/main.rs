@@ -7,6 +7,7 @@
 
 mod append;
 mod call;
+mod cluster;
 mod message;
 mod rdma;
 
@@ -14,7 +15,8 @@ use anyhow::Context as _;
 
 use append::Log;
 
-const USAGE: &str = "say what to repeat (append, read, message, call or rdma), and how often";
+const USAGE: &str =
+    "say what to repeat (append, read, message, call, rdma or requests), and how often";
 
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
@@ -27,6 +29,7 @@ fn main() -> anyhow::Result<()> {
         "message" => message::send(times),
         "call" => call::call(times),
         "rdma" => rdma::exchange(times),
+        "requests" => cluster::count_requests(times),
         _ => anyhow::bail!("{operation} is unknown: {USAGE}"),
     }
 }
