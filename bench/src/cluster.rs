@@ -13,6 +13,7 @@ use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Options;
 use halfmoon_cluster::{EnginePorts, Gateways, Layout, Supervisor, secrets_key, stop};
 use halfmoon_meta::Durability;
+use halfmoon_rdma::Choice;
 use halfmoon_reactor::Polling;
 use halfmoon_verify::Report;
 use halfmoon_wire::NodeId;
@@ -60,6 +61,7 @@ pub(crate) struct OwnCluster {
     pub(crate) layout: Layout,
     pub(crate) supervisor: Supervisor,
     polling: Polling,
+    transport: Choice,
 }
 
 impl OwnCluster {
@@ -91,7 +93,12 @@ impl OwnCluster {
         };
 
         let supervisor = Supervisor::start(layout.clone(), opened, options)?;
-        Ok(Self { layout, supervisor, polling: settings.polling.polling() })
+        Ok(Self {
+            layout,
+            supervisor,
+            polling: settings.polling.polling(),
+            transport: settings.transport.into(),
+        })
     }
 
     /// Calls `act` with the cluster, and then stops the cluster.
@@ -107,7 +114,7 @@ impl OwnCluster {
 
     /// Joins the cluster as a client of its log.
     pub(crate) fn log_client(&self) -> anyhow::Result<LogClient> {
-        LogClient::join(self.layout.open()?, BENCH_NODE, self.polling)
+        LogClient::join(self.layout.open()?, BENCH_NODE, self.polling, self.transport)
     }
 }
 

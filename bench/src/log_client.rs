@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use halfmoon_client::{AppendRequest, Appended, Driver, Log, MetaDirectory, Options};
 use halfmoon_meta::{MetaStore, cluster, nodes};
+use halfmoon_rdma::{Choice, Wire, wire};
 use halfmoon_reactor::{Options as ReactorOptions, Polling, Reactor, SharedReactor};
-use halfmoon_tcp::Tcp;
 use halfmoon_wire::{NodeId, Role, SeqNum, Tag};
 
 use crate::load::{Calls, histogram};
@@ -29,7 +29,7 @@ const SLEEP_MAX: Duration = Duration::from_millis(100);
 /// A client of a cluster's log. The thread that calls it also does its I/O.
 pub struct LogClient {
     reactor: SharedReactor,
-    pub(crate) driver: Driver<Tcp, MetaDirectory>,
+    pub(crate) driver: Driver<Wire, MetaDirectory>,
     /// The origin of the client's clock. All its times in ns count from this moment.
     pub(crate) begin: Instant,
     /// The times in ns at which lanes went down.
@@ -38,8 +38,13 @@ pub struct LogClient {
 
 impl LogClient {
     /// Joins the log of the cluster that `meta` describes, as the engine `node`.
-    pub fn join(meta: Arc<dyn MetaStore>, node: NodeId, polling: Polling) -> anyhow::Result<Self> {
-        let mut client = Self::dial(meta, node, Role::Engine, polling)?;
+    pub fn join(
+        meta: Arc<dyn MetaStore>,
+        node: NodeId,
+        polling: Polling,
+        transport: Choice,
+    ) -> anyhow::Result<Self> {
+        let mut client = Self::dial(meta, node, Role::Engine, polling, transport)?;
         client.wait_until_up()?;
         Ok(client)
     }
@@ -58,6 +63,7 @@ impl LogClient {
         node: NodeId,
         role: Role,
         polling: Polling,
+        transport: Choice,
     ) -> anyhow::Result<Self> {
         let reactor = Reactor::shared(ReactorOptions { polling, ..ReactorOptions::default() })?;
         let cluster = cluster::read(&*meta)?.id();
@@ -65,7 +71,7 @@ impl LogClient {
         let waker = reactor.borrow().waker();
         let directory = MetaDirectory::new(meta, waker)?;
         let options = Options::new(cluster, role, node, incarnation);
-        let driver = Driver::new(Tcp::new(reactor.clone()), directory, &options, 0);
+        let driver = Driver::new(wire(reactor.clone(), transport), directory, &options, 0);
         Ok(Self { reactor, driver, begin: Instant::now(), lanes_lost_ns: Vec::new() })
     }
 

@@ -166,21 +166,22 @@ impl Measured {
         self.add_round(&mut end, plan)
     }
 
-    /// Adds a round over the memory of this process. The thread of the other end first calls `before`.
+    /// Adds a round over the memory of this process. The thread of the other end first calls `before`, and
+    /// keeps its result.
     ///
     /// # Errors
     /// A thread fails.
-    pub fn add_local(
+    pub fn add_local<K>(
         &mut self,
         polling: Polling,
         plan: &Plan,
-        before: impl FnOnce() + Send + 'static,
+        before: impl FnOnce() -> K + Send + 'static,
     ) -> anyhow::Result<()> {
         let net = LocalNet::new();
         let net_of_other = net.clone();
         let (address_sender, address) = mpsc::channel();
         let other = std::thread::spawn(move || {
-            before();
+            let _kept = before();
             let reactor = Reactor::shared(options(polling))?;
             let waker = Arc::new(reactor.borrow().waker());
             let end = End::listen(reactor, net_of_other.transport(waker), "local:0")?;

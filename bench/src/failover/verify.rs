@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_meta::MetaStore;
+use halfmoon_rdma::Choice;
 use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, RecordKind, RecordRef, Role, SeqNum};
 use serde::Serialize;
@@ -50,7 +51,8 @@ type AllInLog = BTreeMap<u64, InLog>;
 
 /// Reads the log and compares it with the appends.
 pub(super) fn verify(meta: Arc<dyn MetaStore>, appends: &[Append]) -> anyhow::Result<Findings> {
-    let mut reader = LogClient::dial(meta, READER_NODE, Role::Observer, Polling::Sleeping)?;
+    let mut reader =
+        LogClient::dial(meta, READER_NODE, Role::Observer, Polling::Sleeping, Choice::Auto)?;
     let in_log: Rc<RefCell<AllInLog>> = Rc::default();
     let records = Rc::new(Cell::new(0));
     let (in_log_so_far, records_so_far) = (Rc::clone(&in_log), Rc::clone(&records));

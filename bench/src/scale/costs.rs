@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use halfmoon_cluster::settings::NodeSettings;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_meta::MetaStore;
+use halfmoon_rdma::Choice;
 use halfmoon_reactor::Polling;
 use halfmoon_wire::{NodeId, Role, encoded_len};
 use serde::Serialize;
@@ -106,7 +107,7 @@ struct Followers {
 /// Measures the costs of an append. There are three measurements, each of which takes the time `lasting`.
 pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs> {
     let floors = floors(cluster.directory, Duration::ZERO, cluster.settings)?;
-    let mut log = LogClient::join((cluster.meta)()?, CLIENT, Polling::Sleeping)?;
+    let mut log = LogClient::join((cluster.meta)()?, CLIENT, Polling::Sleeping, Choice::Auto)?;
     // The first appends do not count.
     log.peak(DEPTH, PAYLOAD_BYTES, lasting / 4)?;
 
@@ -176,7 +177,7 @@ fn load_with_followers(
 
 /// Follows the log until the load is over. Returns the processor time that this took, in ns.
 fn follow(meta: Arc<dyn MetaStore>, node: NodeId, shared: &Followers) -> anyhow::Result<f64> {
-    let mut log = LogClient::dial(meta, node, Role::Engine, Polling::Sleeping)?;
+    let mut log = LogClient::dial(meta, node, Role::Engine, Polling::Sleeping, Choice::Auto)?;
     if shared.are_forwarders {
         log.driver.forward_at("127.0.0.1:0")?;
     }

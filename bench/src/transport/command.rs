@@ -11,14 +11,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::ValueEnum;
 use halfmoon_cluster::output::print;
+use halfmoon_cluster::processor::{self, Claim};
 use halfmoon_cluster::settings::{PollingName, RdmaSettings};
 use halfmoon_rdma::Route;
 use halfmoon_reactor::Polling;
+use halfmoon_reactor::pinning::{self, Pinned};
 use serde_json::{Value, json};
 
 use super::other_host::{self, OtherHost};
 use super::peer::Peer;
-use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, perftest, raw, serve};
+use super::perftest::{self, Perftest, Server};
+use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, raw, serve};
 use crate::benchmark::Results;
 use crate::report::page::{Table, digits};
 use crate::rounds::median;
@@ -121,7 +124,7 @@ struct Report {
     /// The port that lanes over RDMA use on this machine.
     route: Option<Route>,
     /// The figures of perftest, the usual benchmark for RDMA, or the reason why it did not run.
-    perftest: Result<perftest::Perftest, String>,
+    perftest: Result<Perftest, String>,
     /// Whether each end had a processor of its own.
     pinned: bool,
     /// The round trips for each size in each round.
@@ -131,9 +134,7 @@ struct Report {
 pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
     options.rdma.choose();
     if let Some(peer) = options.peer {
-        if let Some(processor) = options.processor {
-            pin(processor);
-        }
+        let _pinned = options.processor.and_then(pin);
         serve_as_peer(peer, options.polling.polling(), options.size.len(), options.host)?;
         return Ok(ExitCode::SUCCESS);
     }
@@ -196,21 +197,27 @@ fn serve_as_peer(
     }
 }
 
-/// Two processors that this process may use, one for each end. If both ends spun on one processor, the
-/// benchmark would only measure the kernel's time slice.
-fn two_processors() -> Option<(usize, usize)> {
-    let allowed = rustix::thread::sched_getaffinity(None).ok()?;
-    let mut processors =
-        (0..rustix::thread::CpuSet::MAX_CPU).filter(|index| allowed.is_set(*index));
-    Some((processors.next()?, processors.next()?))
+/// Keeps the thread on a processor. If the system refuses that, nothing changes.
+fn pin(processor: usize) -> Option<Pinned> {
+    pinning::choose(processor).ok().map(|()| pinning::pin())
 }
 
-/// Keeps the thread on a processor. If the system refuses that, nothing changes.
-fn pin(processor: usize) {
-    let mut only = rustix::thread::CpuSet::new();
-    if processor < rustix::thread::CpuSet::MAX_CPU {
-        only.set(processor);
-        rustix::thread::sched_setaffinity(None, &only).ok();
+/// Runs perftest between this machine and the other one, or else within this one.
+fn run_perftest(
+    (address, route): &(IpAddr, Route),
+    other_host: Option<&mut OtherHost>,
+) -> Result<Perftest, String> {
+    if let Some(host) = other_host {
+        return perftest::run(route, |test| host.start_perftest(test));
+    }
+    let mut server = None;
+    perftest::run(route, |test| Ok(server.insert(Server::start(test, *address)?).address))
+}
+
+fn perftest_line(perftest: &Result<Perftest, String>) -> String {
+    match perftest {
+        Ok(figures) => format!("perftest: {figures}"),
+        Err(why) => format!("perftest: skipped: {why}"),
     }
 }
 
@@ -265,42 +272,41 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
         }
     }
 
-    let allowed = rustix::thread::sched_getaffinity(None);
-    let processors = two_processors().filter(|_| other_host.is_none());
-    if let Some((own, _)) = processors {
-        pin(own);
-    }
+    let measured = measure_rounds(options, &plan, &mut rows, other_host.as_mut());
+    // If lanes have failed, perftest shows whether the network is to blame.
+    let route = adapter.as_ref().ok().map(|(_, route)| route.clone());
+    let perftest = adapter.and_then(|adapter| run_perftest(&adapter, other_host.as_mut()));
+    let pinned =
+        measured.map_err(|error| anyhow::anyhow!("{error:#}; {}", perftest_line(&perftest)))?;
+    Ok(Report { rows, skipped, route, perftest, pinned, pings: plan.pings })
+}
+
+/// Measures each row in each round. Returns whether each end had a processor of its own. If both ends spin on
+/// one processor, the benchmark only measures the kernel's time slice.
+fn measure_rounds(
+    options: &Arguments,
+    plan: &Plan,
+    rows: &mut [Row],
+    mut other_host: Option<&mut OtherHost>,
+) -> anyhow::Result<bool> {
+    let near_adapter = other_host.as_ref().map(|host| processor::candidates(host.local));
+    let claim = near_adapter.into_iter().flatten().find_map(Claim::of);
+    let (own, of_peer) = match pinning::allowed()[..] {
+        [own, of_peer, ..] if other_host.is_none() => (Some(own), Some(of_peer)),
+        _ => (claim.as_ref().map(|claim| claim.processor), None),
+    };
+    let _pinned = own.and_then(pin);
 
     for round in 1..=options.rounds {
-        for row in &mut rows {
+        for row in &mut *rows {
             if !options.json {
                 print(&format!("round {round}: {} …", row.name()));
             }
-            row.measure(
-                &plan,
-                &options.rdma,
-                processors.map(|(_, peer_processor)| peer_processor),
-                other_host.as_mut(),
-            )
-            .with_context(|| format!("measuring {}", row.name()))?;
+            row.measure(plan, &options.rdma, of_peer, other_host.as_deref_mut())
+                .with_context(|| format!("measuring {}", row.name()))?;
         }
     }
-
-    let pinned = processors.is_some() || other_host.is_some();
-    // Both programs of perftest spin, and would inherit the one processor of this thread. So the thread gets
-    // all of its processors back.
-    if let Ok(allowed) = allowed {
-        rustix::thread::sched_setaffinity(None, &allowed).ok();
-    }
-
-    let route = adapter.as_ref().ok().map(|(_, route)| route.clone());
-    let perftest = adapter.and_then(|(address, route)| {
-        if other_host.is_some() {
-            return Err("it is run only within one machine".to_owned());
-        }
-        perftest::run(&route, address)
-    });
-    Ok(Report { rows, skipped, route, perftest, pinned, pings: plan.pings })
+    Ok(of_peer.is_some() || other_host.is_some())
 }
 
 impl Row {
@@ -314,7 +320,7 @@ impl Row {
     ) -> anyhow::Result<()> {
         let Self { transport, polling, measured } = self;
         if *transport == Some(TransportKind::Local) {
-            let pin_other_end = move || processor.into_iter().for_each(pin);
+            let pin_other_end = move || processor.and_then(pin);
             return measured.add_local(*polling, plan, pin_other_end);
         }
 
@@ -413,6 +419,7 @@ impl Report {
             vec!["plain sockets are the floor; one way is half of a round trip".to_owned()];
         lines.extend(self.route_line());
         lines.extend(self.skipped.iter().map(|(name, why)| format!("{name}: skipped: {why}")));
+        lines.extend(self.route.as_ref().map(|_| perftest_line(&self.perftest)));
         lines
     }
 
@@ -470,13 +477,7 @@ impl Report {
         for (transport, why) in &self.skipped {
             lines.push(format!("{transport}: skipped: {why}"));
         }
-        lines.push(match &self.perftest {
-            Ok(figures) => format!(
-                "perftest: 64 B in {:.2} µs, {:.0} MiB/s",
-                figures.delay_us, figures.bandwidth_mib_per_s
-            ),
-            Err(why) => format!("perftest: skipped: {why}"),
-        });
+        lines.push(perftest_line(&self.perftest));
         lines
     }
 

@@ -1,11 +1,12 @@
 //! Measurements between two machines. `--serve` waits on one of them, and starts a [`Peer`] there for each
 //! measurement. `--other-host` asks for that, with one line of JSON for each request and each answer.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use halfmoon_cluster::processor::{self, Claim};
 use halfmoon_cluster::settings::RdmaSettings;
 use halfmoon_reactor::Polling;
 use serde::de::DeserializeOwned;
@@ -13,9 +14,12 @@ use serde::{Deserialize, Serialize};
 
 use super::TransportKind;
 use super::peer::Peer;
+use super::perftest::{Server, Test};
 
 /// How long the other machine may take to accept the connection.
 const CONNECT_MAX: Duration = Duration::from_secs(10);
+/// How long the other machine may refuse the connection, because its program is just starting.
+const SERVES_WITHIN: Duration = Duration::from_secs(2);
 /// How long one side waits for a line. A measurement ends well within this time.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(600);
 const LINE_MAX_BYTES: u64 = 4096;
@@ -27,6 +31,8 @@ struct Request {
     transport: Option<TransportKind>,
     polling: String,
     sizes: usize,
+    /// Asks for a server of perftest, in place of a peer. Releases before 0.5.0 ignore this.
+    perftest: Option<Test>,
 }
 
 /// The connection to a machine that serves.
@@ -42,11 +48,9 @@ pub(super) struct OtherHost {
 
 impl OtherHost {
     pub(super) fn connect(address: SocketAddr) -> anyhow::Result<Self> {
-        let began = Instant::now();
-        let stream = TcpStream::connect_timeout(&address, CONNECT_MAX).with_context(|| {
+        let (stream, round_trip) = connect(address).with_context(|| {
             format!("cannot reach `halfmoon bench transport --serve` at {address}")
         })?;
-        let round_trip = began.elapsed();
         let local = stream.local_addr()?.ip();
 
         let mut connection = BufReader::new(stream);
@@ -63,9 +67,34 @@ impl OtherHost {
     ) -> anyhow::Result<String> {
         send(
             &mut self.connection,
-            &Request { transport, polling: polling.name().to_owned(), sizes },
+            &Request { transport, polling: polling.name().to_owned(), sizes, perftest: None },
         )?;
         receive(&mut self.connection)?.context("the other host has gone away")
+    }
+
+    /// Has the other machine start a server of perftest. Returns the address at which that listens.
+    pub(super) fn start_perftest(&mut self, test: Test) -> Result<SocketAddr, String> {
+        let polling = Polling::Sleeping.name().to_owned();
+        let request = Request { transport: None, polling, sizes: 1, perftest: Some(test) };
+        let answer =
+            send(&mut self.connection, &request).and_then(|()| receive(&mut self.connection));
+        let answer =
+            answer.ok().flatten().unwrap_or_else(|| Err("it cannot start perftest".to_owned()));
+        answer.map_err(|why| format!("on the other host: {why}"))
+    }
+}
+
+/// Connects to a machine that may be about to serve. Also returns how long the connection took to come up.
+fn connect(address: SocketAddr) -> io::Result<(TcpStream, Duration)> {
+    let deadline = Instant::now() + SERVES_WITHIN;
+    loop {
+        let began = Instant::now();
+        match TcpStream::connect_timeout(&address, CONNECT_MAX) {
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused && began < deadline => {
+                std::thread::sleep(SERVES_WITHIN / 40);
+            }
+            stream => return Ok((stream?, began.elapsed())),
+        }
     }
 }
 
@@ -79,18 +108,29 @@ pub(super) fn serve(
         TcpListener::bind(address).with_context(|| format!("cannot listen at {address}"))?;
     announce(&listener.local_addr()?.to_string());
     let (stream, _) = listener.accept()?;
+    drop(listener);
     let host = stream.local_addr()?.ip();
     let mut connection = BufReader::new(stream);
     send(&mut connection, &halfmoon_rdma::route(host).err().map(|why| format!("{host}: {why}")))?;
 
-    let mut peer = None;
-    while let Some(Request { transport, polling, sizes }) = receive(&mut connection)? {
+    // The measuring side takes the best processor. It may be a container on the same machine.
+    let claim = processor::candidates(host).into_iter().skip(1).find_map(Claim::of);
+    let processor = claim.as_ref().map(|claim| claim.processor);
+
+    let (mut peer, mut server) = (None, None);
+    while let Some(Request { transport, polling, sizes, perftest }) = receive(&mut connection)? {
+        // The last process may still spin.
+        drop((peer.take(), server.take()));
+        if let Some(test) = perftest {
+            let started = Server::start(test, host).map(|started| server.insert(started).address);
+            send(&mut connection, &started)?;
+            continue;
+        }
+
         let polling = Polling::ALL.into_iter().find(|known| known.name() == polling);
         let polling = polling.context("the other host names an unknown way of polling")?;
         anyhow::ensure!(sizes <= SIZES_MAX, "{sizes} sizes are more than {SIZES_MAX}");
-        // The last peer may still spin.
-        drop(peer.take());
-        let started = peer.insert(Peer::start(transport, polling, sizes, host, rdma, None)?);
+        let started = peer.insert(Peer::start(transport, polling, sizes, host, rdma, processor)?);
         send(&mut connection, &started.address)?;
     }
     Ok(())

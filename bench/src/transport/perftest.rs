@@ -1,13 +1,14 @@
 //! Measures the same RDMA adapter with *perftest*, if that is installed. Perftest is a set of programs that
 //! use an adapter directly. Each measurement has a server and a client.
 
+use std::fmt;
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use halfmoon_rdma::Route;
-use serde::Serialize;
+use halfmoon_rdma::{Route, Settings};
+use serde::{Deserialize, Serialize};
 
 /// How long a client may take.
 const CLIENT_WITHIN: Duration = Duration::from_secs(60);
@@ -16,6 +17,8 @@ const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 /// The pause before the client is started again. The client fails until the server listens, and the server
 /// does not say when it does.
 const CLIENT_RETRY: Duration = Duration::from_millis(50);
+/// What a client prints then.
+const NO_SERVER: &str = "Couldn't connect to";
 /// How often this program checks whether the client has ended.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 
@@ -41,28 +44,82 @@ pub struct Perftest {
     pub bandwidth_mib_per_s: f64,
 }
 
-/// Runs perftest on a port, between two processes of this machine.
-///
-/// # Errors
-/// Perftest could not run. The error is a message for the report.
-pub fn run(route: &Route, address: IpAddr) -> Result<Perftest, String> {
-    let not_understood = || "cannot parse its output".to_owned();
-    let small_writes = Writes { bytes: "64", count: "1000" };
-    let output = run_pair("ib_write_lat", small_writes, route, address)?;
-    let delay_us = figure(&output, &DELAY).ok_or_else(not_understood)?;
-
-    let large_writes = Writes { bytes: "1048576", count: "500" };
-    let output = run_pair("ib_write_bw", large_writes, route, address)?;
-    let bandwidth_mib_per_s = figure(&output, &BANDWIDTH).ok_or_else(not_understood)?;
-    Ok(Perftest { delay_us, bandwidth_mib_per_s })
+/// One of the two measurements.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(super) enum Test {
+    Delay,
+    Bandwidth,
 }
 
-/// The writes that a client makes, as arguments of its program.
-#[derive(Clone, Copy)]
-struct Writes {
-    /// The size of each write.
-    bytes: &'static str,
-    count: &'static str,
+/// The server of one test. It is killed when this value is dropped.
+pub(super) struct Server {
+    child: Child,
+    pub(super) address: SocketAddr,
+}
+
+impl fmt::Display for Perftest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "64 B in {:.2} µs, {:.0} MiB/s", self.delay_us, self.bandwidth_mib_per_s)
+    }
+}
+
+/// Runs the clients on a port. `start_server` starts the server of a test, and returns its address. An error
+/// is a message for the report.
+pub(super) fn run(
+    route: &Route,
+    mut start_server: impl FnMut(Test) -> Result<SocketAddr, String>,
+) -> Result<Perftest, String> {
+    let mut measure = |test: Test, column| {
+        let output = run_client(test, route, start_server(test)?)?;
+        figure(&output, column).ok_or_else(|| "cannot parse its output".to_owned())
+    };
+    let delay_us = measure(Test::Delay, &DELAY)?;
+    Ok(Perftest { delay_us, bandwidth_mib_per_s: measure(Test::Bandwidth, &BANDWIDTH)? })
+}
+
+impl Test {
+    const fn program(self) -> &'static str {
+        match self {
+            Self::Delay => "ib_write_lat",
+            Self::Bandwidth => "ib_write_bw",
+        }
+    }
+
+    /// The command of the server, and the beginning of the client's. Its packets go the way of those of lanes.
+    fn command(self, route: &Route, port: u16) -> Command {
+        let Settings { service_level, traffic_class, .. } = Settings::chosen();
+        let mut command = Command::new(self.program());
+        command.args(["-d", &route.port.device, "-i", &route.port.number.to_string()]);
+        command.args(route.gid_index.map(|index| format!("--gid-index={index}")));
+        command.arg(format!("--pkey_index={}", route.pkey_index));
+        command.arg(format!("--sl={service_level}")).arg(format!("--tclass={traffic_class}"));
+        command.args(["-p", &port.to_string(), "-F"]).stdin(Stdio::null());
+        command.args(match self {
+            Self::Delay => ["-s", "64", "-n", "1000"],
+            Self::Bandwidth => ["-s", "1048576", "-n", "500"],
+        });
+        command
+    }
+}
+
+impl Server {
+    /// Starts the server on the adapter that has this address.
+    pub(super) fn start(test: Test, host: IpAddr) -> Result<Self, String> {
+        let route = halfmoon_rdma::route(host).map_err(|why| why.to_string())?;
+        // The system chooses a free port.
+        let address = TcpListener::bind((host, 0)).and_then(|free| free.local_addr());
+        let address = address.map_err(|error| error.to_string())?;
+        let mut command = test.command(&route, address.port());
+        Ok(Self { child: spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))?, address })
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.child.kill().ok();
+        self.child.wait().ok();
+    }
 }
 
 /// The figure in a column of the last row. Only lines that consist of numbers are rows.
@@ -74,49 +131,29 @@ fn figure(output: &str, column: &Column) -> Option<f64> {
     rows.next_back()?.get(column.index).copied()
 }
 
-/// Runs a server and a client. Returns what the client prints.
-fn run_pair(
-    program: &str,
-    writes: Writes,
-    route: &Route,
-    address: IpAddr,
-) -> Result<String, String> {
-    // The system chooses a free port.
-    let port = std::net::TcpListener::bind((address, 0)).and_then(|free| free.local_addr());
-    let port = port.map_err(|error| error.to_string())?.port().to_string();
-    let command = || {
-        let mut command = Command::new(program);
-        command.args(["-d", &route.port.device, "-i", &route.port.number.to_string()]);
-        command.args(route.gid_index.map(|index| format!("--gid-index={index}")));
-        command.arg(format!("--pkey_index={}", route.pkey_index)).args(["-p", &port, "-F"]);
-        command.args(["-s", writes.bytes, "-n", writes.count]).stdin(Stdio::null());
-        command
-    };
-
-    let described = |error: std::io::Error| {
+fn spawn(command: &mut Command) -> Result<Child, String> {
+    command.spawn().map_err(|error| {
+        let program = command.get_program().display();
         if error.kind() == ErrorKind::NotFound {
             return format!("{program} is not installed (package perftest)");
         }
         format!("{program}: {error}")
-    };
+    })
+}
 
-    let mut server =
-        command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().map_err(described)?;
+/// Runs a client. Returns what it prints.
+fn run_client(test: Test, route: &Route, server: SocketAddr) -> Result<String, String> {
+    let mut client = test.command(route, server.port());
+    client.arg(server.ip().to_string()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let deadline = Instant::now() + LISTENS_WITHIN;
-    let result = loop {
-        let mut client = command();
-        client.arg(address.to_string()).stdout(Stdio::piped()).stderr(Stdio::null());
-        match client.spawn().map_err(described).and_then(|client| output(program, client)) {
-            Err(_) if Instant::now() < deadline && matches!(server.try_wait(), Ok(None)) => {
+    loop {
+        match output(test.program(), spawn(&mut client)?) {
+            Err(why) if why.contains(NO_SERVER) && Instant::now() < deadline => {
                 std::thread::sleep(CLIENT_RETRY);
             }
-            result => break result,
+            result => return result,
         }
-    };
-
-    server.kill().ok();
-    server.wait().ok();
-    result
+    }
 }
 
 /// Waits until the client has ended. Returns what it has printed.
@@ -130,11 +167,15 @@ fn output(program: &str, mut client: Child) -> Result<String, String> {
                 client.wait().ok();
                 return Err(format!("{program} did not end in time"));
             }
-            Ok(Some(status)) if status.success() => {
+            Ok(Some(status)) => {
                 let output = client.wait_with_output().map_err(|error| error.to_string())?;
-                return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+                if status.success() {
+                    return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
+                }
+                let errors = String::from_utf8_lossy(&output.stderr);
+                let words: Vec<&str> = errors.split_whitespace().collect();
+                return Err(format!("{program} ended with {status}: {}", words.join(" ")));
             }
-            Ok(Some(status)) => return Err(format!("{program} ended with {status}")),
             Err(error) => return Err(error.to_string()),
         }
     }
@@ -166,11 +207,7 @@ mod tests {
 
     #[test]
     fn a_program_that_is_not_installed_is_named() {
-        let writes = Writes { bytes: "64", count: "1" };
-        let host = [127, 0, 0, 1].into();
-        let port = "mlx5_0".parse().unwrap();
-        let route = Route { port, gid_index: None, pkey_index: 0, packet_bytes: 4096 };
-        let why = run_pair("ib_no_such_program", writes, &route, host).unwrap_err();
+        let why = spawn(&mut Command::new("ib_no_such_program")).unwrap_err();
         assert!(why.contains("ib_no_such_program is not installed"), "{why}");
     }
 }

@@ -55,13 +55,15 @@ pub(super) fn delays(
     stream.write_all(&(bytes as u64).to_le_bytes())?;
     set_up(&stream, polling)?;
 
-    let mut message = vec![0; bytes];
+    let message: Vec<u8> = (0..=250).cycle().take(bytes).collect();
+    let mut echo = vec![0; bytes];
     let mut times = Vec::with_capacity(pings);
     for _ in 0..pings {
         let begin = Instant::now();
         send(&mut stream, &message)?;
-        ensure!(receive(&mut stream, &mut message)?, "the other end went away");
+        ensure!(receive(&mut stream, &mut echo)?, "the other end went away");
         times.push(u64::try_from(begin.elapsed().as_nanos() / 2).unwrap_or(u64::MAX));
+        ensure!(echo == message, "a message of {bytes} bytes has come back changed");
     }
     Ok(times)
 }
