@@ -33,10 +33,27 @@ pub(crate) struct Arguments {
     /// the disks. This takes some minutes, and is not part of CI
     #[arg(long, conflicts_with_all = ["filter", "whole"])]
     two_machines: bool,
+    /// Run only the tests of the contract, on a wire that loses 1 % of the packets. This is not part of CI
+    #[arg(long, conflicts_with_all = ["whole", "two_machines", "script"])]
+    loss: bool,
     /// Run this shell script in the machine instead of the tests. `target/rdma/share` is `/mnt` there
     #[arg(long, conflicts_with_all = ["filter", "whole", "two_machines"])]
     script: Option<PathBuf>,
 }
+
+/// The devices on which tests run.
+struct Network {
+    /// Shell commands that make them.
+    make: &'static str,
+    /// The address at which the tests listen.
+    address: &'static str,
+    /// A command that has to succeed after the tests.
+    check: &'static str,
+}
+
+const LOSSLESS: Network = Network { make: MAKE_DEVICE, address: "10.9.0.1", check: "true" };
+const LOSSY: Network =
+    Network { make: include_str!("rdma/lossy.sh"), address: "10.9.0.2", check: "has_lost" };
 
 /// How long the machine may take for all tests, or for a script.
 const TIME_MAX: Duration = Duration::from_secs(400);
@@ -67,9 +84,12 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
         })?,
         None if arguments.two_machines => wire::run()?,
         None if arguments.whole => with_machine("a cluster over Soft-RoCE", cluster::run)?,
+        None if arguments.loss => with_machine("Soft-RoCE with losses", |machine| {
+            run_tests(machine, &LOSSY, arguments.filter.as_deref().or(Some("conformance")))
+        })?,
         None if arguments.filter.is_none() => run()?,
         None => with_machine("RDMA over Soft-RoCE", |machine| {
-            run_tests(machine, arguments.filter.as_deref())
+            run_tests(machine, &LOSSLESS, arguments.filter.as_deref())
         })?,
     };
     tally.print_details();
@@ -81,17 +101,17 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 pub(crate) fn run() -> anyhow::Result<Tally> {
     println!("$ rdma");
     with_machine("RDMA over Soft-RoCE", |machine| {
-        let mut tally = run_tests(machine, None)?;
+        let mut tally = run_tests(machine, &LOSSLESS, None)?;
         tally.add(cluster::run(machine)?);
         Ok(tally)
     })
 }
 
 /// Builds the tests that need an adapter, and runs them in the machine.
-fn run_tests(machine: &Machine, filter: Option<&str>) -> anyhow::Result<Tally> {
+fn run_tests(machine: &Machine, network: &Network, filter: Option<&str>) -> anyhow::Result<Tally> {
     let programs = build_tests()?;
     let script = machine.share().join("tests.sh");
-    std::fs::write(&script, test_script(&programs, filter))?;
+    std::fs::write(&script, test_script(&programs, network, filter))?;
     let Outcome { status, lines } = machine.run(&script, &[], TIME_MAX)?;
 
     let mut tally = xtask::test::cargo_tally(&lines);
@@ -147,17 +167,18 @@ fn build_tests() -> anyhow::Result<Vec<PathBuf>> {
 }
 
 /// Returns a shell script that makes a device and runs the programs on it.
-fn test_script(programs: &[PathBuf], filter: Option<&str>) -> String {
-    let mut script = format!("{MAKE_DEVICE}\nstatus=0\n");
+fn test_script(programs: &[PathBuf], network: &Network, filter: Option<&str>) -> String {
+    let Network { make, address, check } = network;
+    let mut script = format!("{make}\nstatus=0\n");
     for program in programs {
         let filter = filter.unwrap_or_default();
         script += &format!(
-            "HALFMOON_TEST_RDMA=10.9.0.1 timeout 300 {} --test-threads 1 --skip on_stand_in {filter} \
+            "HALFMOON_TEST_RDMA={address} timeout 300 {} --test-threads 1 --skip on_stand_in {filter} \
              || status=1\n",
             program.display(),
         );
     }
-    script + "exit $status\n"
+    format!("{script}{check} && exit $status\n")
 }
 
 /// Shell commands that make a Soft-RoCE device on an address of the machine. The link also gets an IPv6
