@@ -10,6 +10,14 @@
       vars:
         bench_role: "{{ ['storage', 'sequencer', 'engine'] | select('in', group_names) | first | default('') }}"
 
+- name: Try each pair of hosts, and describe the hosts
+  hosts: storage:sequencer:engine
+  become: true
+  gather_facts: false
+  roles:
+    - {role: halfmoon, when: bench_pairs | bool}
+    - {role: pairs, when: bench_pairs | bool and not ansible_check_mode}
+
 - name: Measure the cluster
   hosts: "{{ bench_host | default('engine[0]') }}"
   become: true

@@ -21,11 +21,17 @@ const KERNEL_MIN: (u32, u32) = (5, 11);
 /// ring of 4 MiB and 1 MiB for outgoing data, and for the memory in which a few workers get large values.
 const LOCKED_BYTES: u64 = 512 << 20;
 
+/// What a storage node with 64 engines locks, in bytes. An engine locks less, however many workers it has.
+const LOCKED_LARGE_BYTES: u64 = 2560 << 20;
+
 /// The file descriptors that a node may need, for lanes, segments, workers, and clients over HTTP.
 const OPEN_FILES: u64 = 4096;
 
 /// A processor that takes longer than this to wake adds more to a message than a fast network does.
 const WAKE_MAX_US: u32 = 10;
+
+/// Where the kernel lists processors.
+const PROCESSORS: &str = "sys/devices/system/cpu";
 
 /// How long io_uring may take for an operation.
 const RING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +46,7 @@ pub(super) fn findings(files: &Files, has_rdma: bool) -> Vec<Finding> {
         open_files(limit(&limits, "Max open files")),
         huge_pages(&text("sys/kernel/mm/transparent_hugepage/enabled"), &text("proc/meminfo")),
         clock(&text("sys/devices/system/clocksource/clocksource0/current_clocksource")),
-        governor(files.read("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor").as_deref()),
+        governor(slowest_governor(files).as_deref()),
         sleep_states(files),
         isolated(&text("sys/devices/system/cpu/isolated"), &text("sys/devices/system/cpu/online")),
     ];
@@ -94,6 +100,11 @@ fn locked_memory(limit: Option<u64>, has_rdma: bool) -> Finding {
     let found = format!("{mib} MiB of memory may be locked; RDMA may need {need}");
     let change = "LimitMEMLOCK=infinity in the service; `ulimit -l unlimited` in a shell; both from the \
                   next start on";
+    if has_rdma && (LOCKED_BYTES..LOCKED_LARGE_BYTES).contains(&limit) {
+        let found =
+            format!("{found}, and {} with many engines or workers", LOCKED_LARGE_BYTES >> 20);
+        return Finding::note("memlock", found, change);
+    }
     if limit >= LOCKED_BYTES {
         return Finding::ok("memlock", found);
     }
@@ -147,22 +158,45 @@ fn clock(source: &str) -> Finding {
     }
 }
 
+/// The folders of all processors. A node may run on any of them.
+fn processors(files: &Files) -> impl Iterator<Item = String> {
+    let is_processor =
+        |name: &String| name.strip_prefix("cpu").is_some_and(|rest| rest.parse::<u32>().is_ok());
+    files
+        .list(PROCESSORS)
+        .into_iter()
+        .filter(is_processor)
+        .map(|name| format!("{PROCESSORS}/{name}"))
+}
+
+fn slowest_governor(files: &Files) -> Option<String> {
+    let read = |folder| files.read(&format!("{folder}/cpufreq/scaling_governor"));
+    processors(files).filter_map(read).min_by_key(|name| name == "performance")
+}
+
 fn governor(name: Option<&str>) -> Finding {
     match name {
         None => Finding::ok("cpu governor", "none: the machine or hypervisor sets the speed"),
         Some("performance") => Finding::ok("cpu governor", "performance"),
         Some(other) => {
             let found = format!("{other}: processors slow down between messages");
-            Finding::note("cpu governor", found, "cpupower frequency-set -g performance")
+            Finding::note(
+                "cpu governor",
+                found,
+                "tune.yml, or cpupower frequency-set -g performance",
+            )
         }
     }
 }
 
 /// Judges the deepest sleep state that is enabled.
 fn sleep_states(files: &Files) -> Finding {
-    let folder = "sys/devices/system/cpu/cpu0/cpuidle";
-    let enabled = files.list(folder).into_iter().filter_map(|state| {
-        let read = |name: &str| files.read(&format!("{folder}/{state}/{name}"));
+    let states = processors(files).flat_map(|folder| {
+        let states = files.list(&format!("{folder}/cpuidle"));
+        states.into_iter().map(move |state| format!("{folder}/cpuidle/{state}"))
+    });
+    let enabled = states.filter_map(|state| {
+        let read = |name: &str| files.read(&format!("{state}/{name}"));
         read("disable").filter(|disabled| disabled == "0")?;
         Some((read("latency")?.parse::<u32>().ok()?, read("name")?))
     });
@@ -174,7 +208,7 @@ fn sleep_states(files: &Files) -> Finding {
     if wake_us <= WAKE_MAX_US {
         return Finding::ok("sleep states", found);
     }
-    let change = format!("cpupower idle-set -D {}; `-E` undoes that", WAKE_MAX_US + 1);
+    let change = format!("tune.yml, or cpupower idle-set -D {}; `-E` undoes that", WAKE_MAX_US + 1);
     Finding::note("sleep states", found, change)
 }
 
@@ -184,7 +218,7 @@ fn isolated(isolated: &str, online: &str) -> Finding {
         return Finding::note(
             "isolated cpus",
             found,
-            "CPUAffinity= with several processors, in the services of nodes that spin",
+            "processor = \"auto\", in the settings of nodes that spin",
         );
     }
 
@@ -284,6 +318,7 @@ mod tests {
         assert_eq!(locked_memory(memory, true).grade, Problem);
         assert_eq!(locked_memory(memory, false).grade, Note);
         assert_eq!(locked_memory(Some(u64::MAX), true).grade, Fine);
+        assert_eq!(locked_memory(Some(LOCKED_BYTES), true).grade, Note);
         assert_eq!(open_files(Some(1024)).grade, Note);
     }
 
@@ -317,6 +352,36 @@ mod tests {
             ]);
             assert_eq!(sleep_states(&files).grade, grade);
         }
+    }
+
+    #[test]
+    fn the_tuning_of_the_playbooks_ends_the_notes_on_processors_and_can_be_undone() {
+        let texts = [
+            ("sys/devices/system/cpu/cpu0/cpufreq/scaling_governor", "performance"),
+            ("sys/devices/system/cpu/cpu1/cpufreq/scaling_governor", "powersave"),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state1/name", "C1E"),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state1/latency", &WAKE_MAX_US.to_string()),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state1/disable", "0"),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state2/name", "C3"),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state2/latency", &(WAKE_MAX_US + 1).to_string()),
+            ("sys/devices/system/cpu/cpu1/cpuidle/state2/disable", "0"),
+        ];
+        let (root, files) = machine(&texts);
+        let script = include_str!("../../../deploy/roles/tuning/files/halfmoon-tuning");
+
+        for (action, grade, deepest) in
+            [("apply", Fine, "C1E"), ("apply", Fine, "C1E"), ("undo", Note, "C3")]
+        {
+            let mut command = std::process::Command::new("sh");
+            command.args(["-c", script, "tuning", action, "sys", "saved"]).current_dir(root.path());
+            assert!(command.status().unwrap().success());
+
+            let (speed, sleep) =
+                (governor(slowest_governor(&files).as_deref()), sleep_states(&files));
+            assert_eq!((speed.grade, sleep.grade), (grade, grade));
+            assert!(sleep.found.ends_with(deepest), "{sleep:?}");
+        }
+        assert!(texts.iter().all(|(path, text)| files.read(path).unwrap() == *text));
     }
 
     #[test]

@@ -413,7 +413,8 @@ pub(super) fn numa(files: &Files, ports: &[Port]) -> Vec<Finding> {
         let read = |name: &str| files.read(&format!("{DEVICES}/{}/device/{name}", port.device));
         let (node, near) = (read("numa_node").filter(|node| node != "-1")?, read("local_cpulist")?);
         let found = format!("{} is at node {node} of {}", port.name(), nodes.as_ref()?);
-        let change = format!("CPUAffinity={near} in the services of sequencers and storage nodes");
+        let change =
+            format!("processor = \"auto\" pins the main thread of a node to one of {near}");
         Some(Finding::note("numa", found, change))
     };
     ports.iter().filter(|port| port.is_usable()).filter_map(of_port).collect()

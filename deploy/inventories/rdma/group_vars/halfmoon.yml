@@ -9,6 +9,6 @@ halfmoon_settings:
   rdma_service_level: 3
   rdma_traffic_class: 104
 
-# A sequencer with a machine of its own need not sleep.
+# A sequencer with a machine of its own need not sleep. Its main thread stays on a core near the adapter.
 halfmoon_role_settings:
-  sequencer: {polling: busy}
+  sequencer: {polling: busy, processor: auto}

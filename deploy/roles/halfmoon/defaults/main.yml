@@ -10,7 +10,8 @@ halfmoon_authentication: true
 
 # Whether engines pass the log on to each other, which relieves the sequencer if there are more than 4. They
 # then have to reach each other at `halfmoon_forward_port`, and at the next port for each further engine.
-halfmoon_forward: false
+# With `auto`, those of a new host do if the cluster has more than 4, and a host that has engines stays as it is.
+halfmoon_forward: auto
 
 # The name of the cluster in certificates.
 halfmoon_cluster: halfmoon
@@ -69,7 +70,9 @@ restore_without_secrets_key: false
 # The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
 bench_arguments: [all, --quick]
 bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"
-# The port at which a second host waits, while `bench all` measures the transport to it.
+# Whether bench.yml first tries the network between each two hosts.
+bench_pairs: true
+# The port at which a host waits, while another one measures the transport to it.
 bench_port: 7102
 
 halfmoon_sequencer_port: 7100
@@ -123,6 +126,14 @@ halfmoon_public_name: "{{ hostvars[inventory_hostname].ansible_host | default(in
 halfmoon_http_ports: >-
   {{ {'storage': halfmoon_storage_metrics_port, 'sequencer': halfmoon_sequencer_metrics_port}
   | combine(halfmoon_engine_port | halfmoon_engine_ports) }}
+
+# Whether the playbooks let the engines of a host pass the log on. Releases before 0.3.0 cannot, and an inventory
+# may have the setting itself. A host that is not in this run counts as one engine.
+halfmoon_forwards: >-
+  {{ halfmoon_forward | bool if halfmoon_forward != 'auto'
+  else halfmoon_version is not match('0[.][12][.]') and 'forward' not in halfmoon_engine_settings
+  and (halfmoon_has_forwarded if halfmoon_engines_installed
+  else groups.engine | map('extract', hostvars) | map(attribute='halfmoon_engines_here', default=1) | map('int') | sum > 4) }}
 
 # The port at which each engine passes the log on.
 halfmoon_forward_ports: "{{ halfmoon_forward_port | halfmoon_engine_ports }}"

@@ -3,7 +3,11 @@
   when: halfmoon_engines_here is not defined
   block:
     - name: Count the host's processors, and list the settings of its nodes
-      ansible.builtin.shell: nproc; ls /etc/halfmoon || true
+      ansible.builtin.shell: |
+        nproc
+        ls /etc/halfmoon
+        ls /etc/systemd/system/halfmoon@*.service.d/pinning.conf
+        grep --only-matching '^forward =' /etc/halfmoon/engine.toml || true
       register: halfmoon_found
       changed_when: false
       check_mode: false
@@ -11,6 +15,8 @@
     - name: Remember the engines of the host
       ansible.builtin.set_fact:
         halfmoon_engines_installed: "{{ halfmoon_files }}"
+        halfmoon_has_forwarded: "{{ 'forward =' in halfmoon_found.stdout_lines }}"
+        halfmoon_pinning_files: "{{ halfmoon_found.stdout_lines | select('search', '/pinning[.]conf$') | list }}"
         halfmoon_engines_here: >-
           {{ halfmoon_engines | halfmoon_engine_count(halfmoon_files | length, halfmoon_found.stdout_lines[0])
           if 'engine' in group_names else 0 }}

@@ -9,3 +9,7 @@ node_has_secrets_key: "{{ node_role == 'engine' and halfmoon_keeps_secrets_key |
 node_host_names: >-
   {{ ([inventory_hostname, halfmoon_public_name] + halfmoon_names) | select('match', '[\w.-]+[.][\w-]*[a-zA-Z][\w-]*$')
   | unique | list if halfmoon_version is not match('0[.][123][.]') else [] }}
+
+# Whether the node pins its main thread, and the file that lets its service do so.
+node_is_pinned: "{{ 'processor' in halfmoon_settings | combine(halfmoon_role_settings[node_role] | default({})) }}"
+node_pinning_file: "/etc/systemd/system/halfmoon@{{ node_name }}.service.d/pinning.conf"

@@ -2,12 +2,20 @@
   ansible.builtin.include_role: {name: secrets_key}
   when: node_has_secrets_key | bool and not ansible_check_mode
 
+- name: "Allow pinning for the {{ node_name }}"
+  ansible.builtin.copy: {src: pinning.conf, dest: "{{ node_pinning_file | dirname }}/", mode: "0644"}
+  when: node_is_pinned | bool
+
 - name: "Write the settings of the {{ node_name }}"
   ansible.builtin.template:
     src: node.toml.j2
     dest: "/etc/halfmoon/{{ node_name }}.toml"
     mode: "0644"
     validate: /usr/bin/halfmoon config --config %s
+
+- name: "Forbid pinning again for the {{ node_name }}"
+  ansible.builtin.file: {path: "{{ node_pinning_file }}", state: absent}
+  when: not node_is_pinned | bool and node_pinning_file in halfmoon_pinning_files
 
 # systemd creates the directory in /run when the node starts. So a newer file has changed since that start.
 - name: "Look for a program or settings newer than the {{ node_name }}"
@@ -32,6 +40,7 @@
       ansible.builtin.systemd_service:
         name: "halfmoon@{{ node_name }}"
         enabled: true
+        daemon_reload: "{{ node_is_pinned | bool or node_pinning_file in halfmoon_pinning_files }}"
         state: "{{ 'restarted' if node_newer.changed else 'started' }}"
       timeout: "{{ halfmoon_start_s }}"
 

@@ -12,6 +12,7 @@
   ansible.builtin.file: {path: "{{ item }}", state: absent}
   loop:
     - "/var/lib/halfmoon/{{ node_name }}"
+    - "{{ node_pinning_file }}"
     - "/etc/halfmoon/tls/{{ node_name }}"
     - "/etc/halfmoon/{{ node_name }}.secrets.key"
     - "/etc/halfmoon/{{ node_name }}.toml"

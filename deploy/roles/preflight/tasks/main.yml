@@ -182,7 +182,7 @@
       sequencer: ["{{ halfmoon_sequencer_port }}"]
       engine:
         - "{{ halfmoon_engine_names | map('extract', halfmoon_http_ports) | list }}"
-        - "{{ halfmoon_engine_names | map('extract', halfmoon_forward_ports) | list if halfmoon_forward else [] }}"
+        - "{{ halfmoon_engine_names | map('extract', halfmoon_forward_ports) | list if halfmoon_forwards | bool else [] }}"
 
 - name: Reach these ports from every other host
   halfmoon_reach:

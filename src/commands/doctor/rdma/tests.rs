@@ -134,7 +134,7 @@ fn an_infiniband_port_is_described_with_its_partitions_errors_and_processors() {
     assert!(found[1].found.contains("firmware 20.39.1002"), "{found:?}");
     assert!(found[1].found.ends_with("0x7fff, 0x8012, for lanes at 10.8.0.1"), "{found:?}");
     assert_eq!(congestion(&files, &ports)[1].found, "mlx5_1 port 1 has counted symbol_error 3");
-    assert!(numa(&files, &ports)[0].change.as_ref().unwrap().starts_with("CPUAffinity=16-31"));
+    assert!(numa(&files, &ports)[0].change.as_ref().unwrap().contains("to one of 16-31"));
 }
 
 #[test]

@@ -288,6 +288,13 @@ fn check_benchmark(
     let variables = json!({ "bench_arguments": arguments, "bench_report": report });
     playbooks.must_play("bench.yml", &["-e", &variables.to_string()])?;
 
+    let hosts = fs::read_to_string(report.join("hosts.txt"))?;
+    anyhow::ensure!(
+        hosts.contains("host2 and host3: ") && hosts.contains("rdma device"),
+        "{hosts}"
+    );
+    hosts.lines().take_while(|line| !line.is_empty()).for_each(|line| println!("  {line}"));
+
     let page = fs::read_to_string(report.join("report.html"))?;
     let (_, provenance) = page.rsplit_once("<small>").context("the report has no last line")?;
     anyhow::ensure!(provenance.contains("transport TCP, on all"), "{provenance}");

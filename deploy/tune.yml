@@ -1,0 +1,14 @@
+# Keeps the processors of the nodes' hosts at full speed, and out of deep sleep. Messages arrive sooner, and the
+# hosts take more power. No node restarts. `-e undo_tuning=true` brings the earlier settings back.
+- name: Tune the hosts, or undo that
+  hosts: storage:sequencer:engine
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Tune the host
+      ansible.builtin.import_role: {name: tuning}
+      when: not undo_tuning | default(false) | bool
+
+    - name: Undo the tuning
+      ansible.builtin.import_role: {name: tuning, tasks_from: remove}
+      when: undo_tuning | default(false) | bool
