@@ -10,8 +10,6 @@ use std::time::{Duration, Instant};
 use halfmoon_rdma::{Route, Settings};
 use serde::{Deserialize, Serialize};
 
-/// How long a client may take.
-const CLIENT_WITHIN: Duration = Duration::from_secs(60);
 /// How long a server may take to listen.
 const LISTENS_WITHIN: Duration = Duration::from_secs(10);
 /// The pause before the client is started again. The client fails until the server listens, and the server
@@ -75,7 +73,9 @@ pub(super) fn run(
         figure(&output, column).ok_or_else(|| "cannot parse its output".to_owned())
     };
     let delay_us = measure(Test::Delay, &DELAY)?;
-    Ok(Perftest { delay_us, bandwidth_mib_per_s: measure(Test::Bandwidth, &BANDWIDTH)? })
+    let bandwidth_mib_per_s = measure(Test::Bandwidth, &BANDWIDTH)
+        .map_err(|why| format!("64 B in {delay_us:.2} µs, but {why}"))?;
+    Ok(Perftest { delay_us, bandwidth_mib_per_s })
 }
 
 impl Test {
@@ -84,6 +84,14 @@ impl Test {
             Self::Delay => "ib_write_lat",
             Self::Bandwidth => "ib_write_bw",
         }
+    }
+
+    /// How long the client may take. If its packets do not arrive, it may never end.
+    const fn time_max(self) -> Duration {
+        Duration::from_secs(match self {
+            Self::Delay => 5,
+            Self::Bandwidth => 20,
+        })
     }
 
     /// The command of the server, and the beginning of the client's. Its packets go the way of those of lanes.
@@ -147,7 +155,7 @@ fn run_client(test: Test, route: &Route, server: SocketAddr) -> Result<String, S
     client.arg(server.ip().to_string()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let deadline = Instant::now() + LISTENS_WITHIN;
     loop {
-        match output(test.program(), spawn(&mut client)?) {
+        match output(test, spawn(&mut client)?) {
             Err(why) if why.contains(NO_SERVER) && Instant::now() < deadline => {
                 std::thread::sleep(CLIENT_RETRY);
             }
@@ -157,8 +165,8 @@ fn run_client(test: Test, route: &Route, server: SocketAddr) -> Result<String, S
 }
 
 /// Waits until the client has ended. Returns what it has printed.
-fn output(program: &str, mut client: Child) -> Result<String, String> {
-    let deadline = Instant::now() + CLIENT_WITHIN;
+fn output(test: Test, mut client: Child) -> Result<String, String> {
+    let (program, deadline) = (test.program(), Instant::now() + test.time_max());
     loop {
         match client.try_wait() {
             Ok(None) if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
