@@ -18,7 +18,7 @@ fn pinned_threads(pid: u32, processor: &str) -> Vec<String> {
 
 #[test]
 fn only_the_main_thread_of_each_role_is_pinned() {
-    let cluster = ManualCluster::new(&[]);
+    let cluster = ManualCluster::new(&["--without-authentication"]);
     let refused = cluster.run("sequencer", "11", &["--processor", "99999"]).output().unwrap();
     assert!(text(&refused.stderr).contains("cannot pin the main thread"), "{refused:?}");
 

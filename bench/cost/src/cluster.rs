@@ -1,4 +1,4 @@
-//! A cluster on the stand-in for libibverbs: a sequencer, three storage nodes, and the clients of four engines.
+//! A cluster on the stand-in for libibverbs: a sequencer, three storage nodes, and four engines' clients.
 //! They take turns on one thread, and their clock moves only when it is told to.
 
 use std::cell::Cell;

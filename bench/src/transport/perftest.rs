@@ -94,7 +94,7 @@ impl Test {
         })
     }
 
-    /// The command of the server, and the beginning of the client's. Its packets go the way of those of lanes.
+    /// The command of the server, and the beginning of the client's. Its packets take the way of lanes.
     fn command(self, route: &Route, port: u16) -> Command {
         let Settings { service_level, traffic_class, .. } = Settings::chosen();
         let mut command = Command::new(self.program());
