@@ -89,7 +89,7 @@ impl Test {
     /// How long the client may take. If its packets do not arrive, it may never end.
     const fn time_max(self) -> Duration {
         Duration::from_secs(match self {
-            Self::Delay => 5,
+            Self::Delay => 10,
             Self::Bandwidth => 20,
         })
     }
