@@ -236,6 +236,12 @@ impl TestEngine {
         self.answer(answer);
     }
 
+    /// Whether no root holds the log. A record that is not applied yet may be a Wake.
+    fn may_trim(&mut self) -> bool {
+        self.until("all records", |engine| engine.inner.log().applied().0 == engine.end_of_log());
+        self.inner.unfinished() == 0 && self.inner.unfinished_of_cluster() == 0
+    }
+
     fn cancel_all(&mut self, ids: Vec<InstanceId>) {
         ids.into_iter().for_each(|id| self.request(|reply| Command::Cancel(id, reply)));
     }
@@ -273,7 +279,7 @@ fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
             Act::Prune => drop(
                 engine.deploy_with(&provider.app(None).manifest(), None, &[number], true).unwrap(),
             ),
-            Act::Trim if engine.inner.unfinished() == 0 => engine.trim_once_suspended(),
+            Act::Trim if engine.may_trim() => engine.trim_once_suspended(),
             Act::Kill if kills == 0 => (engine, kills) = (engine.killed(), 1),
             Act::Trim | Act::Kill => {}
         }
