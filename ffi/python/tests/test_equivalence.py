@@ -8,8 +8,11 @@ end done, wholly undone, or listed as in doubt, and nothing may happen twice.
 import itertools
 import os
 import random
+import subprocess
+import sys
 import threading
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 
@@ -19,6 +22,7 @@ from conftest import APPS, TIMEOUT_S, Cluster, until
 # This many sagas share their releases.
 BATCH = 10
 SAGAS = int(os.environ.get("HALFMOON_SAGAS", BATCH))
+FIRST_SAGA = int(os.environ.get("HALFMOON_FIRST_SAGA", "0"))
 TROUBLES = ["slow", "silent", "no refunds"]
 
 
@@ -85,11 +89,14 @@ class Handler(StreamRequestHandler):
 
 
 def release(cluster: Cluster, shift: int, has_pay: bool = True) -> hm.Client:
-    source = cluster.data.parent / "app" / "kinds.py"
-    source.parent.mkdir(exist_ok=True)
-    text = (APPS / "kinds.py").read_text().replace("SHIFT = 0", f"SHIFT = {shift}")
-    source.write_text(text.replace("HAS_PAY = True", f"HAS_PAY = {has_pay}"))
-    return cluster.deploy(source, "default", "--prune")
+    bundle = cluster.data.parent / f"{shift}-{has_pay}.zip"
+    if not bundle.exists():
+        source = cluster.data.parent / "app" / "kinds.py"
+        source.parent.mkdir(exist_ok=True)
+        text = (APPS / "kinds.py").read_text().replace("SHIFT = 0", f"SHIFT = {shift}")
+        source.write_text(text.replace("HAS_PAY = True", f"HAS_PAY = {has_pay}"))
+        subprocess.run([sys.executable, "-m", "halfmoon.bundle", source, bundle], check=True)
+    return cluster.deploy(bundle, "default", "--prune")
 
 
 def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
@@ -113,8 +120,9 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
     # A request may come too late for some of its calls.
     for act in luck.sample(["cancel", "cancel", "cancel many", "release", "rollback", "prune"], 6):
         if act == "cancel":
-            for id in some():
-                client.find("buy", id=id).cancel()
+            # Each request waits a while for the end of its call.
+            with ThreadPoolExecutor(BATCH) as pool:
+                list(pool.map(lambda id: client.find("buy", id=id).cancel(), some()))
         elif act == "cancel many":
             cluster.run("invocations", "cancel", f"--function=refund_{luck.randrange(3)}", "--state=parked")
         else:
@@ -155,7 +163,7 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
 
 def test_each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases(tmp_path: Path) -> None:
     with Cluster(tmp_path / "data") as cluster:
-        for first in range(0, SAGAS, BATCH):
+        for first in range(FIRST_SAGA, FIRST_SAGA + SAGAS, BATCH):
             with Provider() as provider:
                 threading.Thread(target=provider.serve_forever, args=[0.01], daemon=True).start()
                 try:
