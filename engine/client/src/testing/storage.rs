@@ -120,6 +120,11 @@ impl Storage {
         &self.lanes
     }
 
+    /// Sends a message to all clients in the next round.
+    pub fn tell(&mut self, message: &Message<'_>) {
+        self.late.extend(self.lanes.iter().map(|lane| (self.round, *lane, message.to_bytes())));
+    }
+
     /// Handles all messages that have arrived, sends the answers that are due, and publishes the watermark.
     pub(super) fn turn(&mut self) {
         if !self.mute {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use halfmoon_client::testing::World;
 use halfmoon_client::{LentMemory, StateError, Value};
 use halfmoon_transport::HeapMemory;
-use halfmoon_wire::{InstanceId, SeqNum, ValueId};
+use halfmoon_wire::{InstanceId, Message, NodeStatus, SeqNum, StoreStatus, ValueId};
 
 use super::{bytes, key, rank};
 
@@ -117,4 +117,19 @@ fn a_binary_may_take_longer_than_its_deadline_as_long_as_pieces_get_through() {
     let (state, deadline) = (world.driver.state(), world.deadline(500));
     let got = world.run(async move { state.get_binary([1; 32], deadline).await });
     assert!(got == Ok(Some(binary)));
+}
+
+#[test]
+fn a_store_counts_as_behind_until_its_node_says_otherwise_or_is_gone() {
+    let mut world = world_with_delays(&[0; 3]);
+    world.until("the lane", |world| !world.node(1).lanes().is_empty());
+    let count = |world: &World| world.driver.log().members_with_store_behind().len();
+    for is_behind in [true, false, true] {
+        let store = Some(StoreStatus { is_behind, ..StoreStatus::default() });
+        world.node(1).tell(&Message::Status(NodeStatus { store, ..NodeStatus::default() }));
+        world.until("the status", |world| count(world) == usize::from(is_behind));
+    }
+
+    world.kill_storage(1);
+    world.until("the end of the lane", |world| count(world) == 0);
 }
