@@ -28,6 +28,7 @@ def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> N
     with Cluster(data) as cluster:
         cluster.ask("table", "resolve", "payments", "12A", "9000")
         assert cluster.run(*order).stdout == '"sold"\n'
+        assert "the seat is taken" in cluster.run("invoke", "order", '"12A"', "--key=o2").stderr
 
 
 def test_the_example_of_the_manual_passes_its_test_and_mypy(tmp_path: Path) -> None:
