@@ -3,17 +3,25 @@
 //! does not end the others.
 
 use std::io;
+use std::ops::Range;
 use std::panic::resume_unwind;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
+use halfmoon_sim::plan::{Plan, Scenario};
 use halfmoon_sim::run;
 use halfmoon_wire::broken::Broken as Rule;
 
 /// The number of seeds within which a planted bug has to be found.
 const SEEDS_MAX: u64 = 2000;
+
+/// Most rules from this one on show only in runs with functions, and most earlier ones also without.
+const FIRST_OF_FUNCTIONS: Rule = Rule::ResultForgotten;
+
+/// The seeds of the other scenarios come this many times later.
+const UNLIKELY_DELAY: u64 = 8;
 
 /// The exit code of a run that could not begin, for example because its rule is unknown. `clap` uses the same
 /// code for wrong arguments.
@@ -301,7 +309,9 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
 
     halfmoon_wire::broken::set(rule);
     halfmoon_protocol::broken::set(protocol);
-    for seed in first..first.saturating_add(seeds.unwrap_or(SEEDS_MAX)) {
+    let seeds = first..first.saturating_add(seeds.unwrap_or(SEEDS_MAX));
+    let needs_functions = rule.is_none_or(|rule| rule >= FIRST_OF_FUNCTIONS);
+    for seed in likeliest_first(seeds, needs_functions) {
         println!("seed {seed}");
         if let Some(violation) = run(seed).violation {
             println!("found by seed {seed}: {violation}");
@@ -310,6 +320,18 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     }
 
     ExitCode::SUCCESS
+}
+
+/// Puts seeds into the order in which they find a bug soonest. A run with functions takes six times as long as
+/// one with the log alone.
+fn likeliest_first(seeds: Range<u64>, needs_functions: bool) -> Vec<u64> {
+    let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
+    let mut ordered: Vec<u64> = seeds.clone().collect();
+    ordered.sort_by_cached_key(|seed| {
+        let delay = if Plan::of(*seed).scenario == likely { 1 } else { UNLIKELY_DELAY };
+        (seed - seeds.start) * delay
+    });
+    ordered
 }
 
 #[cfg(test)]
