@@ -2,6 +2,7 @@
 //!
 //! - A root gets its turn only when fewer than `at_once` roots that have entered before it are left.
 //! - No delayed start enters its line while an earlier one is known to sleep.
+//! - No release splits the roots of one key over two lines.
 //! - A root returns a result only after its turn.
 //! - The roots of a line with one holder count without a transaction, and no count is lost.
 //! - The starts under a rate are far enough apart, and none is early.
@@ -26,11 +27,14 @@ pub(crate) const PAIR: &str = "pair";
 /// The function of a queue with two holders, and one start in this many ms.
 pub(crate) const PACED: &str = "paced";
 pub(crate) const PERIOD_MS: u64 = 20;
+/// A function with two holders. All of its inputs are the same, and releases change which part is the key.
+pub(crate) const CLERK: &str = "clerk";
 
 // The rules, in the words in which a violation is reported.
 const IN_ORDER: &str = "roots get their turn in the order of their entry, and within the limit";
 const AFTER_TURN: &str = "a function in a queue runs only after its turn";
 const BY_TIME: &str = "delayed starts enter their line in the order of their times";
+const ONE_LINE: &str = "the roots of a key are in one line, also during a release";
 const ALONE: &str = "the holders of a line see each other's writes";
 const RATE_KEPT: &str = "a queue keeps to its rate";
 
@@ -121,6 +125,13 @@ impl QueueLedger {
     /// Notes an Init, which may repeat an earlier one. Returns whether it gives a root its turn.
     fn note_init(&mut self, init: &Init) -> Result<bool, Finding> {
         let Some(ticket) = init.ticket() else { return Ok(false) };
+        let is_other_line = |(line, members): (&Line, &Members)| {
+            line.queue == ticket.line.queue && *line != ticket.line && !members.roots.is_empty()
+        };
+        if init.function.name() == CLERK && self.lines.iter().any(is_other_line) {
+            return Err((ONE_LINE, format!("{} enters beside another line", init.root)));
+        }
+
         let Members { roots, is_counted, .. } = self.lines.entry(ticket.line).or_default();
         *is_counted = [SINGLE, QUICK].contains(&init.function.name());
         let before = roots.iter().position(|(root, _)| *root == init.root).unwrap_or_else(|| {

@@ -14,7 +14,7 @@ use super::queues::{self, QUEUED, SENDER};
 use super::{sagas, second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
-use crate::check::queues::{PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
+use crate::check::queues::{CLERK, PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
 use crate::check::schedule::{BEAT, RARE};
 use crate::check::waits::{LOOP, SAGA};
 use crate::time::MILLI;
@@ -333,6 +333,14 @@ pub(super) fn with_payroll(release: u64) -> DeployBinary {
     application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest.to_string(), &salt)
 }
 
+/// A release of the clerk. Its number decides which part of an input is the key.
+pub(super) fn with_clerk(release: u64) -> DeployBinary {
+    let queue = serde_json::json!({"name": CLERK, "by": format!("/{}", release % 2), "at_once": 2});
+    let manifest = serde_json::json!({"functions": [{"name": CLERK, "queue": queue}]});
+    let salt = format!("{release:x}, {CLERK}");
+    application(DEFAULT_NAMESPACE, Protocol::Auto, &manifest.to_string(), &salt)
+}
+
 /// The name of the secret that a [`Program::Keeper`] reads.
 pub(super) fn secret_name(keeper: InstanceId) -> String {
     format!("of-{:x}", keeper.0)
@@ -449,7 +457,7 @@ pub(super) async fn run(
         (PUT, [table, key @ ..]) => {
             caller.write(&format!("second-{table}"), key, Vec::new()).await.map(|()| vec![])?
         }
-        (name, input) if name == SENDER || QUEUED.contains(&name) => {
+        (name, input) if [SENDER, CLERK].contains(&name) || QUEUED.contains(&name) => {
             queues::run(&caller, name, input).await?
         }
         ("hook", request) => return webhook::hook(&caller, request).await,

@@ -64,7 +64,7 @@ impl Client {
                 Feature::RareSchedule => self.plan_anew(&mut planned_s).await,
                 Feature::SecondStore => self.trouble_second_store(engine).await,
                 Feature::Queues => self.fill_queues(round).await,
-                Feature::Repairs => self.start_payroll().await,
+                Feature::Repairs => self.release_and_start().await,
             };
             if self.work.is_stopped.get() {
                 return;

@@ -1,8 +1,11 @@
-//! A person who looks after [payrolls](crate::work::payroll): deploys, resumes and cancels.
+//! A person who looks after [payrolls](crate::work::payroll): deploys, resumes and cancels. The same
+//! person changes the keys of a queue while calls enter it.
 
 use halfmoon_roots::command::{Choice, Command, Retry, RootStatus};
 
 use super::Client;
+use crate::check::queues::CLERK;
+use crate::time::MILLI;
 use crate::work::payroll::{BUG, PAYROLL};
 use crate::work::programs::{self, Program};
 
@@ -10,7 +13,16 @@ use crate::work::programs::{self, Program};
 const HEALTHY_CANCELLED_CHANCE: u64 = 100_000;
 
 impl Client {
-    pub(super) async fn start_payroll(&mut self) -> Option<()> {
+    pub(super) async fn release_and_start(&mut self) -> Option<()> {
+        if self.random.chance(500_000) {
+            let application = Box::new(programs::with_clerk(self.random.draw()));
+            self.ask(|reply| Command::Deploy(application, reply)).await;
+        } else {
+            self.engine.executor().sleep(self.random.skewed(0..=10 * MILLI)).await;
+        }
+        let id = self.draw_id();
+        self.start(id, Program::Queued { function: CLERK, key: 0, number: 16 }).await;
+
         self.release_payroll().await;
         let (id, table) = (self.draw_id(), self.random.below(2) as u8);
         self.start(id, Program::Payroll { table }).await
