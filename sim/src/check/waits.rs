@@ -1,6 +1,6 @@
 //! Checks suspended roots and their waits, record by record.
 //!
-//! - A root is suspended and woken in turn, and has no records in between.
+//! - A root is suspended and woken in turn, and has no steps in between.
 //! - A function is told the outcomes of its waits as the log has them.
 //! - No wait times out before its deadline, or after its promise was resolved.
 //! - A promise keeps its first value.
@@ -71,6 +71,8 @@ struct Root {
     is_asked: bool,
     /// Whether the root may be told at a side effect, by a child, or in its next round.
     is_told_elsewhere: bool,
+    /// Whether a version was chosen since the root was suspended. Such a choice has no effect.
+    has_late_choice: bool,
     waits: Vec<Logged>,
 }
 
@@ -118,6 +120,10 @@ impl WaitLedger {
         self.roots.get(&root).is_some_and(|root| root.rest == Some(State::Waiting))
     }
 
+    pub(crate) fn has_late_choice(&self, root: InstanceId) -> bool {
+        self.roots.get(&root).is_some_and(|root| root.has_late_choice)
+    }
+
     /// Whether the promise of a root has a mark: it is resolved, and no engine has told the root yet.
     pub(crate) fn has_mark(&self, root: InstanceId) -> bool {
         let (table, key) = (format!("default/{PROMISES}"), root.0.to_le_bytes().to_vec());
@@ -157,6 +163,10 @@ impl WaitLedger {
         self.cancelled_children.extend(cancelled.map(|init| init.root));
 
         let is_suspended = self.roots.get(&id).is_some_and(|root| root.rest.is_some());
+        if let Body::Resume { .. } = entry.body {
+            self.roots.entry(id).or_default().has_late_choice = is_suspended;
+            return Ok(());
+        }
         // An engine that has yet to learn of the Suspend may announce itself as a rival, in vain.
         if is_suspended != entry.body.is_wake() && entry.body != Body::Rival {
             let what = entry.body.description();
@@ -195,7 +205,8 @@ impl WaitLedger {
                 return Err((CANCEL_TOLD, format!("{id} waits, and was not told")));
             }
         } else if entry.body.is_wake() {
-            self.roots.entry(id).or_default().rest = None;
+            let root = self.roots.entry(id).or_default();
+            (root.rest, root.has_late_choice) = (None, false);
         } else if entry.body == Body::Ask {
             self.roots.entry(id).or_default().is_asked = true;
         }

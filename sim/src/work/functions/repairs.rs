@@ -1,7 +1,7 @@
 //! A person who looks after [payrolls](crate::work::payroll): deploys, resumes and cancels. The same
 //! person changes the keys of a queue while calls enter it.
 
-use halfmoon_roots::command::{Choice, Command, Retry, RootStatus};
+use halfmoon_roots::command::{Choice, Command, Resumed, Retry, RootStatus};
 
 use super::Client;
 use crate::check::queues::CLERK;
@@ -11,6 +11,8 @@ use crate::work::programs::{self, Program};
 
 /// The chance, in millionths, that a payroll is cancelled although nothing is wrong with it.
 const HEALTHY_CANCELLED_CHANCE: u64 = 100_000;
+
+const CHOICE_HOLDS: &str = "a root gets the version with which it was resumed";
 
 impl Client {
     pub(super) async fn release_and_start(&mut self) -> Option<()> {
@@ -60,6 +62,10 @@ impl Client {
                 Choice::Current
             }
         };
-        self.ask(|reply| Command::Resume(root, Some(choice), reply)).await.map(drop)
+        let resumed = self.ask(|reply| Command::Resume(root, Some(choice), reply)).await?;
+        if resumed == Resumed::Yes && self.work.ledger.borrow().waits().has_late_choice(root) {
+            self.work.report(CHOICE_HOLDS, format!("{root} sleeps on without {choice:?}"));
+        }
+        Some(())
     }
 }

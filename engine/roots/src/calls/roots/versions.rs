@@ -167,6 +167,12 @@ async fn log_choice(base: &Rc<Base>, root: &Root, choice: Choice) -> Result<(), 
         at = root::choose_version(&ops, root.id, current, starts.as_deref()).await?;
     }
 
+    // An attempt may have come to a wait meanwhile. The root's next run ignores a choice behind its Suspend.
+    let is_in_time = base.intents.borrow().find(root.id).is_some_and(|it| it.began < at);
+    if !is_in_time && base.log.tag_len(tag::step(root.id)) > 0 {
+        return Err(NotDone::unavailable("the call has just gone on; send the request again"));
+    }
+
     let mut journals = journals.borrow_mut();
     if starts.is_some() {
         journals.handed_over_at = at;
