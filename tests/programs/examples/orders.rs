@@ -2,8 +2,8 @@
 //!
 //! A deployment has the variables `RELEASE`, a number, and `SCHEDULES`, cron expressions with `;` between
 //! them. The secrets `provider` and `database` have addresses, and `signature` is what webhooks have to show.
-//! With the variable `BANK`, it has only the functions for postings. With `KINDS`, the release decides whether
-//! the functions that sagas call are callees or children.
+//! With the variable `BANK`, it has only the functions for postings. With `KINDS`, the release decides
+//! whether the functions that sagas call are callees or children.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;

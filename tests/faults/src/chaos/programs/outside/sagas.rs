@@ -1,4 +1,4 @@
-//! [Sagas](Saga) of the shop in Rust. Some are resumed with the current release, or cancelled, at a random moment.
+//! [Sagas](Saga) of the shop in Rust. Some are resumed or cancelled at a random moment.
 
 use std::sync::Mutex;
 use std::time::Duration;
