@@ -322,8 +322,8 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     ExitCode::SUCCESS
 }
 
-/// Puts seeds into the order in which they find a bug soonest. A run with functions takes six times as long as
-/// one with the log alone.
+/// Puts seeds into the order in which they find a bug soonest. A run with functions takes six times as long
+/// as one with the log alone.
 fn likeliest_first(seeds: Range<u64>, needs_functions: bool) -> Vec<u64> {
     let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
     let mut ordered: Vec<u64> = seeds.clone().collect();

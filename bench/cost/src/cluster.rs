@@ -68,7 +68,7 @@ impl Cluster {
         let (machine, folder) = (StandIn::new(Profile::MLX5), tempfile::tempdir()?);
         let reactor = Reactor::shared(halfmoon_reactor::Options::default())?;
         let transport = || machine.transport(reactor.clone(), Choice::Rdma);
-        let meta: Arc<dyn MetaStore> = Arc::new(FileStore::open(&folder.path().join("meta"))?);
+        let meta: Arc<dyn MetaStore> = Arc::new(FileStore::open(folder.path().join("meta"))?);
         cluster::create(&*meta, CLUSTER, Durability::Flush, &MEMBERS)?;
 
         let version = Versions::OURS.newest();

@@ -161,6 +161,14 @@ impl<O: Ops> Attempt<O> {
         Ok(None)
     }
 
+    fn is_init_settled(&self) -> bool {
+        match self.init {
+            InitState::Known(_) => true,
+            InitState::Unknown => self.is_root() || self.identity.mode == Mode::Unlogged,
+            InitState::Sent(_) => false,
+        }
+    }
+
     /// Appends a step at the next place. This function sets the conditions that every step has. `own` has the
     /// conditions that only this step has.
     pub(crate) async fn append_step(
@@ -174,12 +182,7 @@ impl<O: Ops> Attempt<O> {
             return Ok(Logged::PlaceTaken);
         }
 
-        let is_init_settled = match self.init {
-            InitState::Known(_) => true,
-            InitState::Unknown => self.is_root() || self.identity.mode == Mode::Unlogged,
-            InitState::Sent(_) => false,
-        };
-        assert_rule!(is_init_settled, "I1, I2: a step follows the Init, or carries it");
+        assert_rule!(self.is_init_settled(), "I1, I2: a step follows the Init, or carries it");
 
         // The sequencer reports the first condition that fails, so `place_is_free` comes first. An attempt
         // that has lost the place then adopts the winner's record, even if the root was cancelled (S2).

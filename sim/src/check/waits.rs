@@ -4,7 +4,8 @@
 //! - A function is told the outcomes of its waits as the log has them.
 //! - No wait times out before its deadline, or after its promise was resolved.
 //! - A promise keeps its first value.
-//! - A root that somebody has asked to cancel does not begin to wait, unless it has children. It is told only once.
+//! - A root that somebody has asked to cancel does not begin to wait, unless it has children. It is told
+//!   only once.
 //! - No root fails unless that is planned. One that fails unnoticed is listed.
 //!
 //! The run does not end before the wait table is empty. So a wake that is lost shows as a run without an end.

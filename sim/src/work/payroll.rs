@@ -1,6 +1,6 @@
-//! A payroll that people repair. Some of its releases have a bug, some pay in another order, and each declares
-//! anew whether a wage is paid by a callee or by a child. Whatever is resumed or cancelled, the payroll fails
-//! if a wage was not paid as it was told.
+//! A payroll that people repair. Some of its releases have a bug, some pay in another order, and each
+//! declares anew whether a wage is paid by a callee or by a child. Whatever is resumed or cancelled, the
+//! payroll fails if a wage was not paid as it was told.
 #![expect(clippy::wildcard_enum_match_arm, reason = "any other answer is unexpected")]
 
 use halfmoon_channel::ErrorKind;

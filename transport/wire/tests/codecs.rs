@@ -77,10 +77,8 @@ proptest! {
 
 /// A message of each kind.
 fn samples() -> Vec<Message<'static>> {
-    let history = vec![
-        EpochStart { epoch: Epoch(1), first: SeqNum(1) },
-        EpochStart { epoch: Epoch(4), first: SeqNum(9) },
-    ];
+    let start = |epoch, first| EpochStart { epoch: Epoch(epoch), first: SeqNum(first) };
+    let history = vec![start(1, 1), start(4, 9)];
 
     let mut samples =
         [read_samples(), state_samples(), refill_samples(), vec![range_sample()]].concat();

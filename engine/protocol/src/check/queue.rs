@@ -271,7 +271,7 @@ impl Engine<'_> {
 
             let limits = self.case.limits(&view);
             let sight = Sight { at, now_ns, limits, head: &view.head(limits.at_once) };
-            queue::clear_mark(self.mock, marks[0], &sight, |_| {}).await?;
+            Box::pin(queue::clear_mark(self.mock, marks[0], &sight, |_| {})).await?;
         }
         self.mock.violated("the line keeps its marks".to_owned());
         Ok(())
