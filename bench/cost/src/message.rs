@@ -4,7 +4,13 @@ use std::sync::Arc;
 
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LocalNet, Wake};
 
-const MESSAGE_BYTES: usize = 256;
+pub(crate) const MESSAGE_BYTES: usize = 256;
+
+/// A message on the heap, as nodes have it. A constant would be aligned differently in each build, and the
+/// cost of its checksum depends on that.
+pub(crate) fn message() -> Vec<u8> {
+    vec![7; MESSAGE_BYTES]
+}
 
 /// Wakes nothing, because neither end of the lane sleeps.
 struct NoWake;
@@ -29,8 +35,9 @@ pub(crate) fn send(times: u64) -> anyhow::Result<()> {
         receiver.poll(&mut |_| {});
     }
 
+    let message = message();
     for _ in 0..times {
-        sender.send(lane, &[&[7; MESSAGE_BYTES]])?;
+        sender.send(lane, &[&message])?;
         sender.flush();
 
         let mut is_received = false;

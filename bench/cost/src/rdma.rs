@@ -9,7 +9,7 @@ use halfmoon_rdma::{Choice, Rdma};
 use halfmoon_reactor::{Backend, Options, Reactor};
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId, SendError};
 
-const MESSAGE_BYTES: usize = 256;
+use crate::message::{MESSAGE_BYTES, message};
 
 /// The lanes between the two ends. Only one of them has messages.
 const LANES: usize = 64;
@@ -38,9 +38,9 @@ pub(crate) fn exchange(times: u64) -> anyhow::Result<()> {
     }
 
     let lane = sender.lanes().next().context("there is no lane")?;
-    let before = machine.counts().requests;
+    let (message, before) = (message(), machine.counts().requests);
     for _ in 0..times {
-        send(&mut sender, lane)?;
+        send(&mut sender, lane, &message)?;
         anyhow::ensure!(receive(&mut receiver) == MESSAGE_BYTES, "a message has not arrived");
         sender.poll(&mut |_| {});
         receiver.poll(&mut |_| {});
@@ -57,8 +57,8 @@ pub(crate) fn exchange(times: u64) -> anyhow::Result<()> {
 }
 
 #[inline(never)]
-fn send(endpoint: &mut Endpoint<Rdma>, lane: LaneId) -> Result<(), SendError> {
-    endpoint.send(lane, std::hint::black_box(&[&[7; MESSAGE_BYTES]]))?;
+fn send(endpoint: &mut Endpoint<Rdma>, lane: LaneId, message: &[u8]) -> Result<(), SendError> {
+    endpoint.send(lane, std::hint::black_box(&[message]))?;
     endpoint.flush();
     Ok(())
 }
