@@ -128,12 +128,25 @@ pub const fn batch_bytes(body_len: usize) -> usize {
     (BATCH_HEADER_BYTES + body_len).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Writes a batch to the front of `out`, padding included, and returns its checksum.
+/// Writes a batch to the front of `out`, padding included, and returns its checksum. Its body has these parts.
 ///
 /// # Panics
 /// If `out` is shorter than [`batch_bytes`], or the body is over the limit. The caller has checked both.
-pub(crate) fn encode(place: &Place, info: &BatchInfo, body: &[u8], out: &mut [u8]) -> u32 {
-    let total = batch_bytes(body.len());
+pub(crate) fn encode<'a>(
+    place: &Place,
+    info: &BatchInfo,
+    parts: impl IntoIterator<Item = &'a [u8]>,
+    out: &mut [u8],
+) -> u32 {
+    let (head, rest) = out.split_at_mut(BATCH_HEADER_BYTES);
+    let mut len = 0;
+    for part in parts {
+        rest[len..len + part.len()].copy_from_slice(part);
+        len += part.len();
+    }
+    let (body, padding) = rest[..batch_bytes(len) - BATCH_HEADER_BYTES].split_at_mut(len);
+    padding.fill(0);
+
     let mut header = Header {
         magic: MAGIC,
         crc: 0,
@@ -153,11 +166,7 @@ pub(crate) fn encode(place: &Place, info: &BatchInfo, body: &[u8], out: &mut [u8
     };
 
     header.crc = checksum(bytemuck::bytes_of(&header), body);
-    let (head, rest) = out[..total].split_at_mut(BATCH_HEADER_BYTES);
     head.copy_from_slice(bytemuck::bytes_of(&header));
-    let (body_out, padding) = rest.split_at_mut(body.len());
-    body_out.copy_from_slice(body);
-    padding.fill(0);
     header.crc
 }
 
@@ -265,7 +274,7 @@ mod tests {
 
     fn encoded_batch() -> Vec<u8> {
         let mut out = vec![0xff; batch_bytes(BODY.len())];
-        encode(&PLACE, &INFO, &BODY, &mut out);
+        encode(&PLACE, &INFO, [&BODY[..]], &mut out);
         out
     }
 

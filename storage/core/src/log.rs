@@ -11,7 +11,7 @@
 
 use std::collections::VecDeque;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use halfmoon_wire::{Epoch, EpochStart, SafePoint, SeqNum, broken};
 
 use crate::batch::{
@@ -145,8 +145,28 @@ struct Change {
     info: BatchInfo,
     /// What the records add to the log.
     checked: Checked,
-    /// The records.
-    body: BytesMut,
+    body: Body,
+}
+
+/// The records or the entries of a change.
+#[derive(Clone, Default, Debug)]
+struct Body {
+    /// The parts up to the last one that is shared with the caller. A log of records has none.
+    parts: Vec<Bytes>,
+    /// The bytes after those.
+    rest: BytesMut,
+    len: usize,
+}
+
+impl Body {
+    fn push(&mut self, own: BytesMut, shared: Option<Bytes>) {
+        self.len += own.len();
+        self.rest.unsplit(own);
+        if let Some(shared) = shared {
+            self.len += shared.len();
+            self.parts.extend([self.rest.split().freeze(), shared]);
+        }
+    }
 }
 
 /// A write that the shell was told to do.
@@ -256,7 +276,7 @@ impl Log {
     pub fn segment_due(&self, begin_at: u64) -> Option<SegmentDue> {
         let (used, all) = (self.next.offset, self.config.segment_bytes);
         let end_at = all - all / 4;
-        let needed = self.queue.front().map_or(0, |change| batch_bytes(change.body.len()));
+        let needed = self.queue.front().map_or(0, |change| batch_bytes(change.body.len));
         let ready_bytes = if used == 0 || used >= end_at || !self.fits_segment(needed) {
             all
         } else {
@@ -271,28 +291,51 @@ impl Log {
     /// # Panics
     /// If `bytes` is longer than [`Self::body_max`].
     pub fn append(&mut self, epoch: Epoch, checked: Checked, bytes: &[u8]) -> Ticket {
-        assert!(bytes.len() <= self.body_max(), "the caller splits what is longer than a batch");
+        self.append_parts(epoch, checked, bytes, None)
+    }
+
+    /// Accepts an opaque entry, which consists of `head` and `shared`. The second part is copied only when it
+    /// is laid out.
+    ///
+    /// # Panics
+    /// If the entry is longer than [`Self::body_max`], or this is a log of records.
+    pub fn append_entry(&mut self, head: &[u8], shared: Bytes) -> Ticket {
+        assert_eq!(self.config.contents, Contents::Opaque, "the tail has records in one piece");
+        self.append_parts(Epoch(0), Checked::opaque(self.accepted.end.next()), head, Some(shared))
+    }
+
+    fn append_parts(
+        &mut self,
+        epoch: Epoch,
+        checked: Checked,
+        bytes: &[u8],
+        shared: Option<Bytes>,
+    ) -> Ticket {
+        let len = bytes.len() + shared.as_ref().map_or(0, Bytes::len);
+        assert!(len <= self.body_max(), "the caller splits what is longer than a batch");
 
         let first = self.accepted.end.next();
         self.accepted.extend(&checked);
         self.safe_points.extend(&checked.safe_points);
-        self.queued_bytes += bytes.len();
+        self.queued_bytes += len;
         let body_max = self.body_max();
-        let body = self.tail.copy_in(bytes);
+        let own = self.tail.copy_in(bytes);
 
         if let Some(last) = self.queue.back_mut()
             && last.info.kind == BatchKind::Records
             && last.info.epoch == epoch
-            && last.body.len() + bytes.len() <= body_max
+            && last.body.len + len <= body_max
         {
             last.info.last = checked.last;
             last.checked.last = checked.last;
             last.checked.starts.extend(checked.starts);
-            last.body.unsplit(body);
+            last.body.push(own, shared);
             return self.last_ticket;
         }
 
         let info = BatchInfo { kind: BatchKind::Records, epoch, first, last: checked.last };
+        let mut body = Body::default();
+        body.push(own, shared);
         self.enqueue(Change { info, checked, body })
     }
 
@@ -356,7 +399,7 @@ impl Log {
             return None;
         }
 
-        let needed = batch_bytes(self.queue.front()?.body.len());
+        let needed = batch_bytes(self.queue.front()?.body.len);
         assert!(
             out.len() >= WRITE_MAX_BYTES,
             "the first batch of a segment and the longest other one fit"
@@ -377,7 +420,7 @@ impl Log {
         // Add as many changes as fit.
         let (segment, offset) = (self.next.segment, self.next.offset - len as u64);
         while let Some(change) = self.queue.front() {
-            let needed = batch_bytes(change.body.len());
+            let needed = batch_bytes(change.body.len);
             if len + needed > out.len() || !self.fits_segment(needed) {
                 break;
             }
@@ -478,7 +521,7 @@ impl Log {
         if let Some(last) = info.last_kept() {
             self.safe_points.cut(last);
         }
-        self.enqueue(Change { info, checked: Checked::default(), body: BytesMut::new() })
+        self.enqueue(Change { info, checked: Checked::default(), body: Body::default() })
     }
 
     fn enqueue(&mut self, change: Change) -> Ticket {
@@ -510,7 +553,7 @@ impl Log {
 
         let (id, first_batch) = (self.next.segment, self.next.last_number + 1);
         self.segments.push_back(SegmentInfo { id, first_batch, highest: SeqNum::ZERO });
-        self.lay_out_batch(&info, &body, out)
+        self.lay_out_batch(&info, [&body[..]], body.len(), out)
     }
 
     /// Lays out the first change of the queue. Returns the length of its batch.
@@ -518,7 +561,8 @@ impl Log {
         let Some(Change { info, checked, body }) = self.queue.pop_front() else { return 0 };
         let (segment, offset) = (self.next.segment, self.next.offset);
         self.last_kind = info.kind;
-        let len = self.lay_out_batch(&info, &body, out);
+        let parts = body.parts.iter().map(|part| &part[..]).chain([&body.rest[..]]);
+        let len = self.lay_out_batch(&info, parts, body.len, out);
 
         if info.kind != BatchKind::Records {
             self.laid_out.apply(&info).expect("the change was checked when it was accepted");
@@ -529,7 +573,7 @@ impl Log {
             return len;
         }
 
-        self.queued_bytes -= body.len();
+        self.queued_bytes -= body.len;
         self.laid_out.extend(&checked);
         if let Some(current) = self.segments.back_mut() {
             current.highest = current.highest.max(info.last);
@@ -538,14 +582,19 @@ impl Log {
         if self.config.contents == Contents::Records {
             let (first, last) = (info.first, info.last);
             self.index.add(Run { first, last, segment, offset, bytes: len as u64 });
+            self.tail.add(first, last, body.rest.freeze());
         }
-
-        self.tail.add(info.first, info.last, body.freeze());
         len
     }
 
     /// Gives a batch the next place, and encodes it. Returns its length.
-    fn lay_out_batch(&mut self, info: &BatchInfo, body: &[u8], out: &mut [u8]) -> usize {
+    fn lay_out_batch<'a>(
+        &mut self,
+        info: &BatchInfo,
+        body: impl IntoIterator<Item = &'a [u8]>,
+        body_len: usize,
+        out: &mut [u8],
+    ) -> usize {
         self.next.last_number += 1;
         let place = Place {
             log: self.config.id,
@@ -557,7 +606,7 @@ impl Log {
         };
 
         self.next.last_crc = encode(&place, info, body, out);
-        let len = batch_bytes(body.len());
+        let len = batch_bytes(body_len);
         self.next.offset += len as u64;
         len
     }

@@ -13,6 +13,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Base, is_at_least_as_new};
 use halfmoon_wire::payload::KeptRoot;
@@ -172,22 +173,27 @@ impl<'a> StateEntry<'a> {
     }
 }
 
-/// Splits a write into entries of at most `entry_max` bytes, and calls `append` with each.
-pub(crate) fn split(put: &Put, entry_max: usize, mut append: impl FnMut(&[u8])) {
-    let write_head_bytes = 1 + 4;
-    let mut write = Vec::with_capacity(write_head_bytes + put.key.len() + put.value.len());
-    Writer(&mut write).u8(put.rule as u8).bytes(&put.key).raw(&put.value);
+/// Splits a write into entries of at most `entry_max` bytes. Calls `append` with the beginning of each, and
+/// with its part of the value, which is not copied.
+pub(crate) fn split(put: &Put, entry_max: usize, mut append: impl FnMut(&[u8], Bytes)) {
+    let mut before_value = Vec::with_capacity(1 + 4 + put.key.len());
+    Writer(&mut before_value).u8(put.rule as u8).bytes(&put.key);
+    let (mut before_value, mut value) = (&before_value[..], Bytes::from_owner(put.value.clone()));
 
     let part_max = entry_max.saturating_sub(ENTRY_HEAD_BYTES).max(1);
-    let count = write.len().div_ceil(part_max);
-    let mut entry = Vec::with_capacity(ENTRY_HEAD_BYTES + part_max.min(write.len()));
-    for (index, part) in write.chunks(part_max).enumerate() {
+    let count = (before_value.len() + value.len()).div_ceil(part_max);
+    let mut head = Vec::with_capacity(ENTRY_HEAD_BYTES + before_value.len());
+    for index in 0..count {
+        let own;
+        (own, before_value) = before_value.split_at(before_value.len().min(part_max));
+        let shared = value.split_to(value.len().min(part_max - own.len()));
+
         let first = if index == 0 { FIRST } else { 0 };
         let last = if index + 1 == count { LAST } else { 0 };
-        let len = u32::try_from(part.len()).expect("an entry fits into a segment");
-        entry.clear();
-        Writer(&mut entry).u32(len).u8(first | last).raw(part);
-        append(&entry);
+        let len = u32::try_from(own.len() + shared.len()).expect("an entry fits into a segment");
+        head.clear();
+        Writer(&mut head).u32(len).u8(first | last).raw(own);
+        append(&head, shared);
     }
 }
 
@@ -269,8 +275,18 @@ mod tests {
 
     fn entries_of(put: &Put) -> Vec<Vec<u8>> {
         let mut entries = Vec::new();
-        split(put, ENTRY_MAX, |entry| entries.push(entry.to_vec()));
+        split(put, ENTRY_MAX, |head, value| entries.push([head, &value].concat()));
         entries
+    }
+
+    #[test]
+    fn the_entries_of_a_write_share_its_value_and_copy_none_of_it() {
+        let (put, mut shared) = (put(1, 1000, 0), 0);
+        split(&put, ENTRY_MAX, |_, part| {
+            assert_eq!(part.as_ptr(), put.value[shared..].as_ptr());
+            shared += part.len();
+        });
+        assert_eq!(shared, put.value.len());
     }
 
     #[test]

@@ -2,9 +2,8 @@
 //! database.
 
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_log::Checked;
 use halfmoon_transport::LaneId;
-use halfmoon_wire::{Epoch, Message, SeqNum, StateReply, StateRequest, broken};
+use halfmoon_wire::{Message, SeqNum, StateReply, StateRequest, broken};
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::{APPLY_MAX, DELAYED_WRITES_MAX_BYTES, FRAGMENT_MAX_BYTES, OVERLAY_MAX_BYTES};
@@ -81,10 +80,8 @@ impl<F: Clone> State<F> {
         }
 
         let entry_max = self.log.body_max().min(FRAGMENT_MAX_BYTES);
-        let log = &mut self.log;
-        split(&put, entry_max, |entry| {
-            let number = log.accepted().end.next();
-            log.append(Epoch(0), Checked::opaque(number), entry);
+        split(&put, entry_max, |head, value| {
+            self.log.append_entry(head, value);
         });
 
         let last_entry = self.last_accepted();

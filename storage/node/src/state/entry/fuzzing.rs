@@ -100,8 +100,8 @@ fn samples() -> Vec<Case> {
 /// Checks that a write is read back from its entries of the state log, and that a changed entry does no harm.
 fn through_the_state_log(put: &Put, noise: &[u8]) {
     let (mut body, mut count) = (Vec::new(), 0);
-    split(put, 64, |entry| {
-        body.extend_from_slice(entry);
+    split(put, 64, |head, value| {
+        body.extend([head, &value].concat());
         count += 1;
     });
     let mut puts = Vec::new();
