@@ -45,6 +45,8 @@ pub(crate) struct Order {
     device: Arc<Device>,
     /// The lanes whose peers wait for it.
     pub(crate) lanes: Vec<LaneId>,
+    /// Whether the adapter is gone. The registration would keep it open.
+    is_void: bool,
 }
 
 struct Exposure {
@@ -52,6 +54,8 @@ struct Exposure {
     access: Access,
     /// One registration for each adapter that has needed one.
     registrations: Vec<Rc<Registration>>,
+    /// Whether a registration in the background has failed. Only a peer has that tried again.
+    has_failed: bool,
 }
 
 struct Withdrawn {
@@ -91,7 +95,8 @@ impl Exposures {
     pub(crate) fn add(&mut self, region: RegionId, memory: Arc<dyn Memory>, access: Access) {
         self.last_id = self.last_id.max(region.0);
         let registrations = Vec::new();
-        self.exposed.insert(region.0, Exposure { memory, access, registrations });
+        self.exposed
+            .insert(region.0, Exposure { memory, access, registrations, has_failed: false });
     }
 
     /// Notes that an id was given to a region that is exposed over TCP only.
@@ -137,25 +142,33 @@ impl Exposures {
             exposure.note(region, device).map(Answer::Here)
         } else {
             let memory = Arc::clone(&exposure.memory);
-            self.order(region, lane, device, memory).map(|()| Answer::Later)
+            self.order(region, Some(lane), device, memory).map(|()| Answer::Later)
         };
         answer.unwrap_or_else(Answer::Unregistered)
     }
 
-    /// Has a region registered in the background, unless that is under way.
+    /// Has this memory registered in the background, if it is a region. Later writes then leave from there.
+    pub(crate) fn prepare_source(&mut self, memory: &Arc<dyn Memory>, device: &Arc<Device>) {
+        let is_it = |it: &Exposure| Arc::ptr_eq(&it.memory, memory) && !it.has_failed;
+        if let Some((&region, _)) = self.exposed.iter().find(|(_, exposure)| is_it(exposure)) {
+            // Without the registration, writes are copied, and counted as such.
+            self.order(region, None, device, Arc::clone(memory)).ok();
+        }
+    }
+
+    /// Has a region registered in the background, unless that is under way. The peer of `lane` waits for it.
     fn order(
         &mut self,
         region: u32,
-        lane: LaneId,
+        lane: Option<LaneId>,
         device: &Arc<Device>,
         memory: Arc<dyn Memory>,
     ) -> io::Result<()> {
         let is_same =
             |order: &&mut Order| order.region == region && Arc::ptr_eq(&order.device, device);
         if let Some(order) = self.orders.iter_mut().find(is_same) {
-            if !order.lanes.contains(&lane) {
-                order.lanes.push(lane);
-            }
+            let new = lane.filter(|lane| !order.lanes.contains(lane));
+            order.lanes.extend(new);
             return Ok(());
         }
 
@@ -164,7 +177,8 @@ impl Exposures {
             None => self.registrar.insert(Registrar::start(self.waker.clone())?),
         };
         registrar.order(Arc::clone(device), memory)?;
-        self.orders.push_back(Order { region, device: Arc::clone(device), lanes: vec![lane] });
+        let (device, lanes) = (Arc::clone(device), Vec::from_iter(lane));
+        self.orders.push_back(Order { region, device, lanes, is_void: false });
         Ok(())
     }
 
@@ -177,14 +191,11 @@ impl Exposures {
     pub(crate) fn finished_order(&mut self) -> Option<(Order, io::Result<()>)> {
         let result = self.registrar.as_ref()?.result()?;
         let order = self.orders.pop_front()?;
-        let result = result.map(|registration| {
-            // Without a lane that waits, the adapter may be gone. The registration would keep it open.
-            if let Some(exposure) = self.exposed.get_mut(&order.region)
-                && !order.lanes.is_empty()
-            {
-                exposure.registrations.push(Rc::new(registration));
-            }
-        });
+        let Some(exposure) = self.exposed.get_mut(&order.region).filter(|_| !order.is_void) else {
+            return Some((order, result.map(drop)));
+        };
+        exposure.has_failed = result.is_err();
+        let result = result.map(|registration| exposure.registrations.push(Rc::new(registration)));
         Some((order, result))
     }
 
@@ -262,6 +273,7 @@ impl Exposures {
     pub(crate) fn forget_device(&mut self, device: &Arc<Device>) {
         for order in self.orders.iter_mut().filter(|order| Arc::ptr_eq(&order.device, device)) {
             order.lanes.clear();
+            order.is_void = true;
         }
         let exposed = self.exposed.values_mut().map(|exposure| &mut exposure.registrations);
         let withdrawn = self.withdrawn.values_mut().map(|withdrawn| &mut withdrawn.registrations);

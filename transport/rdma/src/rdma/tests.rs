@@ -552,3 +552,22 @@ fn a_lane_carries_many_more_batches_in_both_directions_than_there_is_room_for_at
 
     assert_eq!(bytes_of(&at_node)[..8], batches.to_le_bytes());
 }
+
+#[test]
+fn long_writes_leave_a_region_without_a_copy_even_if_no_peer_writes_into_it() {
+    let (mut node, address) = listening();
+    let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
+    let len = crate::link::DIRECT_BYTES;
+    let [source, target] = [(); 2].map(|()| Arc::new(HeapMemory::new(len)));
+    let region = node.transport.expose(target, Access::Lane(to_peer)).unwrap();
+    peer.transport.expose(source.clone(), Access::Any).unwrap();
+
+    wait_for("a write that is not copied", || {
+        node.turn();
+        peer.turn();
+        let (copied, to) = (peer.transport.copied_bytes, RemoteSpan { region, offset: 0 });
+        let from = Source::Memory { memory: source.clone(), offset: 0, len };
+        peer.transport.post_write(to_node, to, from, None).is_ok()
+            && peer.transport.copied_bytes == copied
+    });
+}

@@ -23,7 +23,11 @@ impl Rdma {
         let len = source.len();
         let registered = match &source {
             Source::Memory { memory, .. } if len >= DIRECT_BYTES => {
-                self.exposures.registration_of(memory, link.device())
+                let registered = self.exposures.registration_of(memory, link.device());
+                if registered.is_none() {
+                    self.exposures.prepare_source(memory, link.device());
+                }
+                registered
             }
             Source::Memory { .. } | Source::Bytes { .. } => None,
         };
