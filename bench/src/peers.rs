@@ -2,12 +2,14 @@
 //! systems that are installed on this machine. A *peer* is such a system. All systems get the same loads in
 //! turn.
 
+mod by_hand;
 mod command;
 pub(crate) mod connection;
 mod quiet;
 mod restate;
 pub(crate) mod server;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +32,7 @@ use crate::load::{Calls, closed_loop};
 use crate::log_client::LogClient;
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
-use crate::report::plot::{Bar, Bars};
+use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, remarks};
 pub use command::Arguments;
 pub(crate) use command::{results, run};
@@ -59,6 +61,14 @@ const WORK: [Work; 5] = [
     },
 ];
 
+/// The update of a value of some size. The size takes the place of the number of objects.
+const SIZED_UPDATE: Work = Work {
+    name: "update",
+    function: "update_sized",
+    appends: 1,
+    input: |seed, bytes| json!([seed, bytes]),
+};
+
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
 
@@ -78,18 +88,23 @@ pub struct Options {
     #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub size: u32,
 
+    /// Size of the value of a keyed update in bytes; may be given several times.
+    #[arg(long, value_delimiter = ',', default_values_t = [100, 2200, 16_384],
+        value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
+    pub value_bytes: Vec<u32>,
+
     /// How often and for how long loads are measured.
     #[command(flatten)]
     pub repeats: Repeats,
 }
 
-/// Another system. Each one has one copy of its data, and flushes it before it acknowledges anything.
+/// Another system. Each one flushes its data before it acknowledges anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
     /// Streams in an append-only file, flushed for each batch of commands.
     Redis,
-    /// Rows that are inserted by prepared statements.
+    /// Rows that are inserted by prepared statements; keyed updates with two standbys.
     Postgres,
     /// Keys that are put through the JSON interface.
     Etcd,
@@ -106,6 +121,8 @@ pub enum Subject {
     Records,
     /// The system runs functions. Calls are compared.
     Functions,
+    /// The system keeps values and idempotency keys on three disks. Updates of several sizes are compared.
+    Updates,
 }
 
 /// The results: one for each kind of work, each number of clients and each system.
@@ -149,6 +166,8 @@ enum Request {
     Append { bytes: u32 },
     /// The request calls the function that does this work.
     Call(Work),
+    /// The request has an idempotency key, and replaces a value of this size.
+    Update { bytes: u32 },
 }
 
 /// A round of all loads.
@@ -189,10 +208,11 @@ impl Peer {
         }
     }
 
-    const fn subject(self) -> Subject {
+    const fn subjects(self) -> &'static [Subject] {
         match self {
-            Self::Restate => Subject::Functions,
-            Self::Redis | Self::Postgres | Self::Etcd | Self::Nats => Subject::Records,
+            Self::Restate => &[Subject::Functions],
+            Self::Postgres => &[Subject::Records, Subject::Updates],
+            Self::Redis | Self::Etcd | Self::Nats => &[Subject::Records],
         }
     }
 }
@@ -201,7 +221,7 @@ impl Options {
     /// Whether any system of this subject is to be measured.
     #[must_use]
     pub fn wants(&self, subject: Subject) -> bool {
-        self.peer.is_empty() || self.peer.iter().any(|peer| peer.subject() == subject)
+        self.peer.is_empty() || self.peer.iter().any(|peer| peer.subjects().contains(&subject))
     }
 
     /// Lists the loads: one for each request, each number of clients and each system. Halfmoon comes before
@@ -211,8 +231,8 @@ impl Options {
         for work in requests.iter().copied() {
             for clients in self.clients.iter().copied() {
                 loads.push(Kind { work, clients, system: HALFMOON });
-                for server in &servers.running {
-                    loads.push(Kind { work, clients, system: server.peer.name() });
+                for servers in servers.running.chunk_by(|one, next| one.peer == next.peer) {
+                    loads.push(Kind { work, clients, system: servers[0].peer.name() });
                 }
             }
         }
@@ -225,6 +245,7 @@ impl Request {
         match self {
             Self::Append { bytes } => format!("append {bytes} bytes"),
             Self::Call(work) => format!("call: {}", work.name),
+            Self::Update { bytes } => format!("keyed update of {bytes} bytes"),
         }
     }
 }
@@ -266,6 +287,7 @@ pub fn appends(
 /// Measures calls of functions. The other arguments mean the same as for [`appends`].
 pub fn calls(
     options: &Options,
+    subject: Subject,
     settings: &NodeSettings,
     gateways: Arc<Gateways>,
     directory: &Path,
@@ -277,15 +299,23 @@ pub fn calls(
         Deployed::new(gateways, &[Protocol::HalfmoonRead], Values::USUAL, say).await
     })?;
 
-    let servers = Servers::start(options, Subject::Functions, &runtime, directory, say)?;
-    let loads = options.loads(&WORK.map(Request::Call), &servers);
+    let servers = Servers::start(options, subject, &runtime, directory, say)?;
+    let requests = match subject {
+        Subject::Updates => {
+            options.value_bytes.iter().map(|&bytes| Request::Update { bytes }).collect()
+        }
+        Subject::Functions | Subject::Records => WORK.map(Request::Call).to_vec(),
+    };
+    let loads = options.loads(&requests, &servers);
 
     let floors_before = floors(directory, Duration::ZERO, settings)?;
     let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
-        let Request::Call(work) = load.work else {
-            anyhow::bail!("the benchmark of calls cannot append records")
+        let (work, bytes) = match load.work {
+            Request::Call(work) => (work, 0),
+            Request::Update { bytes } => (SIZED_UPDATE, bytes),
+            Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
-        let calls = Caller::new(&deployed, work, Keys::With, 0).load(
+        let calls = Caller::new(&deployed, work, Keys::With, bytes.into()).load(
             load.clients,
             round.lasting,
             round.number,
@@ -304,6 +334,7 @@ fn runtime() -> anyhow::Result<Runtime> {
 
 /// The other systems.
 struct Servers {
+    /// A primary comes before its standbys.
     running: Vec<Server>,
     /// For each system that could not be started, the reason.
     missing: Vec<String>,
@@ -321,14 +352,22 @@ impl Servers {
         let directory = std::path::absolute(directory)?;
         let is_wanted = |peer: &Peer| {
             let is_named = options.peer.is_empty() || options.peer.contains(peer);
-            is_named && peer.subject() == subject
+            is_named && peer.subjects().contains(&subject)
         };
 
         let (mut running, mut missing) = (Vec::new(), Vec::new());
         for peer in Peer::ALL.into_iter().filter(is_wanted) {
             let name = peer.name();
-            match runtime.block_on(Server::start(peer, &directory.join(name))) {
-                Ok(server) => running.push(server),
+            let started = runtime.block_on(async {
+                match subject {
+                    Subject::Updates => by_hand::start(&directory, &options.value_bytes).await,
+                    Subject::Records | Subject::Functions => {
+                        Ok(vec![Server::start(peer, &directory.join(name)).await?])
+                    }
+                }
+            });
+            match started {
+                Ok(servers) => running.extend(servers),
                 Err(why) => {
                     let command = peer.install_command();
                     let line = format!("{name} is not measured: {why:#}. To install it: {command}");
@@ -389,6 +428,10 @@ fn measure(
 
 /// Runs a load on another system. Each client has a connection of its own.
 async fn load_other(server: &Server, load: Kind, lasting: Duration) -> anyhow::Result<Calls> {
+    if let Request::Update { bytes } = load.work {
+        return by_hand::load(server, bytes, load.clients, lasting).await;
+    }
+
     let mut connections = Vec::new();
     for _ in 0..load.clients {
         connections.push(Mutex::new(Connection::open(server.peer, &server.address).await?));
@@ -403,13 +446,10 @@ async fn load_other(server: &Server, load: Kind, lasting: Duration) -> anyhow::R
         let (connections, record) = (Arc::clone(&connections), Arc::clone(&record));
         async move {
             let mut connection = connections[client as usize].lock().await;
-            match load.work {
-                Request::Append { .. } => connection.append(&record).await,
-                Request::Call(work) => {
-                    let seed = random_from(seed ^ u64::from(client) << 32 ^ number);
-                    connection.call(work.function, seed).await
-                }
-            }
+            let Request::Call(work) = load.work else { return connection.append(&record).await };
+            connection
+                .call(work.function, random_from(seed ^ u64::from(client) << 32 ^ number))
+                .await
         }
     };
     Ok(closed_loop(load.clients, lasting, request).await)
@@ -421,6 +461,7 @@ impl Measured {
     pub fn and(mut self, other: Self) -> Self {
         self.loads.extend(other.loads);
         self.floor_ms = self.floor_ms.or(other.floor_ms);
+        self.missing.retain(|line| !other.missing.contains(line));
         self.missing.extend(other.missing);
         self.restate_handlers = self.restate_handlers.or(other.restate_handlers);
         self.was_busy |= other.was_busy;
@@ -432,7 +473,7 @@ impl Measured {
     /// this machine.
     fn floor_of(&self, load: Kind) -> Option<f64> {
         let appends = match load.work {
-            Request::Append { .. } => 1,
+            Request::Append { .. } | Request::Update { .. } => 1,
             Request::Call(work) => work.appends,
         };
         self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
@@ -449,11 +490,8 @@ impl Measured {
     fn plot(&self, loads: &[Load]) -> String {
         let Kind { work, clients, .. } = loads[0].kind;
         let mut bars = Vec::new();
-        for Load { kind, medians } in loads {
-            let (value, range) = match clients {
-                1 => (medians.p50_ms, medians.p50_range_ms),
-                _ => (medians.rate_per_s, medians.rate_range_per_s),
-            };
+        for load @ Load { kind, .. } in loads {
+            let (value, range) = figure_of(load);
             let is_highlighted = kind.system == HALFMOON;
             bars.push(Bar { name: kind.system.to_owned(), value, range, is_highlighted });
         }
@@ -472,6 +510,44 @@ impl Measured {
             _ => format!("{}, {clients} at once, per second", work.name()),
         };
         Bars { title: &title, bars, extends_to: 0.0 }.svg()
+    }
+
+    /// Plots the keyed updates of this many clients over their size.
+    fn plot_sizes(&self, clients: u32) -> String {
+        let mut lines = Vec::new();
+        for system in [HALFMOON, Peer::Postgres.name()] {
+            let point = |load: &Load| {
+                let Request::Update { bytes } = load.kind.work else { return None };
+                let (y, range) = figure_of(load);
+                let is_wanted = (load.kind.system, load.kind.clients) == (system, clients);
+                is_wanted.then_some(Point { x: bytes.into(), y, range })
+            };
+            let points: Vec<_> = self.loads.iter().filter_map(point).collect();
+            lines.extend((!points.is_empty()).then(|| Line::new(system, points)));
+        }
+
+        let title = &format!("Keyed updates, {clients} at once");
+        let y = Axis {
+            name: if clients == 1 { "median, ms" } else { "per second" },
+            ..Axis::default()
+        };
+        Plot { title, x: Axis::logarithmic("bytes of the value"), y, lines, width: Width::Half }
+            .svg()
+    }
+
+    fn updates(&self) -> impl Iterator<Item = Kind> {
+        self.loads
+            .iter()
+            .map(|load| load.kind)
+            .filter(|kind| matches!(kind.work, Request::Update { .. }))
+    }
+}
+
+/// The latency of a load with one client, or else its rate, each with its range.
+const fn figure_of(Load { kind, medians }: &Load) -> (f64, [f64; 2]) {
+    match kind.clients {
+        1 => (medians.p50_ms, medians.p50_range_ms),
+        _ => (medians.rate_per_s, medians.rate_range_per_s),
     }
 }
 
@@ -522,9 +598,12 @@ impl Figures for Measured {
         let mut plots = String::new();
         for loads in self.compared() {
             // There is nothing to compare if only Halfmoon got the load.
-            if loads.len() > 1 {
+            if loads.len() > 1 && !matches!(loads[0].kind.work, Request::Update { .. }) {
                 plots += &self.plot(loads);
             }
+        }
+        for clients in self.updates().map(|kind| kind.clients).collect::<BTreeSet<_>>() {
+            plots += &self.plot_sizes(clients);
         }
         plots
     }
@@ -559,6 +638,8 @@ impl Figures for Measured {
                  handlers run in {language}."
             )
         }));
+        let has_standbys = self.updates().any(|kind| kind.system != HALFMOON);
+        lines.extend(has_standbys.then(|| by_hand::METHOD.to_owned()));
         lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
         lines.extend(self.missing.iter().cloned());
         lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));

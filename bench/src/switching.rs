@@ -29,10 +29,10 @@ use flips::Flips;
 /// The protocols that are compared. Under the last one, the system chooses.
 const PROTOCOLS: [Protocol; 3] = [Protocol::HalfmoonRead, Protocol::HalfmoonWrite, Protocol::Auto];
 /// The size of the largest value that is kept in the log. For a larger value, the log has only an id.
-const LOGGED_MAX_BYTES: u32 = 2048;
+const LOGGED_MAX_BYTES: u32 = 32 * 1024;
 /// The default size of a value with `--prefer time`. Such values are kept outside the log. At this size, the
 /// share of reads decides which protocol is faster.
-const VALUE_BYTES_FOR_TIME: u32 = 4096;
+const VALUE_BYTES_FOR_TIME: u32 = 40_000;
 /// The default size of a value with `--prefer space`.
 const VALUE_BYTES_FOR_SPACE: u32 = 256;
 /// The system has made its choice if it leaves a table alone for this long. If the other protocol is 5 %
@@ -65,7 +65,7 @@ pub struct Options {
     #[arg(long, value_enum, ignore_case = true, default_value_t = Prefer::Time)]
     pub prefer: Prefer,
 
-    /// Size of a value in bytes. Values of more than 2048 bytes are kept outside the log [default: 4096; with
+    /// Size of a value in bytes. Values of more than 32 KiB are kept outside the log [default: 40000; with
     /// --prefer space: 256].
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub value_bytes: Option<u32>,

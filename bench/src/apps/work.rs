@@ -177,6 +177,7 @@ pub(crate) fn add_to(app: App) -> App {
             Function::new_async("ten_reads_and_writes", json_async(ten_reads_and_writes)).batched(),
         )
         .function_with(Function::new_async("read_objects", json_async(read_objects)).read_only())
+        .async_function("update_sized", json_async(update_sized))
         .async_function("update_object", json_async(update_object))
         .function_with(Function::new_async("fill_objects", json_async(fill_objects)).batched())
         .function("mix", handler(mix))
@@ -252,6 +253,16 @@ fn external(ctx: &mut Ctx, External { work, protocol }: External) -> Result<Exte
 /// Changes a value in one transaction.
 async fn update(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
     ctx.update(UPDATED, key(random_from(seed)), |_| vec![7; VALUE_BYTES]).await.map(drop)
+}
+
+/// Replaces a value of this size, which cannot be compressed, in one transaction.
+async fn update_sized(ctx: &mut AsyncCtx, (seed, bytes): (u64, usize)) -> Result<()> {
+    let mut value = vec![0; bytes];
+    for (word, number) in value.as_chunks_mut().0.iter_mut().zip(0..) {
+        *word = random_from(seed ^ number).to_le_bytes();
+    }
+    let key = format!("{bytes}/{}", key(random_from(seed)));
+    ctx.update(UPDATED, key, |_| value.clone()).await.map(drop)
 }
 
 /// The key of the object with this number. Neighbours are far apart, as keys of users are.

@@ -47,10 +47,12 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
                 .run(|own| appends(options, settings, &mut own.log_client()?, &peers, &say));
             measured = measured.and(appends?);
         }
-        if options.wants(Subject::Functions) {
-            let calls = start("functions", 1)?
-                .run(|own| calls(options, settings, own.gateways(), &peers, &say));
-            measured = measured.and(calls?);
+        for (name, subject) in [("functions", Subject::Functions), ("updates", Subject::Updates)] {
+            if options.wants(subject) {
+                let calls = start(name, 1)?
+                    .run(|own| calls(options, subject, settings, own.gateways(), &peers, &say));
+                measured = measured.and(calls?);
+            }
         }
         Ok(measured)
     })?;

@@ -1,6 +1,7 @@
 //! Starts other systems, with the settings that their manuals recommend for durable data.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -29,39 +30,56 @@ pub(crate) struct Server {
 impl Server {
     /// Starts the system with its data in this directory, and waits until it works.
     pub(crate) async fn start(peer: Peer, directory: &Path) -> anyhow::Result<Self> {
-        if directory.exists() {
-            // An earlier run has left its data.
-            std::fs::remove_dir_all(directory)?;
-        }
-        std::fs::create_dir_all(directory)?;
-
+        make_empty(directory)?;
         let free = free_address()?;
-        let (mut command, address) = match peer {
+        let (command, address) = match peer {
             Peer::Redis => (redis(directory, free)?, Address::Tcp(free)),
-            Peer::Postgres => (postgres(directory, free)?, Address::Tcp(free)),
+            Peer::Postgres => (postgres(directory, free, None)?, Address::Tcp(free)),
             Peer::Etcd => (etcd(directory, free)?, Address::Tcp(free)),
             Peer::Nats => (nats(directory, free)?, Address::Tcp(free)),
             Peer::Restate => (restate::command(directory)?, restate::ingress(directory)),
         };
+        let server = Self::run(peer, command, address, directory).await?;
+        server.wait_until_prepared(directory).await.with_context(|| last_words(directory))?;
+        Ok(server)
+    }
 
+    /// Starts `PostgreSQL` with these further settings. With a `primary`, it is a standby of that.
+    pub(super) async fn postgres(
+        directory: &Path,
+        primary: Option<&Self>,
+        settings: &[&str],
+    ) -> anyhow::Result<Self> {
+        make_empty(directory)?;
+        let free = free_address()?;
+        let mut command = postgres(directory, free, primary.map(|primary| &primary.address))?;
+        command.args(settings.iter().flat_map(|setting| ["-c", setting]));
+
+        let server = Self::run(Peer::Postgres, command, Address::Tcp(free), directory).await?;
+        if primary.is_none() {
+            server.wait_until_prepared(directory).await.with_context(|| last_words(directory))?;
+        }
+        Ok(server)
+    }
+
+    /// Runs a system, and waits until it listens.
+    async fn run(
+        peer: Peer,
+        mut command: Command,
+        address: Address,
+        directory: &Path,
+    ) -> anyhow::Result<Self> {
         let log = directory.join("log");
         let output = std::fs::File::create(&log)?;
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let process = command.spawn().context("it could not be started")?;
 
         let mut server = Self { peer, address, process };
-        if let Err(error) = server.wait_until_up(directory).await {
-            let output = std::fs::read_to_string(&log).unwrap_or_default();
-            let last_line =
-                output.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("nothing");
-            return Err(
-                error.context(format!("it did not come up; its last output was: {last_line}"))
-            );
-        }
+        server.wait_until_up().await.with_context(|| last_words(directory))?;
         Ok(server)
     }
 
-    async fn wait_until_up(&mut self, directory: &Path) -> anyhow::Result<()> {
+    async fn wait_until_up(&mut self) -> anyhow::Result<()> {
         let deadline = Instant::now() + UP_WITHIN;
         while let Err(error) = Socket::connect(&self.address).await {
             anyhow::ensure!(self.process.try_wait()?.is_none(), "it has exited");
@@ -72,8 +90,12 @@ impl Server {
             );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
+        Ok(())
+    }
 
-        // A system that listens may still refuse to work.
+    /// A system that listens may still refuse to work.
+    async fn wait_until_prepared(&self, directory: &Path) -> anyhow::Result<()> {
+        let deadline = Instant::now() + UP_WITHIN;
         while let Err(error) = self.prepare(directory).await {
             if Instant::now() > deadline {
                 return Err(error);
@@ -97,6 +119,21 @@ impl Drop for Server {
         self.process.kill().ok();
         self.process.wait().ok();
     }
+}
+
+/// Makes a directory, without the data that an earlier run may have left there.
+fn make_empty(directory: &Path) -> std::io::Result<()> {
+    if directory.exists() {
+        std::fs::remove_dir_all(directory)?;
+    }
+    std::fs::create_dir_all(directory)
+}
+
+/// Says that the system in this directory does not work.
+fn last_words(directory: &Path) -> String {
+    let output = std::fs::read_to_string(directory.join("log")).unwrap_or_default();
+    let last_line = output.lines().rfind(|line| !line.trim().is_empty()).unwrap_or("nothing");
+    format!("it did not come up; its last output was: {last_line}")
 }
 
 /// An address of this machine with a port that is free now.
@@ -157,19 +194,29 @@ fn nats(directory: &Path, address: SocketAddr) -> anyhow::Result<Command> {
     Ok(command)
 }
 
-fn postgres(directory: &Path, address: SocketAddr) -> anyhow::Result<Command> {
+fn postgres(
+    directory: &Path,
+    address: SocketAddr,
+    primary: Option<&Address>,
+) -> anyhow::Result<Command> {
     let data = directory.join("data");
-    std::fs::create_dir_all(&data)?;
+    std::fs::DirBuilder::new().mode(0o700).create(&data)?;
     if rustix::process::geteuid().is_root() {
         let owner = format!("{POSTGRES_USER}:");
         let status = Command::new("chown").arg(owner).arg(&data).status()?;
         anyhow::ensure!(status.success(), "there is no user {POSTGRES_USER}");
     }
 
-    let mut initdb = postgres_program("initdb")?;
-    initdb.args(["--auth", "trust", "--username", POSTGRES_USER, "--pgdata"]).arg(&data);
-    let output = initdb.current_dir("/").output()?;
-    anyhow::ensure!(output.status.success(), "initdb: {}", String::from_utf8_lossy(&output.stderr));
+    let (name, options) = match primary {
+        Some(Address::Tcp(primary)) => {
+            ("pg_basebackup", format!("--write-recovery-conf -c fast -d postgres://{primary}"))
+        }
+        Some(Address::File(_)) | None => ("initdb", "--auth trust".to_owned()),
+    };
+    let mut create = postgres_program(name)?;
+    create.args(options.split(' ')).args(["--username", POSTGRES_USER, "--pgdata"]).arg(&data);
+    let output = create.current_dir("/").output()?;
+    anyhow::ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
 
     let mut command = postgres_program("postgres")?;
     command.current_dir("/").arg("-D").arg(&data);

@@ -1,0 +1,98 @@
+//! A keyed update as people make it by hand: `PostgreSQL` with a table of idempotency keys. It has two standbys,
+//! and waits for the flush of one. So it is as durable as Halfmoon.
+//!
+//! It gets every advantage. A client sends one prepared statement, with no HTTP and no application between.
+//! The server makes the value itself, does not compress it, and does not read the old one.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio_postgres::{Client, NoTls};
+
+use super::connection::Address;
+use super::server::Server;
+use crate::apps::work::VALUE_COUNT;
+use crate::demo::fresh_seed;
+use crate::load::{Calls, closed_loop};
+use crate::random::random_from;
+
+/// What the report says of this comparison.
+pub(super) const METHOD: &str = "For keyed updates, PostgreSQL has two standbys and waits for the flush of one. \
+    Its clients send one prepared statement, which notes the key and replaces the value.";
+
+const SETTINGS: [&str; 3] = ["shared_buffers=512MB", "max_wal_size=4GB", "wal_keep_size=1GB"];
+/// How long the first commit may wait for the standbys.
+const STANDBYS_WITHIN: Duration = Duration::from_secs(30);
+
+/// Starts the primary and its standbys, in this order.
+pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec<Server>> {
+    let primary = Server::postgres(&directory.join("primary"), None, &SETTINGS).await?;
+    let client = connect(&primary).await?;
+    client.batch_execute("create table calls (key uuid primary key, result text)").await?;
+    for bytes in sizes {
+        let create = format!(
+            "create table if not exists objects_{bytes} (key bigint primary key, value text);
+             alter table objects_{bytes} alter value set storage external;
+             insert into objects_{bytes} select generate_series(1, {VALUE_COUNT}), '' on conflict do nothing"
+        );
+        client.batch_execute(&create).await?;
+    }
+
+    let mut servers = vec![primary];
+    for name in ["standby-1", "standby-2"] {
+        servers.push(Server::postgres(&directory.join(name), Some(&servers[0]), &SETTINGS).await?);
+    }
+    client.batch_execute("alter system set synchronous_standby_names = 'ANY 1 (*)'").await?;
+    client.batch_execute("select pg_reload_conf()").await?;
+
+    let both_count = async {
+        let standbys = "select from pg_stat_replication where sync_state = 'quorum'";
+        while client.query(standbys, &[]).await?.len() < 2 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(servers)
+    };
+    tokio::time::timeout(STANDBYS_WITHIN, both_count).await?
+}
+
+/// Runs clients that each make one update after the other.
+pub(super) async fn load(
+    primary: &Server,
+    bytes: u32,
+    clients: u32,
+    lasting: Duration,
+) -> anyhow::Result<Calls> {
+    let update = format!(
+        "with call as (insert into calls values (gen_random_uuid(), '1') on conflict do nothing returning 1)
+         update objects_{bytes} set value = repeat(md5(random()::text), {}) || repeat('0', {})
+         where key = $1 and exists (select from call)",
+        bytes / 32, bytes % 32
+    );
+    let mut connections = Vec::new();
+    for _ in 0..clients {
+        let client = connect(primary).await?;
+        connections.push((client.prepare(&update).await?, client));
+    }
+
+    let (connections, seed) = (Arc::new(connections), fresh_seed());
+    let request = move |client: u32, number: u64| {
+        let connections = Arc::clone(&connections);
+        let key = 1 + random_from(seed ^ u64::from(client) << 32 ^ number) % VALUE_COUNT;
+        async move {
+            let (update, client) = &connections[client as usize];
+            let updated = client.execute(update, &[&key.cast_signed()]).await?;
+            anyhow::ensure!(updated == 1, "{updated} rows were updated");
+            Ok(())
+        }
+    };
+    Ok(closed_loop(clients, lasting, request).await)
+}
+
+async fn connect(server: &Server) -> anyhow::Result<Client> {
+    let Address::Tcp(address) = server.address else { anyhow::bail!("PostgreSQL has no port") };
+    let (client, connection) =
+        tokio_postgres::connect(&format!("postgres://postgres@{address}"), NoTls).await?;
+    tokio::spawn(connection);
+    Ok(client)
+}
