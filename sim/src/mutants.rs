@@ -126,6 +126,9 @@ const ELSEWHERE: &[Rule] = &[
     Rule::CutBeyondViews,
     Rule::CutBeforeWrites,
     // `engine/roots/src/tests.rs`
+    Rule::FilterFromLaggingNode,
+    Rule::FilterTakesOldList,
+    Rule::FilterAnswersEarly,
     Rule::TooOldIsAbsent,
     Rule::DeploymentTooLate,
     Rule::ReachOfLatestDeployment,

@@ -35,7 +35,6 @@ use crate::core::{Backoff, Core, Ended, bump};
 use crate::requests::{Bytes, ReadCell, ReadValue, Reply};
 use crate::value::{Base, BaseAnswer, Cell, LentMemory, NewValue, Value};
 pub(crate) use pace::Pace;
-pub use quorum::INLINE_PUT_BYTES;
 use quorum::{Put, PutKind, quorum_of};
 use read::Read;
 
@@ -327,6 +326,26 @@ impl State {
             }
             _ => None,
         });
+        self.read_until(deadline_ns, read).await
+    }
+
+    /// Lists the first roots after `after` of which a result is kept, and says whether they are the last ones.
+    /// The answer comes from a node that has folded the log at least up to `min_folded`.
+    ///
+    /// # Errors
+    /// See [`StateError`]; never `Unknown`.
+    pub async fn kept_roots(
+        &self,
+        after: Option<InstanceId>,
+        min_folded: SeqNum,
+        deadline_ns: u64,
+    ) -> Result<(Vec<InstanceId>, bool), StateError> {
+        let read =
+            self.one_answer(StateRequest::ListResults { after, min_folded }, None, |reply| {
+                let Reply::Keys { items, is_last } = reply else { return None };
+                let id = |key: Vec<u8>| Some(InstanceId(u128::from_be_bytes(key.try_into().ok()?)));
+                Some((items.into_iter().map(|(key, _)| id(key)).collect::<Option<_>>()?, is_last))
+            });
         self.read_until(deadline_ns, read).await
     }
 

@@ -13,6 +13,7 @@ mod effects;
 mod equivalence;
 mod failing;
 mod flights;
+mod flushes;
 mod greedy;
 mod histories;
 mod inherited;
@@ -358,6 +359,7 @@ impl TestEngine {
             awake_max: AWAKE_MAX,
             move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             piece_bytes: halfmoon_wire::limits::PIECE_BYTES,
+            inline_max_bytes: halfmoon_wire::limits::INLINE_MAX_BYTES,
             secrets_key: "07".repeat(32).parse().ok(),
             stores: StoreParts {
                 store: Rc::new(memory::Memory::default()),

@@ -19,14 +19,15 @@ use std::collections::VecDeque;
 
 use halfmoon_wire::{Condition, SeqNum, Tag, tag};
 
+use crate::budget::{WRITES_MAX_BYTES, write_bytes};
 use crate::change::Writes;
 use crate::ops::Value as _;
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
 use crate::step_log::Logged;
 use crate::{
-    Attempt, Fault, INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX,
-    TXN_WRITES_MAX, halfmoon_read,
+    Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX, TXN_WRITES_MAX,
+    halfmoon_read,
 };
 
 /// Which operations an attempt puts into batches. Attempts of one instance may differ in this.
@@ -56,6 +57,8 @@ pub(crate) enum Batch {
 #[derive(Default)]
 pub(crate) struct Open {
     writes: Writes,
+    /// What the writes count towards [`WRITES_MAX_BYTES`].
+    bytes: usize,
     /// The tag of each read.
     reads: Vec<Tag>,
     /// The position of all reads.
@@ -155,13 +158,16 @@ impl<O: Ops> Attempt<O> {
         }
 
         let may_wait = self.may_batch(&object, value);
+        let bytes = write_bytes(&object, value.map_or(0, O::Value::len_bytes));
         let stored = || value.map(|value| Stored::Inline(value.to_vec()));
         if let Batch::Open(open) = &mut self.batch
             && may_wait
             && !self.wants_checkpoint
             && open.writes.len() < TXN_WRITES_MAX
+            && open.bytes + bytes <= WRITES_MAX_BYTES
             && !open.has_written(&object)
         {
+            open.bytes += bytes;
             open.writes.push((object, stored()));
             self.cursor_moves += 2; // Q6
             return Ok(());
@@ -172,7 +178,8 @@ impl<O: Ops> Attempt<O> {
         if !may_wait || self.is_before_checkpoint() || self.peek()?.is_some() {
             return halfmoon_read::write(self, &object, value).await;
         }
-        self.batch = Batch::Open(Open { writes: vec![(object, stored())], ..Open::default() });
+        self.batch =
+            Batch::Open(Open { writes: vec![(object, stored())], bytes, ..Open::default() });
         self.cursor_moves += 1; // Q6
         Ok(())
     }
@@ -180,7 +187,7 @@ impl<O: Ops> Attempt<O> {
     /// Whether a write has nothing to wait for but its record: no stored value, and no reservation.
     fn may_batch(&self, object: &Object, value: Option<&O::Value>) -> bool {
         self.batching != Batching::Off
-            && value.is_none_or(|value| value.len_bytes() <= INLINE_MAX_BYTES)
+            && value.is_none_or(|value| value.len_bytes() <= self.ops.inline_max_bytes())
             && !self.ops.reservation(tag::step(self.identity.instance)).is_contended(object.tag())
     }
 

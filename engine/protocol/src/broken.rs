@@ -48,6 +48,8 @@ pub enum Broken {
     ConditionNamesRoot,
     /// The steps of a callee need no Init.
     NoInitCondition,
+    /// A callee whose step has overtaken the Init takes the root for trimmed.
+    LateInitIsGone,
     /// The run is not part of the ids of stored values.
     ValueIdWithoutRun,
     /// The cursor of a transaction's reads is not part of the ids of the values that it writes.
@@ -152,6 +154,8 @@ pub enum Broken {
     OrphanWritesEnd,
     /// A child writes its end without a mark, so its parent is not woken.
     ChildEndsWithoutMark,
+    /// A child leaves the mark out although its parent may have been suspended since it has looked.
+    AwakeParentUnchecked,
     /// The run of a schedule is started although the plan has changed since it was read.
     ScheduleUnconditional,
     /// The run of a schedule is started when the engine's clock says so.

@@ -145,7 +145,7 @@ pub(crate) async fn begin<O: Ops>(
         }
         // The callee may need the Init. Inside a transaction it does not: nothing is logged before the
         // commit, and the commit can carry the Init.
-        Mode::Halfmoon if !read_only && !in_transaction => attempt.send_init().await?,
+        Mode::Halfmoon if !read_only && !in_transaction => attempt.post_init().await?,
         Mode::Halfmoon | Mode::Boki | Mode::Unlogged => {}
     }
 

@@ -4,8 +4,9 @@
 //! - H1. The step that starts a child also writes the child's [object](child), which says that it runs.
 //! - H2. The child's Finish writes its end into that object, with a mark, on the condition that the object
 //!   still exists. So the end is kept for as long as the parent sleeps.
-//! - H3. A parent deletes the objects of its children just before its own Finish, however it ends. A replay
-//!   still finds them, because it reads at earlier cursors. So no object is left, and none is written later.
+//! - H3. A parent deletes the objects of its children by its own Finish or just before, however it ends. A
+//!   replay still finds them, because it reads at earlier cursors. So no object is left, and none is written
+//!   later.
 //! - H4. A spawned root may have an idempotency key. It then begins like a client's request, by P1 and P2. If
 //!   a call has the key, the step says so. Without that step, a replay after the key has expired would start
 //!   a second call.
@@ -13,6 +14,8 @@
 //!   calls with one key share nothing, and a restored cluster repeats the same call (N1).
 //! - H6. A call keeps the way in which it was begun, whatever is deployed since. A detached root would get
 //!   the id of the callee whose place it takes, and would do that one's work again.
+//! - H7. The end of a child needs no mark if its parent is awake. The Finish then has the condition that the
+//!   parent was not suspended since. A later Suspend finds the end, or is refused (Z3).
 
 use halfmoon_wire::limits::TXN_WRITES_MAX;
 use halfmoon_wire::wait::{self, child};
@@ -21,12 +24,12 @@ use halfmoon_wire::{Condition, InstanceId, SeqNum, ValueId, tag};
 use crate::call::Ended;
 use crate::change::{self, Writes};
 use crate::ops::Value as _;
-use crate::payload::{Body, Init, Launch, Lineage, Seed, Stored};
+use crate::payload::{Body, Entry, Init, Launch, Lineage, Seed, Stored};
 use crate::root::{self, Request, Requested};
 use crate::step_log::{Logged, parse, store};
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, Order, ProtocolResult, Refused, Stop, fence,
-    halfmoon_read, ids, watch,
+    Attempt, Mode, Object, Ops, Order, ProtocolResult, Refused, Stop, fence, halfmoon_read, ids,
+    watch,
 };
 
 impl<O: Ops> Attempt<O> {
@@ -213,12 +216,13 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// The writes by which the Finish of a child tells its parent (H2). They are based on the log up to `at`.
-    /// There are none if the parent has ended.
+    /// There are none if the parent has ended. They may add to the `conditions` of the Finish.
     pub(crate) async fn writes_for_parent(
         &self,
         parent: InstanceId,
         ended: &Ended<O::Value>,
         at: SeqNum,
+        conditions: &mut Vec<Condition>,
     ) -> ProtocolResult<Writes, O> {
         let object = object_of(parent, self.identity.root);
         if halfmoon_read::read_at(self, &object, at).await?.is_none() && !broken!(OrphanWritesEnd) {
@@ -227,13 +231,24 @@ impl<O: Ops> Attempt<O> {
 
         let end = self.ops.inline(&child::encode_end(ended.status, &ended.result.to_vec()));
         let id = ValueId(self.ops.nonce());
-        let stored = store(&self.ops, INLINE_MAX_BYTES, &object, id, &end).await?;
-        let mut writes = watch::with_mark(object, Some(stored));
-        if broken!(ChildEndsWithoutMark) {
-            writes.pop();
+        // The end has one byte more than the result.
+        let stored = store(&self.ops, self.ops.inline_max_bytes() + 1, &object, id, &end).await?;
+        if !is_known_awake(&self.ops, parent, at).await? && !broken!(ChildEndsWithoutMark) {
+            return Ok(watch::with_mark(object, Some(stored)));
         }
-        Ok(writes)
+
+        if !broken!(AwakeParentUnchecked) {
+            conditions.push(change::unchanged(&wait::image(parent), at)); // H7
+        }
+        Ok(vec![(object, Some(stored))])
     }
+}
+
+/// Whether the index shows that a root is not suspended at the position `at`.
+async fn is_known_awake<O: Ops>(ops: &O, root: InstanceId, at: SeqNum) -> ProtocolResult<bool, O> {
+    let last = ops.last(tag::step(root), at).await.map_err(Stop::Ops)?;
+    let last = last.and_then(|last| Entry::decode(&last.payload).ok());
+    Ok(last.is_some_and(|last| last.instance == root && !matches!(last.body, Body::Suspend { .. })))
 }
 
 /// The step that starts a detached root (H1).

@@ -11,17 +11,20 @@
 //! - F5. A root that has had no effect may free its idempotency key. Its Finish then repeats the Init, and
 //!   says that the result is not kept. Requests get the result until the Finish is trimmed.
 
-use halfmoon_wire::wait::Cancellation;
+use halfmoon_wire::wait::{self, Cancellation};
 use halfmoon_wire::{Condition, SeqNum, tag};
 
 use crate::call::{Ended, Outcome, Status};
 use crate::change::{self, Writes};
 use crate::failure::Failure;
 use crate::init::InitState;
-use crate::ops::{Append, AppendOutcome};
+use crate::ops::{Append, AppendOutcome, Value as _};
 use crate::payload::{Body, Launch};
 use crate::step_log::tags_of;
-use crate::{Attempt, Fault, Mode, Ops, ProtocolResult, Refused, Stop};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Refused, Stop, detached};
+
+/// The most objects of children that a Finish deletes. It needs tags for other writes, too.
+const CHILDREN_MAX: usize = 16;
 
 /// An instance that has ended. The driver replies with the outcome, and then appends the Finish in the
 /// background.
@@ -44,6 +47,8 @@ pub struct Finish<O: Ops> {
     failure: Option<Box<Failure>>,
     /// What the root has done, for people. Usually, it is empty.
     trail: Vec<u8>,
+    /// The objects of children that the record deletes.
+    children: Vec<Object>,
 }
 
 /// Ends an instance.
@@ -97,9 +102,16 @@ pub(crate) async fn finish<O: Ops>(
 
     let (is_awaited, repeats_init) = (attempt.identity.mode == Mode::Boki, attempt.frees_key);
     attempt.keeps_result &= !attempt.frees_key;
-    let (failure, trail) = (None, Vec::new());
-    let mut finish =
-        needs_finish.then_some(Finish { attempt, ended, repeats_init, is_awaited, failure, trail });
+    let (failure, trail, children) = (None, Vec::new(), Vec::new());
+    let mut finish = needs_finish.then_some(Finish {
+        attempt,
+        ended,
+        repeats_init,
+        is_awaited,
+        failure,
+        trail,
+        children,
+    });
     if is_awaited && let Some(mut finish) = finish.take() {
         Box::pin(finish.append()).await?;
     }
@@ -164,6 +176,30 @@ impl<O: Ops> Finish<O> {
         self.attempt.identity.horizon
     }
 
+    /// The position after which the root has started all of its children. `None`: that is not known.
+    #[must_use]
+    pub fn children_after(&self) -> Option<SeqNum> {
+        let is_known = self.attempt.first_began.is_none() && self.ended.status != Status::Cancelled;
+        is_known.then_some(self.attempt.began)
+    }
+
+    /// Has the Finish delete the objects of children, by their keys in the wait table (H3). Returns false if
+    /// it cannot.
+    pub async fn forget_children(&mut self, keys: &[Vec<u8>]) -> ProtocolResult<bool, O> {
+        let ops = &self.attempt.ops;
+        if keys.len() > CHILDREN_MAX || !ops.has_lineages() {
+            return Ok(false);
+        }
+
+        self.children = keys.iter().cloned().map(wait::object).collect();
+        for object in &self.children {
+            // The failure of a child is listed only once its object is gone.
+            let state = detached::state_of_child(ops, object, ops.applied()).await?;
+            self.is_awaited |= state.is_some_and(|state| state.len_bytes() == 0);
+        }
+        Ok(true)
+    }
+
     /// Appends the Finish. If the log has the Finish of another attempt already, this succeeds.
     ///
     /// After a failure of the log or the store, call this again. The caller or the client has the result by
@@ -173,7 +209,7 @@ impl<O: Ops> Finish<O> {
     /// [`Stop::RunLost`]: another run has the Init, so this root has nothing to finish. The other errors are
     /// those of an operation.
     pub async fn append(&mut self) -> ProtocolResult<(), O> {
-        let Self { attempt, ended, repeats_init, is_awaited, failure, trail } = self;
+        let Self { attempt, ended, repeats_init, is_awaited, failure, trail, children } = self;
         attempt.take_init_answer().await?;
         if attempt.is_root() && matches!(attempt.init, InitState::Unknown) {
             // The root has left no trace in the log.
@@ -192,8 +228,9 @@ impl<O: Ops> Finish<O> {
                 None => {}
             }
 
-            let (append, marks_line) =
-                attempt.finish_append(ended, *repeats_init, failure.as_deref(), trail).await?;
+            let (append, marks_line) = attempt
+                .finish_append(ended, *repeats_init, failure.as_deref(), trail, children)
+                .await?;
             let appended = match *is_awaited || marks_line {
                 true => attempt.ops.append(append).await,
                 false => attempt.ops.append_later(append).await,
@@ -228,6 +265,7 @@ impl<O: Ops> Attempt<O> {
         repeats_init: bool,
         mut failure: Option<&Failure>,
         trail: &[u8],
+        children: &[Object],
     ) -> ProtocolResult<(Append, bool), O> {
         let is_alone = self.outstanding.is_empty() || ended.status == Status::Cancelled;
         assert_rule!(is_alone, "F2: a Finish follows the ends of all callees");
@@ -263,7 +301,7 @@ impl<O: Ops> Attempt<O> {
         let at = self.ops.applied();
         let mut writes = Writes::new();
         if let Launch::ChildOf(parent) = identity.launch {
-            writes = Box::pin(self.writes_for_parent(parent, ended, at)).await?;
+            writes = Box::pin(self.writes_for_parent(parent, ended, at, &mut conditions)).await?;
             failure.take_if(|_| !writes.is_empty() || halfmoon_wire::broken!(OrphanUnlisted));
         }
         if let Some(failure) = failure {
@@ -279,6 +317,7 @@ impl<O: Ops> Attempt<O> {
         if !self.carried.pieces.is_empty() && !broken!(PiecesLeft) {
             writes.extend(self.pieces().map(|object| (object, None)));
         }
+        writes.extend(children.iter().map(|object| (object.clone(), None)));
         if !writes.is_empty() {
             tags.extend(tags_of(&writes));
         }

@@ -4,8 +4,8 @@
 use halfmoon_wire::{SeqNum, ValueId};
 
 use crate::payload::Body;
-use crate::step_log::store;
-use crate::{INLINE_MAX_BYTES, Object, Ops, ProtocolResult, change, halfmoon_read};
+use crate::step_log::store_all;
+use crate::{Object, Ops, ProtocolResult, change, halfmoon_read};
 
 /// The value of an object at the position `at`. The caller holds the log from there on.
 pub async fn read<O: Ops>(
@@ -24,14 +24,7 @@ pub async fn write<O: Ops>(
     values: &[(&Object, Option<O::Value>)],
     at: SeqNum,
 ) -> ProtocolResult<Option<SeqNum>, O> {
-    let mut writes = Vec::new();
-    for (object, value) in values {
-        let id = ValueId(ops.nonce());
-        let stored = match value {
-            Some(value) => Some(store(ops, INLINE_MAX_BYTES, object, id, value).await?),
-            None => None,
-        };
-        writes.push((Object::clone(object), stored));
-    }
+    let values = values.iter().map(|(object, value)| (*object, value.as_ref()));
+    let writes = store_all(ops, values, |_| ValueId(ops.nonce())).await?;
     change::append(ops, Body::Change { writes }, vec![change::unchanged(guard, at)], at).await
 }

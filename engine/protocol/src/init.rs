@@ -4,10 +4,11 @@
 //!
 //! - I1. The Init is in the first record with the tag of the root's steps (`Step(root)`), so at most one run
 //!   ever has one. The Init is a record of its own, or part of the first step.
-//! - I2. Some things happen only once an Init *of their own run* is durable: steps of callees, log-free
-//!   writes, side effects, the acknowledgement of an asynchronous request, and the reply to a request with a
-//!   key.
+//! - I2. Some things happen only once an Init *of their own run* is durable: log-free writes, side effects,
+//!   the acknowledgement of an asynchronous request, and the reply to a request with a key.
 //! - I3. An Init that is a record of its own does not count as a step. It moves neither cursor nor counter.
+//! - I4. The step of a callee has the condition that the log has the Init of its run. So it may be sent right
+//!   behind the Init, and share its flush. If it comes first, it waits for the Init, and is sent again.
 //!
 //! A root appends its Init when something in the list of I2 needs it. A callee cannot do that: it asks the
 //! session of its root, which calls [`Attempt::send_init`], and waits until the log has the Init.
@@ -59,6 +60,13 @@ impl<O: Ops> Attempt<O> {
     /// Sends the root's Init in the background, as a record of its own, unless the root has sent it before.
     /// In a callee, this does nothing. The driver calls this when a callee has called [`Ops::need_init`].
     pub async fn send_init(&mut self) -> ProtocolResult<(), O> {
+        self.post_init().await?;
+        self.ops.hurry();
+        Ok(())
+    }
+
+    /// Like [`Self::send_init`], but the Init waits a moment for the first step of a callee (I4).
+    pub(crate) async fn post_init(&mut self) -> ProtocolResult<(), O> {
         let is_logged = self.identity.mode != Mode::Unlogged;
         if self.is_root() && is_logged && matches!(self.init, InitState::Unknown) {
             let append = self.init_append().await?;
@@ -77,12 +85,19 @@ impl<O: Ops> Attempt<O> {
         if !matches!(self.init, InitState::Sent(_)) || broken!(NeverWatchesInit) {
             return std::future::pending().await;
         }
-        self.take_init_answer().await
+        self.await_init_answer().await
     }
 
     /// Waits for the answer to an Init that was sent in the background. If none was sent, this returns at
     /// once.
     pub(crate) async fn take_init_answer(&mut self) -> ProtocolResult<(), O> {
+        if matches!(self.init, InitState::Sent(_)) {
+            self.ops.hurry();
+        }
+        self.await_init_answer().await
+    }
+
+    async fn await_init_answer(&mut self) -> ProtocolResult<(), O> {
         if let InitState::Sent(sent) = &mut self.init {
             let outcome = sent.await;
             // The answer comes only once, so a second caller must not wait for it.
@@ -93,15 +108,21 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Makes sure that a step can be appended. A root's step may carry the Init, and a callee's step needs
-    /// one in the log.
+    /// one that is on its way.
     pub(crate) async fn prepare_init_for_step(&mut self) -> ProtocolResult<(), O> {
         if self.is_root() {
             return self.take_init_answer().await;
         }
-        if !broken!(NoInitCondition) {
+        if !self.has_root_sent_init() {
             self.ensure_init().await?;
         }
         Ok(())
+    }
+
+    /// Whether the root of this callee has posted its Init before the call. It does so unless the callee only
+    /// reads.
+    pub(crate) const fn has_root_sent_init(&self) -> bool {
+        !self.identity.read_only
     }
 
     /// Notes the outcome of the append that [`init_append`](Self::init_append) has made.

@@ -66,6 +66,7 @@ pub mod attempt;
 pub mod audit;
 pub mod batch;
 mod boki;
+mod budget;
 pub mod call;
 mod change;
 #[cfg(any(test, feature = "mutants"))]
@@ -112,7 +113,7 @@ pub use attempt::Attempt;
 pub use checkpoint::history_encoded_again;
 pub use error::{Fault, ProtocolResult, Stop};
 pub use halfmoon_wire::Refused;
-pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
+pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
 pub use halfmoon_wire::payload::{self, Mode};
 pub use ops::{Object, Ops};
 pub use table::{Order, Protocol, Switching, TableSpec, Transitions};

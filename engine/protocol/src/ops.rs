@@ -120,8 +120,8 @@ pub enum Base<V> {
 /// - O3. A read of the log up to a position waits until the local index has applied that position.
 /// - O4. A write to the state store returns when it is durable on a quorum. Once a reader has seen the value
 ///   of a cell, no later reader sees an older one.
-/// - O5. The appends of one `Ops` reach the sequencer in the order in which they were begun. The protocols do
-///   not rely on this.
+/// - O5. The appends of one `Ops` reach the sequencer in the order in which they were begun. The protocols
+///   rely on this only for their speed.
 pub trait Ops {
     /// A value, or a handle of one.
     type Value: Value;
@@ -146,8 +146,17 @@ pub trait Ops {
         self.append(append)
     }
 
-    /// Sends an append at once, even if the returned future is never polled. The future has the outcome.
+    /// Sends an append together with the next one, or a moment later, even if the returned future is never
+    /// polled. The future has the outcome.
     fn post(&self, append: Append) -> Self::Posted;
+
+    /// Sends what was posted at once, because somebody waits for it.
+    fn hurry(&self) {}
+
+    /// The longest value that goes into a record, in bytes. Engines may differ in this.
+    fn inline_max_bytes(&self) -> usize {
+        crate::INLINE_MAX_BYTES
+    }
 
     /// All records of a sub-stream that the local index shows now, in order.
     fn stream(&self, tag: Tag) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>> {

@@ -15,10 +15,10 @@ use halfmoon_wire::{InstanceId, SeqNum, ValueId, WriteRank};
 use crate::change::{self, Writes};
 use crate::halfmoon_read::last_written;
 use crate::payload::Body;
-use crate::step_log::store;
+use crate::step_log::store_all;
 use crate::{
-    INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec,
-    external, switching, watch,
+    Object, Ops, Protocol, ProtocolResult, Stop, TXN_WRITES_MAX, TableSpec, external, switching,
+    watch,
 };
 
 /// The most objects of a table that [`begin_writes`] takes at once.
@@ -63,17 +63,13 @@ pub async fn begin_writes<O: Ops>(
         return Ok(Some(rank_at(append(ops, Writes::new(), at).await?))); // D2
     }
 
-    let mut writes = Writes::new();
-    for (object, value) in objects {
-        let id = ValueId(ops.nonce());
-        let stored = match &external::to_log(ops, table, value.clone())? {
-            Some(value) => Some(store(ops, INLINE_MAX_BYTES, object, id, value).await?), // R2
-            None => None,
-        };
-        match table.watched {
-            true => writes.extend(watch::with_mark(object.clone(), stored)),
-            false => writes.push((object.clone(), stored)),
-        }
+    let logged = objects.iter().map(|(_, value)| external::to_log(ops, table, value.clone()));
+    let logged = logged.collect::<Result<Vec<_>, _>>()?;
+    let values = objects.iter().zip(&logged).map(|((object, _), value)| (object, value.as_ref()));
+    let mut writes = store_all(ops, values, |_| ValueId(ops.nonce())).await?; // R2
+    if table.watched {
+        let with_mark = |(object, stored)| watch::with_mark(object, stored);
+        writes = writes.into_iter().flat_map(with_mark).collect();
     }
 
     let seq = append(ops, writes, at).await?;

@@ -13,7 +13,7 @@ use halfmoon_wire::wait::{self, Carried, digest};
 use crate::change::Writes;
 use crate::ops::Value as _;
 use crate::step_log::store;
-use crate::{Attempt, Fault, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, halfmoon_read};
+use crate::{Attempt, Fault, Object, Ops, ProtocolResult, SHORT_MAX_BYTES, halfmoon_read};
 
 /// The bytes of long journals that stay in the image. They have the length of the root's own journal, so the
 /// first piece does not change when that grows.
@@ -54,8 +54,7 @@ impl<O: Ops> Attempt<O> {
                 let (object, id) =
                     (wait::piece(self.identity.root, number), ValueId(self.ops.nonce()));
                 let stored =
-                    store(&self.ops, INLINE_MAX_BYTES, &object, id, &self.ops.inline(piece))
-                        .await?;
+                    store(&self.ops, SHORT_MAX_BYTES, &object, id, &self.ops.inline(piece)).await?;
                 writes.push((object, Some(stored)));
             }
         }

@@ -11,15 +11,15 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_wire::limits::INLINE_MAX_BYTES;
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, tag, wait};
 
 use crate::call::{Ended, Point};
+use crate::change::Writes;
 use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
 use crate::root::Identity;
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, ids, queue};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, budget, ids, queue};
 
 /// The steps that an attempt knows of its instance.
 #[derive(Default)]
@@ -45,7 +45,8 @@ pub(crate) struct Step {
 pub(crate) enum Logged {
     /// The step is in the log.
     Step(Step),
-    /// Another record has the place. The attempt knows it now, and has to replay it.
+    /// Another record has the place, and the attempt has to replay it. Or the step has overtaken the Init, and
+    /// has to be sent again.
     PlaceTaken,
     /// One of the step's own conditions failed, because of the record at this position in the log.
     ConditionFailed(SeqNum),
@@ -164,7 +165,9 @@ impl<O: Ops> Attempt<O> {
     fn is_init_settled(&self) -> bool {
         match self.init {
             InitState::Known(_) => true,
-            InitState::Unknown => self.is_root() || self.identity.mode == Mode::Unlogged,
+            InitState::Unknown => {
+                self.is_root() || self.identity.mode == Mode::Unlogged || self.has_root_sent_init()
+            }
             InitState::Sent(_) => false,
         }
     }
@@ -248,6 +251,9 @@ impl<O: Ops> Attempt<O> {
                 }
                 // The root's line has no room any more, or a queue has other keys.
                 _ if condition >= first_of_entry => Err(Stop::RunLost),
+                _ if self.known_init().is_none() && !broken!(LateInitIsGone) => {
+                    Box::pin(self.ensure_init()).await.map(|_| Logged::PlaceTaken) // I4
+                }
                 // The Init was there when this step was prepared, and has been trimmed since.
                 _ => Err(Stop::RootGone),
             },
@@ -304,21 +310,22 @@ impl<O: Ops> Attempt<O> {
         id: impl FnOnce() -> ValueId,
         value: &O::Value,
     ) -> ProtocolResult<Stored, O> {
-        match inline(value, INLINE_MAX_BYTES) {
+        let inline_max = self.ops.inline_max_bytes();
+        match inline(value, inline_max) {
             Some(inline) => Ok(inline),
-            None => Box::pin(store(&self.ops, INLINE_MAX_BYTES, object, id(), value)).await,
+            None => Box::pin(store(&self.ops, inline_max, object, id(), value)).await,
         }
     }
 
     /// Prepares the result in the next step, which may differ between attempts.
     pub(crate) async fn store_result(&self, result: &O::Value) -> ProtocolResult<Stored, O> {
-        if let Some(inline) = inline(result, INLINE_MAX_BYTES) {
+        let inline_max = self.ops.inline_max_bytes();
+        if let Some(inline) = inline(result, inline_max) {
             return Ok(inline);
         }
         let Identity { run, instance, .. } = self.identity;
         let id = ids::unique_value_id(run, instance, self.log.next, self.ops.nonce());
-        Box::pin(store(&self.ops, INLINE_MAX_BYTES, &Object::of_instance(instance), id, result))
-            .await
+        Box::pin(store(&self.ops, inline_max, &Object::of_instance(instance), id, result)).await
     }
 
     /// The value that a record names.
@@ -365,6 +372,36 @@ pub(crate) async fn store<O: Ops>(
         ops.put_value(object, id, value).await.map_err(Stop::Ops)?;
     }
     Ok(Stored::Large(id))
+}
+
+/// Prepares the values of several writes for one record. Those that do not fit are stored, all at once, and
+/// are durable when this returns. `id_of` names them.
+pub(crate) async fn store_all<'a, O: Ops<Value: 'a>>(
+    ops: &O,
+    values: impl Iterator<Item = (&'a Object, Option<&'a O::Value>)> + Clone,
+    id_of: impl Fn(&Object) -> ValueId,
+) -> ProtocolResult<Writes, O> {
+    let lengths = values.clone().map(|(object, value)| (object, value.map_or(0, Value::len_bytes)));
+    let inline_max = budget::inline_max(ops.inline_max_bytes(), lengths);
+
+    let (mut writes, mut large) = (Writes::new(), Vec::new());
+    for (object, value) in values {
+        let stored = value.map(|value| {
+            inline(value, inline_max).unwrap_or_else(|| {
+                let id = id_of(object);
+                large.push((object, id, value));
+                Stored::Large(id)
+            })
+        });
+        writes.push((object.clone(), stored));
+    }
+
+    if !large.is_empty() {
+        let puts =
+            large.into_iter().map(|(object, id, value)| store(ops, inline_max, object, id, value));
+        Box::pin(ops.all(puts)).await?;
+    }
+    Ok(writes)
 }
 
 /// The value that a record names.

@@ -36,10 +36,7 @@ use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, WriteRank, tag};
 use crate::halfmoon_read::{last_written, record};
 use crate::ops::{Append, AppendOutcome, Cell, Value, Written};
 use crate::payload::{Body, Entry, Stored};
-use crate::{
-    Attempt, INLINE_MAX_BYTES, Object, Ops, Protocol, ProtocolResult, Stop, Switching,
-    halfmoon_write, ids,
-};
+use crate::{Attempt, Object, Ops, Protocol, ProtocolResult, Stop, Switching, halfmoon_write, ids};
 
 /// The result of converting an object, or of emptying its unused place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -286,7 +283,7 @@ async fn store_value<O: Ops>(
     rank: WriteRank,
     value: &O::Value,
 ) -> ProtocolResult<Stored, O> {
-    if value.len_bytes() <= INLINE_MAX_BYTES {
+    if value.len_bytes() <= ops.inline_max_bytes() {
         return Ok(Stored::Inline(value.to_vec()));
     }
     let (pinned, fingerprint) = ops.pin(value);

@@ -32,7 +32,7 @@ use crate::checkpoint::NextOperation;
 use crate::ops::Value;
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
-use crate::step_log::Logged;
+use crate::step_log::{Logged, store_all};
 use crate::{
     Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Refused, Stop,
     TXN_HELD_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
@@ -419,18 +419,17 @@ async fn append_commit<O: Ops>(
 
     let (run_id, instance, place) =
         (attempt.identity.run, attempt.identity.instance, attempt.log.next);
-    let mut writes: Vec<(Object, Option<Stored>)> = Vec::with_capacity(frame.writes.len());
-    for (object, value) in &frame.writes {
-        let stored = match value {
-            Some(Buffered::Stored(id)) => Some(Stored::Large(*id)),
-            Some(Buffered::Held(value)) => {
-                let id =
-                    || ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
-                Some(attempt.store_value(object, id, value).await?)
-            }
-            None => None,
-        };
-        writes.push((object.clone(), stored));
+    let held = frame.writes.iter().map(|(object, written)| match written {
+        Some(Buffered::Held(value)) => (object, Some(value)),
+        Some(Buffered::Stored(_)) | None => (object, None),
+    });
+    let id_of =
+        |object: &Object| ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
+    let mut writes = store_all(&attempt.ops, held, id_of).await?;
+    for ((_, stored), written) in writes.iter_mut().zip(frame.writes.values()) {
+        if let Some(Buffered::Stored(id)) = written {
+            *stored = Some(Stored::Large(*id));
+        }
     }
 
     let is_unchanged =

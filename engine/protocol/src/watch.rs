@@ -18,8 +18,7 @@ use crate::payload::{Body, Stored};
 use crate::step_log::store;
 use crate::suspend::Asleep;
 use crate::{
-    Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read,
-    ids, transaction,
+    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, ids, transaction,
 };
 
 /// The number that the commit of a plain write has. No transaction has it.
@@ -88,7 +87,7 @@ pub async fn resolve<O: Ops>(
         return Ok(Resolved::Before(written));
     }
 
-    let stored = store(ops, INLINE_MAX_BYTES, promise, ValueId(ops.nonce()), value).await?;
+    let stored = store(ops, ops.inline_max_bytes(), promise, ValueId(ops.nonce()), value).await?;
     let writes = with_mark(promise.clone(), Some(stored));
     let unchanged = (!broken!(ResolveUnconditional)).then_some(promise);
     Ok(change(ops, writes, unchanged, at).await?.map_or(Resolved::Again, Resolved::At))

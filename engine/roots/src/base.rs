@@ -11,6 +11,7 @@ mod fullness;
 pub(crate) mod hold;
 pub(crate) mod horizons;
 pub(crate) mod journal;
+pub(crate) mod kept_filter;
 pub(crate) mod limits;
 mod look;
 pub(crate) mod meter;
@@ -45,6 +46,7 @@ pub use ended::Ended;
 pub(crate) use ended::client_end;
 pub(crate) use fullness::Fullness;
 use horizons::{Horizon, Horizons};
+use kept_filter::KeptFilter;
 pub(crate) use look::Look;
 use meter::Meter;
 pub use not_done::NotDone;
@@ -79,6 +81,8 @@ pub(crate) struct Base {
     pub(crate) move_after_ns: u64,
     /// See [`Parts::piece_bytes`].
     pub(crate) piece_bytes: usize,
+    /// See [`Parts::inline_max_bytes`].
+    inline_max_bytes: usize,
     spans: Option<Arc<Spans>>,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) random: Arc<RandomSource>,
@@ -88,6 +92,7 @@ pub(crate) struct Base {
     pub(crate) deployments: Deployments,
     /// The unfinished roots of the cluster, and which engine has each.
     pub(crate) intents: RefCell<Intents>,
+    pub(crate) kept_filter: RefCell<KeptFilter>,
     /// The queues of the transactions that want to change the same objects.
     reservations: Rc<RefCell<Reservations>>,
 
@@ -126,7 +131,8 @@ pub struct Parts {
     pub host: Rc<dyn Host>,
     /// Memory for large values that are read before there is a worker.
     pub scratch: Scratch,
-    /// The memory for values that were fetched from storage nodes, in bytes.
+    /// The memory for values that were fetched from storage nodes, in bytes. The filter of kept results may
+    /// take a quarter as much.
     pub cache_bytes: usize,
     /// Counters of the engine.
     pub metrics: Arc<Metrics>,
@@ -147,6 +153,9 @@ pub struct Parts {
     /// Journals with more bytes than this are kept in pieces. Usually
     /// [`PIECE_BYTES`](halfmoon_wire::limits::PIECE_BYTES).
     pub piece_bytes: usize,
+    /// Values with more bytes than this are not put into records. Usually
+    /// [`INLINE_MAX_BYTES`](halfmoon_wire::limits::INLINE_MAX_BYTES). Earlier releases have a lower limit.
+    pub inline_max_bytes: usize,
     /// The key with which secrets are encrypted. Without one, no secret is set or read here.
     pub secrets_key: Option<SecretsKey>,
     /// What external tables need.
@@ -165,6 +174,7 @@ impl Base {
             clock_ns: parts.clock_ns,
             move_after_ns: parts.move_after_ns,
             piece_bytes: parts.piece_bytes,
+            inline_max_bytes: parts.inline_max_bytes,
             spans: parts.spans,
             metrics: parts.metrics,
             random: parts.random,
@@ -172,6 +182,7 @@ impl Base {
             registry: RefCell::default(),
             deployments: Deployments::new(parts.versions_kept),
             intents: RefCell::default(),
+            kept_filter: KeptFilter::new(parts.cache_bytes / 4).into(),
             reservations: Rc::default(),
             caught_up: Cell::new(false),
             lease: TailLease::default(),

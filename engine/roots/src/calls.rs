@@ -35,7 +35,7 @@ use queues::Queues;
 use roots::{EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
 use schedules::Overdue;
 use seats::{Seat, Seats};
-use session::Wary;
+use session::{Joins, Wary};
 use sleepers::Sleepers;
 use takeovers::Takeovers;
 use webhooks::Rates;
@@ -77,6 +77,8 @@ pub(crate) struct Calls {
     webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
     wary: Wary,
+    /// The parents that wait in their workers for children.
+    joins: Joins,
     /// What the latest roots have done here.
     trails: RefCell<Trails>,
 
@@ -128,6 +130,7 @@ impl Calls {
             unsuccessful: RefCell::default(),
             webhook_rates: Rates::default(),
             wary: Wary::default(),
+            joins: Joins::default(),
             trails: RefCell::default(),
             queues: Queues::default(),
             paused: RefCell::default(),
@@ -186,7 +189,8 @@ impl Calls {
     pub(crate) fn apply_intent(&self, record: RecordRef<'_>) {
         let origin = record.origin();
         let owner = Owner { engine: origin.engine, incarnation: origin.incarnation };
-        match payload::intent(record.payload()) {
+        let note_kept = |root| self.base.kept_filter.borrow_mut().note_kept(root);
+        match payload::intent_and_kept(record.payload(), note_kept) {
             Ok(Intent::Inits(roots)) => {
                 for begun in roots.into_iter().flatten() {
                     let mut intents = self.base.intents.borrow_mut();
@@ -209,6 +213,7 @@ impl Calls {
                 }
                 drop(admission);
                 self.sleepers.note_end_of_run(root);
+                self.joins.note_end_of_run(root);
                 self.base.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.base.now_ns());
                 self.update_takeover_metrics(took_ns);

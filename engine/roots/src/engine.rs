@@ -8,7 +8,7 @@ use halfmoon_host::metrics::Metrics;
 use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, tag};
 
 use crate::base::tail_lease::{self, TailLease};
-use crate::base::{Base, Parts, secrets};
+use crate::base::{Base, Parts, kept_filter, secrets};
 use crate::calls::{Calls, roots, schedules, sleepers};
 use crate::tables::data::Data;
 use crate::tables::scans::Scans;
@@ -58,6 +58,7 @@ impl Engine {
         executor.spawn(walls::raise_after_upgrade(base())).map(drop).ok();
         executor.spawn_reserved(external::run(base())).map(drop).ok();
         executor.spawn_reserved(tidy).map(drop).ok();
+        executor.spawn(kept_filter::fill(base())).map(drop).ok();
         executor.spawn(base().wait_for_upgrade()).map(drop).ok();
     }
 
@@ -208,6 +209,7 @@ impl Engine {
 
     /// Notes what an applied record says. This comes before any task learns of the record.
     fn apply(&self, record: RecordRef<'_>) {
+        self.base.kept_filter.borrow_mut().note_record(record.seq());
         match record.kind() {
             RecordKind::Evict => self.apply_evict(record),
             RecordKind::Data => {

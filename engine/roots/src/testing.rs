@@ -75,6 +75,7 @@ impl TestEngine {
             awake_max: crate::AWAKE_MAX,
             move_after_ns: crate::MOVE_AFTER_NS,
             piece_bytes: halfmoon_wire::limits::PIECE_BYTES,
+            inline_max_bytes: halfmoon_wire::limits::INLINE_MAX_BYTES,
             secrets_key: "07".repeat(32).parse().ok(),
             stores,
         });

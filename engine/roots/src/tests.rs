@@ -163,6 +163,18 @@ fn each_planted_bug_is_found() {
 }
 
 #[test]
+fn each_planted_bug_of_the_filter_of_kept_results_is_found() {
+    let model = crate::base::kept_filter::model::no_root_with_a_kept_result_is_excluded;
+    assert_found(&[
+        (Broken::FilterMissesInit, model),
+        (Broken::FilterAnswersEarly, model),
+        (Broken::FilterFromLaggingNode, model),
+        (Broken::FilterIgnoresGap, model),
+        (Broken::FilterTakesOldList, model),
+    ]);
+}
+
+#[test]
 fn each_planted_bug_of_the_cache_is_found() {
     let model = cache::each_read_gets_the_value_at_its_cursor;
     assert_found(&[

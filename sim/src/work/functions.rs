@@ -22,7 +22,7 @@ use halfmoon_roots::command::{
 use halfmoon_roots::secrets::Change;
 use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{AWAKE_MAX, Engine, MOVE_AFTER_NS, Parts, Scratch, carry_out};
-use halfmoon_wire::limits::PIECE_BYTES;
+use halfmoon_wire::limits::{INLINE_MAX_BYTES, PIECE_BYTES, SHORT_MAX_BYTES};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::{InstanceId, SeqNum};
@@ -649,6 +649,12 @@ impl Work for FunctionWork {
             awake_max,
             move_after_ns: [5 * MILLI, MOVE_AFTER_NS][usize::from(seed[1]) % 2],
             piece_bytes: [100, 2500, PIECE_BYTES][usize::from(seed[2]) % 3],
+            // Engines differ in this during an upgrade. With the lower limit, long values are stored.
+            inline_max_bytes: if seed[3].is_multiple_of(4) {
+                INLINE_MAX_BYTES
+            } else {
+                SHORT_MAX_BYTES
+            },
             secrets_key: "07".repeat(32).parse().ok(),
             stores: self.stores(process),
         });

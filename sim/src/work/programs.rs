@@ -43,7 +43,7 @@ pub(super) const STRICT: &str = "strict-keeper";
 /// The function that writes to the second store.
 pub(super) const PUT: &str = "put";
 
-/// Bytes of a long value: more than a record holds.
+/// Bytes of a long value: more than most simulated engines put into a record.
 const LONG_BYTES: usize = 5000;
 
 /// How long the body of [`Program::IncrementSlowly`] takes, in ns. This is many times as long as a commit.

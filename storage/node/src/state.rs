@@ -486,6 +486,7 @@ impl<F: Clone> State<F> {
             StateRequest::GetBase { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
             | StateRequest::ListRange { min_folded, .. }
+            | StateRequest::ListResults { min_folded, .. }
                 if !self.has_folded(min_folded) =>
             {
                 let behind = StateReply::Failed("this node has not folded the log that far yet");
@@ -515,6 +516,7 @@ impl<F: Clone> State<F> {
             StateRequest::List { after, bases } => self.list_objects(id, after, bases, lanes),
             StateRequest::ListRange { from, end, .. } => self.list_range(id, from, end, lanes),
             StateRequest::ListCells { from, end } => self.list_cells(id, from, end, lanes),
+            StateRequest::ListResults { after, .. } => self.list_results(id, after, lanes),
             // The role handles requests for views and comparisons, because they depend on the log.
             StateRequest::View { .. }
             | StateRequest::Compare { .. }

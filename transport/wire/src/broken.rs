@@ -456,6 +456,16 @@ rules! {
     NoOwnBeds,
     /// A root that waits for a seat takes one, whatever the share of its function is.
     QueuedTakesAnySeat,
+    /// An engine's filter of kept results lacks the roots whose Inits it has applied.
+    FilterMissesInit,
+    /// That filter answers for roots that the state store has not listed yet.
+    FilterAnswersEarly,
+    /// That filter is filled from a node that has not folded all earlier records.
+    FilterFromLaggingNode,
+    /// That filter goes on although its engine has skipped records.
+    FilterIgnoresGap,
+    /// That filter takes a list that was asked for before it began anew.
+    FilterTakesOldList,
     /// A repeated attempt does not count towards the rate of its queue.
     RetryIgnoresRate,
     /// A root that is cancelled by force ends only if its steps can be replayed.

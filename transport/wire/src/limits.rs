@@ -3,7 +3,9 @@
 /// The longest record, in bytes.
 pub const RECORD_MAX_BYTES: usize = 256 * 1024;
 /// The longest value that is in a record itself, in bytes. Longer ones are in the state store.
-pub const INLINE_MAX_BYTES: usize = 2 * 1024;
+pub const INLINE_MAX_BYTES: usize = 32 * 1024;
+/// The longest value of which a record, or an engine, can have any number that other limits allow.
+pub const SHORT_MAX_BYTES: usize = 2 * 1024;
 /// The longest value of an object, in bytes.
 pub const VALUE_MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The longest input of a function, in bytes.

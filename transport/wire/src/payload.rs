@@ -68,7 +68,19 @@ pub enum Intent {
 /// Parses a record with the tag *intent*. From these records, engines find the roots that have an Init and no
 /// Finish.
 pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
+    intent_and_kept(payload, |_| {})
+}
+
+/// Like [`intent`]. It also calls `kept` with each root whose Init in this record asks to keep the result.
+pub fn intent_and_kept(
+    payload: &[u8],
+    kept: impl FnMut(InstanceId),
+) -> Result<Intent, DecodeError> {
     let (instance, own, body) = skim(payload)?;
+    let detached = body.detached().map(Init::skimmed);
+    let inits = own.iter().chain(&detached);
+    inits.filter(|init| init.keeps_result).map(|init| init.begun.root).for_each(kept);
+
     if let Body::Finish { .. } = body {
         return Ok(Intent::Finish(instance));
     }
@@ -79,17 +91,24 @@ pub fn intent(payload: &[u8]) -> Result<Intent, DecodeError> {
         return Ok(Intent::Checkpoint {
             root: instance,
             began,
-            ticket: own.and_then(|it| it.ticket),
+            ticket: own.and_then(|it| it.begun.ticket),
         });
     }
-    Ok(Intent::Inits([own, body.detached().map(Init::begun)]))
+    Ok(Intent::Inits([own, detached].map(|init| Some(init?.begun))))
+}
+
+/// What every engine needs of each Init.
+#[derive(Clone, Copy)]
+struct SkimmedInit {
+    begun: Begun,
+    keeps_result: bool,
 }
 
 /// The instance of a record, the root of its Init, and its body without names and values.
-fn skim(payload: &[u8]) -> Result<(InstanceId, Option<Begun>, Body), DecodeError> {
+fn skim(payload: &[u8]) -> Result<(InstanceId, Option<SkimmedInit>, Body), DecodeError> {
     let mut reader = Reader::skimming(payload, WHAT);
     let (instance, _run) = (reader.instance()?, reader.run()?);
-    let root = reader.option(|reader| Init::decode(reader).map(|init| init.begun()))?;
+    let root = reader.option(|reader| Init::decode(reader).map(|init| init.skimmed()))?;
     let body = Body::decode(&mut reader)?;
     reader.finish().map(|()| (instance, root, body))
 }
@@ -538,8 +557,9 @@ impl Init {
         self.queuing.as_ref()?.ticket
     }
 
-    fn begun(&self) -> Begun {
-        Begun { root: self.root, ticket: self.ticket() }
+    fn skimmed(&self) -> SkimmedInit {
+        let begun = Begun { root: self.root, ticket: self.ticket() };
+        SkimmedInit { begun, keeps_result: self.keeps_result }
     }
 
     pub(crate) fn encode(&self, out: &mut Writer<'_>) {

@@ -202,6 +202,15 @@ pub enum StateRequest<'a> {
         /// The range ends before this key.
         end: &'a [u8],
     },
+    /// Lists the roots of which a result is kept, in the order of their ids. The answer is a
+    /// [`StateReply::Page`] whose keys are these ids, in big-endian. Since version
+    /// [`REPAIRS`](crate::version::REPAIRS).
+    ListResults {
+        /// The list begins after this root. `None`: it begins with the first one.
+        after: Option<InstanceId>,
+        /// The node answers only if it has folded the log up to here.
+        min_folded: SeqNum,
+    },
     /// Asks the node to keep a *view* of its state: a copy as of one moment. The node takes the view once its
     /// log has reached `from`, or a little later if the log does not grow. After that, a [`Self::Scan`] on
     /// this lane reads the view. Only backups ask for this. The answer is [`StateReply::View`].
@@ -515,6 +524,11 @@ impl<'a> StateRequest<'a> {
             Self::ScanUnless { after, count, digest } => {
                 out.u8(19).bytes(after).u32(count).raw(&digest);
             }
+            Self::ListResults { after, min_folded } => {
+                out.u8(20).seq(min_folded).option(after, |out, after| {
+                    out.u128(after.0);
+                });
+            }
             Self::View { from } => drop(out.u8(11).seq(from)),
             Self::Compare { after, upto, outline } => {
                 outline.encode(out.u8(16).bytes(after).bytes(upto));
@@ -557,6 +571,10 @@ impl<'a> StateRequest<'a> {
                 after: reader.bytes(STORED_KEY_MAX_BYTES)?,
                 count: reader.u32()?,
                 digest: take_hash(reader)?,
+            },
+            20 => Self::ListResults {
+                min_folded: reader.seq()?,
+                after: reader.option(Reader::instance)?,
             },
             11 => Self::View { from: reader.seq()? },
             16 => Self::Compare {

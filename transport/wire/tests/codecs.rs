@@ -265,7 +265,9 @@ fn refill_samples() -> Vec<Message<'static>> {
     let request = StateRequest::ScanUnless { after: b"c", count: 3, digest: [7; 32] };
     let unless = Message::State { token: 1, epoch: Epoch(2), request };
     let same = Message::StateAnswer { token: 1, reply: StateReply::Same { folded: SeqNum(5) } };
+    let request = StateRequest::ListResults { after: Some(InstanceId(3)), min_folded: SeqNum(5) };
     vec![
+        Message::State { token: 1, epoch: Epoch(2), request },
         compare(Outline::Digest(7)),
         compare(Outline::Whole(b"keys")),
         missed,

@@ -20,7 +20,7 @@ use crate::value::NewValue;
 
 /// The longest value that travels inside the message of a put, in bytes. A longer one is written to the node
 /// before the message, straight from its own memory.
-pub const INLINE_PUT_BYTES: u32 = 8 * 1024;
+const INLINE_PUT_BYTES: u32 = 8 * 1024;
 
 /// How often a write that waits checks whether the members have changed, in ns.
 const CHECK_MEMBERS_NS: u64 = 1_000_000_000;

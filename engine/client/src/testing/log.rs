@@ -167,6 +167,15 @@ impl SharedLog {
         last
     }
 
+    /// The roots of which something is kept.
+    pub(super) fn kept_roots(&self) -> BTreeSet<InstanceId> {
+        let mut roots = BTreeSet::new();
+        for (_, entry) in self.entries(tag::intent()).filter(|(seq, _)| seq.0 > self.forgotten) {
+            roots.extend(entry.inits().filter(|init| init.keeps_result).map(|init| init.root));
+        }
+        roots
+    }
+
     /// What is kept of a root.
     pub(super) fn kept_root(&self, root: InstanceId) -> Option<payload::KeptRoot> {
         let (mut init, mut end) = (None, None);

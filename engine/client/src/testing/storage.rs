@@ -313,9 +313,16 @@ impl Storage {
             false => self.store.cells.keys().cloned().collect(),
         };
         let later = all.iter().filter(|(table, key)| table == after.table && **key > *after.key);
-        let mut items: Vec<_> =
-            later.map(|(_, key)| StoredItem { key, total: 0, bytes: &[] }).collect();
+        self.answer_with_keys(lane, token, later.map(|(_, key)| &key[..]));
+    }
 
+    fn answer_with_keys<'a>(
+        &mut self,
+        lane: LaneId,
+        token: u64,
+        keys: impl Iterator<Item = &'a [u8]>,
+    ) {
+        let mut items: Vec<_> = keys.map(|key| StoredItem { key, total: 0, bytes: &[] }).collect();
         let end = items.len() <= LISTED_MAX;
         items.truncate(LISTED_MAX);
         self.answer(lane, token, StateReply::Page { items, end, folded: SeqNum::ZERO });
@@ -367,6 +374,7 @@ impl Storage {
             StateRequest::GetBase { min_folded, .. }
             | StateRequest::GetResult { min_folded, .. }
             | StateRequest::ListRange { min_folded, .. }
+            | StateRequest::ListResults { min_folded, .. }
                 if min_folded.0 >= self.log.borrow().safe_point.max(1) =>
             {
                 self.answer(lane, token, StateReply::Failed("not folded that far"));
@@ -402,6 +410,12 @@ impl Storage {
                 let all = self.log.borrow().objects_with_base();
                 let all = all.iter().map(|object| (object.clone(), exists(object))).collect();
                 self.list_range(lane, token, (from, end), all);
+            }
+            StateRequest::ListResults { after, .. } => {
+                let later =
+                    self.log.borrow().kept_roots().into_iter().filter(|id| Some(*id) > after);
+                let keys: Vec<_> = later.map(|id| id.0.to_be_bytes()).collect();
+                self.answer_with_keys(lane, token, keys.iter().map(|key| &key[..]));
             }
             StateRequest::GetResult { root, landing, .. } => {
                 let kept_root =

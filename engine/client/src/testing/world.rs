@@ -101,6 +101,8 @@ pub struct World {
     /// Whether look-ups in the directory have no result.
     pub is_mute: Rc<Cell<bool>>,
     pub now_ns: u64,
+    /// The virtual time that passes in a round.
+    pub round_ns: u64,
 }
 
 impl World {
@@ -147,6 +149,7 @@ impl World {
             asked,
             is_mute,
             now_ns,
+            round_ns: ROUND_NS,
         };
 
         world.publish();
@@ -276,8 +279,8 @@ impl World {
 
     /// Runs one turn of the client and of each node.
     pub fn round(&mut self) {
-        self.now_ns += ROUND_NS;
-        self.log.borrow_mut().clock_ns += ROUND_NS;
+        self.now_ns += self.round_ns;
+        self.log.borrow_mut().clock_ns += self.round_ns;
         let pace = self.driver.turn(self.now_ns);
         for sequencer in self.sequencer.iter_mut().chain(&mut self.standby) {
             sequencer.turn();

@@ -91,6 +91,7 @@ impl Node {
             awake_max: halfmoon_roots::AWAKE_MAX,
             move_after_ns: halfmoon_roots::MOVE_AFTER_NS,
             piece_bytes: halfmoon_wire::limits::PIECE_BYTES,
+            inline_max_bytes: halfmoon_wire::limits::INLINE_MAX_BYTES,
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });

@@ -106,9 +106,9 @@ fn a_write_that_is_refused_returns_its_own_error() {
             ctx.write("undeclared", "a", "value"),
             ctx.write("undeclared", "a", "value"),
         ];
-        ctx.write("t", "b", [7; 5000])?;
+        ctx.write("t", "b", vec![7; 50_000])?;
         Ok(errors.map(|result| u8::from(result.is_err())).to_vec())
     }));
     assert_eq!(engine.result("f", "1", b""), [1, 1, 1]);
-    assert_eq!(engine.result("get", "2", b"b"), [7; 5000]);
+    assert_eq!(engine.result("get", "2", b"b"), vec![7; 50_000]);
 }

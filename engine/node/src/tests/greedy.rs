@@ -216,7 +216,7 @@ fn a_root_whose_result_cannot_be_stored_yet_is_not_attempted_again() {
     let function = Function::new("f", |ctx, _| {
         ctx.write("t", "k", b"v")?;
         assert!(ctx.attempt() == 1, "a second attempt would have another outcome");
-        Ok(vec![7; 10_000])
+        Ok(vec![7; 40_000])
     });
 
     let mut engine = TestEngine::new(App::new().table("t").function_with(function.max_attempts(2)));

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::explore::{Report, explore};
 use super::takeover::{self, Mistake};
-use super::{queue, scenarios};
+use super::{children, queue, scenarios};
 use crate::broken::{self, Broken};
 use crate::reservations;
 
@@ -32,6 +32,7 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::AdoptedSeqnumOnly, "write: rivals and another root, one object twice"),
     (Broken::ConditionNamesRoot, "read: a call"),
     (Broken::NoInitCondition, "read: a call"),
+    (Broken::LateInitIsGone, "read: a call before any step"),
     (Broken::ValueIdWithoutRun, "read: large values"),
     (Broken::TransactionValueIdWithoutCursor, "transaction: large values"),
     (Broken::CellValueIdWithoutCell, "write: large values"),
@@ -171,6 +172,9 @@ pub fn run(mut on_verdict: impl FnMut(&Verdict)) -> Vec<Verdict> {
         let case = queue::cases().into_iter().find(|case| case.name == *by);
         let case = case.expect("the list names a case");
         try_program(rule, by, &|| queue::explore(&case, STATES_MAX));
+    }
+    for rule in &[Broken::ChildEndsWithoutMark, Broken::AwakeParentUnchecked] {
+        try_program(rule, "a parent and its child", &|| children::explore(STATES_MAX));
     }
 
     for rule in RESERVATIONS {

@@ -294,7 +294,7 @@ impl Engine<'_> {
     }
 }
 
-fn request(has_turn: bool) -> Request<TestValue> {
+pub(super) fn request(has_turn: bool) -> Request<TestValue> {
     let ticket = Some(Ticket { has_turn, ..Ticket::new(LINE) });
     Request {
         function: FunctionName::recorded("f"),
@@ -311,7 +311,7 @@ fn request(has_turn: bool) -> Request<TestValue> {
     }
 }
 
-fn suspension(journals: Vec<u8>) -> Suspension {
+pub(super) fn suspension(journals: Vec<u8>) -> Suspension {
     Suspension {
         engine: NodeId(1),
         needs: Vec::new(),

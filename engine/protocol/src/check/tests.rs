@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use super::explore::explore;
 use super::takeover;
-use super::{mutants, queue, scenarios};
+use super::{children, mutants, queue, scenarios};
 
 /// An exploration spends much of its time on small allocations.
 #[global_allocator]
@@ -143,6 +143,13 @@ fn a_line_keeps_its_order_and_its_limits_and_leaves_nothing_behind() {
         }
         assert!(report.complete, "{} was not explored completely", case.name);
     }
+}
+
+#[test]
+fn a_parent_learns_of_the_end_of_its_child_in_every_interleaving() {
+    let report = children::explore(STATES_MAX);
+    println!("{} states", report.states);
+    assert_eq!((report.violation, report.complete), (None, true));
 }
 
 #[test]

@@ -170,6 +170,10 @@ impl EngineOps {
     /// Asks the state store what it keeps of a root whose records are trimmed.
     fn ask_for_kept(&self, root: InstanceId) -> KeptResult {
         let log = &self.base.log;
+        if self.base.kept_filter.borrow().excludes(root, log.applied()) {
+            return KeptResult::Known(Ok(None));
+        }
+
         // The index may know records of the root that are trimmed. The node that answers must have folded
         // these, too.
         let last = log.last_tag_positions(tag::step(root), SeqNum::MAX, 1).pop();
@@ -338,7 +342,15 @@ impl Ops for EngineOps {
     }
 
     fn post(&self, append: Append) -> Self::Posted {
-        Box::pin(self.submit(append, Log::append))
+        Box::pin(self.submit(append, Log::append_later))
+    }
+
+    fn hurry(&self) {
+        self.base.log.hurry();
+    }
+
+    fn inline_max_bytes(&self) -> usize {
+        self.base.inline_max_bytes
     }
 
     async fn stream_since(
@@ -415,6 +427,8 @@ impl Ops for EngineOps {
     }
 
     fn need_init(&self, _root: InstanceId, _run: RunId) {
+        // The root may have posted its Init, and be busy now.
+        self.hurry();
         self.tree.need_init.notify();
     }
 

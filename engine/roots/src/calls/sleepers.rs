@@ -37,7 +37,7 @@ use crate::calls::admission::{Admission, Budgets};
 use crate::tables::table_keys::TableKeys;
 pub(crate) use callers::{Callers, keep_caller};
 use census::Census;
-pub(crate) use children::{cancel_child, forget_children};
+pub(crate) use children::{cancel_child, forget_children, forget_children_at_end};
 pub(crate) use deferral::Deferral;
 pub(crate) use failures::{dismiss_failure, find_failure};
 pub(crate) use keys::{can_be_listed, list as list_keys};

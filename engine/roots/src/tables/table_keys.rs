@@ -76,6 +76,21 @@ impl TableKeys {
         later.for_each(|(seq, key)| visit(key, *seq));
     }
 
+    /// Lists the keys in a range that had none at the position `after`. `None`: only the state store can tell,
+    /// or they are many.
+    pub(crate) fn list_new(
+        &self,
+        base: &Base,
+        range: Range<&[u8]>,
+        after: SeqNum,
+    ) -> Option<Vec<Vec<u8>>> {
+        let log = self.0.borrow();
+        let nothing = RangePage { keys: Vec::new(), end: range.end.to_vec() };
+        let page = log.apply_to(range.start, nothing, SeqNum::MAX);
+        let is_whole = log.forgotten.max(base.log.index_start()) <= after && page.end == range.end;
+        is_whole.then_some(page.keys)
+    }
+
     /// Lists the first keys of `table` in a range that is not empty, as they are when this returns.
     pub(crate) async fn list(
         &self,

@@ -67,7 +67,7 @@ impl TestEngine {
 #[test]
 fn a_value_is_fetched_once_wherever_it_lies() {
     let mut engine = start(0);
-    let values = [Some(vec![1]), Some(vec![2; 3000]), Some(vec![3; 30_000]), None];
+    let values = [Some(vec![1]), Some(vec![2; 3000]), Some(vec![3; 40_000]), None];
     for is_trimmed in [false, true] {
         for (key, value) in (0..).zip(&values) {
             engine.write_object(key, value.clone());

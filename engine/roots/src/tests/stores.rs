@@ -272,7 +272,7 @@ pub(super) fn the_store_in_memory_conforms() {
 #[test]
 pub(super) fn objects_move_to_the_store_and_deletions_follow() {
     let mut cluster = Cluster::new();
-    let long = "x".repeat(5000);
+    let long = "x".repeat(50_000);
     for table in [LOG, CELLS] {
         for (key, value) in [("a", "1"), ("b", "2"), ("c", &long)] {
             cluster.put(table, key, value);

@@ -19,6 +19,7 @@ use halfmoon_host::{
 };
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, memory};
+use halfmoon_wire::limits::INLINE_MAX_BYTES;
 use tokio::sync::oneshot;
 
 use super::arena::WorkerArena;
@@ -205,8 +206,16 @@ impl AcquiredWorker {
             return Some(Ok(NextMessage::Long(LongMessage { message, buffer, arena })));
         }
 
-        let (workers, arena, channel) = (&*self.workers, &self.arena, &mut process.channel);
-        let loaded = WorkerBuffers { workers, arena, channel }.load_value(&mut message, buffer);
+        // An adapter locks an arena from which it sends, as it does one in which values land.
+        drop(processes);
+        let may_lend =
+            is_write && buffer.len_bytes() > INLINE_MAX_BYTES && self.arena.admit_landing();
+        let mut processes = self.workers.processes.borrow_mut();
+        let channel = &mut processes.get_mut(&self.id)?.channel;
+
+        let (workers, arena) = (&*self.workers, &self.arena);
+        let loaded =
+            WorkerBuffers { workers, arena, channel, may_lend }.load_value(&mut message, buffer);
         drop(processes);
         Some(match loaded {
             Ok(()) => Ok(NextMessage::Complete(message)),

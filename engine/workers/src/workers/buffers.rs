@@ -9,12 +9,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use halfmoon_channel::{BadBuffer, Buffer, ChannelError, Data, EngineSide, SendError};
-use halfmoon_client::INLINE_PUT_BYTES;
 use halfmoon_host::Arena;
 use halfmoon_host::metrics::count;
 use halfmoon_host::operation::{Message, Operation};
 use halfmoon_host::value::{Loan, Value};
 use halfmoon_transport::{Memory, memory};
+use halfmoon_wire::limits::INLINE_MAX_BYTES;
 
 use super::{Workers, message};
 
@@ -23,6 +23,8 @@ pub(super) struct WorkerBuffers<'a> {
     pub(super) workers: &'a Workers,
     pub(super) arena: &'a Rc<dyn Arena>,
     pub(super) channel: &'a mut EngineSide,
+    /// Whether a value may be sent from the arena.
+    pub(super) may_lend: bool,
 }
 
 impl WorkerBuffers<'_> {
@@ -55,7 +57,7 @@ impl WorkerBuffers<'_> {
     /// Takes a value that a function writes to a table. The value is copied if it is short, or if its worker
     /// needs the room.
     fn take_written(&mut self, buffer: Buffer) -> Result<Value, SendError> {
-        if buffer.len <= INLINE_PUT_BYTES || !self.channel.keep(buffer) {
+        if !self.may_lend || !self.channel.keep(buffer) {
             let bytes = self.copy(buffer)?;
             self.channel.release(buffer)?;
             return Ok(Value::Bytes(bytes));
@@ -72,7 +74,7 @@ impl WorkerBuffers<'_> {
 impl Workers {
     /// Adds a copied buffer to the metric of copied bytes. Short buffers are not counted.
     pub(super) fn count_copy(&self, buffer: Buffer) {
-        if buffer.len > INLINE_PUT_BYTES {
+        if buffer.len_bytes() > INLINE_MAX_BYTES {
             let copied = &self.metrics.value_bytes_copied_out_total;
             copied.fetch_add(u64::from(buffer.len), Ordering::Relaxed);
         }

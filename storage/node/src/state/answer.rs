@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use halfmoon_fold::Base;
 use halfmoon_transport::{RegionId, RemoteSpan};
-use halfmoon_wire::limits::{INLINE_MAX_BYTES, MESSAGE_MAX_BYTES};
+use halfmoon_wire::limits::{MESSAGE_MAX_BYTES, SHORT_MAX_BYTES};
 use halfmoon_wire::{Landing, SeqNum, StateReply, StoredCell, ValueSource, WriteRank};
 
 use crate::lanes::{Lanes, RequestId};
@@ -110,13 +110,13 @@ impl Pending {
     ) -> Option<ValueSource<'a>> {
         let value = stored.get(value_at..).unwrap_or_default();
         let len = u32::try_from(value.len()).unwrap_or(u32::MAX);
-        if value.len() > INLINE_MAX_BYTES && lanes.is_busy(self.id.lane) {
+        if value.len() > SHORT_MAX_BYTES && lanes.is_busy(self.id.lane) {
             self.answer(LANE_BUSY, lanes);
             return None;
         }
 
         let inline_max = match landing {
-            Some(_) => INLINE_MAX_BYTES,
+            Some(_) => SHORT_MAX_BYTES,
             None => MESSAGE_MAX_BYTES - MESSAGE_HEAD_BYTES,
         };
         if value.len() <= inline_max {

@@ -53,10 +53,10 @@ pub(super) fn parse_put(
         StateRequest::PutCell { object, rank, value, .. } => {
             let head = cell_head(rank, value.is_some());
             let stored = match value {
-                Some(value) => append_value(head, lane, value, lanes)?,
-                None => head,
+                Some(value) => take_value(&head, lane, value, lanes)?,
+                None => head.into(),
             };
-            (PutRule::IfNewer, key::cell(object), Arc::from(stored))
+            (PutRule::IfNewer, key::cell(object), stored)
         }
         StateRequest::ForgetCell { object, rank } => {
             let tombstone = cell_head(rank, false);
@@ -64,8 +64,7 @@ pub(super) fn parse_put(
             (PutRule::Always, note, Arc::from([]))
         }
         StateRequest::PutValue { object, id, value, .. } => {
-            let stored = append_value(Vec::new(), lane, value, lanes)?;
-            (PutRule::Always, key::value(object, id), Arc::from(stored))
+            (PutRule::Always, key::value(object, id), take_value(&[], lane, value, lanes)?)
         }
         StateRequest::PutBinary { hash, total, offset, bytes, .. } => {
             let end = offset.checked_add(bytes.len() as u64).ok_or(RequestError::BadPiece)?;
@@ -86,33 +85,36 @@ pub(super) fn parse_put(
         | StateRequest::List { .. }
         | StateRequest::ListRange { .. }
         | StateRequest::ListCells { .. }
+        | StateRequest::ListResults { .. }
         | StateRequest::Compare { .. }
         | StateRequest::View { .. } => unreachable!("this function is only called for writes"),
     };
     Ok(Put { rule, key, value, last_entry: 0 })
 }
 
-/// Appends the bytes of a value to `stored`. They are in the message, or in the lane's staging region.
-fn append_value(
-    mut stored: Vec<u8>,
+/// Copies a value behind its head. Its bytes are in the message, or in the lane's staging region. The state
+/// log, the overlay, the cache and the database's thread all share this copy.
+fn take_value(
+    head: &[u8],
     lane: LaneId,
     value: ValueSource<'_>,
     lanes: &Lanes,
-) -> Result<Vec<u8>, RequestError> {
+) -> Result<Arc<[u8]>, RequestError> {
     if value.len() > VALUE_MAX_BYTES {
         return Err(RequestError::TooLong(value.len()));
     }
 
+    let mut stored: Arc<[u8]> = std::iter::repeat_n(0, head.len() + value.len()).collect();
+    let (own_head, copy) = Arc::make_mut(&mut stored).split_at_mut(head.len());
+    own_head.copy_from_slice(head);
     match value {
-        ValueSource::Inline(bytes) => stored.extend_from_slice(bytes),
+        ValueSource::Inline(bytes) => copy.copy_from_slice(bytes),
         ValueSource::Staged { offset, crc, .. } => {
             let staging = lanes.get(lane).and_then(|lane| lane.staging.as_deref());
             let words = staging.ok_or(RequestError::OutsideStaging)?.words();
-            let head_len = stored.len();
-            memory::append_out(words, offset, value.len(), &mut stored)
-                .map_err(|_| RequestError::OutsideStaging)?;
+            memory::copy_out(words, offset, copy).map_err(|_| RequestError::OutsideStaging)?;
             // The peer can change the region at any time. So the copy is checked, and not the region.
-            if halfmoon_wire::crc32c(&stored[head_len..]) != crc {
+            if halfmoon_wire::crc32c(copy) != crc {
                 return Err(RequestError::Changed);
             }
         }

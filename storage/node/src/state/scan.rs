@@ -18,7 +18,7 @@ use std::sync::Arc;
 use halfmoon_fold::key;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::limits::{SCAN_ITEMS_MAX, SCAN_PAGE_BYTES};
-use halfmoon_wire::{Epoch, ObjectKey, SeqNum, StateReply, StoredItem, Writer, broken};
+use halfmoon_wire::{Epoch, InstanceId, ObjectKey, SeqNum, StateReply, StoredItem, Writer, broken};
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::{SCANS_MAX, STATE_READS_MAX};
@@ -196,6 +196,20 @@ impl<F: Clone> State<F> {
         let selection = Selection::Cells { from: cell_of(from.key), end: cell_of(end) };
         let wanted =
             WantedKeys { selection, prefix: cell_of(&[]).len(), needed: self.last_accepted() };
+        self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
+    }
+
+    /// Handles the request to list the roots with a result, beginning after the root `after`.
+    pub(super) fn list_results(
+        &mut self,
+        id: RequestId,
+        after: Option<InstanceId>,
+        lanes: &mut Lanes,
+    ) {
+        let kind = [key::Kind::Result as u8];
+        let (after, prefix) = (after.map_or_else(|| kind.into(), key::result), kind.len());
+        let selection = Selection::Keys { after, prefix };
+        let wanted = WantedKeys { selection, prefix, needed: self.garbage.last_copied };
         self.queue_scan(Pending { id, wanted: Wanted::ObjectKeys(wanted) }, lanes);
     }
 

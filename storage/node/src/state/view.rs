@@ -74,6 +74,7 @@ impl Views {
             | StateRequest::List { .. }
             | StateRequest::ListRange { .. }
             | StateRequest::ListCells { .. }
+            | StateRequest::ListResults { .. }
             | StateRequest::Compare { .. }
             | StateRequest::View { .. } => return,
         };

@@ -17,14 +17,16 @@ type Kept = Result<Option<Vec<u8>>, OpsError>;
 
 /// A future of what is kept of a root. Creating it already sends the question to the state store, even if
 /// nothing polls it afterwards.
-pub(crate) struct KeptResult {
-    question: Pin<Box<dyn Future<Output = Kept>>>,
-    /// The answer, if it was there at once.
-    answer: Option<Kept>,
-    tree: Rc<Tree>,
-    executor: Executor,
-    /// Counts the question as an operation under way. This is set only once a task waits for the answer.
-    under_way: Option<UnderWay>,
+pub(crate) enum KeptResult {
+    /// The answer was there at once.
+    Known(Kept),
+    Asked {
+        question: Pin<Box<dyn Future<Output = Kept>>>,
+        tree: Rc<Tree>,
+        executor: Executor,
+        /// Counts the question as an operation under way. This is set only once a task waits for the answer.
+        under_way: Option<UnderWay>,
+    },
 }
 
 impl KeptResult {
@@ -35,13 +37,13 @@ impl KeptResult {
     ) -> Self {
         let mut question = Box::pin(question);
         // The first poll sends the question.
-        let answer = match question.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(answer) => Some(answer),
-            Poll::Pending => None,
-        };
-
-        let (tree, executor) = (Rc::clone(tree), base.executor.clone());
-        Self { question, answer, tree, executor, under_way: None }
+        match question.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(answer) => Self::Known(answer),
+            Poll::Pending => {
+                let (tree, executor) = (Rc::clone(tree), base.executor.clone());
+                Self::Asked { question, tree, executor, under_way: None }
+            }
+        }
     }
 }
 
@@ -49,13 +51,12 @@ impl Future for KeptResult {
     type Output = Kept;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Kept> {
-        let this = &mut *self;
-        if let Some(answer) = this.answer.take() {
-            return Poll::Ready(answer);
+        match &mut *self {
+            Self::Known(answer) => Poll::Ready(std::mem::replace(answer, Err(OpsError::Invalid))),
+            Self::Asked { question, tree, executor, under_way } => {
+                under_way.get_or_insert_with(|| tree.begin_operation(executor.now_ns()));
+                question.as_mut().poll(context)
+            }
         }
-
-        let (tree, now_ns) = (&this.tree, this.executor.now_ns());
-        this.under_way.get_or_insert_with(|| tree.begin_operation(now_ns));
-        this.question.as_mut().poll(context)
     }
 }

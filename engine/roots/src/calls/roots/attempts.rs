@@ -801,14 +801,14 @@ async fn log_end(
     }
 }
 
-/// Appends the Finish of a root, after deleting the objects of its children (H3 in the protocols).
+/// Appends the Finish of a root, and deletes the objects of its children (H3 in the protocols).
 async fn append_finish(
     calls: &Rc<Calls>,
     root: &Root,
     finish: &mut Finish<EngineOps>,
 ) -> Result<(), Halt> {
     if root.tree.has_children.get() && !broken!(ChildrenNotForgotten) {
-        Box::pin(sleepers::forget_children(calls, root.id, finish.horizon(), None)).await?;
+        Box::pin(sleepers::forget_children_at_end(calls, root.id, finish)).await?;
     }
     finish.append().await?;
 

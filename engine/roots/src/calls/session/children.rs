@@ -28,6 +28,7 @@ use crate::calls::sleepers;
 #[derive(Default)]
 pub(super) struct Children {
     exist: bool,
+    are_queued: bool,
     /// Those that may run, and to which this attempt has passed no cancel on. The oldest is first.
     running: Vec<InstanceId>,
     /// Whether the function has got the end of one that is in doubt, before its undo calls.
@@ -38,6 +39,11 @@ impl Children {
     /// Whether the function has started a child.
     pub(super) const fn exist(&self) -> bool {
         self.exist
+    }
+
+    /// Whether this attempt has started a child whose function is in a queue.
+    pub(super) const fn are_queued(&self) -> bool {
+        self.are_queued
     }
 
     /// Whether a wait of the parent tells it of its cancel, as the log is at `at`.
@@ -98,6 +104,7 @@ impl Session {
         self.check_is_root()?;
         let terms = self.terms_of_child().await?;
         self.tree.has_children.set(true);
+        self.children.are_queued |= callee.spec.queue.is_some();
         self.worker.journal(Recorder::begin_effect);
 
         let launch = Launch::ChildOf(self.attempt.identity().root);

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Outcome;
 use halfmoon_protocol::ops::Value as _;
-use halfmoon_protocol::{INLINE_MAX_BYTES, Object, Ops as _, Stop};
+use halfmoon_protocol::{Object, Ops as _, SHORT_MAX_BYTES, Stop};
 use halfmoon_wire::{InstanceId, ValueId};
 
 use crate::base::Base;
@@ -17,7 +17,7 @@ use crate::base::ops::{EngineOps, Halt};
 use crate::base::tree::Tree;
 
 /// The most bytes of results that wait in the engine's memory for their callers, in one tree. Results that
-/// fit into a record do not count against this. It is enough for two results of the largest size.
+/// are short do not count against this. It is enough for two results of the largest size.
 const RESULTS_HELD_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 /// The outcome of a callee, until its caller joins it.
@@ -55,7 +55,7 @@ impl Unjoined {
         mut outcome: Outcome<Value>,
     ) -> Self {
         let bytes = outcome.ended.result.len_bytes();
-        if bytes > INLINE_MAX_BYTES && tree.result_bytes.get() + bytes > RESULTS_HELD_MAX_BYTES {
+        if bytes > SHORT_MAX_BYTES && tree.result_bytes.get() + bytes > RESULTS_HELD_MAX_BYTES {
             let ops = EngineOps::new(Rc::clone(base), Rc::clone(tree));
             let (object, id) = (Object::of_instance(callee), ValueId(ops.nonce()));
             // If the store does not take the result, the callee's work is not thrown away for that.
@@ -69,7 +69,7 @@ impl Unjoined {
 
     /// Keeps an outcome in memory.
     pub(super) fn in_memory(tree: &Rc<Tree>, outcome: Outcome<Value>) -> Self {
-        let bytes = Some(outcome.ended.result.len_bytes()).filter(|len| *len > INLINE_MAX_BYTES);
+        let bytes = Some(outcome.ended.result.len_bytes()).filter(|len| *len > SHORT_MAX_BYTES);
         let held = Held { tree: Rc::clone(tree), bytes: bytes.unwrap_or(0) };
         tree.result_bytes.update(|before| before + held.bytes);
         Self { outcome, result: Place::Memory { _held: held } }

@@ -29,9 +29,10 @@ impl Session {
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
         self.worker.steps.note_wait(&wait);
 
-        let until_ns = wait.deadline_ns.filter(|_| wait.conditions.is_empty());
-        let left_ns = until_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);
-        if (1..SHORT_SLEEP_NS).contains(&left_ns) {
+        let left_ns =
+            wait.deadline_ns.unwrap_or(u64::MAX).saturating_sub(self.sequencer_time_ns()?);
+        self.stay_for_children(&wait, left_ns).await;
+        if wait.conditions.is_empty() && (1..SHORT_SLEEP_NS).contains(&left_ns) {
             self.plan.watch.restart(self.calls.base.now_ns() + left_ns, Doing::Computing);
             self.calls.base.executor.sleep(left_ns).await;
         }

@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
+use halfmoon_protocol::finish::Finish;
 use halfmoon_protocol::{Stop, detached};
 use halfmoon_wire::wait::child;
 use halfmoon_wire::{Condition, InstanceId, SeqNum};
 
 use super::keys::{end_of, list};
 use super::requests::{By, cancel_by};
-use crate::base::ops::Halt;
+use crate::base::ops::{EngineOps, Halt};
 use crate::base::{Base, Look};
 use crate::calls::Calls;
 
@@ -24,6 +25,22 @@ pub(crate) async fn cancel_child(
         cancel_by(base, child, By::Parent).await.map_err(|why| why.to_string())?;
     }
     Ok(())
+}
+
+/// Deletes the objects of all children of a root, by its Finish if they are few and recent.
+pub(crate) async fn forget_children_at_end(
+    calls: &Rc<Calls>,
+    parent: InstanceId,
+    finish: &mut Finish<EngineOps>,
+) -> Result<(), Halt> {
+    let from = child::object(parent, &[]).key;
+    let list_new = |after| calls.sleepers.keys.list_new(&calls.base, &from..&end_of(&from), after);
+    if let Some(keys) = finish.children_after().and_then(list_new)
+        && finish.forget_children(&keys).await?
+    {
+        return Ok(());
+    }
+    forget_children(calls, parent, finish.horizon(), None).await
 }
 
 /// Deletes the objects of all children of a root that is about to end. `horizon` is its initial cursor.

@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(saves(90, 100), Saves { time: false, space: false });
         // Under `halfmoon-read`, a long value is written twice: to the state store, and then its record.
         assert_eq!(saves(20, 100), Saves { time: false, space: true });
-        assert_eq!(saves(20, 4096), Saves { time: true, space: true });
+        assert_eq!(saves(20, 40_000), Saves { time: true, space: true });
 
         // With fences, `halfmoon-write` appends as often as `halfmoon-read`.
         let with_fences = halfmoon_write_saves(&load(10, 100), Order::Sequential);
@@ -283,14 +283,14 @@ mod tests {
     #[test]
     fn long_values_are_judged_by_the_writes_of_long_values() {
         let costs = Costs { put: 300e3, store: 900e3, ..COSTS };
-        let by_read = estimate(&load(0, 4096), &costs, Order::Relaxed, Phase::Read);
+        let by_read = estimate(&load(0, 40_000), &costs, Order::Relaxed, Phase::Read);
         assert_eq!(
             [by_read.present.ns, by_read.other.ns].map(|ns| ns as u64),
             [1_300_000, 900_000]
         );
 
         let costs = Costs { put: 900e3, store: 300e3, ..COSTS };
-        let by_write = estimate(&load(0, 4096), &costs, Order::Relaxed, Phase::Write);
+        let by_write = estimate(&load(0, 40_000), &costs, Order::Relaxed, Phase::Write);
         assert_eq!((by_write.present, by_write.other), (by_read.other, by_read.present));
     }
 

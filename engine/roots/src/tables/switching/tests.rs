@@ -32,7 +32,7 @@ fn key(number: u32) -> Vec<u8> {
 
 /// The objects of the table. One of them has the empty key, and some are too long for a message.
 fn objects() -> Values {
-    let value = |number: u32| key(number).repeat(if number % 100 == 7 { 5000 } else { 1 });
+    let value = |number: u32| key(number).repeat(if number % 100 == 7 { 20_000 } else { 1 });
     let all = (0..OBJECTS).map(|number| (key(number), value(number)));
     all.chain([(Vec::new(), b"empty".to_vec())]).collect()
 }

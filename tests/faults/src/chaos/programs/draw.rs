@@ -10,6 +10,11 @@ use crate::chaos::plan::Random;
 const KEYS: u8 = 6;
 /// The most operations in a list.
 const OPS_MAX: usize = 6;
+/// The sizes at which a value takes another way: out of a worker's message, of a full record, of a put's
+/// message, of a small frame, of any record, and of one entry of the state log. The last one is that of an
+/// answer's message.
+const SIZE_LIMITS: [usize; 7] =
+    [1 << 10, 2 << 10, 8 << 10, 16 << 10, 32 << 10, 256 << 10, (512 << 10) - 256];
 /// The most calls that are nested in each other.
 const DEPTH_MAX: u32 = 2;
 
@@ -97,7 +102,12 @@ impl Dice {
             0..6 => Op::ReadLatest(self.object(0..KEYS)),
             6..12 => Op::WriteDraft(self.object(0..KEYS), self.stamp()),
             12..15 => Op::Fence,
-            15..25 => Op::Transaction(self.list(|dice| {
+            // Five of the longest values in records fit into one record, and six do not.
+            15 => Op::Transaction(Vec::from_iter((0..KEYS).take(5 + self.0.index(2)).map(|key| {
+                let len = (32 << 10) - Stamp::default().value().len();
+                (Object(Table::Transactional, key), Action::Write(Stamp(self.stamp().0, len)))
+            }))),
+            16..25 => Op::Transaction(self.list(|dice| {
                 let (Object(_, key), action) = dice.access(0..KEYS);
                 (Object(Table::Transactional, key), action)
             })),
@@ -138,12 +148,16 @@ impl Dice {
 
     /// A value. Most are short. Some are too long for a record, and a few for a segment.
     fn stamp(&mut self) -> Stamp {
-        let len_max = match self.0.below(100) {
-            0 => 2 << 20,
-            1..10 => 100_000,
-            10..30 => 5000,
-            _ => 200,
+        let len = match self.0.below(100) {
+            0 => self.0.index(2 << 20),
+            1..10 => self.0.index(100_000),
+            10..25 => {
+                let limit = SIZE_LIMITS[self.0.index(SIZE_LIMITS.len())];
+                limit - 1 + self.0.index(3) - Stamp::default().value().len()
+            }
+            25..35 => self.0.index(5000),
+            _ => self.0.index(200),
         };
-        Stamp(u32::try_from(self.0.below(1 << 32)).unwrap_or(0), self.0.index(len_max))
+        Stamp(u32::try_from(self.0.below(1 << 32)).unwrap_or(0), len)
     }
 }
