@@ -1,7 +1,11 @@
 //! The benchmark `stores`: what it costs that a transaction in PostgreSQL commits exactly once. Its second
-//! part, on external tables, is in `overhead/stored.rs`.
+//! part, on external tables, is in `overhead/stored.rs`. The third one compares their stores.
 //!
 //! The functions are a program of their own, `ffi/postgres/examples/accounts.rs`.
+
+mod exports;
+#[cfg(feature = "mongodb")]
+mod mongo;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -18,6 +22,7 @@ use tokio::sync::Mutex;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, NoTls};
 
+use self::exports::Exports;
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::calls::{FunctionBenchmark, measure};
 use crate::demo::fresh_seed;
@@ -45,7 +50,7 @@ const CALL_WITHIN: Duration = Duration::from_secs(30);
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// Measure only one of the two parts.
+    /// Measure only one of the parts.
     #[arg(long, value_enum)]
     only: Option<Part>,
 
@@ -58,7 +63,15 @@ pub struct Options {
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     rate: u32,
 
-    /// Number of concurrent clients of SQL steps; may be given several times.
+    /// Objects of 200 bytes that are exported to each store.
+    #[arg(long, default_value_t = 120_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    objects: u32,
+
+    /// Delay in milliseconds that PostgreSQL adds to each commit of these exports.
+    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=5000))]
+    commit_ms: u32,
+
+    /// Number of concurrent clients of SQL steps, and of exported objects; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
         value_parser = clap::value_parser!(u32).range(1..=1000))]
     clients: Vec<u32>,
@@ -77,6 +90,8 @@ enum Part {
     Steps,
     /// External tables.
     Tables,
+    /// Exports to PostgreSQL and to MongoDB, and reads from there.
+    Exports,
 }
 
 /// The results: one for each number of clients and each kind of work.
@@ -122,8 +137,8 @@ pub(crate) fn run(
     find_program("initdb").with_context(|| format!("PostgreSQL is not installed: {install}"))?;
 
     let options = &benchmark.options;
-    let [mut has_steps, has_tables] =
-        [Part::Steps, Part::Tables].map(|part| options.only.is_none_or(|only| only == part));
+    let [mut has_steps, has_tables, has_exports] = [Part::Steps, Part::Tables, Part::Exports]
+        .map(|part| options.only.is_none_or(|only| only == part));
     if has_steps && let Err(missing) = options.program() {
         // An installed command has no such program. Its user still gets the other part.
         if !has_tables || options.program.is_some() || benchmark.running.cluster.is_some() {
@@ -133,14 +148,17 @@ pub(crate) fn run(
         has_steps = false;
     }
     anyhow::ensure!(
-        !has_tables || benchmark.running.cluster.is_none(),
+        !(has_tables || has_exports) || benchmark.running.cluster.is_none(),
         "with --cluster, add `--only steps`: external tables would stay, and their database would not"
     );
 
     let (results, provenance) = benchmark.on_cluster(common, |cluster| {
         let steps = has_steps.then(|| measure(options, Arc::clone(&cluster))).transpose()?;
-        let tables = has_tables.then(|| measure(&options.sweep(), cluster)).transpose()?;
-        Ok(steps.into_iter().chain(tables).collect::<Vec<_>>())
+        let tables =
+            has_tables.then(|| measure(&options.sweep(), Arc::clone(&cluster))).transpose()?;
+        let exports =
+            has_exports.then(|| measure(&Exports(options.clone()), cluster)).transpose()?;
+        Ok(steps.into_iter().chain(tables).chain(exports).collect::<Vec<_>>())
     })?;
     publish("PostgreSQL", &results, &provenance, &benchmark.report)
 }

@@ -283,6 +283,17 @@ tests:
           - { labels: 'ALERTS{alertname="HalfmoonWakesLate",alertstate="firing",severity="warning"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsParked",alertstate="firing",severity="warning"}', value: 1 }
 
+  - name: exports do not keep up
+    interval: 15s
+    input_series:
+      - { series: 'halfmoon_export_age_seconds{job="halfmoon",instance="e1"}', values: '0+15x200' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 5m }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 10m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonExportsLate",alertstate="firing",severity="warning"}', value: 1 }
+
   - name: a schedule is blocked
     interval: 15s
     input_series:

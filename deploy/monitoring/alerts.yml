@@ -191,6 +191,14 @@ groups:
           summary: Suspended calls are woken {{ $value | humanizeDuration }} late.
           help: docs/operating/alerts.md#halfmoonwakeslate
 
+      - alert: HalfmoonExportsLate
+        expr: max by (cluster) (halfmoon_export_age_seconds) > 300
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: An external table has waited {{ $value | humanizeDuration }} for a complete export.
+          help: docs/operating/alerts.md#halfmoonexportslate
+
       - alert: HalfmoonScheduleBlocked
         expr: max by (cluster) (halfmoon_schedules_blocked) > 0
         for: 5m

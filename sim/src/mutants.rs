@@ -154,6 +154,15 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/roots/src/tests/stores.rs`, which tries each order of two exports and a failover.
     Rule::OvertakenExportNoted,
     Rule::ExportsCounted,
+    // `engine/roots/src/tests/stores/pace.rs`
+    Rule::ExportInterrupts,
+    Rule::CachedRowOutlivesWrite,
+    Rule::CachedRowOutlivesAdoption,
+    // `engine/node/src/stores`, with a model of MongoDB, and with real servers.
+    Rule::GateOnlyRead,
+    Rule::ReceiptUnchecked,
+    Rule::CommitWithoutMajority,
+    Rule::StaleSnapshotRefuses,
     // `engine/roots/src/tests/cache.rs`
     Rule::WrittenBaseCached,
     Rule::OvertakenBaseCached,

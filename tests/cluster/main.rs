@@ -25,6 +25,8 @@ mod manual_cluster;
 mod many_calls;
 mod members;
 mod metadata;
+#[cfg(feature = "mongodb")]
+mod mongo;
 mod objects;
 mod older_engine;
 mod orders;

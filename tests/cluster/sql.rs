@@ -291,7 +291,7 @@ fn the_benchmark_compares_a_step_with_its_parts_and_the_protocols_on_an_external
     let bench = |program: &str| {
         let mut bench = Command::new(*HALFMOON);
         bench.args(["bench", "stores", "--clients=2", "--rounds=1", "--seconds=1"]);
-        bench.args(["--reads=50", "--rate=10", "--program"]);
+        bench.args(["--reads=50", "--rate=10", "--objects=500", "--program"]);
         bench.arg(program).current_dir(directory.path()).output().unwrap()
     };
 
@@ -299,6 +299,7 @@ fn the_benchmark_compares_a_step_with_its_parts_and_the_protocols_on_an_external
     let output = bench(&example("accounts"));
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
     assert!(text(&output.stdout).contains("With 2 at once, a call with a SQL step takes"));
+    assert!(text(&output.stdout).contains("PostgreSQL gets"));
     assert!(
         text(&output.stdout).contains("With 50 % reads, the better of Halfmoon's two protocols")
     );

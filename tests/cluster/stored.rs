@@ -36,7 +36,7 @@ async fn add(engines: &[SocketAddr], key: &str, number: usize) {
 }
 
 /// The error of a command that has to fail.
-fn refusal(dev: &Dev, arguments: &[&str]) -> String {
+pub fn refusal(dev: &Dev, arguments: &[&str]) -> String {
     let output = halfmoon(&[arguments, &["--server", &dev.server()]].concat());
     assert!(!output.status.success(), "{}", text(&output.stdout));
     text(&output.stderr)

@@ -34,7 +34,7 @@ fn use_cluster(data: &Path) {
 }
 
 /// Runs `halfmoon verify`. Returns whether everything is sound, and the report.
-fn verify(data: &Path) -> (bool, Value) {
+pub fn verify(data: &Path) -> (bool, Value) {
     let output = halfmoon(&["verify", "--json", "--data-dir", data.to_str().unwrap()]);
     let report = serde_json::from_slice(&output.stdout);
     (output.status.success(), report.unwrap_or_else(|_| json!(text(&output.stderr))))

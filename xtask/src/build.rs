@@ -73,8 +73,13 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 
 /// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
+    released_with(&[])
+}
+
+/// Like [`released`], with further arguments of cargo.
+pub(crate) fn released_with(arguments: &[&str]) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
-    command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED);
+    command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED).args(arguments);
     anyhow::ensure!(succeeds(&mut command)?, "the programs do not build");
     Ok(target().join("checks"))
 }

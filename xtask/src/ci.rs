@@ -21,7 +21,7 @@ pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
     #[arg(long)]
     no_skips: bool,
-    /// Also run `sim --mutants` and make the portable wheels, and skip nothing for lack of time
+    /// Also run `sim --mutants` and `mongodb`, make the portable wheels, and skip nothing for lack of time
     #[arg(long)]
     all: bool,
     /// Leave out what `cargo xtask test` has just run. Its time counts towards the limit
@@ -63,7 +63,7 @@ pub(crate) fn documentation() -> anyhow::Result<Tally> {
 
 /// Runs a command of cargo that must have no warning. Its messages are part of the result, so that they are
 /// not lost among those of the tests.
-fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
+pub(crate) fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
     let mut command = cargo();
     command.args([name, "--workspace", "--quiet"]).args(options);
     // Cargo locks its folder, and the builds of the tests must not wait for this one.

@@ -53,7 +53,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
     }
     let mut build = cargo();
     build.args(["build", "--profile=dist", "--quiet", "--package", "halfmoon-cli"]);
-    build.args(["--package", "halfmoon-c"]);
+    build.args(["--package", "halfmoon-c", crate::mongodb::FEATURE]);
     if !succeeds(&mut build)? {
         return Ok(false);
     }

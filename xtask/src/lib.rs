@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `python`, `docs`, `deb`, `wheels`, `bindings`.
+//! `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -13,6 +13,7 @@ mod cost;
 pub mod deb;
 mod faults;
 pub mod hosts;
+mod mongodb;
 mod page;
 pub mod python;
 pub mod run;
@@ -60,6 +61,8 @@ enum Command {
     Monitoring(faults::Arguments),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
     Hosts(faults::Arguments),
+    /// Build, lint and test the feature `mongodb`: real shards, kills, and a million objects
+    Mongodb,
     /// Build, lint and test the Python SDK
     Python,
     /// Make a site of the documentation, with search and the references of the SDKs
@@ -91,6 +94,11 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Tidy => tidy::run()?,
         Command::Python => {
             let tally = python::run()?;
+            tally.print_details();
+            tally
+        }
+        Command::Mongodb => {
+            let tally = mongodb::run()?;
             tally.print_details();
             tally
         }

@@ -229,9 +229,11 @@ pub fn has(program: &str) -> bool {
         || Path::new("/usr/sbin").join(program).is_file()
 }
 
-/// The output of `cargo metadata`.
+/// The output of `cargo metadata`, with the dependencies that only packages and wheels have.
 pub(crate) fn metadata() -> anyhow::Result<serde_json::Value> {
-    let output = cargo().args(["metadata", "--format-version", "1", "--locked"]).output()?;
+    let output = cargo()
+        .args(["metadata", "--format-version=1", "--locked", crate::mongodb::FEATURE])
+        .output()?;
     anyhow::ensure!(
         output.status.success(),
         "cargo metadata: {}",

@@ -6,7 +6,9 @@ use std::time::Instant;
 
 use self::Suite::{AllTests, Ci, CiAll, QuickTests};
 use crate::run::{Tally, side_by_side};
-use crate::{bindings, build, ci, cost, faults, hosts, page, python, sim, site, test, tidy};
+use crate::{
+    bindings, build, ci, cost, faults, hosts, mongodb, page, python, sim, site, test, tidy,
+};
 
 /// The nice value of a process that runs only if no other one wants to.
 const LOWEST_PRIORITY: i32 = 19;
@@ -82,6 +84,9 @@ const LAST: Pair = [
     &[Stage(CiAll, "wheels", python::check_wheels)],
 ];
 
+/// Its build replaces the programs that other stages run.
+const MONGODB: &[Stage] = &[Stage(CiAll, "mongodb", mongodb::run)];
+
 /// Runs the stages that these suites add. No long stage begins after `deadline`.
 pub(crate) fn run(
     suites: RangeInclusive<Suite>,
@@ -110,6 +115,7 @@ pub(crate) fn run(
         },
     )?);
     tally.add(always.pair(&LAST)?);
+    tally.add(always.series(MONGODB)?);
     Ok(tally)
 }
 

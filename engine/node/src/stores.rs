@@ -1,6 +1,12 @@
-//! PostgreSQL as the store of [external tables](halfmoon_roots::stores). Requests run on the thread of the
-//! connections, so the engine's main thread never waits for a database.
+//! The stores of [external tables](halfmoon_roots::stores): PostgreSQL or MongoDB, as the address says.
+//! Requests run on the thread of the connections, so the engine's main thread never waits for a database.
 
+#[cfg(any(test, feature = "mongodb"))]
+mod gates;
+mod gets;
+#[cfg(feature = "mongodb")]
+mod mongo;
+mod postgres;
 mod statements;
 #[cfg(test)]
 mod tests;
@@ -8,34 +14,48 @@ mod tests;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use halfmoon_connections::{Address, Pool, RUNTIME};
+use halfmoon_connections::RUNTIME;
 use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::stores::contract::{Answer, Answering, Request, Store, StoreError};
 use halfmoon_transport::Wake;
 use tokio::sync::oneshot;
 
+use self::postgres::Postgres;
+
 /// The pause between two exports or prunes of a table, in ns. Storage nodes fold the log once a second.
 const TEND_EVERY_NS: u64 = 500_000_000;
-/// The most connections of an engine to one database. PostgreSQL allows 100 by default, and a few engines
-/// share them with the workers.
+/// The most connections of an engine to one database or shard. PostgreSQL allows 100 by default, and a few
+/// engines share them with the workers.
 const CONNECTIONS_MAX: u16 = 16;
-/// A pool that was not used for this long is closed. Its address is usually in no secret any more.
+/// A database that was not used for this long is closed. Its address is usually in no secret any more.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 /// The longest file with authorities. Those of a whole machine take a fifth of this.
 const AUTHORITIES_MAX_BYTES: u64 = 1 << 20;
 
-/// The databases that an engine uses.
-struct Postgres(Arc<Shared>);
+/// The server would take the engine for its user, whom functions must not act as.
+const NO_UNIX_SOCKET: &str = "the address of a store cannot name a Unix socket";
+/// Anybody with access to a database may have changed it.
+const DAMAGED: &str = "a row is not as Halfmoon has written it";
+#[cfg(not(feature = "mongodb"))]
+const NO_MONGO: &str = "this build of Halfmoon lacks MongoDB; install a package or a wheel, or build it \
+    with `cargo build --release --features mongodb`";
 
-/// A pool, and when it was last used.
-type UsedPool = (Arc<Pool>, Instant);
+/// The databases that an engine uses.
+struct Databases(Arc<Shared>);
+
+#[derive(Clone)]
+enum Database {
+    Postgres(Arc<Postgres>),
+    #[cfg(feature = "mongodb")]
+    Mongo(Arc<mongo::Mongo>),
+}
 
 struct Shared {
-    /// The pool of each address.
-    pools: Mutex<BTreeMap<Vec<u8>, UsedPool>>,
+    /// The database at each address, and when it was last used.
+    open: Mutex<BTreeMap<Vec<u8>, (Database, Instant)>>,
     /// What functions may read. Their owners choose the addresses, so these may name no other file.
     sandbox: halfmoon_sandbox::Options,
     /// Wakes the engine's main thread.
@@ -48,17 +68,21 @@ pub(crate) fn parts(
     sandbox: &halfmoon_sandbox::Options,
     waker: impl Wake,
 ) -> StoreParts {
-    let store = Rc::new(Postgres::new(sandbox.clone(), move || waker.wake()));
+    let store = Rc::new(Databases::new(sandbox.clone(), move || waker.wake()));
     StoreParts { store, cluster, tend_every_ns: TEND_EVERY_NS }
 }
 
-impl Postgres {
+impl Databases {
     fn new(sandbox: halfmoon_sandbox::Options, wake: impl Fn() + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Shared { pools: Mutex::default(), sandbox, wake: Box::new(wake) }))
+        Self(Arc::new(Shared { open: Mutex::default(), sandbox, wake: Box::new(wake) }))
     }
 }
 
-impl Store for Postgres {
+impl Store for Databases {
+    fn takes_cells(&self, address: &[u8]) -> bool {
+        !is_mongo(address) // D7
+    }
+
     fn send(&self, address: &[u8], request: Request) -> Answering {
         let (shared, address) = (Arc::clone(&self.0), address.to_vec());
         let (mut reply, answer) = oneshot::channel();
@@ -82,62 +106,55 @@ impl Store for Postgres {
 
 impl Shared {
     async fn carry_out(&self, address: &[u8], request: &Request) -> Result<Answer, StoreError> {
-        let pool = self.pool(address).map_err(StoreError::Unavailable)?;
-        let unavailable = |why| {
-            StoreError::Unavailable(format!("PostgreSQL at {}: {why}", pool.address().place()))
-        };
-
-        let lease = pool.lease().await.map_err(unavailable)?;
-        if let Err(withdrawn) = request.ticket.punch() {
-            pool.give_back(lease);
-            return Err(withdrawn);
-        }
-        match statements::carry_out(&lease.connection.client, request).await {
-            Err(StoreError::Unavailable(why)) => Err(unavailable(why)),
-            answer => {
-                lease.connection.check_standbys().map_err(unavailable)?;
-                pool.give_back(lease);
-                answer
-            }
+        match self.database(address).map_err(StoreError::Unavailable)? {
+            Database::Postgres(postgres) => postgres.carry_out(request).await,
+            #[cfg(feature = "mongodb")]
+            Database::Mongo(mongo) => mongo.carry_out(request).await,
         }
     }
 
-    fn pool(&self, address: &[u8]) -> Result<Arc<Pool>, String> {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((pool, used)) = pools.get_mut(address) {
+    fn database(&self, address: &[u8]) -> Result<Database, String> {
+        let mut open = lock(&self.open);
+        if let Some((database, used)) = open.get_mut(address) {
             *used = Instant::now();
-            return Ok(Arc::clone(pool));
+            return Ok(database.clone());
         }
 
-        let mut parsed = Address::parse(address)?;
-        // The server would take the engine for its user, whom functions must not act as.
-        if parsed.has_unix_socket() {
-            return Err("the address of a store cannot name a Unix socket".to_owned());
-        }
-        if let Some(file) = &mut parsed.authorities {
-            *file = self.readable(file).ok_or_else(|| {
-                format!(
-                    "{file} is no file of at most 1 MiB in /etc, or in what `sandbox_read` names"
-                )
-            })?;
-        }
-
-        pools.retain(|_, (_, used)| used.elapsed() < UNUSED_MAX);
-        let pool = Pool::new(parsed, CONNECTIONS_MAX);
-        pools.insert(address.to_vec(), (Arc::clone(&pool), Instant::now()));
-        Ok(pool)
+        let database = match is_mongo(address) {
+            false => Database::Postgres(Arc::new(Postgres::new(address, &self.sandbox)?)),
+            #[cfg(feature = "mongodb")]
+            true => Database::Mongo(Arc::new(mongo::Mongo::new(address, &self.sandbox)?)),
+            #[cfg(not(feature = "mongodb"))]
+            true => return Err(NO_MONGO.to_owned()),
+        };
+        open.retain(|_, (_, used)| used.elapsed() < UNUSED_MAX);
+        open.insert(address.to_vec(), (database.clone(), Instant::now()));
+        Ok(database)
     }
+}
 
-    /// The real path of a short file that functions may read, too.
-    fn readable(&self, file: &str) -> Option<String> {
-        let real = Path::new(file).canonicalize().ok()?;
+fn is_mongo(address: &[u8]) -> bool {
+    address.trim_ascii_start().starts_with(b"mongodb")
+}
+
+/// The real path of a short file that functions may read, too.
+fn readable(sandbox: &halfmoon_sandbox::Options, file: &Path) -> Result<String, String> {
+    let is_allowed = |real: &PathBuf| {
         let contains =
             |root: &PathBuf| root.canonicalize().is_ok_and(|root| real.starts_with(root));
-        let is_shown = self.sandbox.read.iter().chain([&"/etc".into()]).any(contains);
+        let is_shown = sandbox.read.iter().chain([&"/etc".into()]).any(contains);
+        let is_short =
+            real.metadata().is_ok_and(|it| it.is_file() && it.len() <= AUTHORITIES_MAX_BYTES);
+        is_shown && is_short && !sandbox.hidden.iter().any(contains)
+    };
 
-        let metadata = real.metadata().ok()?;
-        let is_short = metadata.is_file() && metadata.len() <= AUTHORITIES_MAX_BYTES;
-        let is_allowed = is_shown && is_short && !self.sandbox.hidden.iter().any(contains);
-        real.to_str().filter(|_| is_allowed).map(str::to_owned)
-    }
+    let real = file.canonicalize().ok().filter(is_allowed);
+    real.and_then(|real| real.to_str().map(str::to_owned)).ok_or_else(|| {
+        let file = file.display();
+        format!("{file} is no file of at most 1 MiB in /etc, or in what `sandbox_read` names")
+    })
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -106,6 +106,11 @@ pub async fn exports<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult
     number_in(ops, &last_noted(table), at).await
 }
 
+/// The number of the export that has last begun for a table, up to `at`.
+pub async fn begun<O: Ops>(ops: &O, table: &str, at: SeqNum) -> ProtocolResult<u64, O> {
+    number_in(ops, &last_begun(table), at).await
+}
+
 /// The object that has the number of a table's last noted export.
 #[must_use]
 pub fn last_noted(table: &str) -> Object {

@@ -19,6 +19,6 @@ pub use queue::{Queue, QueueSpec, Rate};
 pub use record::Record;
 pub use registry::{
     CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX, Changes, Claim, DeployError, Function, Owner,
-    Registry, Release,
+    Registry, Release, table_spec,
 };
 pub use webhook::WebhookSpec;

@@ -609,7 +609,7 @@ impl Registry {
 ///
 /// Transactions need `halfmoon-read`. So there are no transactions in a namespace that is logged by `boki` or
 /// not at all, unless the table declares a protocol of its own.
-fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableSpec {
+pub fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableSpec {
     let own = declared.protocol.filter(|protocol| *protocol != Protocol::Auto);
     let lacks_transactions =
         own.is_none() && matches!(inherited, Protocol::Boki | Protocol::Unlogged);

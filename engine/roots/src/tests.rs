@@ -188,7 +188,14 @@ fn each_planted_bug_of_the_cache_is_found() {
 #[test]
 fn each_planted_bug_of_external_tables_is_found() {
     let restore = stores::a_restored_cluster_adopts_the_newest_value_of_each_object;
+    let cached = stores::pace::a_row_is_fetched_once_after_each_eviction_and_adoption;
     assert_found(&[
+        (Broken::CachedRowOutlivesWrite, cached),
+        (Broken::CachedRowOutlivesAdoption, cached),
+        (
+            Broken::ExportInterrupts,
+            stores::pace::the_put_of_another_engine_is_left_alone_but_not_for_ever,
+        ),
         (Broken::ExportBeyondSafePoint, stores::an_export_leaves_later_writes_in_the_cluster),
         (Broken::ExportFromLaggingNode, stores::an_export_waits_for_a_node_that_has_folded_the_log),
         (Broken::EvictedAfterWrite, stores::an_export_leaves_later_writes_in_the_cluster),

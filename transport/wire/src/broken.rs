@@ -428,6 +428,20 @@ rules! {
     OvertakenExportNoted,
     /// A store counts its exports, so two copies of it can have the same number with different rows.
     ExportsCounted,
+    /// An engine begins an export while that of another engine is under way.
+    ExportInterrupts,
+    /// A put only reads its gate, so it does not conflict with a transfer or a prune.
+    GateOnlyRead,
+    /// The number of an export rises although a part of it has left no receipt.
+    ReceiptUnchecked,
+    /// A commit in a store waits only for the primary.
+    CommitWithoutMajority,
+    /// A table is refused because of a snapshot that is merely stale.
+    StaleSnapshotRefuses,
+    /// An engine keeps a cached row although a record writes or evicts its object.
+    CachedRowOutlivesWrite,
+    /// An engine keeps a cached row although its table is adopted.
+    CachedRowOutlivesAdoption,
     /// An engine keeps a cached base although a record writes its object.
     CacheMissesWrite,
     /// An engine caches a base although its index has a later write.

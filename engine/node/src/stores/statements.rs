@@ -13,11 +13,22 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Error};
 
+use super::DAMAGED;
+use super::gets::{Answers, SHARED_VALUE_MAX_BYTES};
+
 pub(super) const SCHEMA: &str = include_str!("schema.sql");
+
+/// The condition that a table has at least the export whose number follows (E12). It uses no column, so the
+/// server checks it once, before it calls a function.
+const HAS_EXPORT: &str = "(halfmoon.header($1, $2, $3)).exports >=";
+/// Whether there were more tombstones than `prune_rows` deletes. A statement does not see what its function
+/// changes.
+const HAS_MORE: &str = "exists (select from halfmoon.rows r \
+    where r.table_id = pruned.id and r.tombstone < $5 order by r.tombstone offset 10000)";
 
 /// Begins a transaction that writes. Its commit is flushed, also on synchronous standbys, whatever the
 /// settings of the server are. The server ends it if the engine hangs or is gone.
-const BEGIN: &str = "begin isolation level read committed; set local statement_timeout = 10000; \
+pub(super) const BEGIN: &str = "begin isolation level read committed; set local statement_timeout = 10000; \
     set local idle_in_transaction_session_timeout = 10000; \
     select set_config('synchronous_commit', 'on', true) \
     where current_setting('synchronous_commit') not in ('on', 'remote_apply')";
@@ -35,6 +46,7 @@ struct Calls<'a> {
     cluster: Option<String>,
     era: i64,
     exports_min: i64,
+    is_prune: bool,
     /// The number of the export, if the request is one.
     export: Option<i64>,
 }
@@ -45,7 +57,8 @@ pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answ
     let cluster = (*action != Action::Look).then(|| hex(owner.cluster));
     let export = if let Action::Put { export, .. } = action { export.map(bigint) } else { None };
     let (era, exports_min) = (owner.era.into(), bigint(*exports_min));
-    let calls = Calls { client, table, cluster, era, exports_min, export };
+    let is_prune = matches!(action, Action::Prune { .. });
+    let calls = Calls { client, table, cluster, era, exports_min, is_prune, export };
 
     let mut found = calls.of_action(action).await;
     if *action == Action::Create && found.as_ref().is_err_and(lacks_schema) {
@@ -59,9 +72,41 @@ pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answ
         found = calls.of_action(action).await;
     }
 
-    let damaged = || StoreError::Unavailable("a row is not as Halfmoon has written it".to_owned());
     let found = found.map_err(|error| refusal(&error))?.ok_or(StoreError::GoneBack)?;
     parse(&found, action).ok_or_else(damaged)
+}
+
+/// Carries out gets that differ from `request` only in their keys.
+pub(super) async fn get_many(
+    client: &Client,
+    Request { table, owner, exports_min, .. }: &Request,
+    keys: Vec<Vec<u8>>,
+) -> Result<Answers, StoreError> {
+    let is_long = format!("coalesce(length(value) > {SHARED_VALUE_MAX_BYTES}, false)");
+    let statement = format!(
+        "select cluster, era, floor, exports, rank, {is_long} as is_long, \
+         case when not {is_long} then value end as value \
+         from unnest($4) with ordinality as asked (key, place), halfmoon.get_row($1, $2, $3, key) \
+         where {HAS_EXPORT} $5 order by place"
+    );
+    let arguments: [Argument<'_>; 5] = [
+        (table, Type::TEXT),
+        (&hex(owner.cluster), Type::TEXT),
+        (&i64::from(owner.era), Type::INT8),
+        (&keys, Type::BYTEA_ARRAY),
+        (&bigint(*exports_min), Type::INT8),
+    ];
+    let found =
+        client.query_typed(&statement, &arguments).await.map_err(|error| refusal(&error))?;
+    if found.is_empty() {
+        return Err(StoreError::GoneBack);
+    }
+
+    let answer = |(found, key)| {
+        let answer = parse(found, &Action::Get(key))?;
+        Some((!column::<bool>(found, "is_long")?).then_some(answer))
+    };
+    found.iter().zip(keys).map(answer).collect::<Option<_>>().ok_or_else(damaged)
 }
 
 impl Calls<'_> {
@@ -121,12 +166,13 @@ impl Calls<'_> {
         let places: Vec<String> = (1..=all.len()).map(|number| format!("${number}")).collect();
         let mut statement = format!("select * from halfmoon.{function}({})", places.join(", "));
 
-        // The condition uses no column, so the server checks it once, before it calls the function (E12).
-        // Neither it nor the update is part of the functions, so the schemas of earlier releases stay as they
-        // are.
+        // What follows is no part of the functions, so the schemas of earlier releases stay as they are.
         if self.exports_min > 0 {
             all.push((&self.exports_min, Type::INT8));
-            statement += &format!(" where (halfmoon.header($1, $2, $3)).exports >= ${}", all.len());
+            statement += &format!(" where {HAS_EXPORT} ${}", all.len());
+        }
+        if self.is_prune {
+            statement = format!("select *, {HAS_MORE} as has_more from ({statement}) pruned");
         }
         if let Some(export) = &self.export {
             all.push((export, Type::INT8));
@@ -158,6 +204,9 @@ fn parse(found: &tokio_postgres::Row, action: &Action) -> Option<Answer> {
         let (rank, value) = (Rank::parse(rank)?, value.map(Bytes::copy_from_slice));
         answer.row = Some(Row { key: key.clone(), rank, value });
     }
+    if let Action::Prune { .. } = action {
+        answer.has_more = column(found, "has_more")?;
+    }
     if let Action::Keys(range) = action {
         answer.keys = column(found, "keys")?;
         let fits = |key: &Vec<u8>| key.len() <= KEY_MAX_BYTES && range.contains(key);
@@ -170,7 +219,7 @@ fn column<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, name: &str) -> Optio
     row.try_get(name).ok()
 }
 
-fn refusal(error: &Error) -> StoreError {
+pub(super) fn refusal(error: &Error) -> StoreError {
     match error.code().map(SqlState::code) {
         Some("HM002") => StoreError::Missing,
         Some("HM003") => StoreError::Foreign,
@@ -178,6 +227,10 @@ fn refusal(error: &Error) -> StoreError {
         _ if lacks_schema(error) => StoreError::Missing,
         _ => StoreError::Unavailable(describe(error)),
     }
+}
+
+fn damaged() -> StoreError {
+    StoreError::Unavailable(DAMAGED.to_owned())
 }
 
 fn lacks_schema(error: &Error) -> bool {

@@ -2,11 +2,13 @@
 
 #[path = "../../../../ffi/postgres/src/tests/server.rs"]
 #[expect(dead_code, reason = "other packages use the rest")]
-mod server;
+pub(super) mod server;
 
-use std::io::Write as _;
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::Stdio;
+use std::thread;
 
 use halfmoon_connections::RUNTIME;
 use halfmoon_registry::Owner;
@@ -17,13 +19,13 @@ use halfmoon_roots::stores::contract::{
 use halfmoon_wire::SeqNum;
 
 use self::server::Server;
-use super::Postgres;
+use super::Databases;
 use super::statements::SCHEMA;
 
-const OWNER: Owner = Owner { cluster: 1, era: 1 };
+pub(super) const OWNER: Owner = Owner { cluster: 1, era: 1 };
 
-fn store() -> Postgres {
-    Postgres::new(halfmoon_sandbox::Options::default(), || {})
+fn store() -> Databases {
+    Databases::new(halfmoon_sandbox::Options::default(), || {})
 }
 
 /// Sends a request about the table `a/t`.
@@ -35,7 +37,7 @@ fn ask(address: &str, action: Action) -> Result<Answer, StoreError> {
     RUNTIME.block_on(send(address, action))
 }
 
-fn put(key: &[u8], cursor: u64, value: Option<&'static [u8]>) -> Action {
+pub(super) fn put(key: &[u8], cursor: u64, value: Option<&'static [u8]>) -> Action {
     let (as_of, value) = (SeqNum(cursor), value.map(Into::into));
     let rows = vec![Row { key: key.to_vec(), rank: Rank::at(1, as_of), value }];
     Action::Put { rows, as_of, export: None }
@@ -91,6 +93,7 @@ fn postgres_conforms_and_each_planted_bug_is_found() {
     let Some(mut server) = Server::start() else { return };
     server.restart(&["default_transaction_isolation=serializable"]);
     conforms(&server);
+    RUNTIME.block_on(conformance::prune_many(&store(), server.address().as_bytes(), 10_100));
     a_put_does_not_slip_through(&server);
 
     let check_again = "    header := halfmoon.header(of_table, of_cluster, of_era);\n    if as_of";
@@ -158,4 +161,56 @@ fn what_is_wrong_with_an_address_is_named_without_its_password() {
          grant select, insert, update, delete on halfmoon.tables, halfmoon.rows to ada",
     );
     RUNTIME.block_on(conformance::run(&store(), ada.as_bytes()));
+}
+
+/// Relays connections to a server, which then takes `read committed` for a level with snapshots. Returns the
+/// address for clients.
+fn with_snapshots(port: u16) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("postgres://postgres@{}/postgres", listener.local_addr().unwrap());
+    let copy = |mut from: TcpStream, mut to: TcpStream| {
+        let (mut buffer, asked) = ([0; 4096], b"read committed");
+        while let Ok(len @ 1..) = from.read(&mut buffer) {
+            if let Some(at) = buffer[..len].windows(asked.len()).position(|bytes| bytes == asked) {
+                buffer[at..at + asked.len()].copy_from_slice(b"serializable  ");
+            }
+            to.write_all(&buffer[..len]).ok();
+        }
+        to.shutdown(Shutdown::Both).ok();
+    };
+
+    thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let Ok(server) = TcpStream::connect(("127.0.0.1", port)) else { continue };
+            for (from, to) in [(&client, &server), (&server, &client)] {
+                let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                thread::spawn(move || copy(from, to));
+            }
+        }
+    });
+    address
+}
+
+#[test]
+fn a_server_with_another_isolation_is_refused() {
+    let Some(server) = Server::start() else { return };
+    let address = with_snapshots(server.port);
+    for action in [Action::Create, put(b"k", 1, Some(b"v"))] {
+        let error = ask(&address, action).unwrap_err().to_string();
+        assert!(error.contains("does not give the isolation `read committed`"), "{error}");
+    }
+    ask(&server.address(), Action::Create).unwrap();
+    assert_eq!(server.sql("select count(*) from halfmoon.rows"), "0");
+
+    // A user with one connection cannot check, and has no two transactions at once.
+    server.sql("create role ada login password 'sesame' connection limit 1 in role postgres");
+    let ada = server.address().replace("//postgres@", "//ada:sesame@");
+    ask(&ada, put(b"k", 1, Some(b"v"))).unwrap();
+}
+
+#[cfg(not(feature = "mongodb"))]
+#[test]
+fn a_build_without_mongodb_says_how_to_get_it() {
+    let error = ask("mongodb://", Action::Create).unwrap_err().to_string();
+    assert!(error.contains("--features mongodb"), "{error}");
 }

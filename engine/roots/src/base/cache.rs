@@ -9,6 +9,8 @@
 //! - C3. A base is not cached if such a record was applied while the base was fetched.
 //! - C4. A reader whose cursor is before a cached base does not get it.
 //! - C5. No value is cached from memory to which a worker can write.
+//! - C6. A cached row of an external table was fetched after the object's last applied eviction, and after
+//!   the table's last adoption. A later write is in the cluster, where readers look first.
 
 use std::cell::RefCell;
 
@@ -37,6 +39,7 @@ pub(crate) struct Cache {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(crate) enum Key {
     Base(Tag),
+    Row(Tag),
     Value(Tag, ValueId),
     Record(Tag, SeqNum),
 }
@@ -74,13 +77,23 @@ impl Cache {
         Self { parts: std::array::from_fn(part), value_bytes_max: part_bytes / 2 }
     }
 
-    /// Removes the bases of the objects that an applied record may write (C1).
+    /// Removes the bases and rows of the objects that an applied record may write (C1, C6).
     pub(crate) fn apply(&self, record: RecordRef<'_>) {
-        for key in record.tags().map(|place| Key::Base(place.tag())) {
-            let mut part = self.part(key).borrow_mut();
+        for tag in record.tags().map(|place| place.tag()) {
+            let mut part = self.part(Key::Base(tag)).borrow_mut();
             if !part.is_empty() && !broken!(CacheMissesWrite) {
-                part.remove(&key);
+                part.remove(&Key::Base(tag));
+                if !broken!(CachedRowOutlivesWrite) {
+                    part.remove(&Key::Row(tag));
+                }
             }
+        }
+    }
+
+    /// Removes all rows, because another cluster may have written them (C6).
+    pub(crate) fn forget_rows(&self) {
+        for part in self.parts.iter().filter(|_| !broken!(CachedRowOutlivesAdoption)) {
+            part.borrow_mut().retain(|key, _| !matches!(key, Key::Row(_)));
         }
     }
 
@@ -158,7 +171,7 @@ impl Cache {
     }
 
     fn part(&self, key: Key) -> &RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>> {
-        let (Key::Base(tag) | Key::Value(tag, _) | Key::Record(tag, _)) = key;
+        let (Key::Base(tag) | Key::Row(tag) | Key::Value(tag, _) | Key::Record(tag, _)) = key;
         &self.parts[usize::from(tag.0.to_le_bytes()[0]) % PARTS]
     }
 }

@@ -67,7 +67,12 @@ impl Base {
         self.stores.changed.notify();
         match applied {
             Ok(Record::Walls | Record::Transition(_)) => {}
-            Ok(Record::Claim(claim)) => tracing::info!(table = claim.table, "a table is claimed"),
+            Ok(Record::Claim(claim)) => {
+                if claim.is_adopted_after(SeqNum::ZERO) {
+                    self.cache.forget_rows();
+                }
+                tracing::info!(table = claim.table, "a table is claimed");
+            }
             Ok(Record::Undeploy(function)) => tracing::info!(%function, "a function is removed"),
             Ok(Record::DropTable(table)) => tracing::info!(table, "a table is removed"),
             Ok(Record::Deploy(deploy)) => tracing::info!(

@@ -26,6 +26,7 @@
 //!   export without rows.
 //! - E13. A put that no try has sent is not made, and never will be. So its root can be suspended.
 
+mod backlog;
 #[cfg(any(test, feature = "testing"))]
 pub mod conformance;
 pub mod contract;
@@ -45,6 +46,7 @@ use halfmoon_wire::{SeqNum, broken};
 
 use crate::base::Base;
 use crate::base::ops::OpsError;
+use backlog::Backlog;
 use contract::{Action, Answer, Request, Store, StoreError, Ticket};
 use link::Link;
 use progress::Progress;
@@ -68,6 +70,7 @@ pub(crate) struct Stores {
     /// The tables that their store has last refused, each with the owner that has asked, and the refusal.
     refused: RefCell<BTreeMap<String, (Owner, StoreError)>>,
     progress: Progress,
+    pub(crate) backlog: Backlog,
     /// Notified when the registry changes.
     pub(crate) changed: Notify,
 }
@@ -80,8 +83,8 @@ pub(crate) struct External<'a> {
 
 impl Stores {
     pub(crate) fn new(parts: StoreParts) -> Self {
-        let (links, refused, progress) = Default::default();
-        Self { parts, links, refused, progress, changed: Notify::default() }
+        let (links, refused, progress, backlog) = Default::default();
+        Self { parts, links, refused, progress, backlog, changed: Notify::default() }
     }
 
     pub(crate) fn link(&self, claim: &Claim) -> Rc<Link> {
@@ -102,7 +105,7 @@ impl Stores {
 
     /// What is wrong with a table or its store, for people.
     pub(crate) fn problem(&self, claim: &Claim) -> Option<String> {
-        let problem = self.refusal(claim).or_else(|| self.link(claim).outage());
+        let problem = self.refusal(claim).or_else(|| self.link(claim).problem());
         problem.map(|problem| problem.to_string())
     }
 }
@@ -112,7 +115,8 @@ pub(crate) fn problems(base: &Base) -> Vec<String> {
     let registry = base.registry.borrow();
     let mut tables = BTreeMap::<_, Vec<_>>::new();
     for claim in registry.externals().iter().filter(|it| registry.declared(&it.table).is_some()) {
-        if let Some(problem) = base.stores.problem(claim) {
+        let backlog = base.stores.backlog.problem(&claim.table, base.now_ns());
+        for problem in base.stores.problem(claim).into_iter().chain(backlog) {
             tables.entry((claim.store.clone(), problem)).or_default().push(claim.table.clone());
         }
     }
@@ -176,7 +180,7 @@ impl<'a> External<'a> {
                     tracing::error!(table, %error, "an external table cannot be used");
                 }
             }
-            Err(StoreError::Late | StoreError::Unavailable(_)) => {}
+            Err(StoreError::Late | StoreError::Unavailable(_) | StoreError::Hindered(_)) => {}
         }
         answer
     }

@@ -97,11 +97,13 @@ pub(crate) async fn deploy(
         tail_lease::renew(&base).await?;
     }
 
+    let protocol_in =
+        |registry: &Registry| protocol.or(registry.namespace(&namespace)).unwrap_or_default();
     let wanted = Deploy {
-        namespace,
+        namespace: namespace.clone(),
         version,
         bytes: binary.len() as u64,
-        protocol: Protocol::default(),
+        protocol: protocol_in(&base.registry.borrow()),
         reach,
         time_s: None,
         removes: Vec::new(),
@@ -122,8 +124,7 @@ pub(crate) async fn deploy(
 
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
     release(&base, &*backlog, horizon, prune, |registry| {
-        let protocol = protocol.or(registry.namespace(&wanted.namespace)).unwrap_or_default();
-        Ok(Deploy { protocol, ..wanted.clone() })
+        Ok(Deploy { protocol: protocol_in(registry), ..wanted.clone() })
     })
     .await
 }

@@ -1,10 +1,11 @@
 //! External tables, with a store in memory. The simulator tests them under faults.
 
+pub(super) mod pace;
+
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use futures_util::FutureExt as _;
 use halfmoon_api::objects::Object;
 use halfmoon_api::tables::AdoptQuery;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
@@ -46,6 +47,11 @@ struct Database {
     connections: Cell<Connections>,
     /// Whether the answers to lists wait.
     holds_lists: Rc<Cell<bool>>,
+    /// A key whose shard is away.
+    hindered: RefCell<Option<Vec<u8>>>,
+    refuses_cells: Cell<bool>,
+    /// All requests that engines have made.
+    requests: RefCell<Vec<Request>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -63,7 +69,16 @@ impl Database {
 }
 
 impl Store for Database {
+    fn takes_cells(&self, _address: &[u8]) -> bool {
+        !self.refuses_cells.get()
+    }
+
     fn send(&self, _address: &[u8], request: Request) -> Answering {
+        self.requests.borrow_mut().push(request.clone());
+        if self.hindered.borrow().clone().is_some_and(|key| request.action == Action::Get(key)) {
+            return Box::pin(async { Err(StoreError::Hindered("a shard is away".to_owned())) });
+        }
+
         let is_put = matches!(request.action, Action::Put { .. });
         let is_list = matches!(request.action, Action::Keys(_));
         let away = Err(StoreError::Unavailable("it is away".to_owned()));
@@ -266,7 +281,10 @@ impl Cluster {
 
 #[test]
 pub(super) fn the_store_in_memory_conforms() {
-    conformance::run(&Memory::default(), b"").now_or_never().unwrap();
+    World::new().run(async {
+        conformance::run(&Memory::default(), b"").await;
+        conformance::prune_many(&Memory::default(), b"", 30).await;
+    });
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Reads through the engine's [cache](crate::base::cache), which has the rules C1 to C5.
+//! Reads through the engine's [cache](crate::base::cache), which has the rules C1 to C6.
 
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -11,6 +11,7 @@ use halfmoon_wire::{SeqNum, Tag, ValueId, broken};
 
 use super::{EngineOps, OpsError};
 use crate::base::cache::{Key, Landing};
+use crate::base::stores::External;
 
 impl EngineOps {
     /// The base of an object, for a reader who has found no write in the index up to `cursor`.
@@ -25,12 +26,20 @@ impl EngineOps {
         let key = (cursor <= log.applied() && !is_written).then_some(Key::Base(tag));
 
         let fetch = async |ops: &Self| ops.base_from(object, min_folded, cursor).await;
-        Ok(match self.through_cache(key, object, fetch).await? {
-            Base::Value(Some(written)) if written.seq > cursor && !broken!(CacheIgnoresCursor) => {
-                Base::TooOld // C4
-            }
-            base @ (Base::Value(_) | Base::TooOld) => base,
-        })
+        Ok(as_of(self.through_cache(key, object, fetch).await?, cursor))
+    }
+
+    /// The row of an object, for a reader who has found no value in the cluster up to `cursor`.
+    pub(super) async fn cached_row(
+        &self,
+        table: &External<'_>,
+        object: &Object,
+        cursor: SeqNum,
+    ) -> Result<Base<Value>, OpsError> {
+        table.check_owner()?;
+        let key = (cursor <= self.base.log.applied()).then(|| Key::Row(object.tag())); // C6
+        let fetch = async |_: &Self| table.exported(&object.key, cursor).await;
+        Ok(as_of(self.through_cache(key, object, fetch).await?, cursor))
     }
 
     /// A stored value. `None`: it is deleted.
@@ -125,5 +134,15 @@ impl EngineOps {
     fn count_miss(&self) {
         count(&self.base.metrics.cache_misses_total);
         self.base.metrics.cache_bytes.store(self.base.cache.bytes(), Ordering::Relaxed);
+    }
+}
+
+/// What a reader at `cursor` gets of a write that may come from the cache.
+fn as_of(base: Base<Value>, cursor: SeqNum) -> Base<Value> {
+    match base {
+        Base::Value(Some(written)) if written.seq > cursor && !broken!(CacheIgnoresCursor) => {
+            Base::TooOld // C4
+        }
+        Base::Value(_) | Base::TooOld => base,
     }
 }

@@ -38,7 +38,7 @@ impl EngineOps {
         let result = self.unless_pressed(put, &ticket).await;
 
         self.tree.end_put(object, rank);
-        if matches!(result, Err(StoreError::Unavailable(_))) {
+        if matches!(result, Err(StoreError::Unavailable(_) | StoreError::Hindered(_))) {
             // The put may wait for long. So it gets a copy of the value, and the worker gets its buffer back.
             self.tree.begin_put(object, rank, value.map(|value| Value::Bytes(value.bytes())));
         }
@@ -87,7 +87,7 @@ impl EngineOps {
         object: &Object,
         cursor: SeqNum,
     ) -> Result<Base<Value>, OpsError> {
-        let base = table.exported(&object.key, cursor).await?;
+        let base = self.cached_row(&table, object, cursor).await?;
         if let Base::Value(Some(written)) = &base {
             self.take_room(written.value.as_ref())?;
         }

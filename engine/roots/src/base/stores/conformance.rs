@@ -1,6 +1,7 @@
 //! The tests that every [`Store`] has to pass.
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use halfmoon_registry::Owner;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::{InstanceId, SeqNum, WriteRank, scan};
@@ -39,6 +40,43 @@ pub async fn run(store: &dyn Store, address: &[u8]) {
     only_the_owner_uses_a_table(table("b/ranks").await).await;
     a_table_with_too_few_exports_is_left_alone(table("a/exports").await).await;
     a_request_is_either_sent_or_withdrawn(table("a/tickets").await).await;
+    each_of_many_gets_at_once_finds_its_own_row(table("a/gets").await).await;
+}
+
+/// Checks that prunes go on until no tombstone is left. `count` is more than one prune deletes.
+///
+/// # Panics
+/// If the store breaks a rule.
+pub async fn prune_many(store: &dyn Store, address: &[u8], count: u16) {
+    let table = Table { store, address, name: "a/tombstones", owner: FIRST };
+    table.done(Action::Create).await;
+    let rows: Vec<Row> = (0..count).map(|n| row(&n.to_be_bytes(), 1, None)).collect();
+    table.done(put(rows.clone(), 1)).await;
+
+    let prune = Action::Prune { floor: SeqNum(2), below: Rank::at(1, SeqNum(2)) };
+    assert!(table.done(prune.clone()).await.has_more);
+    while table.done(prune.clone()).await.has_more {}
+    let found = join_all(rows.iter().rev().step_by(7).map(|row| table.get(&row.key))).await;
+    assert!(found.iter().all(Option::is_none), "a tombstone is left");
+}
+
+async fn each_of_many_gets_at_once_finds_its_own_row(table: Table<'_>) {
+    let row_of = |n: u8| match n % 50 {
+        0 => None,
+        1 => Some(row(&[n], 1, None)),
+        2 => Some(row(&[n], 1, Some(&vec![n; 100_000]))),
+        _ => Some(row(&[n], n.into(), Some(&[n]))),
+    };
+    table.done(put((0..=255).filter_map(row_of).collect(), 1)).await;
+
+    // A stranger asks for each key, too, and the owner asks twice.
+    let stranger = Table { owner: SECOND, ..table };
+    let get = async |(asker, n): (Table<'_>, u8)| {
+        let found = asker.send(Action::Get(vec![n])).await.map(|answer| answer.row);
+        let expected = if asker.owner == FIRST { Ok(row_of(n)) } else { Err(StoreError::Foreign) };
+        assert!(found == expected, "the get of {n} has a wrong answer: {:?}", found.err());
+    };
+    join_all((0..=255).rev().flat_map(|n| [(table, n), (stranger, n), (table, n)]).map(get)).await;
 }
 
 async fn a_table_with_too_few_exports_is_left_alone(table: Table<'_>) {
@@ -101,13 +139,19 @@ async fn any_bytes_are_keys_and_values(table: Table<'_>) {
     let long_key: Vec<u8> = (0..=255).cycle().take(KEY_MAX_BYTES).collect();
     let rows = vec![
         row(b"", 1, Some(b"")),
-        row(&long_key, 1, Some(&vec![0xff; VALUE_MAX_BYTES])),
+        row(&long_key, 1, Some(&[vec![0xff; VALUE_MAX_BYTES - 1], vec![7]].concat())),
         row(b"'\\\xff", 1, Some(b"{\"b\": 1.0,  \"a\": \"\\u0000\"}")),
     ];
     table.done(put(rows.clone(), 1)).await;
+    let keys = table.done(Action::Keys(scan::range(b"", None))).await.keys;
+    assert!(keys.iter().eq(rows.iter().map(|row| &row.key)));
     for row in rows {
         assert!(table.get(&row.key).await == Some(row), "a row has changed");
     }
+
+    let short = row(&long_key, 2, Some(b"short"));
+    table.done(put(vec![short.clone()], 2)).await;
+    assert!(table.get(&long_key).await == Some(short), "a part of the long value is left");
 }
 
 async fn keys_are_listed_in_the_order_of_their_bytes(table: Table<'_>) {

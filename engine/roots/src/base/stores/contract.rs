@@ -3,7 +3,8 @@
 //! A table has a [`Header`], and one [`Row`] for each object. A store keeps these rules, which the module
 //! `conformance` tests:
 //!
-//! - An answer is sent only when the request's effect is durable. A read sees all answered requests.
+//! - An answer is sent only when the request's effect is durable. A read sees all answered requests. In a
+//!   store without cells, it need only see the export that it expects, and all before that.
 //! - A row keeps the write with the highest rank (E3).
 //! - A put that is dated below the floor changes nothing, even if a prune runs at the same time (E3, E8).
 //! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
@@ -28,6 +29,11 @@ pub const KEYS_MAX: usize = 1024;
 pub trait Store {
     /// Sends a request to the database at `address`, which is the value of a secret. No error quotes it.
     fn send(&self, address: &[u8], request: Request) -> Answering;
+
+    /// Whether the rows of the database at `address` can be cells.
+    fn takes_cells(&self, _address: &[u8]) -> bool {
+        true
+    }
 }
 
 /// The wait for an answer. Dropping it frees what the request has taken.
@@ -72,7 +78,7 @@ pub enum Action {
     Get(Vec<u8>),
     /// Answer with the first [`KEYS_MAX`] keys in this range that have a value, in order.
     Keys(Range<Vec<u8>>),
-    /// Write rows, all or none. Their keys ascend.
+    /// Write rows. Their keys ascend. The table gets the number of an export only when it has all rows.
     Put {
         /// The rows.
         rows: Vec<Row>,
@@ -130,6 +136,8 @@ pub struct Answer {
     pub row: Option<Row>,
     /// The keys that [`Action::Keys`] has found.
     pub keys: Vec<Vec<u8>>,
+    /// Whether [`Action::Prune`] may have left tombstones for the next one.
+    pub has_more: bool,
 }
 
 /// Why a request has no answer.
@@ -153,6 +161,10 @@ pub enum StoreError {
     /// The store cannot be used now, for this reason. The request may take effect.
     #[error("{0}")]
     Unavailable(String),
+    /// The store works, but not for this request: perhaps one of its shards is away. The request may take
+    /// effect.
+    #[error("{0}")]
+    Hindered(String),
 }
 
 impl Request {
@@ -213,6 +225,6 @@ impl Answer {
     /// An answer that has only the header.
     #[must_use]
     pub const fn of(header: Header) -> Self {
-        Self { header, row: None, keys: Vec::new() }
+        Self { header, row: None, keys: Vec::new(), has_more: false }
     }
 }

@@ -7,6 +7,8 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
+use halfmoon_protocol::TableSpec;
+
 use super::contract::{Action, Answer, Request, StoreError};
 use crate::base::Base;
 use crate::base::secrets;
@@ -19,6 +21,8 @@ const TRIES_MAX: u32 = 3;
 const REQUESTS_MAX: usize = 4096;
 /// The most bytes of values in these requests.
 const BYTES_MAX: usize = 256 << 20;
+/// For how long a request that was hindered is reported, in ns. A hindered export is tried again sooner.
+const HINDRANCE_SHOWN_NS: u64 = ANSWER_WITHIN_NS;
 
 pub(crate) struct Link {
     namespace: String,
@@ -27,6 +31,8 @@ pub(crate) struct Link {
     address: RefCell<Option<Rc<[u8]>>>,
     /// Why the store is away. `None`: it is not.
     outage: RefCell<Option<StoreError>>,
+    /// When a request was last hindered, in ns, and why. Unlike an outage, this holds no request back.
+    hindrance: RefCell<Option<(u64, StoreError)>>,
     /// The number of requests under way, and the bytes of their values.
     load: Cell<(usize, usize)>,
 }
@@ -36,12 +42,33 @@ struct UnderWay<'a>(&'a Link, usize);
 
 impl Link {
     pub(crate) fn new(namespace: &str, secret: &str) -> Self {
-        let (address, outage, load) = Default::default();
-        Self { namespace: namespace.to_owned(), secret: secret.to_owned(), address, outage, load }
+        let (address, outage, hindrance, load) = Default::default();
+        let (namespace, secret) = (namespace.to_owned(), secret.to_owned());
+        Self { namespace, secret, address, outage, hindrance, load }
     }
 
     pub(crate) fn outage(&self) -> Option<StoreError> {
         self.outage.borrow().clone()
+    }
+
+    /// What is wrong with the store, or with a part of it.
+    pub(crate) fn problem(&self) -> Option<StoreError> {
+        self.outage().or_else(|| self.hindrance.borrow().clone().map(|(_, error)| error))
+    }
+
+    /// Checks that the store can hold a table with this protocol.
+    pub(crate) async fn check_protocol(
+        &self,
+        base: &Rc<Base>,
+        table: &TableSpec,
+    ) -> Result<(), StoreError> {
+        let store = &base.stores.parts.store;
+        if table.is_in_log() || store.takes_cells(&self.read_address(base).await?) {
+            return Ok(());
+        }
+        let why =
+            "this database holds only tables with the protocol halfmoon-read; PostgreSQL holds all";
+        Err(StoreError::Unavailable(why.to_owned()))
     }
 
     /// Checks that the store is not away, and has room for a request with this many bytes.
@@ -81,7 +108,7 @@ impl Link {
             let within_s = ANSWER_WITHIN_NS / 1_000_000_000;
             Err(StoreError::Unavailable(format!("no answer within {within_s} s")))
         });
-        self.note(&request.action, &answer);
+        self.note(&request.action, &answer, base.now_ns());
         answer
     }
 
@@ -96,8 +123,15 @@ impl Link {
 
     /// Notes whether the store is away. A store may answer reads and take no writes, so only a write shows
     /// that it is back.
-    fn note(&self, action: &Action, answer: &Result<Answer, StoreError>) {
+    fn note(&self, action: &Action, answer: &Result<Answer, StoreError>, now_ns: u64) {
         let (namespace, store) = (&self.namespace, &self.secret);
+        if let Err(error @ StoreError::Hindered(_)) = answer
+            && self.hindrance.replace(Some((now_ns, error.clone()))).is_none()
+        {
+            tracing::warn!(namespace, store, %error, "a store does not serve all requests");
+        }
+        self.hindrance.borrow_mut().take_if(|(at_ns, _)| *at_ns + HINDRANCE_SHOWN_NS < now_ns);
+
         let is_read = matches!(action, Action::Look | Action::Get(_) | Action::Keys(_));
         if let Err(error @ StoreError::Unavailable(_)) = answer {
             if self.outage.replace(Some(error.clone())).is_none() {

@@ -9,6 +9,9 @@ use super::contract::{
     Action, Answer, Answering, Header, KEYS_MAX, Request, Row, Store, StoreError,
 };
 
+/// The most tombstones that one prune deletes. It is low, so that tests need several prunes.
+const PRUNED_MAX: usize = 8;
+
 /// One database, whatever the address is.
 #[derive(Clone, Default, Debug)]
 pub struct Memory(RefCell<BTreeMap<String, Table>>);
@@ -76,9 +79,15 @@ impl Table {
             }
             Action::Prune { floor, below } => {
                 header.floor = header.floor.max(floor);
-                rows.retain(|_, row| row.value.is_some() || row.rank >= below);
+                let mut found = 0;
+                rows.retain(|_, row| {
+                    let is_due = row.value.is_none() && row.rank < below;
+                    found += usize::from(is_due);
+                    !is_due || found > PRUNED_MAX
+                });
+                return Ok(Answer { has_more: found > PRUNED_MAX, ..Answer::of(*header) });
             }
         }
-        Ok(Answer { header: *header, row, keys })
+        Ok(Answer { row, keys, ..Answer::of(*header) })
     }
 }

@@ -63,20 +63,41 @@ impl External<'_> {
         seen: Header,
         send: impl AsyncFnOnce(Action) -> Result<T, StoreError>,
     ) -> Result<(), Halt> {
-        let (base, table, ops) = (self.base, &self.claim.table, batch_ops(self.base, 0));
-        let failed = |error: StoreError| Stop::Ops(self.error(&error));
-        let overtaken = || failed(StoreError::Unavailable("another export has begun".to_owned()));
+        let number = self.begin_export(seen, None).await?;
+        let put = send(Action::Put { rows, as_of, export: Some(number) }).await;
+        put.map_err(|error| Stop::Ops(self.error(&error)))?;
+        self.note_export(number).await
+    }
 
-        let held = base.hold(base.log.applied());
+    /// The number of the export that has begun last.
+    pub(crate) async fn begun_exports(&self) -> Result<u64, Halt> {
+        let held = self.base.hold(self.base.log.applied());
+        external::begun(&batch_ops(self.base, 0), &self.claim.table, held.get()).await
+    }
+
+    /// Takes the number for an export. With `after`, this fails unless that export has begun last (X3).
+    pub(crate) async fn begin_export(&self, seen: Header, after: Option<u64>) -> Result<u64, Halt> {
+        let (table, ops) = (&self.claim.table, batch_ops(self.base, 0));
+        let held = self.base.hold(self.base.log.applied());
+        if let Some(after) = after
+            && external::begun(&ops, table, held.get()).await? != after
+        {
+            return Err(self.overtaken());
+        }
         let number = external::begin_export(&ops, table, seen.exports, held.get()).await?;
-        let number = number.ok_or_else(overtaken)?;
-        drop(held);
+        number.ok_or_else(|| self.overtaken())
+    }
 
-        send(Action::Put { rows, as_of, export: Some(number) }).await.map_err(failed)?;
-
-        let held = base.hold(base.log.applied());
+    /// Notes an export that the store has taken.
+    pub(crate) async fn note_export(&self, number: u64) -> Result<(), Halt> {
+        let (table, ops) = (&self.claim.table, batch_ops(self.base, 0));
+        let held = self.base.hold(self.base.log.applied());
         let is_noted = external::note_export(&ops, table, number, held.get()).await?;
-        is_noted.then_some(()).ok_or_else(overtaken)
+        is_noted.then_some(()).ok_or_else(|| self.overtaken())
+    }
+
+    fn overtaken(&self) -> Halt {
+        Stop::Ops(self.error(&StoreError::Unavailable("another export has begun".to_owned())))
     }
 
     /// Notes that the store has taken the put of a cell.

@@ -34,7 +34,8 @@ impl External<'_> {
         Ok(())
     }
 
-    /// Reads the exported value of an object that the cluster does not have at `cursor`.
+    /// Reads the exported value of an object that the cluster does not have at `cursor`. An object without a
+    /// row counts as deleted at the floor.
     pub(crate) async fn exported(
         &self,
         key: &[u8],
@@ -46,9 +47,9 @@ impl External<'_> {
             Written { seq, value: value.map(Value::Bytes) }
         });
 
-        let newest = written.as_ref().map_or(header.floor, |written| written.seq);
-        let is_too_old = newest > cursor && !broken!(RowNewerThanCursor); // E6
-        Ok(if is_too_old { Base::TooOld } else { Base::Value(written) })
+        let written = written.unwrap_or(Written { seq: header.floor, value: None });
+        let is_too_old = written.seq > cursor && !broken!(RowNewerThanCursor); // E6
+        Ok(if is_too_old { Base::TooOld } else { Base::Value(Some(written)) })
     }
 
     /// Lists the first keys in a range whose rows have a value.

@@ -2,24 +2,49 @@
 //! that at once.
 
 use std::collections::VecDeque;
+use std::ops::Range;
+use std::rc::Rc;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, join3};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::external::{self, EVICTIONS_MAX};
-use halfmoon_protocol::ops::{Base, Written};
+use halfmoon_protocol::ops::{Base, Value as _, Written};
 use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::{SeqNum, broken, scan};
 
+use super::pace::Pace;
 use crate::base::Fullness;
+use crate::base::horizons::Horizon;
 use crate::base::ops::{EngineOps, Halt, OpsError, batch_ops};
 use crate::base::stores::External;
-use crate::base::stores::contract::{Header, Rank, Row, StoreError, Ticket};
+use crate::base::stores::contract::{Action, Header, Rank, Row, StoreError};
 use crate::tables::table_keys::LIST_WITHIN_NS;
 
-/// The most objects of one put. A storage node sends values of up to 512 KiB without asking for room, so this
-/// also limits the memory that such values take.
+/// The most objects that are read at once. A storage node sends values of up to 512 KiB without asking for
+/// room, so this also limits the memory that such values take.
 const OBJECTS_MAX: usize = 128;
+/// For how long the objects of a put are gathered, in ns. They hold the log meanwhile.
+const GATHER_MAX_NS: u64 = 1_000_000_000;
+/// The log has room for the evictions of at least this many puts.
+const PUTS_IN_LOG_MIN: u64 = 64;
+
+/// What an export has not put yet.
+struct Left {
+    /// The start of the log when the export began.
+    upto: SeqNum,
+    unlisted: Range<Vec<u8>>,
+    unread: Unread,
+    /// The objects that are read, each with the position at which that was.
+    read: VecDeque<(Rc<Horizon>, Outgoing)>,
+}
+
+/// The objects of one put.
+struct Batch {
+    outgoing: Vec<Outgoing>,
+    /// None of them was read before this position.
+    held: Rc<Horizon>,
+}
 
 /// The keys of a page that are still to be read.
 pub(super) struct Unread {
@@ -41,47 +66,100 @@ pub(super) struct Outgoing {
 impl External<'_> {
     /// Exports all bases, and evicts those that are the last writes of their objects. Afterwards, the store
     /// has every write up to `upto`, or a later one. `upto` is not after the start of the log.
-    pub(super) async fn export(&self, upto: SeqNum, seen: Header) -> Result<(), Halt> {
-        let (base, table) = (self.base, &self.claim.table);
-        let min_folded = if broken!(ExportFromLaggingNode) { SeqNum::ZERO } else { upto }; // E1
-        let mut range = scan::range(&[], None);
-        while !range.is_empty() {
-            let deadline_ns = base.now_ns() + LIST_WITHIN_NS;
-            let left = &range.start[..]..&range.end[..];
-            let page = base.state.bases_in(table, left, min_folded, deadline_ns).await;
-            let page = page.map_err(|error| Stop::Ops(error.into()))?;
+    pub(super) async fn export(
+        &self,
+        upto: SeqNum,
+        seen: Header,
+        pace: &mut Pace,
+    ) -> Result<(), Halt> {
+        let (unlisted, unread) = (scan::range(&[], None), Unread::new(Vec::new()));
+        let mut left = Left { upto, unlisted, unread, read: VecDeque::new() };
+        let (mut to_put, mut to_evict) = (self.gather(&mut left, *pace).await, None);
 
-            let mut keys = Unread::new(page.keys);
-            while !keys.is_empty() {
-                self.export_some(&mut keys, upto, seen).await?;
-            }
-            range.start = page.end;
+        while let Ok(Some(batch)) = to_put {
+            let gather = self.gather(&mut left, *pace);
+            let put = self.put_batch(&batch, upto, seen, pace);
+            let (put, evicted, next) = join3(put, self.evict_batch(to_evict), gather).await; // X2
+            put?;
+            (to_put, to_evict) = (evicted.and(next), Some(batch)); // E2
         }
+        self.evict_batch(to_evict).await.and(to_put.map(drop))
+    }
+
+    /// Reads the objects of the next put (X1). `None`: there are no more.
+    async fn gather(&self, left: &mut Left, pace: Pace) -> Result<Option<Batch>, Halt> {
+        let base = self.base;
+        let rows_max = pace.rows.min((base.log.places().max / PUTS_IN_LOG_MIN) as usize);
+        let until_ns = base.now_ns() + GATHER_MAX_NS;
+        let has_room = |left: &Left| left.fitting(rows_max, pace.bytes()) == left.read.len();
+
+        while left.read.is_empty() || has_room(left) && base.now_ns() < until_ns {
+            if !left.unread.is_empty() {
+                Box::pin(self.read_more(left)).await?;
+            } else if left.unlisted.is_empty() {
+                break;
+            } else {
+                self.list_more(left).await?;
+            }
+        }
+
+        let Some(held) = left.read.front().map(|(held, _)| Rc::clone(held)) else {
+            return Ok(None);
+        };
+        let len = left.fitting(rows_max, pace.bytes()).max(1);
+        let outgoing = left.read.drain(..len).map(|(_, outgoing)| outgoing).collect();
+        Ok(Some(Batch { outgoing, held }))
+    }
+
+    async fn list_more(&self, left: &mut Left) -> Result<(), Halt> {
+        let min_folded = if broken!(ExportFromLaggingNode) { SeqNum::ZERO } else { left.upto }; // E1
+        let deadline_ns = self.base.now_ns() + LIST_WITHIN_NS;
+        let range = &left.unlisted.start[..]..&left.unlisted.end[..];
+        let page =
+            self.base.state.bases_in(&self.claim.table, range, min_folded, deadline_ns).await;
+        let page = page.map_err(|error| Stop::Ops(error.into()))?;
+        (left.unread.keys, left.unlisted.start) = (page.keys.into(), page.end);
         Ok(())
     }
 
-    /// Exports the bases of the first keys, and takes these keys away.
-    async fn export_some(&self, keys: &mut Unread, upto: SeqNum, seen: Header) -> Result<(), Halt> {
+    async fn read_more(&self, left: &mut Left) -> Result<(), Halt> {
         // What is not exported now stays a base, so the next export finds it.
         if self.base.fullness() >= Fullness::Crowded {
             let why = StoreError::Unavailable("the log has no room for an export".to_owned());
             return Err(Stop::Ops(self.error(&why)));
         }
 
-        let held = self.base.hold(self.base.log.applied());
+        let held = Rc::new(self.base.hold(self.base.log.applied()));
         let read = async |ops: &EngineOps, object| self.read_base(ops, object, held.get()).await;
-        let outgoing = self.read_some(keys, read).await?;
-        if outgoing.is_empty() {
-            return Ok(());
-        }
+        let outgoing = self.read_some(&mut left.unread, read).await?;
+        left.read.extend(outgoing.into_iter().map(|outgoing| (Rc::clone(&held), outgoing)));
+        Ok(())
+    }
 
+    /// Takes a number, puts the rows, and notes the number (E12).
+    async fn put_batch(
+        &self,
+        Batch { outgoing, held }: &Batch,
+        as_of: SeqNum,
+        seen: Header,
+        pace: &mut Pace,
+    ) -> Result<(), Halt> {
         if broken!(EvictedBeforePut) {
-            self.evict(&outgoing, held.get(), false).await?;
+            self.evict(outgoing, held.get(), false).await?;
         }
+        let number = self.begin_export(seen, Some(pace.begun)).await?;
+
         let rows = outgoing.iter().map(|outgoing| outgoing.row(self.claim.owner.era)).collect();
-        let send = async |put| self.ask(put, Ticket::default()).await;
-        self.export_rows(rows, upto, seen, send).await?; // E3
-        self.evict(&outgoing, held.get(), false).await.map(drop) // E2
+        let began_ns = self.base.now_ns();
+        let put = self.request(Action::Put { rows, as_of, export: Some(number) }).await; // E3
+        pace.note_put(number, self.base.now_ns() - began_ns);
+        put.map_err(Stop::Ops)?;
+        self.note_export(number).await
+    }
+
+    async fn evict_batch(&self, batch: Option<Batch>) -> Result<(), Halt> {
+        let Some(Batch { outgoing, held }) = batch else { return Ok(()) };
+        self.evict(&outgoing, held.get(), false).await.map(drop)
     }
 
     /// Reads the base of an object, if the store may lack it. The caller holds the log from `at` on.
@@ -172,6 +250,17 @@ impl External<'_> {
     }
 }
 
+impl Left {
+    /// How many of the objects that are read fit into a put.
+    fn fitting(&self, rows_max: usize, bytes_max: usize) -> usize {
+        let sums = self.read.iter().take(rows_max).scan(0, |bytes, (_, outgoing)| {
+            *bytes += outgoing.len_bytes();
+            Some(*bytes)
+        });
+        sums.take_while(|bytes| *bytes <= bytes_max).count()
+    }
+}
+
 impl Unread {
     pub(super) fn new(keys: Vec<Vec<u8>>) -> Self {
         Self { keys: keys.into(), at_once: OBJECTS_MAX }
@@ -183,6 +272,10 @@ impl Unread {
 }
 
 impl Outgoing {
+    fn len_bytes(&self) -> usize {
+        self.object.key.len() + self.written.value.as_ref().map_or(0, Value::len_bytes)
+    }
+
     pub(super) fn row(&self, era: u32) -> Row {
         let value = self.written.value.as_ref().filter(|value| !external::is_deletion(*value));
         let (key, rank) = (self.object.key.clone(), Rank::at(era, self.written.seq));
@@ -193,7 +286,6 @@ impl Outgoing {
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
-    use std::rc::Rc;
 
     use futures_util::FutureExt as _;
     use halfmoon_client::testing::World;

@@ -3,9 +3,9 @@
 use std::fmt::Display;
 use std::rc::Rc;
 
-use halfmoon_protocol::{Stop, external};
-use halfmoon_registry::manifest::{Deploy, TableDecl};
-use halfmoon_registry::{Claim, Owner, names};
+use halfmoon_protocol::{Stop, TableSpec, external};
+use halfmoon_registry::manifest::Deploy;
+use halfmoon_registry::{Claim, Owner, names, table_spec};
 use halfmoon_wire::{SeqNum, broken, scan};
 
 use super::export::{Outgoing, Unread};
@@ -17,15 +17,20 @@ use crate::base::{Base, NotDone, tail_lease};
 use crate::tables::releasing;
 use crate::tables::scans::{self, Scans};
 
+/// How often a store is asked to make a table while it is hindered. Busy shards need several seconds.
+const CREATE_TRIES_MAX: u32 = 4;
+
 /// Makes the new external tables of a deployment in their stores. For a table that was declared before, the
 /// store is not asked. It would make an empty table if the secret named the wrong database.
 pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(), NotDone> {
     let mut foreign = Vec::new();
-    for TableDecl { name, store, .. } in &deploy.manifest.tables {
-        let (Some(store), table) = (store, names::table(&deploy.namespace, name)) else { continue };
-        let is_new = base.registry.borrow().store_of(&table).is_none();
+    for declared in &deploy.manifest.tables {
+        let Some(store) = &declared.store else { continue };
+        let name = names::table(&deploy.namespace, &declared.name);
+        let table = table_spec(name, declared, deploy.protocol);
+        let is_new = base.registry.borrow().store_of(&table.name).is_none();
         if is_new && !claim(base, &table, store).await? {
-            foreign.push(table);
+            foreign.push(table.name);
         }
     }
 
@@ -40,12 +45,20 @@ pub(crate) async fn claim_tables(base: &Rc<Base>, deploy: &Deploy) -> Result<(),
 }
 
 /// Makes a table unless its store has it, and logs who owns it. Returns whether that is this cluster.
-async fn claim(base: &Rc<Base>, table: &str, store: &str) -> Result<bool, NotDone> {
-    let owner = Owner { cluster: base.stores.parts.cluster, era: 1 };
+async fn claim(base: &Rc<Base>, spec: &TableSpec, store: &str) -> Result<bool, NotDone> {
+    let (table, owner) = (&spec.name, Owner { cluster: base.stores.parts.cluster, era: 1 });
     let own = Claim { table: table.into(), store: store.into(), owner, since: SeqNum::ZERO };
-    let request = Request::new(table, owner, Action::Create);
-    let answer = Link::new(own.namespace(), store).send(base, request).await;
+    let link = Link::new(own.namespace(), store);
     let refused = |error| NotDone::Refused(format!("table {table} in the store {store}: {error}"));
+    link.check_protocol(base, spec).await.map_err(refused)?;
+
+    let mut tries = 1..CREATE_TRIES_MAX;
+    let answer = loop {
+        match link.send(base, Request::new(table, owner, Action::Create)).await {
+            Err(StoreError::Hindered(_)) if tries.next().is_some() => {}
+            answer => break answer,
+        }
+    };
     let found = answer.map_err(refused)?.header.owner;
 
     // An adoption needs this record to find the store.
@@ -73,12 +86,20 @@ pub(crate) async fn adopt(
     };
 
     let link = Link::new(claim.namespace(), &claim.store);
+    // The secret may name another kind of database by now, in which the table would be made.
+    let declared = base.registry.borrow().declared(table);
+    if let Some(declared) = declared.filter(|_| accepts_loss) {
+        link.check_protocol(base, &declared).await.map_err(NotDone::unavailable)?;
+    }
+
     let adoption = Adoption { table: External { base, claim }, link };
     let known = adoption.table.claim.owner;
     let look = if accepts_loss { Action::Create } else { Action::Look };
     let mut header = match adoption.send(known, look).await {
         Ok(header) => header,
-        Err(StoreError::Unavailable(why)) => return Err(NotDone::Unavailable(why)),
+        Err(StoreError::Unavailable(why) | StoreError::Hindered(why)) => {
+            return Err(NotDone::Unavailable(why));
+        }
         Err(error) => return Err(NotDone::refused(error)),
     };
 
