@@ -177,7 +177,7 @@ impl Drive {
             is_given_up: false,
             chores: VecDeque::new(),
             started: 0,
-            database: DatabaseFiles::default(),
+            database: DatabaseFiles::new(machine),
             aside: None,
         })))
     }
@@ -266,7 +266,8 @@ impl DriveState {
         }
         if std::mem::take(&mut self.is_given_up) {
             (self.has_all_state, self.has_lost_state) = (false, true);
-            self.aside = Some(std::mem::take(&mut self.database));
+            self.aside =
+                Some(std::mem::replace(&mut self.database, DatabaseFiles::new(self.machine)));
         }
     }
 

@@ -97,6 +97,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::EndOfEarlierRootKept,
     Rule::StampOutlivesResult,
     Rule::ForeignStampTrusted,
+    Rule::NewerBaseUnread,
+    Rule::NamingBaseUnread,
+    Rule::NoteInOtherPart,
+    Rule::NeedInOtherPart,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/node/fold.rs`
@@ -109,11 +113,15 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/src/state/store/gaps/tests.rs`. The simulator has a database of its own.
     Rule::GapOutlivesWrite,
     Rule::GapMissesWrite,
+    // `storage/node/src/state/store/parts/tests.rs` and `storage/node/src/state/store/levels.rs`
+    Rule::FurthestPartCounts,
+    Rule::MergePassesMerge,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
     Rule::OvertakenReadCached,
     Rule::MovedWriteMissed,
     Rule::StampTrustedAfterCopy,
+    Rule::CopiedBaseForgotten,
     Rule::BookmarkBeforeValues,
     Rule::BookmarkOutlivesLoss,
     // `storage/node/src/copy/tests.rs`

@@ -1,11 +1,11 @@
-//! The simulated embedded database of a storage node: a map, and the part of it that is persisted.
+//! The simulated embedded database of a storage node: a map, and what is persisted of it.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
-use halfmoon_fold::{Key, Outcome, StoreContents, Task, TaskResult};
+use halfmoon_fold::{Key, Outcome, Partition, StoreContents, Task, TaskResult, Writes};
 use halfmoon_storage::{BinaryPiece, KeyValue, KeyValueEvent, Page, Put, Selection, Synced};
 use halfmoon_wire::SeqNum;
 
@@ -19,11 +19,12 @@ const OPERATION_NS: RangeInclusive<u64> = 2 * MICRO..=300 * MICRO;
 /// The files of the database.
 #[derive(Default)]
 pub(crate) struct DatabaseFiles {
+    partition: Partition,
     /// What survives a crash for sure.
     persisted: Contents,
     /// How much of the state log and of the log is in `persisted`.
     synced: Synced,
-    /// Changes since the database last persisted, in order. A crash keeps some prefix of them.
+    /// Changes since the database last persisted, in order. In a crash, each part keeps some prefix of them.
     unpersisted: Vec<Change>,
     /// What the database has, with all changes.
     current: Contents,
@@ -39,7 +40,13 @@ pub(crate) struct DatabaseFiles {
 #[derive(Clone, Default)]
 struct Contents(BTreeMap<Key, Arc<[u8]>>);
 
-/// A group of writes that is applied atomically.
+/// The keys of one part.
+struct Part<'a> {
+    files: &'a DatabaseFiles,
+    number: usize,
+}
+
+/// A group of writes that is applied atomically in each part.
 enum Change {
     /// Writes that other nodes have sent.
     Puts(Vec<Put>),
@@ -94,13 +101,29 @@ enum Wanted {
 }
 
 impl DatabaseFiles {
+    /// The files on a machine. Members differ in their numbers of parts.
+    pub(super) fn new(machine: usize) -> Self {
+        Self { partition: Partition::new(1 + machine % 3).unwrap_or_default(), ..Self::default() }
+    }
+
     /// Ends the node's process.
     pub(super) fn crash(&mut self, random: &mut Random) {
         self.current = self.persisted.clone();
         self.view = None;
         self.folded = self.synced.folded;
-        let kept = random.index(self.unpersisted.len() + 1);
-        self.unpersisted.truncate(kept);
+        let (partition, mut index) = (self.partition, 0);
+        let kept: Vec<_> =
+            (0..partition.parts()).map(|_| random.index(self.unpersisted.len() + 1)).collect();
+        self.unpersisted.retain_mut(|change| {
+            index += 1;
+            let is_kept = |key: &[u8]| index <= kept[partition.part_of(key)];
+            match change {
+                Change::Puts(puts) => puts.retain(|put| is_kept(&put.key)),
+                Change::Collected(writes) => writes.retain(|key, _| is_kept(key)),
+                Change::Bookmark(bookmark) => return index <= kept[0] || bookmark.is_empty(),
+            }
+            true
+        });
         for change in &self.unpersisted {
             self.current.apply(change);
         }
@@ -126,7 +149,16 @@ impl DatabaseFiles {
 
     /// Runs a task of garbage collection. Returns its result and the keys that it has changed.
     fn collect(&mut self, task: Task) -> (TaskResult, Vec<Key>) {
-        let Ok::<_, Infallible>(Outcome { writes, result }) = task.run(&self.current);
+        let (mut writes, mut results) = (Writes::new(), Vec::new());
+        for (number, share) in task.divide(self.partition).into_iter().enumerate() {
+            let Ok(Outcome { writes: own, result }) = share.run(&Part { files: self, number });
+            assert!(own.keys().all(|key| self.partition.part_of(key) == number), "F7");
+            writes.extend(own);
+            results.push(result);
+        }
+        let mut result = results.remove(0);
+        results.into_iter().for_each(|other| result.join(other));
+
         if let TaskResult::Folded { upto, .. } = result {
             self.folded = upto;
         }
@@ -250,6 +282,28 @@ impl StoreContents for Contents {
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Infallible> {
         let range = (Bound::Included(from), Bound::Excluded(upto));
         Ok(self.0.range::<[u8], _>(range).take(max).map(|(key, _)| key.clone()).collect())
+    }
+}
+
+impl Part<'_> {
+    fn has(&self, key: &[u8]) -> bool {
+        self.files.partition.part_of(key) == self.number
+    }
+}
+
+impl StoreContents for Part<'_> {
+    type Value = Arc<[u8]>;
+    type Error = Infallible;
+
+    fn get(&self, key: &[u8]) -> Result<Option<Arc<[u8]>>, Infallible> {
+        assert!(self.has(key), "F7: a task needs no key of another part");
+        self.files.current.get(key)
+    }
+
+    fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Infallible> {
+        let range = (Bound::Included(from), Bound::Excluded(upto));
+        let keys = self.files.current.0.range::<[u8], _>(range).map(|(key, _)| key);
+        Ok(keys.filter(|key| self.has(key)).take(max).cloned().collect())
     }
 }
 

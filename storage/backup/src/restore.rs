@@ -61,7 +61,10 @@ pub fn restore(
         // An earlier call may have founded the cluster with other members.
         let directory = restored::directory(meta, node)?
             .ok_or_else(|| no_member(node, &info.members.nodes()))?;
-        let config = RoleConfig::new(path.clone(), node, info.id());
+        let mut config = RoleConfig::new(path.clone(), node, info.id());
+        if directories.len() == 1 {
+            config.state_parts = Some(halfmoon_storage::parts_of_machine());
+        }
         // A node gets only one restored directory. It is an error if a different one was filled before.
         if directory.is_whole && !FilledDirectory::exists(&config) {
             return Err(ClusterError::RestoredBefore { node: node.0 }.into());

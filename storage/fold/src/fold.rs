@@ -6,15 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot, Stored};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
-use halfmoon_wire::{
-    InstanceId, ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag,
-};
+use halfmoon_wire::{ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag};
 
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
 use crate::value::{Base, BaseValue, StampedNote};
-use crate::{Outcome, StoreContents, TaskResult, Writes};
+use crate::{Outcome, Partition, StoreContents, TaskResult, Writes};
 
 /// A task that folds records.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,14 +26,32 @@ pub struct Fold {
     pub keep_results_ns: u64,
     /// The node's stamp, for the notes of results (F5).
     pub stamp: u64,
+    /// After a crash or a copy, the store may have bases that are ahead of the folded records. None of them
+    /// has a later position than this (F6).
+    pub ahead_upto: SeqNum,
 }
 
-/// The effects of the records in one fold.
+/// What one part of a store has to do for a fold.
+pub(crate) struct FoldShare {
+    /// The fold, without its records.
+    fold: Fold,
+    contents: Contents,
+    latest_ns: u64,
+}
+
+/// The effects of the records in one fold, for each part.
+struct DividedContents {
+    partition: Partition,
+    parts: Vec<Contents>,
+}
+
+/// The effects of the records in one fold on one part.
 #[derive(Default)]
 struct Contents {
-    /// The last write to each object, by the key of the object's base.
-    last_writes: BTreeMap<Key, LastWrite>,
-    roots: BTreeMap<InstanceId, RootContents>,
+    /// The writes in the order of the log, each with the key of its object's base.
+    writes: Vec<(Key, Write)>,
+    /// The Inits and Finishes in the order of the log, each with the key of its root's result.
+    roots: Vec<(Key, Box<RootContents>)>,
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that a deployment names as unused.
     deletion_candidates: BTreeSet<Key>,
@@ -43,8 +59,8 @@ struct Contents {
     needs: BTreeMap<Need, SeqNum>,
 }
 
-/// The last write to an object among the records of a fold.
-struct LastWrite {
+/// A write to an object among the records of a fold.
+struct Write {
     seq: SeqNum,
     /// `None` if the object was deleted.
     value: Option<Stored>,
@@ -77,12 +93,29 @@ struct Changes {
 }
 
 impl Fold {
-    pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let (mut contents, mut latest_ns) = (Contents::default(), 0);
-        for record in self.records.iter().flat_map(|part| Records::again(part)).flatten() {
+    /// A fold of no records. It only notes that the log is folded up to this position.
+    #[must_use]
+    pub const fn empty(upto: SeqNum) -> Self {
+        Self { records: Vec::new(), upto, keep_results_ns: 0, stamp: 0, ahead_upto: SeqNum::MAX }
+    }
+
+    /// Decodes the records. All parts wait for this, so it leaves even the sorting to them.
+    pub(crate) fn divide(mut self, partition: Partition) -> impl Iterator<Item = FoldShare> {
+        let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
+        let (mut contents, mut latest_ns) = (DividedContents { partition, parts }, 0);
+        let records = std::mem::take(&mut self.records);
+        for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
             contents.add(&record, self.keep_results_ns);
             latest_ns = latest_ns.max(record.time_ns());
         }
+        let share = move |contents| FoldShare { fold: self.clone(), contents, latest_ns };
+        contents.parts.into_iter().map(share)
+    }
+}
+
+impl FoldShare {
+    pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
+        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, contents, latest_ns } = self;
 
         // These records will be trimmed, and then no longer keep the stored values that they name. So each
         // such value gets a note for deletion, unless a base or a result in the store names it.
@@ -90,28 +123,51 @@ impl Fold {
             writes: Writes::new(),
             unnamed: contents.deletion_candidates,
             first_expiry_ns: u64::MAX,
-            stamp: self.stamp,
+            stamp,
         };
-        fetch_each(store, contents.last_writes, |key, LastWrite { seq, value }, found| {
-            changes.write_base(&key, found, &Base::of(seq, value.as_ref()));
-        })?;
-        let roots = contents.roots.into_iter().map(|(id, root)| (key::result(id), root));
-        fetch_each(store, roots, |key, root, found| changes.write_result(key, found, root))?;
+        changes.write_bases(store, contents.writes, ahead_upto)?;
+        let roots = combine_roots(contents.roots);
+        fetch_each(store, roots, |key, root, found| changes.write_result(key, found, *root))?;
         changes.write_deployments(store, &contents.deployments)?;
 
         let Changes { mut writes, unnamed, first_expiry_ns, .. } = changes;
         for key in &unnamed {
-            add_note(&mut writes, key::note(Kind::UnnamedNote, self.upto.0, key));
+            add_note(&mut writes, key::note(Kind::UnnamedNote, upto.0, key));
         }
         for (need, seq) in contents.needs {
             add_note(&mut writes, need.note(seq));
         }
-        let result = TaskResult::Folded { upto: self.upto, latest_ns, first_expiry_ns };
+        let result = TaskResult::Folded { upto, latest_ns, first_expiry_ns };
         Ok(Outcome { writes, result })
     }
 }
 
-impl Contents {
+/// Combines what the records say about each root.
+fn combine_roots(in_order: Vec<(Key, Box<RootContents>)>) -> BTreeMap<Key, Box<RootContents>> {
+    let mut roots = BTreeMap::<_, Box<RootContents>>::new();
+    for (key, next) in in_order {
+        // Once the result of a root has expired, a new root can have the same idempotency key, and so the
+        // same id. The new root replaces the old one.
+        if next.init.is_none()
+            && let Some(root) = roots.get_mut(&key)
+        {
+            (root.end, root.ended_at) = (next.end, next.ended_at);
+        } else {
+            roots.insert(key, next);
+        }
+    }
+    roots
+}
+
+impl DividedContents {
+    fn part_of(&mut self, key: &[u8]) -> &mut Contents {
+        &mut self.parts[self.partition.part_of(key)]
+    }
+
+    fn part_of_binaries(&mut self) -> &mut Contents {
+        self.part_of(&[Kind::Binary as u8])
+    }
+
     /// Adds a record. Clients of the log may also append records that no protocol has written. These are
     /// ignored.
     fn add(&mut self, record: &RecordRef<'_>, keep_results_ns: u64) {
@@ -122,27 +178,27 @@ impl Contents {
         let has_tag = |wanted| record.tags().any(|found| found.tag() == wanted);
 
         if has_tag(tag::registry()) {
-            let payload = record.payload();
+            let (payload, part) = (record.payload(), self.part_of_binaries());
             if let Ok(deployment) = Deployment::parse(payload) {
-                self.deletion_candidates.extend(deployment.unused.iter().map(key::binary));
+                part.deletion_candidates.extend(deployment.unused.iter().map(key::binary));
             }
-            self.deployments.push(DeploymentRecord { seq, payload: payload.to_vec() });
+            part.deployments.push(DeploymentRecord { seq, payload: payload.to_vec() });
             return;
         }
 
         let Ok(entry) = Entry::decode(record.payload()) else { return };
         for need in Need::of(&entry) {
-            self.needs.insert(need, seq);
+            self.part_of_binaries().needs.insert(need, seq);
         }
         entry.stored_values(|value| {
-            self.deletion_candidates.insert(key::value_of(&value));
+            let key = key::value_of(&value);
+            self.part_of(&key).deletion_candidates.insert(key);
         });
 
         for (object, value) in entry.writes() {
             if has_tag(object.tag()) {
-                let object = ObjectKey { table: &object.table, key: &object.key };
-                self.last_writes
-                    .insert(key::base(object), LastWrite { seq, value: value.cloned() });
+                let key = key::base(ObjectKey { table: &object.table, key: &object.key });
+                self.part_of(&key).writes.push((key, Write { seq, value: value.cloned() }));
             }
         }
 
@@ -160,21 +216,49 @@ impl Contents {
         // keep the first Init, so checkpoints are skipped.
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         for init in entry.inits().filter(|init| init.keeps_result && !is_checkpoint) {
-            // Once the result of a root has expired, a new root can have the same idempotency key, and so the
-            // same id. The new root replaces the old one.
             let root = RootContents { init: Some(init.clone()), ..RootContents::default() };
-            self.roots.insert(init.root, root);
+            let key = key::result(init.root);
+            self.part_of(&key).roots.push((key, Box::new(root)));
         }
 
         if let Body::Finish { status, result, point, trail, .. } = entry.body {
-            let root = self.roots.entry(entry.instance).or_default();
-            root.end = Some(End { status, result, point, kept_until_ns, trail });
-            root.ended_at = seq;
+            let end = Some(End { status, result, point, kept_until_ns, trail });
+            let root = RootContents { init: None, end, ended_at: seq };
+            let key = key::result(entry.instance);
+            self.part_of(&key).roots.push((key, Box::new(root)));
         }
     }
 }
 
 impl Changes {
+    /// Makes the last write to each object its base. The old base is read only where it matters (F6).
+    fn write_bases<S: StoreContents>(
+        &mut self,
+        store: &S,
+        mut writes: Vec<(Key, Write)>,
+        ahead_upto: SeqNum,
+    ) -> Result<(), S::Error> {
+        writes.reverse();
+        writes.sort_by(|(one, _), (other, _)| one.cmp(other));
+        writes.dedup_by(|(earlier, _), (last, _)| earlier == last);
+
+        let ahead_upto = if broken!(NewerBaseUnread) { ahead_upto.prev() } else { ahead_upto };
+        let mut to_read = Vec::new();
+        for of_table in writes.chunk_by(|(one, _), (next, _)| key::table(one) == key::table(next)) {
+            let (from, upto) = key::values_of_table(&of_table[0].0);
+            let has_values = !store.keys(&from, &upto, 1)?.is_empty() && !broken!(NamingBaseUnread);
+            for (key, Write { seq, value }) in of_table {
+                let base = Base::of(*seq, value.as_ref());
+                if has_values || *seq <= ahead_upto {
+                    to_read.push((key.clone(), base));
+                } else {
+                    self.write_base(key, None, &base);
+                }
+            }
+        }
+        fetch_each(store, to_read, |key, base, found| self.write_base(&key, found, &base))
+    }
+
     /// Writes the base of an object, unless the store has this base or a newer one. That happens if the
     /// records are folded again. `found` is what the store has.
     fn write_base(&mut self, key: &Key, found: Option<&[u8]>, new: &Base<'_>) {

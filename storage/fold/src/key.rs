@@ -129,10 +129,26 @@ pub fn value_of_base(base: &[u8], id: ValueId) -> Key {
     key.into()
 }
 
+/// The length and the name of the table in a key that [`base`] has returned.
+pub(crate) fn table(base: &[u8]) -> &[u8] {
+    &base[1..3 + usize::from(u16::from_be_bytes([base[1], base[2]]))]
+}
+
+/// The first key and the end of the stored values in the table of a base.
+pub(crate) fn values_of_table(base: &[u8]) -> (Vec<u8>, Vec<u8>) {
+    let from = [&[Kind::Value as u8], table(base)].concat();
+    let mut end = from.clone();
+    // The name of a table is text, so its last byte is not the highest one.
+    end[from.len() - 1] += 1;
+    (from, end)
+}
+
 /// The key of a root's result.
 #[must_use]
 pub fn result(root: InstanceId) -> Key {
-    [&[Kind::Result as u8][..], &root.0.to_be_bytes()].concat().into()
+    let mut key = [Kind::Result as u8; 1 + size_of::<u128>()];
+    key[1..].copy_from_slice(&root.0.to_be_bytes());
+    key.into()
 }
 
 /// Parses the key of a cell, a base or a stored value. Only a stored value has an id.

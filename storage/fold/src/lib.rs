@@ -30,6 +30,11 @@
 //!   names no stored value. So a task that replaces or deletes a result also clears or deletes its note.
 //!   Copies and earlier releases replace results without doing so. Therefore a node takes a new stamp when it
 //!   starts, and when it copies a result or a note.
+//! - F6. A fold reads the old base for two reasons: it may be newer, and it may name a stored value. So a
+//!   base is written unread if its position is after [`Fold::ahead_upto`], and the store has no stored value
+//!   of its table. If such a value comes late, the sweep finds it.
+//! - F7. A store may have several *parts*, of which each keeps or loses its last writes alone. All keys that
+//!   one decision reads or writes are in one part ([`Partition`]). So F1 to F6 hold for each part by itself.
 //!
 //! The formats of keys and values are in `docs/formats/state.md`.
 
@@ -39,6 +44,7 @@ mod binaries;
 mod delete;
 mod fold;
 pub mod key;
+mod partition;
 mod sweep;
 mod task;
 mod value;
@@ -46,6 +52,7 @@ mod value;
 pub use delete::Delete;
 pub use fold::Fold;
 pub use key::Key;
+pub use partition::Partition;
 pub use sweep::Sweep;
-pub use task::{DeletedCounts, Outcome, RangeEnds, StoreContents, Task, TaskResult, Writes};
+pub use task::{DeletedCounts, Outcome, RangeEnds, Share, StoreContents, Task, TaskResult, Writes};
 pub use value::{Base, BaseValue, expiry_ns, is_at_least_as_new};

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use halfmoon_wire::SeqNum;
 
+use crate::fold::FoldShare;
 use crate::key::Key;
-use crate::{Delete, Fold, Sweep};
+use crate::{Delete, Fold, Partition, Sweep};
 
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
@@ -32,9 +33,9 @@ pub trait StoreContents {
     }
 }
 
-/// The most bases or results that a task fetches together, and so holds in memory. Each has a few KiB at
-/// most.
-const FETCHED_MAX: usize = 1024;
+/// The most bases or results that a task fetches together, and so holds in memory. That is some 16 MiB if
+/// each result has an input and an output as long as a record allows.
+const FETCHED_MAX: usize = 256;
 
 /// A piece of work for garbage collection.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,6 +45,15 @@ pub enum Task {
     /// Delete what is due.
     Delete(Delete),
     /// Search for stored values and binaries that nothing names.
+    Sweep(Sweep),
+}
+
+/// What one part of a store has to do for a task (F7).
+pub struct Share(Work);
+
+enum Work {
+    Fold(FoldShare),
+    Delete(Delete),
     Sweep(Sweep),
 }
 
@@ -114,13 +124,58 @@ pub struct DeletedCounts {
 }
 
 impl Task {
-    /// Decides what to change in a store with these contents.
+    /// Decides what to change in a store of one part with these contents.
     pub fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let may_delete = matches!(self, Self::Delete(_));
-        let outcome = match self {
-            Self::Fold(fold) => fold.run(store),
-            Self::Delete(delete) => delete.run(store),
-            Self::Sweep(sweep) => sweep.run(store),
+        self.divide(Partition::ONE).remove(0).run(store)
+    }
+
+    /// Returns the share of each part. [`TaskResult::join`] combines their results.
+    #[must_use]
+    pub fn divide(self, partition: Partition) -> Vec<Share> {
+        let parts = 0..partition.parts();
+        match self {
+            Self::Fold(fold) => fold.divide(partition).map(Work::Fold).map(Share).collect(),
+            Self::Delete(delete) => parts.map(|_| Share(Work::Delete(delete.clone()))).collect(),
+            Self::Sweep(sweep) => parts.map(|_| Share(Work::Sweep(sweep.clone()))).collect(),
+        }
+    }
+}
+
+impl TaskResult {
+    /// Adds the result of another share of the same task.
+    pub fn join(&mut self, other: Self) {
+        match (self, other) {
+            (Self::Folded { first_expiry_ns, .. }, Self::Folded { first_expiry_ns: other, .. }) => {
+                *first_expiry_ns = other.min(*first_expiry_ns);
+            }
+            (
+                Self::Deleted { counts, result_bytes, has_more, .. },
+                Self::Deleted {
+                    counts: more, result_bytes: bytes, has_more: other_has_more, ..
+                },
+            ) => {
+                counts.values += more.values;
+                counts.binaries += more.binaries;
+                *result_bytes += bytes;
+                *has_more |= other_has_more;
+            }
+            // The parts that have got further check a few keys again.
+            (Self::Swept { last }, Self::Swept { last: other }) => {
+                *last = last.take().into_iter().chain(other).min();
+            }
+            _ => unreachable!("all shares of a task are of one kind"),
+        }
+    }
+}
+
+impl Share {
+    /// Decides what to change in the part, which has these contents.
+    pub fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
+        let may_delete = matches!(self.0, Work::Delete(_));
+        let outcome = match self.0 {
+            Work::Fold(fold) => fold.run(store),
+            Work::Delete(delete) => delete.run(store),
+            Work::Sweep(sweep) => sweep.run(store),
         }?;
 
         let only_writes = || outcome.writes.values().all(Option::is_some);

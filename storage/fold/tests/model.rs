@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{
-    Base, BaseValue, Delete, Fold, Key, Outcome, StoreContents, Sweep, Task, TaskResult,
+    Base, BaseValue, Delete, Fold, Key, Outcome, Partition, StoreContents, Sweep, Task, TaskResult,
 };
 use halfmoon_wire::payload::{
     Body, Entry, Init, KeptRoot, Lineage, Mode, Object, Point, Status, Stored,
@@ -18,7 +18,7 @@ use halfmoon_wire::payload::{
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
     Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, RunId, SeqNum, Tag, TagPlace,
-    ValueId, registry, tag,
+    ValueId, registry, tag, wait,
 };
 
 /// How long results are kept. In these tests, the time of a record is its position.
@@ -100,9 +100,22 @@ impl Store {
         store
     }
 
-    /// Runs a task, and writes its changes.
+    /// Runs a task in three parts, and writes its changes. So each test also checks that a part needs no key
+    /// of another one (F7).
     fn run(&mut self, task: Task) -> TaskResult {
-        let Ok(Outcome { writes, result }) = task.run(self);
+        let partition = Partition::new(3).unwrap();
+        let (mut writes, mut results) = (BTreeMap::new(), Vec::new());
+        for (index, share) in task.divide(partition).into_iter().enumerate() {
+            let mut part = self.clone();
+            part.0.retain(|key, _| partition.part_of(key) == index);
+            let Ok(Outcome { writes: own, result }) = share.run(&part);
+            assert!(own.keys().all(|key| partition.part_of(key) == index));
+            writes.extend(own);
+            results.push(result);
+        }
+
+        let mut result = results.remove(0);
+        results.into_iter().for_each(|other| result.join(other));
         for (key, value) in writes {
             match value {
                 Some(value) => drop(self.0.insert(key, value)),
@@ -207,8 +220,12 @@ impl Store {
 }
 
 fn fold_task(records: &[Vec<u8>], upto: u64) -> Task {
+    fold_task_with(records, upto, SeqNum::MAX)
+}
+
+fn fold_task_with(records: &[Vec<u8>], upto: u64, ahead_upto: SeqNum) -> Task {
     let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
-    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS, stamp: STAMP })
+    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS, stamp: STAMP, ahead_upto })
 }
 
 fn object_key(object: &Object) -> ObjectKey<'_> {
@@ -354,6 +371,71 @@ fn the_last_writes_of_a_log_become_the_bases_however_the_log_is_divided_into_fol
     }
 }
 
+/// Tries each log of five writes to an object, each position to which a crash or a copy may have put the
+/// store ahead, and each next fold.
+#[test]
+fn a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base() {
+    const WRITES: usize = 5;
+    for choices in 0..3_u64.pow(WRITES as u32) {
+        let value = |seq: u64| match choices / 3_u64.pow(seq as u32 - 1) % 3 {
+            0 => None,
+            1 => Some(inline(seq as u8)),
+            _ => Some(large(seq.into())),
+        };
+        let log: Vec<_> = (1..=WRITES as u64).map(|seq| write(seq, 1, value(seq))).collect();
+
+        for ahead in 0..=WRITES {
+            let mut store = Store::default();
+            store.fold(&log[..ahead], ahead as u64);
+            if let Some((_, Some(Stored::Large(id)))) = store.base(&object(1)) {
+                store.put_value(&object(1), id);
+            }
+            for (from, upto) in
+                (0..=ahead).flat_map(|from| (from..=WRITES).map(move |to| (from, to)))
+            {
+                let fold = |ahead| fold_task_with(&log[from..upto], upto as u64, ahead).run(&store);
+                assert_eq!(
+                    fold(SeqNum(ahead as u64)),
+                    fold(SeqNum::MAX),
+                    "{choices}: {from}..{upto}"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn a_fold_reads_no_base_of_a_table_without_stored_values() {
+    let mut store = Store::default();
+    for table in ["ns.s", "ns.u", "ns.tt"] {
+        store.put_value(&Object { table: table.to_owned(), key: Vec::new() }, ValueId(1));
+    }
+    let log: Vec<_> = (1..=9).map(|key| write(key.into(), key, Some(inline(key)))).collect();
+    let reads = |ahead| store.clone().reads_of(fold_task_with(&log, 9, SeqNum(ahead)), Kind::Base);
+    assert_eq!([reads(0), reads(2)], [vec![], vec![2]]);
+}
+
+#[test]
+fn keys_stay_in_the_parts_in_which_directories_have_them() {
+    let part_of = |key: Key| Partition::new(8).unwrap().part_of(&key);
+    let bases = [1, 2, 3, 4].map(|key| part_of(key::base(object_key(&object(key)))));
+    let results = [1, 2, 3, 4].map(|root| part_of(key::result(InstanceId(root))));
+    assert_eq!([bases, results], [[3, 7, 5, 2], [1, 6, 3, 5]]);
+}
+
+#[test]
+fn a_replaced_binary_is_kept_for_any_suspended_root() {
+    for root in 1..=8 {
+        let mut store = Store::with_binaries(&[1, 2]);
+        let key = wait::need(SeqNum(1), InstanceId(root)).to_vec();
+        let object = Object { table: wait::TABLE.to_owned(), key };
+        let need = entry(2, root, None, Body::Write { object, value: Some(inline(0)) });
+        store.fold(&[deploy(1, 1, &[]), need, deploy(3, 2, &[1])], 3);
+        store.delete_due(3);
+        assert_eq!(store.binaries(), [1, 2]);
+    }
+}
+
 #[test]
 fn tasks_fetch_their_values_together_but_not_too_many() {
     let mut store = Store::default();
@@ -373,7 +455,7 @@ fn tasks_fetch_their_values_together_but_not_too_many() {
 
     let begin = |seq: u64| entry(seq, seq.into(), Some(init(seq.into(), inline(1))), Body::Init);
     let roots: Vec<_> = (101..=1600).map(begin).collect();
-    assert_eq!(store.reads_of(fold_task(&roots, 1600), Kind::Result), [1024, 476]);
+    assert_eq!(store.reads_of(fold_task(&roots, 1600), Kind::Result), [256, 256, 256, 256, 256, 220]);
     assert_eq!(store.count(Kind::Result), 1500);
 }
 
@@ -836,7 +918,12 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 #[test]
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 8] = [
+    let unread = a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base;
+    let bugs: [(Broken, fn()); 12] = [
+        (Broken::NewerBaseUnread, unread),
+        (Broken::NamingBaseUnread, unread),
+        (Broken::NoteInOtherPart, sweeps_find_every_stored_value_that_nothing_names),
+        (Broken::NeedInOtherPart, a_replaced_binary_is_kept_for_any_suspended_root),
         (
             Broken::StampOutlivesResult,
             a_result_that_has_replaced_an_expired_one_does_not_expire_with_it,

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_fold::Partition;
 use halfmoon_log::limits::TAIL_MAX_BYTES;
 use halfmoon_log::{Contents, LogConfig, LogId};
 use halfmoon_meta::MetaStore;
@@ -47,6 +48,9 @@ pub struct RoleConfig {
     pub staging_bytes: usize,
     /// The memory of the state store's caches, in bytes.
     pub caches_bytes: u64,
+    /// The parts of the state store, if the directory is new. With `None`, it gets the format that releases
+    /// before 0.5.0 can use.
+    pub state_parts: Option<Partition>,
     /// When the node acknowledges data.
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
@@ -112,6 +116,14 @@ pub struct Config {
     pub on_unready: OnUnready,
 }
 
+/// The parts of a state store that is the only one on this machine.
+#[must_use]
+pub fn parts_of_machine() -> Partition {
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
+    let parts = processors / crate::limits::STORE_PROCESSORS_PER_PART;
+    Partition::new(parts.min(Partition::PARTS_MAX.into())).unwrap_or_default()
+}
+
 impl RoleConfig {
     /// Creates settings with default values.
     #[must_use]
@@ -124,6 +136,7 @@ impl RoleConfig {
             state_segment_bytes: crate::limits::SEGMENT_DEFAULT_BYTES,
             staging_bytes: crate::limits::STAGING_DEFAULT_BYTES,
             caches_bytes: crate::limits::CACHES_DEFAULT_BYTES,
+            state_parts: Some(Partition::ONE),
             durability: Durability::Flush,
             fold_every: crate::limits::FOLD_EVERY,
             keep_results: crate::limits::KEEP_RESULTS,

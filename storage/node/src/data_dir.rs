@@ -6,17 +6,22 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use halfmoon_fold::Partition;
 use halfmoon_log::LogId;
 use halfmoon_wire::NodeId;
 
-use crate::NodeError;
+use crate::{NodeError, RoleConfig};
 
-/// The current format of directories. Release 0.1.0 has format 1, and would not notice that a part of the log
-/// is folded. The higher number makes that release refuse the directory.
+/// The format of releases 0.2.0 to 0.4.0. Release 0.1.0 has format 1, and would not notice that some of the
+/// log is folded. The higher number makes that release refuse the directory.
 const FORMAT: u32 = 2;
 
 /// The format of a directory while the cells of its store are being moved. Release 0.2.0 would not find them.
 const FORMAT_WHILE_MOVING: u32 = 3;
+
+/// The format of a directory whose store has parts. Releases before 0.5.0 would find only the first part, and
+/// would not merge its files.
+const FORMAT_WITH_PARTS: u32 = 4;
 
 /// What the file `identity` says: the node and cluster that a directory belongs to, the ids of its logs, and
 /// whether it has all of the state.
@@ -32,6 +37,8 @@ pub(crate) struct Identity {
     /// Whether the node once had all of the state, and has lost some of it. It copies the state from other
     /// members, and not from nodes that it has replaced: they lack the writes that it has acknowledged since.
     pub(crate) has_lost_state: bool,
+    /// The parts of the store. `None` in the formats that have none.
+    pub(crate) parts: Option<Partition>,
 }
 
 /// A locked data directory.
@@ -64,8 +71,8 @@ impl DataDir {
         self.root.join(name)
     }
 
-    /// Reads the identity, if the directory has one, and checks that it is this node's. A directory of an
-    /// older format gets the current one.
+    /// Reads the identity, if the directory has one, and checks that it is this node's. A directory of
+    /// format 1 gets format 2.
     pub(crate) fn identity(
         &self,
         node: NodeId,
@@ -102,7 +109,7 @@ impl DataDir {
         is_moving: bool,
     ) -> Result<(), NodeError> {
         let format = if is_moving { FORMAT_WHILE_MOVING } else { FORMAT };
-        if identity.format == format {
+        if identity.format == format || identity.parts.is_some() {
             return Ok(());
         }
         identity.format = format;
@@ -125,32 +132,33 @@ impl DataDir {
 
 impl Identity {
     /// Creates an identity with random ids for the logs.
-    pub(crate) fn generate(node: NodeId, cluster: u128) -> Result<Self, NodeError> {
+    pub(crate) fn generate(config: &RoleConfig) -> Result<Self, NodeError> {
         let random =
             halfmoon_meta::cluster::random_id().map_err(|error| NodeError::Meta(error.into()))?;
         let [log, state] = [random, random >> u64::BITS].map(|half| LogId(half as u64));
         Ok(Self {
-            format: FORMAT,
-            node,
-            cluster,
+            format: if config.state_parts.is_some() { FORMAT_WITH_PARTS } else { FORMAT },
+            node: config.node,
+            cluster: config.cluster,
             log,
             state,
             has_all_state: false,
             has_lost_state: false,
+            parts: config.state_parts,
         })
     }
 
     /// Creates the identity of a directory that is restored from a backup. The directory has all of the
     /// state, and `log` is the id of its log.
-    pub(crate) fn restored(node: NodeId, cluster: u128, log: LogId) -> Result<Self, NodeError> {
-        Ok(Self { log, has_all_state: true, ..Self::generate(node, cluster)? })
+    pub(crate) fn restored(config: &RoleConfig, log: LogId) -> Result<Self, NodeError> {
+        Ok(Self { log, has_all_state: true, ..Self::generate(config)? })
     }
 
     /// Reads the identity from the file at `path`. `None` if there is no such file.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, NodeError> {
         match fs::read_to_string(path) {
             Ok(text) => match Self::parse(&text) {
-                Ok(Self { format, .. }) if format > FORMAT_WHILE_MOVING => {
+                Ok(Self { format, .. }) if format > FORMAT_WITH_PARTS => {
                     Err(NodeError::LaterFormat { path: path.to_owned(), format })
                 }
                 Ok(identity) => Ok(Some(identity)),
@@ -162,12 +170,13 @@ impl Identity {
     }
 
     fn to_text(self) -> String {
-        let Self { format, node, cluster, log, state, has_all_state, has_lost_state } = self;
+        let Self { format, node, cluster, log, state, has_all_state, has_lost_state, parts } = self;
         let whole = if has_all_state { "yes" } else { "no" };
         let lost = if has_lost_state { "lost yes\n" } else { "" };
+        let parts = parts.map_or_else(String::new, |it| format!("parts {}\n", it.parts()));
         format!(
             "halfmoon storage {format}\nnode {node}\ncluster {cluster:032x}\nlog {:016x}\nstate {:016x}\n\
-             whole {whole}\n{lost}",
+             whole {whole}\n{lost}{parts}",
             log.0, state.0
         )
     }
@@ -176,6 +185,8 @@ impl Identity {
         let mut lines = text.lines();
         let format = lines.next().and_then(|line| line.strip_prefix("halfmoon storage "));
         let format = format.and_then(|format| format.parse().ok());
+        let parts = text.lines().find_map(|line| line.strip_prefix("parts ")?.parse().ok());
+        let parts = parts.and_then(Partition::new).ok_or("no number of parts");
         // The other lines have a fixed order.
         let mut field =
             |name: &str| lines.next().and_then(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -194,6 +205,7 @@ impl Identity {
                 Some(_) | None => return Err("it does not say whether all of the state is here"),
             },
             has_lost_state: field("lost") == Some("yes"),
+            parts: (format == Some(FORMAT_WITH_PARTS)).then_some(parts).transpose()?,
         })
     }
 }

@@ -217,7 +217,7 @@ impl Inspection {
         if self.is_running() {
             return Err(NodeError::Locked { path: self.root.clone() });
         }
-        damaged_files(&self.root.join("store"), progress)
+        damaged_files(&self.root.join("store"), self.identity.parts, progress)
     }
 
     /// Calls `visit` with every item in the state store. The embedded database is opened as the node does at
@@ -251,7 +251,7 @@ impl Inspection {
         // A node that is copying the state may lack what the copy will still bring.
         let trimmed = if self.identity.has_all_state { log.summary().trimmed.0 } else { 0 };
         let written = LoggedWrites { trimmed, puts: &puts.finish()? };
-        let mut pairs = AllPairs::open(&self.root.join("store"), written)?;
+        let mut pairs = AllPairs::open(&self.root.join("store"), self.identity.parts, written)?;
         Ok(StateReader { next: pairs.take()?, pairs, binary: BinaryCheck::default() })
     }
 }

@@ -42,12 +42,12 @@ mod stagger;
 mod state;
 mod views;
 
-pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready};
+pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready, parts_of_machine};
 pub use copy::PageError;
 pub use disk::{Disk, DiskDone, ReactorDisk};
 pub use error::NodeError;
 pub use forecast::Forecast;
-pub use halfmoon_fold::{Base, BaseValue};
+pub use halfmoon_fold::{Base, BaseValue, Partition};
 pub use host::{Helper, HelperEvent, LogKind, LostState, NodeParts, OpenedLog, PutReader, Segment};
 pub use inspect::{Inspection, StateItem, StateReader};
 pub use metrics::{Metrics, Snapshot};

@@ -137,9 +137,15 @@ pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// The most writes that the embedded database gets at once.
 pub const APPLY_MAX: usize = 1024;
-/// Memory of one of the embedded database's two write buffers. Each node writes its buffers to table files a
-/// little earlier, at a size of its own.
+/// By default, a new store gets one part for this many processors. Each part writes and merges on its own.
+pub const STORE_PROCESSORS_PER_PART: usize = 4;
+/// The least memory of one of a part's two write buffers, and the only size in a store without parts. Each
+/// node writes its buffers to table files a little earlier, at a size of its own.
 pub const STORE_BUFFER_BYTES: u64 = 16 << 20;
+/// The most memory of such a buffer. A node reads it back from the journal after a crash.
+pub const STORE_BUFFER_MAX_BYTES: u64 = 64 << 20;
+/// Between these limits, a buffer has the memory of its part's block cache divided by this number.
+pub const STORE_BUFFER_SHARE: u64 = 8;
 /// The most full buffers of a keyspace that wait to be written, as they do during a merge. Then writes wait.
 /// At four, the database would stop them itself, and for good if its thread has failed.
 pub const STORE_FULL_BUFFERS_MAX: usize = 3;
@@ -156,8 +162,11 @@ pub const STORE_WATCH_EVERY: Duration = Duration::from_secs(1);
 pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;
 /// Bytes of the embedded database's journals on disk. It accepts no smaller limit.
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
-/// The embedded database keeps values from this length on apart from their keys, in files of their own.
-pub const STORE_APART_BYTES: u32 = 4 << 10;
+/// The embedded database keeps values from this length on apart from their keys, in files of their own. Merges
+/// then move only their keys, but a read needs one more access.
+pub const STORE_APART_BYTES: u32 = 1 << 10;
+/// The same for a store without parts. If that is large, it frees the room of such values late.
+pub const STORE_APART_UNDIVIDED_BYTES: u32 = 4 << 10;
 /// The limit of open files for which a node asks. The unit for systemd has the same.
 pub const OPEN_FILES_WANTED: u64 = 1 << 16;
 /// The embedded database keeps as many files open as the limit divided by this number. The rest is for
@@ -178,6 +187,8 @@ pub const STORE_REWRITTEN_SHARE: f32 = 0.5;
 pub const STORE_GARBAGE_BYTES: u64 = 4 << 20;
 /// A large store may keep more bytes of deleted values: its size divided by this number.
 pub const STORE_GARBAGE_SHARE: u64 = 8;
+/// The same where a merge takes long, and for long values that may have replaced others.
+pub const STORE_COSTLY_GARBAGE_SHARE: u64 = 3;
 /// The longest pause after a short merge. With it, a small store that deletes all the time is not merged all
 /// the time.
 pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);
@@ -186,8 +197,8 @@ pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);
 pub const STORE_MERGE_REST_FACTOR: u32 = 30;
 /// The longest pause after a long merge.
 pub const STORE_MERGE_REST_MAX: Duration = Duration::from_secs(45);
-/// Table files are not merged to remove deleted values if they have more bytes than this, because that would
-/// take long. They hold only the keys and the short values.
+/// A merge of more bytes than this takes long, and needs much room. A store without parts makes none to
+/// remove deleted values. Only table files count, which hold the keys and the short values.
 pub const STORE_MERGED_MAX_BYTES: u64 = 256 << 20;
 
 // Copies of the state.

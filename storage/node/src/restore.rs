@@ -127,7 +127,7 @@ impl DirectoryFiller {
             return Ok(Restoration::Published);
         }
 
-        let identity = Identity::restored(config.node, config.cluster, log_id)?;
+        let identity = Identity::restored(config, log_id)?;
         let is_same_identity = |found: Identity| {
             (found.node, found.cluster, found.log) == (config.node, config.cluster, log_id)
         };
@@ -136,10 +136,11 @@ impl DirectoryFiller {
         }
 
         let wake = Arc::new(WaitingThread(std::thread::current()));
-        let setup = StoreSetup::new(config, wake).with_small_cache();
+        let setup = StoreSetup::new(config, identity.parts, wake).with_small_cache();
         let earlier = Identity::read(&directory.path(RESTORING)).ok().flatten();
-        let kept =
-            earlier.filter(|found| is_same_identity(*found)).map(|_| reopen(&directory, &setup));
+        let earlier =
+            earlier.filter(|found| is_same_identity(*found) && found.parts == identity.parts);
+        let kept = earlier.map(|_| reopen(&directory, &setup));
         let database = match kept.transpose()?.flatten() {
             Some(database) => database,
             None => {
@@ -223,9 +224,7 @@ impl DirectoryFiller {
         self.state_log.finish()?;
 
         self.write_puts()?;
-        // A fold of no records only notes the position.
-        let empty_fold = Fold { records: Vec::new(), upto: folded, keep_results_ns: 0, stamp: 0 };
-        self.database.run_task(Task::Fold(empty_fold));
+        self.database.run_task(Task::Fold(Fold::empty(folded)));
         self.database.persist(0);
         self.wait_for(|event| matches!(event, KeyValueEvent::Persisted(_)))?;
         self.database.set_bookmark(Vec::new());

@@ -143,7 +143,7 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
         }
         let mut identity = match known_identity {
             Some(identity) => identity,
-            None => Identity::generate(config.node, config.cluster)?,
+            None => Identity::generate(&config)?,
         };
 
         // Read both logs back.
@@ -166,7 +166,7 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
             state_trimmed: state_log.log.accepted().trimmed.0,
         };
         let may_copy = || Ok(cluster::read(&*meta)?.members.nodes().len() > 1);
-        let setup = StoreSetup::new(&config, wake.clone());
+        let setup = StoreSetup::new(&config, identity.parts, wake.clone());
         let store = repair::open(&directory, &mut identity, logs, may_copy, &setup)?;
         if store.lost_state.is_some()
             && let Err(error) = cluster::mark_lost(&*meta, config.node)

@@ -32,6 +32,9 @@ pub(crate) struct Cluster {
     pub(crate) segment_mib: u32,
 }
 
+/// Says how many parts a state store gets. Earlier releases would refuse the flag, and ignore this variable.
+const STATE_PARTS: &str = "HALFMOON_STATE_PARTS";
+
 /// A cluster that `halfmoon dev` runs. It is killed when this is dropped.
 pub(crate) struct Dev {
     pub(crate) processes: ProcessTree,
@@ -59,6 +62,7 @@ impl Cluster {
     pub(crate) fn start_with(&self, flags: &[&str], log: Stdio) -> anyhow::Result<Dev> {
         let mut command = Command::new(&self.program);
         command.args(["dev", "--port", "0", "--segment-mib", &self.segment_mib.to_string()]);
+        command.env(STATE_PARTS, std::env::var_os(STATE_PARTS).unwrap_or_else(|| "3".into()));
         command.args(flags).arg("--data-dir").arg(self.layout.root());
         command.args(self.etcd.iter().flat_map(|address| ["--meta", address]));
         let mut processes = ProcessTree::start(command.stdout(Stdio::piped()).stderr(log))?;
@@ -99,6 +103,7 @@ impl Cluster {
         command.args(["run", "--until-stdin-ends", "--role", role, "--node", &id.to_string()]);
         command.args(["--segment-mib", &self.segment_mib.to_string(), "--meta", &self.meta()?]);
         command.arg("--data-dir").arg(self.layout.node(role, NodeId(id)));
+        command.env(STATE_PARTS, (1 + id % 3).to_string());
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
         Ok(())
     }

@@ -197,6 +197,20 @@ rules! {
     ForeignStampTrusted,
     /// A storage node still trusts the stamps of its notes after it has copied a result.
     StampTrustedAfterCopy,
+    /// A fold writes a base unread, although the store may have a newer one.
+    NewerBaseUnread,
+    /// A fold writes a base unread, although the old one may name a stored value.
+    NamingBaseUnread,
+    /// A storage node forgets the positions of the bases that it has copied.
+    CopiedBaseForgotten,
+    /// A note lies in another part of the state store than its subject.
+    NoteInOtherPart,
+    /// What suspended roots may run lies in other parts of the state store than the binaries.
+    NeedInOtherPart,
+    /// A state store counts what its most advanced part has durably.
+    FurthestPartCounts,
+    /// A merge of table files passes over a level that another merge is filling.
+    MergePassesMerge,
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,

@@ -79,6 +79,7 @@ impl InProcess {
                 is_standby,
                 suspect_ms,
                 is_supervised: false,
+                is_on_one_machine: true,
             };
 
             let group = if matches!(role, RoleName::Engine) { &mut engines } else { &mut others };

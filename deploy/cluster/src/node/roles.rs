@@ -85,6 +85,7 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
         is_standby: options.standby,
         suspect_ms: options.suspect_ms,
         is_supervised: options.until_stdin_ends,
+        is_on_one_machine: options.one_machine,
     };
 
     check_before_start(options, &role_options, &*meta)?;
@@ -252,6 +253,8 @@ pub(crate) struct RoleOptions {
     pub(crate) suspect_ms: u32,
     /// Whether a supervisor reads this process's standard output.
     pub(crate) is_supervised: bool,
+    /// Whether all nodes of the cluster share this machine.
+    pub(crate) is_on_one_machine: bool,
 }
 
 /// Runs a role until it is asked to stop, or fails.
@@ -349,7 +352,7 @@ fn run_storage(
 ) -> anyhow::Result<()> {
     let role = storage_role(options.node, options.data_dir.clone(), &cluster::read(&*meta)?);
     let mut config = halfmoon_storage::Config::new(role, meta, options.listen.to_string());
-    options.settings.set_up_storage(&mut config);
+    options.settings.set_up_storage(&mut config, !options.is_on_one_machine);
     config.advertise = options.advertise;
     config.traffic = options.health.traffic();
 

@@ -12,8 +12,10 @@ use halfmoon_engine::sandbox;
 use halfmoon_gateway::AllowedHosts;
 use halfmoon_reactor::Polling;
 use halfmoon_sequencer::REPLACE_AFTER_S_DEFAULT;
+use halfmoon_storage::Partition;
 use halfmoon_tls::Certificates;
 use halfmoon_wire::Versions;
+use halfmoon_wire::version::REPAIRS;
 use serde_json::{Value, json};
 
 use crate::node::memory;
@@ -85,6 +87,12 @@ pub struct NodeSettings {
     #[arg(long, default_value_t = default_state_cache_mib(), env = "HALFMOON_STATE_CACHE_MIB",
         value_parser = clap::value_parser!(u32).range(STATE_CACHE_MIBS))]
     pub state_cache_mib: u32,
+
+    /// In how many parts a new storage node keeps its state store. Each part has threads of its own. A
+    /// directory keeps its number [default: one for four processors; 1 if all nodes are on one machine].
+    #[arg(long, env = "HALFMOON_STATE_PARTS", value_name = "COUNT",
+        value_parser = clap::value_parser!(u8).range(1..=i64::from(Partition::PARTS_MAX)))]
+    pub state_parts: Option<u8>,
 
     /// Memory in MiB for the tables in which the sequencer and each engine look up the log's records. When
     /// these tables are full, new invocations are refused (429), and those that have begun go on [usually a
@@ -211,6 +219,7 @@ impl NodeSettings {
             replace_after_s,
             segment_mib,
             state_cache_mib,
+            state_parts,
             log_table_mib,
             keep_results_s,
             collect,
@@ -236,6 +245,7 @@ impl NodeSettings {
             ("replace_after_s", json!(replace_after_s)),
             ("segment_mib", json!(segment_mib)),
             ("state_cache_mib", json!(state_cache_mib)),
+            ("state_parts", json!(state_parts)),
             ("log_table_mib", json!(log_table_mib)),
             ("keep_results_s", json!(keep_results_s)),
             ("collect", json!(collect)),
@@ -290,8 +300,8 @@ impl NodeSettings {
         config.collect = self.collect;
     }
 
-    /// Sets up a storage node as these settings say.
-    pub(crate) fn set_up_storage(&self, config: &mut halfmoon_storage::Config) {
+    /// Sets up a storage node as these settings say. `is_alone`: its machine has no other one.
+    pub(crate) fn set_up_storage(&self, config: &mut halfmoon_storage::Config, is_alone: bool) {
         config.transport = self.transport.into();
         config.versions = Versions::up_to(self.lane_version);
         config.polling = self.polling.polling();
@@ -299,6 +309,11 @@ impl NodeSettings {
         config.role.state_segment_bytes = config.role.segment_bytes;
         config.role.caches_bytes = u64::from(self.state_cache_mib) << 20;
         config.role.keep_results = self.keep_results();
+
+        let usual = if is_alone { halfmoon_storage::parts_of_machine() } else { Partition::ONE };
+        let chosen = self.state_parts.and_then(|parts| Partition::new(parts.into()));
+        // A node with an earlier lane version has to be able to go back to that release.
+        config.role.state_parts = (self.lane_version >= REPAIRS).then(|| chosen.unwrap_or(usual));
     }
 
     /// Sets up an engine as these settings say.
@@ -489,7 +504,7 @@ mod tests {
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \
-                    --allowed-hosts a.example,b.example --state-cache-mib 17 \
+                    --allowed-hosts a.example,b.example --state-cache-mib 17 --state-parts 3 \
                     --rdma-device mlx5_1:2 --rdma-pkey 0x8012";
         let settings = Node::parse_from(command.split_whitespace()).settings;
         let flags = command.matches("--").count();

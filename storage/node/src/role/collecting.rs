@@ -578,7 +578,8 @@ impl<D: Disk> Core<D> {
         let keep_results_ns = self.config.keep_results.as_nanos();
         let keep_results_ns = u64::try_from(keep_results_ns).unwrap_or(u64::MAX);
         let stamp = self.state.stamp();
-        self.begin_task(Task::Fold(Fold { records, upto, keep_results_ns, stamp }));
+        let ahead_upto = self.state.ahead_upto(self.collecting.tail);
+        self.begin_task(Task::Fold(Fold { records, upto, keep_results_ns, stamp, ahead_upto }));
         if must_sync {
             self.state.persist();
         }

@@ -399,9 +399,7 @@ impl<D: Disk> Core<D> {
         if self.state.folded() >= upto {
             self.state.persist();
         } else if self.state.can_run_task() {
-            // A fold of no records only notes the position.
-            let empty_fold = Fold { records: Vec::new(), upto, keep_results_ns: 0, stamp: 0 };
-            self.state.run_task(Task::Fold(empty_fold));
+            self.state.run_task(Task::Fold(Fold::empty(upto)));
         }
         false
     }

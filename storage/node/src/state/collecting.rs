@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Key, Task, TaskResult, expiry_ns};
+use halfmoon_fold::{Base, Key, Task, TaskResult, expiry_ns};
 use halfmoon_log::Log;
 use halfmoon_wire::{SeqNum, ValueId, broken};
 use xxhash_rust::xxh3::xxh3_64;
@@ -24,6 +24,8 @@ pub(super) struct GarbageNotes {
     /// The last entry of the state log with a copied base or result. The database must have this entry before
     /// anything is folded. Otherwise the overlay would show the copy instead of a newer value.
     pub(super) last_copied: u64,
+    /// The highest position of a base that was copied since this start.
+    latest_copied_base: SeqNum,
     /// The highest position in any request that has stored a value or a binary. A value is not deleted before
     /// the safe point has passed the position in its request.
     pub(super) latest_put: SeqNum,
@@ -73,6 +75,12 @@ impl<F: Clone> State<F> {
     /// The stamp for the next task.
     pub(crate) const fn stamp(&self) -> u64 {
         self.garbage.stamp
+    }
+
+    /// The position up to which bases may be ahead of the folded records (F6 in `halfmoon-fold`). `tail` is
+    /// the end of the log at some time after this start. All bases from before were committed by then.
+    pub(crate) fn ahead_upto(&self, tail: Option<SeqNum>) -> SeqNum {
+        tail.unwrap_or(SeqNum::MAX).max(self.garbage.latest_copied_base)
     }
 
     /// Gives a task of garbage collection to the database.
@@ -164,6 +172,12 @@ impl<F: Clone> State<F> {
     pub(super) fn note_copied(&mut self, put: &Put) {
         if Kind::Base.matches(&put.key) || Kind::Result.matches(&put.key) {
             self.garbage.last_copied = self.garbage.last_copied.max(put.last_entry);
+        }
+        if Kind::Base.matches(&put.key)
+            && let Ok(base) = Base::parse(&put.value)
+            && !broken!(CopiedBaseForgotten)
+        {
+            self.garbage.latest_copied_base = self.garbage.latest_copied_base.max(base.seq);
         }
     }
 }

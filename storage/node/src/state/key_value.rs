@@ -48,8 +48,8 @@ pub trait KeyValue {
     /// They are empty if there is none.
     fn bookmark(&self) -> Vec<u8>;
 
-    /// Replaces the bookmark, before later writes. This has no event. If the bookmark survives a crash, so do
-    /// the writes whose events were returned before this call.
+    /// Replaces the bookmark, before later writes. This has no event. The bookmark may survive a crash
+    /// without earlier writes that were not persisted. But no later write survives without an empty bookmark.
     fn set_bookmark(&mut self, bookmark: Vec<u8>);
 
     /// Applies writes, which are in the order of the state log. If several have the same key, the one that

@@ -1,6 +1,6 @@
-//! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own: one writes,
-//! several read short values, one does the reads that may take long, one merges table files, and one sends
-//! new files to the disk.
+//! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own. Several read
+//! short values, and one does the reads that may take long. In each part of the store, one writes, one has
+//! table files merged, and one sends new files to the disk.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -13,12 +13,16 @@ mod embedded;
 mod files;
 mod gaps;
 mod journals;
+mod levels;
 mod merge;
+mod merging;
 mod overlap;
+mod parts;
 mod separate;
 mod size;
 mod view;
 mod writeback;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -29,7 +33,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use halfmoon_fold::Task;
+use halfmoon_fold::{Partition, Task};
 use halfmoon_transport::Wake;
 
 use crate::limits::STORE_READERS;
@@ -40,12 +44,15 @@ use crate::state::selection::Selection;
 use crate::{NodeError, RoleConfig, open_files};
 use buffers::Buffers;
 pub(crate) use contents::{AllPairs, LoggedWrites, damaged_files};
-use embedded::{Caches, Embedded, ReadTask, WriteTask};
+use embedded::{Caches, Embedded, MergedBy};
 pub(crate) use files::{FileId, Finding, StoreFiles};
 use merge::GarbageCounter;
+use merging::ClaimedRoom;
+use parts::{Parts, ReadTask};
 pub(crate) use separate::{CellsPlace, separate_cells};
 use size::SizeGauge;
 use view::DatabaseView;
+use writers::{OtherWriter, PartWriter, WriteTask, Writers};
 
 /// The handle of the embedded database.
 pub(crate) struct Store {
@@ -60,10 +67,11 @@ pub(crate) struct Store {
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
     files: StoreFiles,
-    size: SizeGauge,
+    /// The size of each part.
+    sizes: Vec<SizeGauge>,
     view: DatabaseView,
     /// `None` once the database is closed.
-    embedded: Option<Embedded>,
+    parts: Option<Parts>,
 }
 
 /// What a store is opened with.
@@ -73,13 +81,15 @@ pub(crate) struct StoreSetup {
     wake: Arc<dyn Wake>,
     stagger: Stagger,
     caches: Caches,
+    parts: Option<Partition>,
 }
 
 impl StoreSetup {
-    pub(crate) fn new(config: &RoleConfig, wake: Arc<dyn Wake>) -> Self {
+    /// `parts` is what the identity of the directory says.
+    pub(crate) fn new(config: &RoleConfig, parts: Option<Partition>, wake: Arc<dyn Wake>) -> Self {
         let open_files = open_files::claim_for_store();
         let caches = Caches { block_bytes: config.cache_bytes(), open_files };
-        Self { wake, stagger: Stagger::of(config.node), caches }
+        Self { wake, stagger: Stagger::of(config.node), caches, parts }
     }
 
     /// The setup for a store that is read or written only once, and so needs no large cache.
@@ -95,88 +105,106 @@ const GIVEN_UP: &str = "given-up";
 impl Store {
     /// Opens the database, and starts its threads.
     pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
-        let embedded = Embedded::open_with_cache(path, setup.caches)?;
+        let parts = Parts::open(path, setup.parts, setup.caches)?;
         let (sender, events) = channel();
         let reports = Reports { sender, wake: setup.wake.clone() };
 
         // If a thread cannot be started, the store is dropped, which ends the others.
         let mut store = Self {
-            synced: embedded.synced,
+            synced: parts.synced(),
             writes: None,
             reads: None,
             long_reads: None,
-            cells_place: embedded.cells_place,
+            cells_place: parts.first().cells_place,
             events,
             threads: Vec::new(),
-            files: embedded.files(),
-            size: SizeGauge::default(),
-            view: embedded.view.clone(),
-            embedded: Some(embedded.clone()),
+            files: parts.files(),
+            sizes: Vec::new(),
+            view: parts.first().view.clone(),
+            parts: Some(parts.clone()),
         };
-        store.size.measure(&embedded);
-        store.start_readers(&embedded, &reports)?;
-        store.start_writers(embedded, reports, setup.stagger)?;
+        store.start_readers(&parts, &reports)?;
+        store.start_writers(parts, &reports, setup.stagger)?;
         Ok(store)
     }
 
     fn start_writers(
         &mut self,
-        mut embedded: Embedded,
-        reports: Reports,
+        parts: Parts,
+        reports: &Reports,
         stagger: Stagger,
     ) -> Result<(), NodeError> {
-        let ((merges, merge_requests), merged) = (sync_channel(1), embedded.clone());
-        self.spawn("store-merge", move || merge::run(&merged, merge_requests, stagger))?;
-        let ((writeback, new_files), sent) = (sync_channel(1), embedded.clone());
-        let size = self.size.clone();
-        self.spawn("store-writeback", move || writeback::run(&sent, &new_files, &size))?;
+        let claimed = ClaimedRoom::default();
+        let first = self.start_chores(parts.first(), reports, stagger, &claimed)?;
+        let mut others = Vec::new();
+        for part in &parts.all[1..] {
+            let writer = self.start_chores(part, reports, stagger, &claimed)?;
+            let ((tasks, own_tasks), (own_results, results)) = (channel(), channel());
+            self.spawn("store-part", move || writer.run(own_tasks, &own_results))?;
+            others.push(OtherWriter { tasks, results });
+        }
 
         let (writes, tasks) = channel();
         self.writes = Some(writes);
-        self.spawn("store-write", move || {
-            let mut garbage = GarbageCounter::new(merges, stagger);
-            let buffers = Buffers::new(stagger, writeback);
-            for task in tasks {
-                let done = merge::catch_up(&embedded).map_err(embedded.failed());
-                if let Some(result) =
-                    done.and_then(|()| embedded.write(task, &mut garbage)).transpose()
-                {
-                    reports.send(result);
-                }
-                if let Err(error) = buffers.empty_if_due(&mut embedded) {
-                    reports.send(Err(embedded.failed()(error)));
-                }
-                garbage.merge_if_worthwhile(&embedded);
-            }
+        let writers = Writers { parts, first, others, folded: self.synced.folded };
+        self.spawn("store-write", move || writers.run(tasks))
+    }
+
+    /// Starts the threads that look after the files of a part. They end with the writer that this returns.
+    fn start_chores(
+        &mut self,
+        part: &Embedded,
+        reports: &Reports,
+        stagger: Stagger,
+        claimed: &ClaimedRoom,
+    ) -> Result<PartWriter, NodeError> {
+        let ((merges, requests), merged, claimed) =
+            (sync_channel(1), part.clone(), claimed.clone());
+        self.spawn("store-merge", move || match merged.merged_by {
+            MergedBy::Database => merge::run(&merged, requests, stagger),
+            MergedBy::Node => merging::run(&merged, &requests, stagger, &claimed),
+        })?;
+
+        let ((writeback, new_files), sent, size) =
+            (sync_channel(1), part.clone(), SizeGauge::default());
+        size.measure(part);
+        self.sizes.push(size.clone());
+        self.spawn("store-writeback", move || writeback::run(&sent, &new_files, &size))?;
+
+        Ok(PartWriter {
+            embedded: part.clone(),
+            garbage: GarbageCounter::new(merges, stagger),
+            buffers: Buffers::new(part, stagger, writeback),
+            reports: reports.clone(),
         })
     }
 
-    fn start_readers(&mut self, embedded: &Embedded, reports: &Reports) -> Result<(), NodeError> {
+    fn start_readers(&mut self, parts: &Parts, reports: &Reports) -> Result<(), NodeError> {
         let ((reads, tasks), (long_reads, long_tasks)) = (channel(), channel());
         (self.reads, self.long_reads) = (Some(reads), Some(long_reads.clone()));
 
         let tasks = Arc::new(Mutex::new(tasks));
         for _ in 0..STORE_READERS {
-            let (embedded, reports) = (embedded.clone(), reports.clone());
+            let (parts, reports) = (parts.clone(), reports.clone());
             let (tasks, long_reads) = (tasks.clone(), long_reads.clone());
             self.spawn("store-read", move || {
                 // The lock is released before the task is carried out.
                 let take_task = || tasks.lock().ok()?.recv().ok();
                 while let Some(task) = take_task() {
-                    if embedded.is_long(&task) {
+                    if parts.is_long(&task) {
                         long_reads.send(task).ok();
                     } else {
-                        reports.send(embedded.read(task, &mut BTreeMap::new()));
+                        reports.send(parts.read(task, &mut BTreeMap::new()));
                     }
                 }
             })?;
         }
 
-        let (embedded, reports) = (embedded.clone(), reports.clone());
+        let (parts, reports) = (parts.clone(), reports.clone());
         self.spawn("store-read-long", move || {
             let mut verified_binaries = BTreeMap::new();
             for task in long_tasks {
-                reports.send(embedded.read(task, &mut verified_binaries));
+                reports.send(parts.read(task, &mut verified_binaries));
             }
         })
     }
@@ -250,6 +278,9 @@ pub(crate) fn clear(path: &Path) -> io::Result<()> {
         return Ok(());
     }
 
+    for part in 1..Partition::PARTS_MAX {
+        clear(&parts::directory(path, part.into()))?;
+    }
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let (name, path) = (entry.file_name(), entry.path());
@@ -272,11 +303,14 @@ impl KeyValue for Store {
     }
 
     fn size(&self) -> StoreSize {
-        self.size.read()
+        self.sizes.iter().map(SizeGauge::read).fold(StoreSize::default(), |all, part| StoreSize {
+            bytes: all.bytes + part.bytes,
+            unmerged_buffers: all.unmerged_buffers.max(part.unmerged_buffers),
+        })
     }
 
     fn bookmark(&self) -> Vec<u8> {
-        self.embedded.as_ref().map_or_else(Vec::new, |embedded| embedded.bookmark.clone())
+        self.parts.as_ref().map_or_else(Vec::new, |parts| parts.first().bookmark.clone())
     }
 
     fn set_bookmark(&mut self, bookmark: Vec<u8>) {
@@ -329,7 +363,8 @@ impl KeyValue for Store {
 
     fn close(&mut self, deadline: Instant) {
         self.end_threads();
-        if let Some(Err(error)) = self.embedded.take().map(|embedded| embedded.close(deadline)) {
+        let mut parts = self.parts.take().into_iter().flat_map(|parts| parts.all);
+        if let Err(error) = parts.try_for_each(|part| part.close(deadline)) {
             tracing::warn!(%error, "the state store keeps its journals, so the next start takes longer");
         }
     }

@@ -479,6 +479,15 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
 }
 
 #[test]
+fn bases_may_be_ahead_up_to_the_tail_of_a_welcome_or_up_to_a_copied_one() {
+    let mut state = Fixture::new().state;
+    let (key, value) = (key::base(OBJECT), crate::Base::of(SeqNum(7), None).encode().into());
+    state.put_copied(Put { rule: PutRule::of(&key), key, value, last_entry: 0 });
+    let ahead = [None, Some(SeqNum(5)), Some(SeqNum(9))].map(|tail| state.ahead_upto(tail));
+    assert_eq!(ahead, [SeqNum::MAX, SeqNum(7), SeqNum(9)]);
+}
+
+#[test]
 fn a_bookmark_follows_its_values_into_the_database() {
     let mut fixture = Fixture::new();
     fixture.put_cell(&key::cell(OBJECT), 1);
@@ -510,6 +519,10 @@ fn each_planted_bug_is_found() {
         (
             Broken::BookmarkOutlivesLoss,
             a_bookmark_is_removed_if_the_database_has_lost_writes_or_the_copy_is_over,
+        ),
+        (
+            Broken::CopiedBaseForgotten,
+            bases_may_be_ahead_up_to_the_tail_of_a_welcome_or_up_to_a_copied_one,
         ),
         (Broken::OvertakenReadCached, overlapping),
         (Broken::MovedWriteMissed, overlapping),

@@ -91,7 +91,9 @@ fn has_value(peer: &mut Peer, node: &mut Node, key: u8, id: u128) -> bool {
 
 /// Opens a node, with a sequencer and an engine.
 fn open_node(dir: &Path) -> (Node, Sequencer, Peer) {
-    let mut node = Node::open(dir, 1);
+    let mut config = config(dir, 1);
+    config.state_parts = halfmoon_storage::Partition::new(2);
+    let mut node = Node::try_open(config, dir).unwrap();
     let sequencer = Sequencer::open(1, &mut node);
     let peer = Peer::dial(WireRole::Engine, 200, &mut node);
     (node, sequencer, peer)
@@ -412,7 +414,7 @@ fn the_disk_space_of_deleted_values_is_freed() {
     }
 
     // No record ever names these values.
-    let values = dir.path().join("node-1/store/keyspaces");
+    let values = dir.path().join("node-1/store/part-1/keyspaces");
     while bytes_in(&values) < STORE_BUFFER_BYTES {
         peer.request(&mut node, StateRequest::GetRank { object: object_key(&object) }, |_| ());
     }

@@ -128,6 +128,7 @@ pub fn config(dir: &Path, node: u32) -> RoleConfig {
         state_segment_bytes: SEGMENT_BYTES,
         staging_bytes: 4 << 20,
         fold_every: Duration::ZERO,
+        state_parts: halfmoon_storage::Partition::new(node.min(3) as usize),
         ..RoleConfig::new(dir.join(format!("node-{node}")), NodeId(node), CLUSTER)
     }
 }

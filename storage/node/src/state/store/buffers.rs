@@ -8,8 +8,11 @@ use std::sync::mpsc::SyncSender;
 
 use fjall::{AbstractTree as _, PersistMode};
 
-use super::embedded::Embedded;
-use crate::limits::{STORE_BUFFER_BYTES, STORE_FULL_BUFFERS_MAX, STORE_JOURNAL_PIECE_BYTES};
+use super::embedded::{Embedded, MergedBy};
+use crate::limits::{
+    STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES, STORE_BUFFER_SHARE, STORE_FULL_BUFFERS_MAX,
+    STORE_JOURNAL_PIECE_BYTES,
+};
 use crate::stagger::Stagger;
 
 /// Watches the journal and the write buffers, on the writing thread.
@@ -21,8 +24,13 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    pub(super) fn new(stagger: Stagger, new_files: SyncSender<()>) -> Self {
-        Self { full_bytes: stagger.below(STORE_BUFFER_BYTES), new_files }
+    pub(super) fn new(embedded: &Embedded, stagger: Stagger, new_files: SyncSender<()>) -> Self {
+        let share = embedded.database.cache_capacity() / STORE_BUFFER_SHARE;
+        let bytes = match embedded.merged_by {
+            MergedBy::Database => STORE_BUFFER_BYTES,
+            MergedBy::Node => share.clamp(STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES),
+        };
+        Self { full_bytes: stagger.below(bytes), new_files }
     }
 
     /// Flushes the journal if it has gained enough, and has full buffers written in the background. Waits
@@ -55,7 +63,7 @@ mod tests {
 
     use halfmoon_wire::NodeId;
 
-    use super::super::embedded::WriteTask;
+    use super::super::embedded::PartTask;
     use super::super::merge::GarbageCounter;
     use super::*;
     use crate::{Put, PutRule};
@@ -67,7 +75,7 @@ mod tests {
         let (dir, stagger) = (tempfile::tempdir().unwrap(), Stagger::of(NodeId(node)));
         let mut embedded = Embedded::open(dir.path()).unwrap();
         let (sender, new_files) = sync_channel(1);
-        let buffers = Buffers::new(stagger, sender);
+        let buffers = Buffers::new(&embedded, stagger, sender);
         let mut garbage = GarbageCounter::new(sync_channel(1).0, stagger);
         let value: Arc<[u8]> = vec![7; usize::try_from(VALUE_BYTES).unwrap()].into();
 
@@ -77,7 +85,7 @@ mod tests {
             bytes += VALUE_BYTES;
             let key = format!("v{bytes}").into_bytes().into();
             let put = Put { rule: PutRule::Always, key, value: value.clone(), last_entry: 0 };
-            embedded.write(WriteTask::Apply(vec![put]), &mut garbage).unwrap();
+            embedded.write(PartTask::Apply(vec![put]), &mut garbage).unwrap();
             assert!(embedded.unflushed_bytes >= VALUE_BYTES);
             buffers.empty_if_due(&mut embedded).unwrap();
             assert!(embedded.unflushed_bytes < STORE_JOURNAL_PIECE_BYTES);

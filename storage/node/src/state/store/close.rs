@@ -41,7 +41,7 @@ mod tests {
             let journal = journals::newest(dir.path()).unwrap();
             embedded.values.insert(format!("b{round}"), "value").unwrap();
             embedded.values.remove(format!("b{}", round - 1)).unwrap();
-            embedded.persist(round).unwrap();
+            embedded.persist(crate::Synced { entries: round, ..embedded.synced }).unwrap();
             embedded.close(Instant::now() + Duration::from_secs(3600)).unwrap();
 
             assert_eq!(journals::repair(dir.path()).unwrap().first, Some(journal + 1));

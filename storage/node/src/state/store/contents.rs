@@ -6,11 +6,13 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 use fjall::{Keyspace, KvPair};
-use halfmoon_fold::Key;
+use halfmoon_fold::key::Kind;
+use halfmoon_fold::{Key, Partition};
 
-use super::embedded::{Embedded, winners};
-use crate::NodeError;
+use super::embedded::{Caches, winners};
+use super::parts::Parts;
 use crate::state::entry::Put;
+use crate::{NodeError, open_files};
 
 /// The writes in the state log. The database may lack them.
 #[derive(Clone, Copy)]
@@ -23,44 +25,51 @@ pub(crate) struct LoggedWrites<'a> {
 /// All keys with their values, as the node would see them after its next start. Nothing is written.
 pub(crate) struct AllPairs {
     /// The pairs of each keyspace that are not taken yet.
-    keyspaces: [Peekable<Pairs>; 2],
+    keyspaces: Vec<Peekable<Pairs>>,
     writes: BTreeMap<Key, Put>,
     /// The key that was taken last.
     last_key: fjall::UserKey,
-    embedded: Embedded,
+    parts: Parts,
 }
 
 type Pairs = Box<dyn Iterator<Item = fjall::Result<KvPair>>>;
 
 impl AllPairs {
-    pub(crate) fn open(path: &Path, logged: LoggedWrites<'_>) -> Result<Self, NodeError> {
-        let embedded = Embedded::open(path)?;
-        let found = embedded.synced.entries;
+    pub(crate) fn open(
+        path: &Path,
+        parts: Option<Partition>,
+        logged: LoggedWrites<'_>,
+    ) -> Result<Self, NodeError> {
+        // Neighbouring keys have their long values in different files. A process reads up to seven stores.
+        let caches = Caches { open_files: open_files::claim_for_store() / 2, ..Caches::SMALL };
+        let parts = Parts::open(path, parts, caches)?;
+        let found = parts.synced().entries;
         if found < logged.trimmed {
             return Err(NodeError::StoreBehind { found, expected: logged.trimmed });
         }
 
         let pairs = |keyspace: &Keyspace| -> Pairs {
-            Box::new(keyspace.iter().map(fjall::Guard::into_inner))
+            // The sync notes and the bookmark sort before the state.
+            Box::new(keyspace.range([Kind::Base as u8]..).map(fjall::Guard::into_inner))
         };
         let writes = winners(logged.puts).into_values().map(|put| (put.key.clone(), put.clone()));
         Ok(Self {
-            keyspaces: [pairs(&embedded.cells).peekable(), pairs(&embedded.values).peekable()],
+            keyspaces: parts.files().0.iter().map(|keyspace| pairs(keyspace).peekable()).collect(),
             writes: writes.collect(),
             last_key: "".into(),
-            embedded,
+            parts,
         })
     }
 
     /// The bytes of the store's files.
     pub(crate) fn bytes(&self) -> u64 {
-        self.embedded.files().bytes()
+        self.parts.files().bytes()
     }
 
     /// Whether the store has this key, wherever it is in the order.
     pub(crate) fn contains(&self, key: &[u8]) -> Result<bool, NodeError> {
-        let is_stored = self.embedded.keyspace(key).contains_key(key);
-        Ok(is_stored.map_err(self.embedded.failed())? || self.writes.contains_key(key))
+        let is_stored = self.parts.keyspace(key).contains_key(key);
+        Ok(is_stored.map_err(self.parts.first().failed())? || self.writes.contains_key(key))
     }
 
     /// Takes the next key in ascending order, with its value.
@@ -76,7 +85,7 @@ impl AllPairs {
         let first = heads.min_by(|(a, _), (b, _)| a.cmp(b));
         let due = first.filter(|(key, _)| put.is_none_or(|put| key.as_deref() <= Some(&*put.key)));
         let stored = due.and_then(|(_, pairs)| pairs.next()).transpose();
-        let stored = stored.map_err(self.embedded.failed())?;
+        let stored = stored.map_err(self.parts.first().failed())?;
 
         let takes_effect = |put: &&Put| {
             stored.as_ref().is_none_or(|(key, value)| **key == *put.key && put.beats(value))
@@ -90,9 +99,10 @@ impl AllPairs {
 /// files.
 pub(crate) fn damaged_files(
     path: &Path,
+    parts: Option<Partition>,
     mut progress: impl FnMut(u64, u64),
 ) -> Result<Vec<PathBuf>, NodeError> {
-    let files = Embedded::open(path)?.files();
+    let files = Parts::open(path, parts, Caches::SMALL)?.files();
     let (mut done, total) = (0, files.bytes());
     let damaged = files.damaged(|bytes| {
         done += bytes as u64;
@@ -113,7 +123,7 @@ mod tests {
     fn both_keyspaces_and_the_state_log_are_merged_in_the_order_of_keys() {
         let value = |at| cell_head(WriteRank { cursor: SeqNum(at), ..WriteRank::default() }, false);
         let dir = tempfile::tempdir().unwrap();
-        let embedded = Embedded::open(dir.path()).unwrap();
+        let embedded = Parts::open(dir.path(), None, Caches::SMALL).unwrap();
         for key in ["b1", "c1", "c3", "v1"] {
             embedded.keyspace(key.as_bytes()).insert(key, value(5)).unwrap();
         }
@@ -124,7 +134,7 @@ mod tests {
             Put { rule: PutRule::of(&key), key, value: value(at).into(), last_entry: 0 }
         });
         let logged = LoggedWrites { puts: &puts, trimmed: 0 };
-        let mut contents = AllPairs::open(dir.path(), logged).unwrap();
+        let mut contents = AllPairs::open(dir.path(), None, logged).unwrap();
         for (key, at) in [("b1", 5), ("c1", 5), ("c2", 2), ("c3", 6), ("v1", 5), ("v2", 1)] {
             assert_eq!(contents.take().unwrap(), Some((key.into(), value(at).into())));
         }

@@ -1,18 +1,18 @@
-//! Opens the embedded database, and carries out the tasks of its threads.
+//! Opens the embedded database of one part of the store, writes to it, and reads from it.
 
 use std::collections::BTreeMap;
 use std::io;
-use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use fjall::compaction::Leveled;
 use fjall::{
     AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError,
     PersistMode,
 };
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Key, Outcome, StoreContents, Task, TaskResult, Writes};
+use halfmoon_fold::{Key, Outcome, Share, StoreContents, TaskResult, Writes};
 use halfmoon_wire::SeqNum;
 
 use super::files::StoreFiles;
@@ -21,37 +21,33 @@ use super::journals::{self, Journals};
 use super::merge::GarbageCounter;
 use super::overlap;
 use super::separate::CellsPlace;
-use super::view::{DatabaseView, View};
+use super::view::DatabaseView;
 use super::writeback::Brake;
 use crate::NodeError;
 use crate::limits::{
-    STORE_APART_BYTES, STORE_BUFFER_BYTES, STORE_JOURNAL_BYTES, STORE_LONG_READ_BYTES,
-    STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
+    STORE_APART_BYTES, STORE_APART_UNDIVIDED_BYTES, STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES,
+    STORE_JOURNAL_BYTES, STORE_REWRITTEN_SHARE, STORE_STALE_SHARE,
 };
 use crate::state::entry::{
     PIECE_HEAD_BYTES, Put, PutRule, is_immutable, parse_u64, piece_key, piece_offset,
 };
 use crate::state::key_value::{BinaryPiece, KeyValueEvent, Synced};
-use crate::state::scan::Page;
-use crate::state::selection::{LAST_KEY, Selection};
+use crate::state::selection::LAST_KEY;
 
-/// A task for the writing thread. [`KeyValue`](crate::KeyValue) describes them.
-pub(super) enum WriteTask {
+/// A task for the thread that writes to a part. [`KeyValue`](crate::KeyValue) describes them.
+pub(super) enum PartTask {
     Apply(Vec<Put>),
-    RunTask(Task),
-    Persist { last_entry: u64 },
-    SetBookmark(Vec<u8>),
-    KeepView,
-    DropView,
+    Run(Box<Share>),
+    Persist(Synced),
 }
 
-/// A task for a reading thread. [`KeyValue`](crate::KeyValue) describes them.
-pub(super) enum ReadTask {
-    Value { id: u64, key: Arc<[u8]> },
-    Binary { id: u64, hash: [u8; 32], offset: u64 },
-    Page { id: u64, after: Arc<[u8]> },
-    PageOfView { id: u64, view: View, after: Arc<[u8]> },
-    Selection { id: u64, selection: Selection },
+/// Who decides when table files are merged. A database keeps this choice for good.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MergedBy {
+    /// The database does, in a store without parts (`merge.rs`).
+    Database,
+    /// The node does (`merging.rs`).
+    Node,
 }
 
 /// A key with its new value. `None` deletes the key.
@@ -64,13 +60,13 @@ pub(super) type VerifiedBinaries = BTreeMap<[u8; 32], u64>;
 #[derive(Clone)]
 pub(super) struct Embedded {
     pub(super) path: PathBuf,
+    /// The directory of the whole store.
+    pub(super) store: PathBuf,
     /// How much was durable when the database was opened.
     pub(super) synced: Synced,
     /// The bookmark at that time.
     pub(super) bookmark: Vec<u8>,
-    /// The position up to which the log is folded. Only the writing thread's clone of this struct keeps it up
-    /// to date.
-    folded: SeqNum,
+    pub(super) merged_by: MergedBy,
     /// The bytes of keys and values that the journal has gained since its last flush. Only the writing
     /// thread's clone counts them.
     pub(super) unflushed_bytes: u64,
@@ -110,27 +106,38 @@ impl Caches {
 }
 
 impl Embedded {
-    /// Opens a database that is read only once.
+    /// Opens a store without parts, which is read only once.
     pub(super) fn open(path: &Path) -> Result<Self, NodeError> {
-        Self::open_with_cache(path, Caches::SMALL)
+        Self::open_with(path, Caches::SMALL, MergedBy::Database)
     }
 
     /// Repairs the journals of the database in `path`, and opens it.
-    pub(super) fn open_with_cache(path: &Path, caches: Caches) -> Result<Self, NodeError> {
+    pub(super) fn open_with(
+        path: &Path,
+        caches: Caches,
+        merged_by: MergedBy,
+    ) -> Result<Self, NodeError> {
         let journals = journals::repair(path).map_err(NodeError::directory("read", path))?;
         if journals.cut_bytes > 0 {
             tracing::info!(store = %path.display(), bytes = journals.cut_bytes,
                 "the state store's journal ended in half a write, and was cut; the state log has it");
         }
 
-        Self::open_repaired(path, &journals, caches).map_err(|error| match is_damage(&error) {
-            true => NodeError::StateDamaged { path: path.to_owned(), what: error.to_string() },
-            false => NodeError::store(path)(error),
+        Self::open_repaired(path, &journals, caches, merged_by).map_err(|error| {
+            match is_damage(&error) {
+                true => NodeError::StateDamaged { path: path.to_owned(), what: error.to_string() },
+                false => NodeError::store(path)(error),
+            }
         })
     }
 
     /// Opens a database whose journals are repaired.
-    fn open_repaired(path: &Path, journals: &Journals, caches: Caches) -> fjall::Result<Self> {
+    fn open_repaired(
+        path: &Path,
+        journals: &Journals,
+        caches: Caches,
+        merged_by: MergedBy,
+    ) -> fjall::Result<Self> {
         let brake = Brake::default();
         let database = Database::builder(path)
             .cache_size(caches.block_bytes)
@@ -142,16 +149,17 @@ impl Embedded {
             .open()?;
 
         let cells_place = CellsPlace::of(&database)?;
-        let cells = open_keyspace(&database, cells_place.keyspace())?;
-        let values = open_keyspace(&database, "values")?;
+        let cells = open_keyspace(&database, cells_place.keyspace(), merged_by)?;
+        let values = open_keyspace(&database, "values", merged_by)?;
 
         let note = cells.get(SYNCED_KEY)?;
         let synced = note.map_or_else(Synced::default, |note| durable_part(&note, journals));
         Ok(Self {
             path: path.to_owned(),
+            store: path.to_owned(),
             synced,
             bookmark: cells.get(BOOKMARK_KEY)?.map_or_else(Vec::new, |found| found.to_vec()),
-            folded: synced.folded,
+            merged_by,
             unflushed_bytes: 0,
             database,
             cells,
@@ -167,14 +175,13 @@ impl Embedded {
         StoreFiles(vec![self.cells.clone(), self.values.clone()])
     }
 
-    /// Makes all writes durable, together with a new sync note ([`SYNCED_KEY`]). The note says that the
-    /// database has the state log up to `last_entry`, and how far the log is folded.
-    pub(super) fn persist(&self, last_entry: u64) -> Result<(), NodeError> {
+    /// Makes all writes durable, together with a new sync note ([`SYNCED_KEY`]).
+    pub(super) fn persist(&self, synced: Synced) -> Result<(), NodeError> {
         let newest_journal =
             || journals::newest(&self.path).map_err(NodeError::directory("list", &self.path));
         loop {
             let journal = newest_journal()?;
-            let note = [last_entry, journal, self.folded.0].map(u64::to_le_bytes).concat();
+            let note = [synced.entries, journal, synced.folded.0].map(u64::to_le_bytes).concat();
             self.cells.insert(SYNCED_KEY, note).map_err(self.failed())?;
             // If another journal was begun in the meantime, the note may be in the new journal, but name the
             // old one. Then the note is written again.
@@ -182,6 +189,12 @@ impl Embedded {
                 return self.database.persist(PersistMode::SyncAll).map_err(self.failed());
             }
         }
+    }
+
+    /// Replaces the bookmark. Its removal is flushed, so that no later write of another part outlasts it.
+    pub(super) fn set_bookmark(&self, bookmark: &[u8]) -> fjall::Result<()> {
+        self.cells.insert(BOOKMARK_KEY, bookmark)?;
+        if bookmark.is_empty() { self.database.persist(PersistMode::SyncData) } else { Ok(()) }
     }
 
     /// Has the writes that a keyspace holds in memory written to a table file. Returns `false` if that was
@@ -220,7 +233,7 @@ impl Embedded {
             let Some(what) = self.describe_damage(&error) else {
                 return NodeError::store(&self.path)(error);
             };
-            match super::give_up(&self.path) {
+            match super::give_up(&self.store) {
                 Ok(()) => NodeError::StateDamaged { path: self.path.clone(), what },
                 Err(error) => NodeError::directory("write", &self.path)(error),
             }
@@ -241,44 +254,29 @@ impl Embedded {
     /// Carries out a task of the writing thread.
     pub(super) fn write(
         &mut self,
-        task: WriteTask,
+        task: PartTask,
         garbage: &mut GarbageCounter,
-    ) -> Result<Option<KeyValueEvent>, NodeError> {
-        Ok(Some(match task {
-            WriteTask::Apply(puts) => {
+    ) -> Result<KeyValueEvent, NodeError> {
+        Ok(match task {
+            PartTask::Apply(puts) => {
                 self.unflushed_bytes += self.apply(&puts, garbage).map_err(self.failed())?;
                 KeyValueEvent::Applied
             }
-            WriteTask::RunTask(task) => {
-                let Outcome { writes, result } = task.run(self).map_err(self.failed())?;
+            PartTask::Run(share) => {
+                let Outcome { writes, result } = share.run(self).map_err(self.failed())?;
                 self.unflushed_bytes += self.write_all(&writes, garbage).map_err(self.failed())?;
-                match result {
-                    TaskResult::Folded { upto, .. } => self.folded = upto,
-                    TaskResult::Deleted { result_bytes, .. } => garbage.count_results(result_bytes),
-                    TaskResult::Swept { .. } => {}
+                if let TaskResult::Deleted { result_bytes, .. } = result {
+                    garbage.count_results(result_bytes);
                 }
                 let changed = writes.into_keys().collect();
                 KeyValueEvent::TaskDone { result, changed }
             }
-            WriteTask::Persist { last_entry } => {
-                self.persist(last_entry)?;
+            PartTask::Persist(synced) => {
+                self.persist(synced)?;
                 self.unflushed_bytes = 0;
-                let synced = Synced { entries: last_entry, folded: self.folded };
                 KeyValueEvent::Persisted(synced)
             }
-            WriteTask::SetBookmark(bookmark) => {
-                self.cells.insert(BOOKMARK_KEY, bookmark).map_err(self.failed())?;
-                return Ok(None);
-            }
-            WriteTask::KeepView => {
-                self.view.keep(self);
-                KeyValueEvent::ViewKept { folded: self.folded }
-            }
-            WriteTask::DropView => {
-                self.view.drop_view();
-                return Ok(None);
-            }
-        }))
+        })
     }
 
     /// Writes the changes of a task of garbage collection. Returns their bytes.
@@ -323,67 +321,6 @@ impl Embedded {
         Ok(bytes)
     }
 
-    /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.
-    pub(super) fn is_long(&self, task: &ReadTask) -> bool {
-        let ReadTask::Value { key, .. } = task else { return false };
-        // A base or a result only names a long value. So most reads need no second look-up. The parts of the
-        // registry are long bases, but they are seldom read.
-        if Kind::Base.matches(key) || Kind::Result.matches(key) {
-            return false;
-        }
-        let size = self.keyspace(key).size_of(&**key);
-        size.is_ok_and(|size| size.is_some_and(|size| size >= STORE_LONG_READ_BYTES))
-    }
-
-    /// Carries out a task of a reading thread.
-    pub(super) fn read(
-        &self,
-        task: ReadTask,
-        verified: &mut VerifiedBinaries,
-    ) -> Result<KeyValueEvent, NodeError> {
-        let (ReadTask::Value { id, .. }
-        | ReadTask::Binary { id, .. }
-        | ReadTask::Page { id, .. }
-        | ReadTask::Selection { id, .. }
-        | ReadTask::PageOfView { id, .. }) = task;
-
-        let result = self.try_read(task, verified);
-        result.or_else(|error| match is_damage(&error) {
-            true => {
-                let (path, what) = (self.path.clone(), error.to_string());
-                let damage = NodeError::StateDamaged { path, what };
-                Ok(KeyValueEvent::Unreadable { id, damage })
-            }
-            false => Err(NodeError::store(&self.path)(error)),
-        })
-    }
-
-    fn try_read(
-        &self,
-        task: ReadTask,
-        verified: &mut VerifiedBinaries,
-    ) -> fjall::Result<KeyValueEvent> {
-        Ok(match task {
-            ReadTask::Value { id, key } => {
-                let value = self.keyspace(&key).get(&*key)?.map(|value| Arc::from(&*value));
-                KeyValueEvent::Value { id, value }
-            }
-            ReadTask::Binary { id, hash, offset } => {
-                let piece = self.read_binary(hash, offset, verified)?;
-                KeyValueEvent::Binary { id, piece }
-            }
-            ReadTask::Page { id, after } => {
-                KeyValueEvent::Page { id, page: self.read_page(&after)? }
-            }
-            ReadTask::Selection { id, selection } => {
-                KeyValueEvent::Page { id, page: selection.page(self)? }
-            }
-            ReadTask::PageOfView { id, view, after } => {
-                KeyValueEvent::Page { id, page: view.page(&after)? }
-            }
-        })
-    }
-
     /// All contents in their order, as ranges of keyspaces: each with its first key, and its end.
     ///
     /// Cells have a keyspace of their own. The keys of the other keyspace sort partly before them, and partly
@@ -398,21 +335,9 @@ impl Embedded {
         ]
     }
 
-    /// Reads the first page after a key.
-    fn read_page(&self, after: &[u8]) -> fjall::Result<Page> {
-        let ranges = self.ranges().into_iter().filter(|(_, _, end)| after < *end);
-        Page::take(ranges.flat_map(|(keyspace, start, end)| {
-            let start = if after < start { Bound::Included(start) } else { Bound::Excluded(after) };
-            keyspace.range::<&[u8], _>((start, Bound::Excluded(end))).map(|pair| {
-                let (key, value) = pair.into_inner()?;
-                Ok((Arc::from(&*key), Arc::from(&*value)))
-            })
-        }))
-    }
-
     /// Reads the piece of a binary that has the byte at `offset`, from that byte on. `None` if the binary is
     /// not here, not complete, or does not match its hash.
-    fn read_binary(
+    pub(super) fn read_binary(
         &self,
         hash: [u8; 32],
         offset: u64,
@@ -467,15 +392,29 @@ impl Embedded {
 
 /// Opens a keyspace, or creates it. A new keyspace keeps long values apart from their keys. Otherwise, a read
 /// of a short value would have to read the long ones beside it. A keyspace that exists keeps its options.
-pub(super) fn open_keyspace(database: &Database, name: &str) -> fjall::Result<Keyspace> {
+pub(super) fn open_keyspace(
+    database: &Database,
+    name: &str,
+    merged_by: MergedBy,
+) -> fjall::Result<Keyspace> {
+    let (apart_bytes, buffer_bytes, merges) = match merged_by {
+        MergedBy::Database => (STORE_APART_UNDIVIDED_BYTES, STORE_BUFFER_BYTES, Leveled::default()),
+        MergedBy::Node => {
+            // The merges of the database cannot be turned off. With these limits, none is ever due.
+            let never =
+                Leveled::default().with_l0_threshold(u8::MAX).with_table_target_size(1 << 50);
+            (STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, never)
+        }
+    };
     let separation = KvSeparationOptions::default()
-        .separation_threshold(STORE_APART_BYTES)
+        .separation_threshold(apart_bytes)
         .staleness_threshold(STORE_STALE_SHARE)
         .age_cutoff(STORE_REWRITTEN_SHARE);
     database.keyspace(name, || {
         KeyspaceCreateOptions::default()
             .manual_journal_persist(true)
-            .max_memtable_size(STORE_BUFFER_BYTES)
+            .max_memtable_size(buffer_bytes)
+            .compaction_strategy(Arc::new(merges))
             .with_kv_separation(Some(separation))
     })
 }
@@ -537,7 +476,7 @@ impl Synced {
     }
 
     /// The lower one of each of the two positions.
-    fn min(self, other: Self) -> Self {
+    pub(super) fn min(self, other: Self) -> Self {
         Self { entries: self.entries.min(other.entries), folded: self.folded.min(other.folded) }
     }
 
@@ -559,7 +498,7 @@ pub(super) fn winners<'a>(puts: impl IntoIterator<Item = &'a Put>) -> BTreeMap<&
 }
 
 /// Whether the error means that the files of the database are damaged.
-fn is_damage(error: &fjall::Error) -> bool {
+pub(super) fn is_damage(error: &fjall::Error) -> bool {
     if let fjall::Error::Storage(LsmError::Io(error)) | fjall::Error::Io(error) = error {
         return is_unreadable(error);
     }

@@ -4,19 +4,20 @@
 //! The embedded database frees a deleted value only when it merges (compacts) the value's table file with
 //! newer ones. It does so by itself only after it has written many bytes. But a deletion is a small write,
 //! and the deleted value may be large. So this module counts the bytes of deleted values, and requests a
-//! merge once there are many.
+//! merge once there are many. In a store with parts, `merging.rs` gets these requests, and makes all merges.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 use fjall::{AbstractTree as _, Keyspace};
-use halfmoon_fold::StoreContents as _;
 use halfmoon_fold::key::Kind;
+use halfmoon_fold::{Base, StoreContents as _};
 
 use super::embedded::{CHECK_EVERY, Change, Embedded};
 use crate::limits::{
-    STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR,
-    STORE_MERGE_REST_MAX, STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX,
+    STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE, STORE_GARBAGE_BYTES,
+    STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR, STORE_MERGE_REST_MAX,
+    STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
 
@@ -24,6 +25,11 @@ use crate::stagger::Stagger;
 pub(super) struct GarbageCounter {
     /// The bytes of such values since the last merge.
     bytes: u64,
+    /// The bytes of long cells and bases that were written since then. Each may have replaced as many, but
+    /// adds only its key to the table files.
+    long_bytes: u64,
+    /// The sum of both when it was last found too low for a large store.
+    checked_at: u64,
     /// Requests a merge.
     merges: SyncSender<()>,
     stagger: Stagger,
@@ -41,7 +47,7 @@ const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
 
 impl GarbageCounter {
     pub(super) const fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
-        Self { bytes: 0, merges, stagger }
+        Self { bytes: 0, long_bytes: 0, checked_at: 0, merges, stagger }
     }
 
     /// Counts the bytes by which changes shorten their entries. This has to be called before they are
@@ -51,8 +57,23 @@ impl GarbageCounter {
         embedded: &Embedded,
         changes: &[Change<'_>],
     ) -> fjall::Result<()> {
+        let mut shortening = Vec::new();
+        for (key, new) in changes.iter().copied() {
+            let len = new.map_or(0, <[u8]>::len);
+            if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
+                // A note has little more than its key. Its deletion has that key once more.
+                self.bytes += 2 * key.len() as u64;
+            } else if may_free_much(key, len) {
+                shortening.push((key, new));
+            } else if len >= STORE_APART_BYTES as usize
+                && (Kind::Cell.matches(key) || Kind::Base.matches(key))
+            {
+                self.long_bytes += len as u64;
+            }
+        }
+
         let freed =
-            embedded.read_each(changes, |embedded, change| freed_bytes(embedded, *change))?;
+            embedded.read_each(&shortening, |embedded, change| freed_bytes(embedded, *change))?;
         self.bytes += freed.iter().sum::<u64>();
         Ok(())
     }
@@ -64,33 +85,39 @@ impl GarbageCounter {
 
     /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
-        // A merge frees nothing that a view still has.
-        if self.bytes < self.stagger.below(STORE_GARBAGE_BYTES) || embedded.view.is_kept() {
+        // It takes long to add up the files of a large store. A merge frees nothing that a view still has.
+        let all = self.bytes + self.long_bytes;
+        if all < self.checked_at + self.stagger.below(STORE_GARBAGE_BYTES)
+            || embedded.view.is_kept()
+        {
             return;
         }
-        let total = embedded.cells.disk_space() + embedded.values.disk_space();
-        if self.bytes < self.stagger.below(total / STORE_GARBAGE_SHARE) {
-            return;
-        }
-        // If an earlier request still waits, the count is kept, and a later call tries again.
-        if self.merges.try_send(()).is_ok() {
-            self.bytes = 0;
+
+        let Embedded { cells, values, .. } = embedded;
+        let total = cells.disk_space() + values.disk_space();
+        let is_quick = table_bytes(cells).max(table_bytes(values)) <= STORE_MERGED_MAX_BYTES;
+        let least_if_quick = (total / STORE_GARBAGE_SHARE).max(STORE_GARBAGE_BYTES);
+        let least = (total / STORE_COSTLY_GARBAGE_SHARE).max(STORE_BUFFER_MAX_BYTES);
+        let is_worthwhile = all >= self.stagger.below(least)
+            || (is_quick && self.bytes >= self.stagger.below(least_if_quick));
+        if !is_worthwhile {
+            self.checked_at = if total > STORE_MERGED_MAX_BYTES { all } else { 0 };
+        } else if self.merges.try_send(()).is_ok() {
+            // If an earlier request still waits, the counts are kept, and a later call tries again.
+            (self.bytes, self.long_bytes, self.checked_at) = (0, 0, 0);
         }
     }
 }
 
-/// The bytes by which a change shortens its entry, as far as they count.
-fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64> {
-    // A note has little more than its key. Its deletion has that key once more.
-    if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
-        return Ok(2 * key.len() as u64);
-    }
+/// Whether the old value is looked up if a key gets one of this length. For a base, only a deletion is worth
+/// that, so that folds need not read.
+fn may_free_much(key: &[u8], len: usize) -> bool {
+    let is_value = [Kind::Cell, Kind::Value, Kind::Binary].iter().any(|kind| kind.matches(key));
+    (is_value && len <= SHORT_MAX_BYTES) || (Kind::Base.matches(key) && len <= Base::HEAD_BYTES)
+}
 
-    let is_value =
-        [Kind::Cell, Kind::Base, Kind::Value, Kind::Binary].iter().any(|kind| kind.matches(key));
-    if !is_value || new.is_some_and(|new| new.len() > SHORT_MAX_BYTES) {
-        return Ok(0);
-    }
+/// The bytes by which a change shortens its entry.
+fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64> {
     let Some(old_bytes) = embedded.keyspace(key).size_of(key)? else { return Ok(0) };
     let new_bytes = new.map_or(0, |new| key.len() + new.len());
     Ok((key.len() as u64 + u64::from(old_bytes)).saturating_sub(new_bytes as u64))
@@ -116,8 +143,6 @@ pub(super) fn catch_up(embedded: &Embedded) -> fjall::Result<()> {
 /// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay
 /// until the database merges the tables by itself.
 pub(super) fn run(embedded: &Embedded, requests: Receiver<()>, stagger: Stagger) {
-    let longest_ms = u64::try_from(STORE_MERGE_PAUSE.as_millis()).unwrap_or(u64::MAX);
-    let own_pause = Duration::from_millis(stagger.below(longest_ms));
     let mut earliest = Instant::now();
     for () in &requests {
         // One merge serves all requests that come during the pause.
@@ -134,9 +159,20 @@ pub(super) fn run(embedded: &Embedded, requests: Receiver<()>, stagger: Stagger)
                     "deleted values still take room on the disk");
             }
         }
-        let rest = (began.elapsed() * STORE_MERGE_REST_FACTOR).min(STORE_MERGE_REST_MAX);
-        earliest = Instant::now() + own_pause.max(rest);
+        earliest = Instant::now() + pause_after(began.elapsed(), stagger);
     }
+}
+
+/// How long the next request waits after one that took this long.
+pub(super) fn pause_after(took: Duration, stagger: Stagger) -> Duration {
+    let longest_ms = u64::try_from(STORE_MERGE_PAUSE.as_millis()).unwrap_or(u64::MAX);
+    let rest = (took * STORE_MERGE_REST_FACTOR).min(STORE_MERGE_REST_MAX);
+    Duration::from_millis(stagger.below(longest_ms)).max(rest)
+}
+
+/// The bytes of the keys and the short values.
+fn table_bytes(keyspace: &Keyspace) -> u64 {
+    keyspace.tree.current_version().iter_levels().map(|level| level.size()).sum()
 }
 
 /// Merges the tables of a keyspace, unless they are large. The database writes no tables during a merge, so
@@ -145,10 +181,7 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     // Have the deletions that are still in memory written to a table.
     embedded.flush(keyspace, || true)?;
 
-    let version = keyspace.tree.current_version();
-    let bytes: u64 = version.iter_levels().map(|level| level.size()).sum();
-    drop(version);
-    if bytes > STORE_MERGED_MAX_BYTES {
+    if table_bytes(keyspace) > STORE_MERGED_MAX_BYTES {
         return Ok(());
     }
 
@@ -173,7 +206,7 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
 
 /// Deletes the files that a merge has replaced. They have to stay for readers that began before its end, so
 /// the merge waits for them. If a reader takes too long, the files stay until the database writes a table.
-fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+pub(super) fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     let readers = &embedded.database.supervisor.snapshot_tracker;
     let last_change = readers.get().saturating_sub(1);
 

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use fjall::{Database, Keyspace};
 
-use super::embedded::{Embedded, SYNCED_KEY, open_keyspace};
+use super::embedded::{self, Embedded, MergedBy, SYNCED_KEY};
 use crate::NodeError;
 use crate::error::room;
 use crate::limits::{ROOM_LEAST_BYTES, STORE_BUFFER_BYTES, STORE_JOURNAL_BYTES};
@@ -53,6 +53,11 @@ impl CellsPlace {
     }
 }
 
+/// Only a store without parts is old enough to need a move.
+fn open_keyspace(database: &Database, name: &str) -> fjall::Result<Keyspace> {
+    embedded::open_keyspace(database, name, MergedBy::Database)
+}
+
 /// Makes the moves that the store at `path` still needs. After an error, the store is whole, and can be used
 /// as it is.
 pub(crate) fn separate_cells(path: &Path) -> Result<(), NodeError> {
@@ -64,7 +69,7 @@ pub(crate) fn separate_cells(path: &Path) -> Result<(), NodeError> {
 /// Makes the next move. Returns `false` if none is needed.
 fn move_cells(embedded: &Embedded) -> Result<bool, NodeError> {
     let Some(moved) = copy_cells(embedded)? else { return Ok(false) };
-    moved.persist(embedded.synced.entries)?;
+    moved.persist(embedded.synced)?;
     let deleted = embedded.database.delete_keyspace(embedded.cells.clone());
     deleted.map_err(NodeError::store(&embedded.path))?;
     Ok(true)
@@ -128,7 +133,7 @@ mod tests {
 
     use super::*;
     use crate::Synced;
-    use crate::limits::STORE_APART_BYTES;
+    use crate::limits::STORE_APART_UNDIVIDED_BYTES;
 
     type Cells = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -171,7 +176,10 @@ mod tests {
         embedded.cells.rotate_memtable_and_wait().unwrap();
         let version = embedded.cells.tree.current_version();
         let bytes: u64 = version.iter_levels().map(|level| level.size()).sum();
-        assert!(bytes < 4 * u64::from(STORE_APART_BYTES), "{bytes} bytes lie beside the keys");
+        assert!(
+            bytes < 4 * u64::from(STORE_APART_UNDIVIDED_BYTES),
+            "{bytes} bytes lie beside the keys"
+        );
     }
 
     #[test]
@@ -189,7 +197,7 @@ mod tests {
         for (number, place) in [(0, CellsPlace::Unseparated), (10, CellsPlace::Moved)] {
             // The move ends before it deletes the old keyspace.
             let moved = copy_cells(&open_checked(dir.path(), place, &cells)).unwrap().unwrap();
-            moved.persist(SYNCED.entries).unwrap();
+            moved.persist(SYNCED).unwrap();
             drop(moved);
 
             let embedded = open_checked(dir.path(), place, &cells);

@@ -44,8 +44,9 @@ impl Wake for Meeting {
 fn reads_that_are_held_up_do_not_hold_up_the_next_ones() {
     let (dir, meeting) = (tempfile::tempdir().unwrap(), Arc::<Meeting>::default());
     let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
-    let mut store = Store::open(dir.path(), &StoreSetup::new(&config, meeting.clone())).unwrap();
-    let values = store.embedded.as_ref().unwrap().values.clone();
+    let mut store =
+        Store::open(dir.path(), &StoreSetup::new(&config, None, meeting.clone())).unwrap();
+    let values = store.parts.as_ref().unwrap().first().values.clone();
 
     for id in 0..STORE_READERS as u64 {
         let key = format!("b{id}").into_bytes();
@@ -63,7 +64,7 @@ fn reads_that_are_held_up_do_not_hold_up_the_next_ones() {
 #[test]
 fn only_long_values_go_to_the_thread_for_long_reads() {
     let dir = tempfile::tempdir().unwrap();
-    let embedded = Embedded::open(dir.path()).unwrap();
+    let embedded = Parts::open(dir.path(), None, Caches::SMALL).unwrap();
     let long = STORE_LONG_READ_BYTES as usize;
     for (key, len, expected) in [("v1", long, true), ("c1", long, true), ("c2", long - 1, false)] {
         let key: Arc<[u8]> = key.as_bytes().into();
@@ -112,8 +113,8 @@ fn the_database_gets_half_of_the_memory_for_caches() {
     let dir = tempfile::tempdir().unwrap();
     let default = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
     let config = RoleConfig { caches_bytes: 1 << 30, ..default };
-    let store = Store::open(dir.path(), &StoreSetup::new(&config, Arc::<Meeting>::default()));
-    assert_eq!(store.unwrap().embedded.as_ref().unwrap().database.cache_capacity(), 1 << 29);
+    let store = Store::open(dir.path(), &StoreSetup::new(&config, None, Arc::<Meeting>::default()));
+    assert_eq!(store.unwrap().parts.as_ref().unwrap().first().database.cache_capacity(), 1 << 29);
 }
 
 #[test]
@@ -129,11 +130,11 @@ fn a_scan_of_the_database_leaps_over_a_gap_until_a_key_is_written_into_it() {
     let put =
         Put { rule: crate::PutRule::Always, key: key.clone(), value: key.clone(), last_entry: 0 };
     let mut garbage = GarbageCounter::new(sync_channel(1).0, Stagger::of(NodeId(1)));
-    embedded.write(WriteTask::Apply(vec![put]), &mut garbage).unwrap();
+    embedded.write(embedded::PartTask::Apply(vec![put]), &mut garbage).unwrap();
     assert_eq!(embedded.keys(b"v", b"w", 9).unwrap(), [key]);
 }
 
-struct Unheard;
+pub(super) struct Unheard;
 
 impl Wake for Unheard {
     fn wake(&self) {}
@@ -143,10 +144,11 @@ impl Wake for Unheard {
 fn writes_go_on_when_the_database_has_stopped_merging() {
     let dir = tempfile::tempdir().unwrap();
     let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
-    let mut store = Store::open(dir.path(), &StoreSetup::new(&config, Arc::new(Unheard))).unwrap();
+    let mut store =
+        Store::open(dir.path(), &StoreSetup::new(&config, None, Arc::new(Unheard))).unwrap();
 
     // The database does not learn of these tables, and so begins no merge.
-    let cells = store.embedded.as_ref().unwrap().cells.clone();
+    let cells = store.parts.as_ref().unwrap().first().cells.clone();
     while cells.tree.l0_run_count() < 30 {
         cells.insert("c", "value").unwrap();
         cells.tree.flush_active_memtable(0).unwrap();

@@ -8,11 +8,12 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fjall::{AbstractTree as _, Keyspace, UserKey};
+use fjall::{AbstractTree as _, Keyspace, KvPair, UserKey};
 use halfmoon_wire::limits::SCAN_PAGE_BYTES;
 use lsm_tree::{Guard as _, IterGuardImpl};
 
 use super::embedded::Embedded;
+use super::parts::Heads;
 use crate::state::scan::{Page, Pair};
 
 /// How far a request may go back behind an earlier one. A backup goes back to the last key that it has
@@ -37,9 +38,11 @@ struct Cursor {
     /// Requests have to begin after this key, or a later one. `None`: a read has failed, and the iterators
     /// may have left something out.
     earliest: Option<Arc<[u8]>>,
-    /// All pairs between `earliest` and `unread`.
+    /// All pairs between `earliest` and `heads`.
     read: VecDeque<Pair>,
-    unread: VecDeque<Section>,
+    heads: Heads,
+    /// The pairs of each part after its head.
+    unread: Vec<VecDeque<Section>>,
 }
 
 /// The pairs before a key, from the end of the section before.
@@ -50,8 +53,8 @@ struct Section {
 
 impl DatabaseView {
     /// Keeps the current contents as the view, in place of an earlier one.
-    pub(super) fn keep(&self, embedded: &Embedded) {
-        self.replace(View(Some(Arc::new(Mutex::new(Cursor::new(embedded))))));
+    pub(super) fn keep(&self, parts: &[Embedded]) {
+        self.replace(View(Some(Arc::new(Mutex::new(Cursor::new(parts))))));
     }
 
     /// Drops the view. That may delete many files.
@@ -84,19 +87,9 @@ impl View {
 }
 
 impl Cursor {
-    fn new(embedded: &Embedded) -> Self {
-        // The snapshot lasts until all iterators have their files.
-        let snapshot = embedded.database.snapshot();
-        let mut unread = VecDeque::new();
-        for (keyspace, start, end) in embedded.ranges() {
-            let mut from = UserKey::from(start);
-            for end in section_ends(keyspace, start, end) {
-                let pairs = keyspace.tree.range(from..end.clone(), snapshot.seqno(), None);
-                from = end.clone();
-                unread.push_back(Section { end, pairs });
-            }
-        }
-        Self { earliest: Some(Arc::from([])), read: VecDeque::new(), unread }
+    fn new(parts: &[Embedded]) -> Self {
+        let (heads, unread) = (Heads::new(parts.len()), parts.iter().map(sections).collect());
+        Self { earliest: Some(Arc::from([])), read: VecDeque::new(), heads, unread }
     }
 
     fn page(&mut self, after: &Arc<[u8]>) -> fjall::Result<Page> {
@@ -133,19 +126,47 @@ impl Cursor {
 
     /// Reads the next pair whose key is after this one.
     fn read_next(&mut self, after: &[u8]) -> fjall::Result<Option<Pair>> {
-        while let Some(section) = self.unread.front_mut() {
-            let next = if *section.end > *after { section.pairs.next() } else { None };
-            let Some(next) = next else {
-                self.unread.pop_front();
-                continue;
-            };
-            if let (key, Some(value)) = next.into_inner_if(|key| **key > *after)? {
+        while let Some((key, value)) =
+            self.heads.next(|part| next_after(&mut self.unread[part], after))?
+        {
+            if *key > *after {
                 self.read.push_back((Arc::from(&*key), Arc::from(&*value)));
                 return Ok(self.read.back().cloned());
             }
         }
         Ok(None)
     }
+}
+
+/// The current contents of a part.
+fn sections(embedded: &Embedded) -> VecDeque<Section> {
+    // The snapshot lasts until all iterators have their files.
+    let snapshot = embedded.database.snapshot();
+    let mut unread = VecDeque::new();
+    for (keyspace, start, end) in embedded.ranges() {
+        let mut from = UserKey::from(start);
+        for end in section_ends(keyspace, start, end) {
+            let pairs = keyspace.tree.range(from..end.clone(), snapshot.seqno(), None);
+            from = end.clone();
+            unread.push_back(Section { end, pairs });
+        }
+    }
+    unread
+}
+
+/// Takes the first pair whose key is after this one, and drops those before it unread.
+fn next_after(unread: &mut VecDeque<Section>, after: &[u8]) -> fjall::Result<Option<KvPair>> {
+    while let Some(section) = unread.front_mut() {
+        let next = if *section.end > *after { section.pairs.next() } else { None };
+        let Some(next) = next else {
+            unread.pop_front();
+            continue;
+        };
+        if let (key, Some(value)) = next.into_inner_if(|key| **key > *after)? {
+            return Ok(Some((key, value)));
+        }
+    }
+    Ok(None)
 }
 
 /// Divides a range of keys into sections with about the same number of table files. Returns their ends.

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
 use fjall::{AbstractTree as _, AnyTree, Keyspace, LsmError};
@@ -25,24 +26,31 @@ const LOOK_EVERY: Duration = Duration::from_millis(30);
 /// The pause between two flushes of a file. A merge goes on for at most this long during a flush.
 const STEP: Duration = Duration::from_millis(5);
 
-/// With more written buffers than this that are not merged yet, merges are behind. The database begins a
-/// merge at 4, and slows writes down at 20.
+/// With more written buffers than this that are not merged yet, merges are behind. A merge begins at 4.
 const UNMERGED_MAX: usize = 8;
 
 /// The directories of a keyspace. Each has files that are numbered in the order in which they were begun.
 const DIRECTORIES: [&str; 2] = ["tables", "blobs"];
 
-/// How far the newest file of a directory is on its way to the disk.
-#[derive(Default, PartialEq, Eq, Debug)]
+/// How many of the newest files of a directory are watched. A buffer and four merges may be written at once.
+const WATCHED_MAX: usize = 8;
+
+/// How far the newest files of a directory are on their way to the disk.
+#[derive(Default, Debug)]
 struct Sent {
-    number: u64,
-    bytes: u64,
+    /// The flushed bytes of each, by its number.
+    bytes: BTreeMap<u64, u64>,
+    /// When the directory had changed last, as it was listed. It may have thousands of files.
+    changed: Option<SystemTime>,
 }
 
 /// Lets merges wait for the disk. The lock is held while new bytes are flushed. It is a filter of the
 /// database's merges, because the database calls no other code of ours while it merges.
 #[derive(Clone, Default)]
-pub(super) struct Brake(Arc<Mutex<()>>);
+pub(super) struct Brake {
+    flushing: Arc<Mutex<()>>,
+    has_ended_merges: Arc<AtomicBool>,
+}
 
 /// Chooses the filter for the merges of a keyspace, by the keyspace's name.
 type FilterChoice = dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync;
@@ -60,8 +68,17 @@ impl Brake {
         Arc::new(move |_| Some(factory.clone()))
     }
 
+    /// Lets all merges fail, for good. One may take many minutes, and a node has to stop sooner.
+    pub(super) fn end_merges(&self) {
+        self.has_ended_merges.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn has_ended_merges(&self) -> bool {
+        self.has_ended_merges.load(Ordering::Relaxed)
+    }
+
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.flushing.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -79,6 +96,11 @@ impl CompactionFilter for BrakedMerge {
     fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> Result<Verdict, LsmError> {
         if Instant::now() >= self.next_stop {
             drop(self.brake.lock());
+            if self.brake.has_ended_merges() {
+                return Err(
+                    io::Error::other("the node stops, and merges after its next start").into()
+                );
+            }
             self.next_stop = Instant::now() + STEP;
         }
         Ok(Verdict::Keep)
@@ -133,21 +155,26 @@ fn writes_files(keyspace: &Keyspace) -> bool {
 }
 
 impl Sent {
-    /// Flushes what the newest file has gained.
+    /// Flushes what the newest files have gained.
     fn send_rest(&mut self, directory: &Path) -> io::Result<()> {
-        let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
-        let numbers = names.filter_map(|name| name.to_str()?.parse::<u64>().ok());
-        let Some(number) = numbers.max() else { return Ok(()) };
-        if number != self.number {
-            *self = Self { number, bytes: 0 };
+        let changed = fs::metadata(directory)?.modified()?;
+        if self.changed.replace(changed) != Some(changed) {
+            let names = fs::read_dir(directory)?.flatten().map(|entry| entry.file_name());
+            let mut numbers: Vec<u64> =
+                names.filter_map(|name| name.to_str()?.parse().ok()).collect();
+            numbers.sort_unstable();
+            let sent = |number| (number, self.bytes.get(&number).copied().unwrap_or(0));
+            self.bytes = numbers.into_iter().rev().take(WATCHED_MAX).map(sent).collect();
         }
 
-        let file = File::open(directory.join(number.to_string()))?;
-        let len = file.metadata()?.len();
-        if len > self.bytes {
-            // If this fails, Linux reports the error to the database's handle of the file as well.
-            file.sync_data()?;
-            self.bytes = len;
+        for (number, bytes) in self.bytes.iter_mut().rev() {
+            let path = directory.join(number.to_string());
+            let len = fs::metadata(&path)?.len();
+            if len > *bytes {
+                // If this fails, Linux reports the error to the database's handle of the file as well.
+                File::open(path)?.sync_data()?;
+                *bytes = len;
+            }
         }
         Ok(())
     }
@@ -167,7 +194,7 @@ mod tests {
             embedded.flush(&embedded.values, || true).unwrap();
 
             let held = embedded.brake.lock();
-            let users = || Arc::strong_count(&embedded.brake.0);
+            let users = || Arc::strong_count(&embedded.brake.flushing);
             let users_before = users();
             std::thread::scope(|scope| {
                 let merge = scope.spawn(|| embedded.values.major_compact().unwrap());
@@ -197,8 +224,9 @@ mod tests {
 
         for (directory, sent) in &mut all {
             sent.send_rest(directory).unwrap();
-            let len = fs::metadata(directory.join(sent.number.to_string())).unwrap().len();
-            assert!(sent.number >= 10 && sent.bytes == len, "{sent:?}");
+            let (number, bytes) = sent.bytes.last_key_value().unwrap();
+            let len = fs::metadata(directory.join(number.to_string())).unwrap().len();
+            assert!(*number >= 10 && *bytes == len, "{sent:?}");
         }
     }
 }

@@ -20,7 +20,7 @@ fn write_all(embedded: &Embedded, byte: u8) -> Vec<Pair> {
 }
 
 fn keep(embedded: &Embedded) -> View {
-    embedded.view.keep(embedded);
+    embedded.view.keep(std::slice::from_ref(embedded));
     embedded.view.current()
 }
 

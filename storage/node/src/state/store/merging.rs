@@ -1,0 +1,253 @@
+//! Merges the table files of a part, as `levels.rs` decides. Each merge has a thread, so a long one holds up
+//! neither the short ones nor the writing of buffers.
+//!
+//! On request, the part is also *cleaned*: everything is merged down into the last level, which removes
+//! deleted values. Only a merge that has all keys of a file of long values can rewrite that file.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use fjall::{AbstractTree as _, Keyspace};
+use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+
+use super::embedded::{CHECK_EVERY, Embedded};
+use super::levels::{LAST, Levels, Step};
+use super::merge::{delete_old_files, pause_after};
+use crate::error::room;
+use crate::limits::{STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX};
+use crate::stagger::Stagger;
+
+/// How often the levels are looked at while nothing is merged. A buffer takes longer to fill.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// How long a cleaning waits until the buffers are written, and a stopping node until its merges have ended.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// With more files than this in level 0, writes wait. At 255, the database would begin a merge of its own.
+const UNMERGED_FILES_MAX: usize = 128;
+
+/// The last level is written again only to free at least its bytes divided by this number.
+const FREED_SHARE: u64 = 4;
+
+/// The bytes that the merges under way in all parts may need on the disk.
+pub(super) type ClaimedRoom = Arc<AtomicU64>;
+
+/// The merges of one keyspace.
+struct Merges {
+    embedded: Embedded,
+    keyspace: Keyspace,
+    claimed: ClaimedRoom,
+    /// A merge of up to this many bytes is tried on any disk, because it may be what makes room.
+    small_bytes: u64,
+    under_way: Vec<Merge>,
+    cleaning: Option<Cleaning>,
+    /// The version of the files at the last [`Step::Small`]. If they still have it, no such step is due.
+    small_step_at: Option<u64>,
+}
+
+/// A step under way.
+struct Merge {
+    step: Step,
+    claimed_bytes: u64,
+    /// How far the cleaning is after this step, if the step belongs to it.
+    cleaning: Option<Cleaning>,
+    thread: JoinHandle<fjall::Result<()>>,
+}
+
+/// How far a cleaning is.
+#[derive(Clone, Copy)]
+enum Cleaning {
+    /// Everything from before the cleaning is in this level, or below.
+    Reached(u8),
+    /// The last level was written again. Before that, the files had this many bytes of deleted long values.
+    Rewritten { stale_bytes: u64 },
+}
+
+/// Waits until few written buffers are unmerged. Fails if a merge has failed.
+pub(super) fn wait_for_merges(embedded: &Embedded) -> fjall::Result<()> {
+    let is_behind = |keyspace: &Keyspace| {
+        keyspace.tree.l0_run_count() > STORE_UNMERGED_MAX
+            || keyspace.l0_table_count() > UNMERGED_FILES_MAX
+    };
+    while !embedded.brake.has_ended_merges() {
+        if !is_behind(&embedded.cells) && !is_behind(&embedded.values) {
+            return Ok(());
+        }
+        embedded.wait_a_moment()?;
+    }
+    Err(fjall::Error::Poisoned)
+}
+
+/// Merges until the sender of `requests` is dropped, or a merge fails. A request asks for a cleaning.
+pub(super) fn run(
+    embedded: &Embedded,
+    requests: &Receiver<()>,
+    stagger: Stagger,
+    claimed: &ClaimedRoom,
+) {
+    let mut both = [&embedded.cells, &embedded.values].map(|it| Merges::new(embedded, it, claimed));
+    if let Err(error) = serve(&mut both, requests, stagger) {
+        tracing::error!(store = %embedded.path.display(), %error, "cannot merge the files of the state store");
+    }
+
+    let under_way: Vec<_> = both.into_iter().flat_map(|merges| merges.under_way).collect();
+    let began = Instant::now();
+    while began.elapsed() < WAIT_MAX && under_way.iter().any(|merge| !merge.thread.is_finished()) {
+        std::thread::sleep(CHECK_EVERY);
+    }
+    embedded.brake.end_merges();
+    for merge in under_way {
+        // The database removes the files of a merge that was ended when it is opened again.
+        merge.thread.join().ok();
+    }
+}
+
+fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> fjall::Result<()> {
+    let (mut is_requested, mut earliest, mut cleaning_since) = (false, Instant::now(), None);
+    loop {
+        let is_idle = both.iter().all(|merges| merges.under_way.is_empty());
+        match requests.recv_timeout(if is_idle { LOOK_EVERY } else { CHECK_EVERY }) {
+            Ok(()) => is_requested = true,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
+
+        if is_requested && cleaning_since.is_none() && Instant::now() >= earliest {
+            (is_requested, cleaning_since) = (false, Some(Instant::now()));
+            both.iter_mut().try_for_each(Merges::begin_cleaning)?;
+        }
+        for merges in &mut *both {
+            merges.go_on(room(&merges.embedded.path).unwrap_or(u64::MAX))?;
+        }
+        let is_clean = both.iter().all(|merges| merges.cleaning.is_none());
+        if let Some(since) = cleaning_since.take_if(|_| is_clean) {
+            earliest = Instant::now() + pause_after(since.elapsed(), stagger);
+        }
+    }
+}
+
+impl Merges {
+    fn new(embedded: &Embedded, keyspace: &Keyspace, claimed: &ClaimedRoom) -> Self {
+        Self {
+            embedded: embedded.clone(),
+            keyspace: keyspace.clone(),
+            claimed: claimed.clone(),
+            small_bytes: STORE_MERGED_MAX_BYTES,
+            under_way: Vec::new(),
+            cleaning: None,
+            small_step_at: None,
+        }
+    }
+
+    fn begin_cleaning(&mut self) -> fjall::Result<()> {
+        // The last deletions are still in memory.
+        let began = Instant::now();
+        self.embedded.flush(&self.keyspace, || began.elapsed() < WAIT_MAX)?;
+        self.cleaning = Some(Cleaning::Reached(0));
+        Ok(())
+    }
+
+    /// Notes which steps have ended, and begins those that are due. The disk has `room` free bytes.
+    fn go_on(&mut self, room: u64) -> fjall::Result<()> {
+        self.end_steps()?;
+        let version = self.keyspace.tree.current_version();
+        let bytes = std::array::from_fn(|level| version.level(level).map_or(0, |it| it.size()));
+        let levels = Levels { bytes, buffers: version.l0().table_count() };
+
+        // Half of the room is left to long values, and to the writes that come meanwhile.
+        let small_bytes = self.small_bytes;
+        let fits = |bytes, claimed| bytes <= small_bytes || bytes + claimed < room / 2;
+        let cleaned_level = self.next_to_clean(&levels);
+        for from in (0..=LAST).rev() {
+            let steps: Vec<_> = self.under_way.iter().map(|merge| merge.step).collect();
+            let is_cleaning = cleaned_level == Some(from);
+            let step = levels.step_from(from, &steps);
+            let Some(step) = step.filter(|step| is_cleaning || levels.is_due(*step)) else {
+                continue;
+            };
+
+            let is_merge = matches!(step, Step::Merge { .. });
+            let bytes = if is_merge { levels.bytes_in(step.levels()) } else { 0 };
+            let claim = |claimed| (from == 0 || fits(bytes, claimed)).then_some(claimed + bytes);
+            if self.claimed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok() {
+                self.begin(step, bytes, is_cleaning)?;
+            } else if is_cleaning && !fits(bytes, 0) {
+                self.end_cleaning("the disk has no room for a merge");
+            }
+        }
+
+        let is_cramped = self.under_way.is_empty() && !fits(levels.bytes_in(0..=LAST), 0);
+        if is_cramped && self.small_step_at.replace(version.id()) != Some(version.id()) {
+            self.begin(Step::Small, 0, false)?;
+        }
+        Ok(())
+    }
+
+    /// The level with which the cleaning goes on. Ends the cleaning if there is none.
+    fn next_to_clean(&mut self, levels: &Levels) -> Option<u8> {
+        if self.under_way.iter().any(|merge| merge.cleaning.is_some()) {
+            return None;
+        }
+        // The merge into the last level only finds out what is deleted in each file of long values. Each
+        // further one frees a part of that.
+        let (cleaning, stale) = (self.cleaning?, self.keyspace.fragmented_blob_bytes());
+        let (upper, gain) = match cleaning {
+            Cleaning::Reached(level) => ((level..LAST).find(|it| levels.of(*it) > 0), stale),
+            Cleaning::Rewritten { stale_bytes } => {
+                (None, stale_bytes.saturating_sub(stale).min(stale))
+            }
+        };
+        let next = upper.or((gain > levels.of(LAST) / FREED_SHARE).then_some(LAST));
+        self.cleaning = next.and(self.cleaning);
+        next
+    }
+
+    fn end_cleaning(&mut self, error: &str) {
+        tracing::warn!(store = %self.embedded.path.display(), error, "deleted values still take room on the disk");
+        self.cleaning = None;
+    }
+
+    fn begin(&mut self, step: Step, claimed_bytes: u64, is_cleaning: bool) -> fjall::Result<()> {
+        let cleaning = is_cleaning.then(|| match step.levels().into_inner() {
+            (LAST, _) => Cleaning::Rewritten { stale_bytes: self.keyspace.fragmented_blob_bytes() },
+            (_, into) => Cleaning::Reached(into),
+        });
+        let (embedded, keyspace) = (self.embedded.clone(), self.keyspace.clone());
+        let builder = std::thread::Builder::new().name("store-merge".to_owned());
+        let thread = builder.spawn(move || make(step, &embedded, &keyspace))?;
+        self.under_way.push(Merge { step, claimed_bytes, cleaning, thread });
+        Ok(())
+    }
+
+    fn end_steps(&mut self) -> fjall::Result<()> {
+        while let Some(index) = self.under_way.iter().position(|it| it.thread.is_finished()) {
+            let Merge { claimed_bytes, cleaning, thread, .. } = self.under_way.remove(index);
+            self.claimed.fetch_sub(claimed_bytes, Ordering::Relaxed);
+            match thread.join().unwrap_or(Err(fjall::Error::Poisoned)) {
+                Ok(()) => self.cleaning = cleaning.or(self.cleaning),
+                Err(error) if cleaning.is_some() => self.end_cleaning(&error.to_string()),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+fn make(step: Step, embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+    let strategy: Arc<dyn CompactionStrategy> = match step {
+        Step::Merge { from, into } => Arc::new(PullDown(from, into)),
+        Step::Move { from, into } => Arc::new(MoveDown(from, into)),
+        Step::Small => Arc::new(Leveled::default()),
+    };
+    // A file is deleted with its last handle. If the database had that, all reads would wait meanwhile.
+    let _old_files = keyspace.tree.current_version();
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?;
+    delete_old_files(embedded, keyspace)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,131 @@
+//! Tests the node's merges on real files.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::super::embedded::{Caches, MergedBy};
+use super::*;
+
+const PLENTY: u64 = u64::MAX;
+
+fn open(path: &Path) -> Merges {
+    let embedded = Embedded::open_with(path, Caches::SMALL, MergedBy::Node).unwrap();
+    Merges::new(&embedded, &embedded.values, &ClaimedRoom::default())
+}
+
+impl Merges {
+    /// Writes a buffer in which these keys have this value. An empty value deletes them.
+    fn write(&self, keys: impl IntoIterator<Item = u32>, value: &[u8]) {
+        for key in keys.into_iter().map(u32::to_be_bytes) {
+            match value {
+                [] => self.keyspace.remove(key).unwrap(),
+                value => self.keyspace.insert(key, value).unwrap(),
+            }
+        }
+        self.embedded.flush(&self.keyspace, || true).unwrap();
+    }
+
+    /// Goes on until only this many steps are under way.
+    fn settle(&mut self, left: usize, room: u64) {
+        self.go_on(room).unwrap();
+        while self.under_way.len() > left {
+            std::thread::sleep(CHECK_EVERY);
+            self.go_on(room).unwrap();
+        }
+    }
+
+    fn clean(&mut self, room: u64) {
+        self.begin_cleaning().unwrap();
+        self.settle(0, room);
+        assert!(self.cleaning.is_none() && self.claimed.load(Ordering::Relaxed) == 0);
+    }
+}
+
+#[test]
+fn reads_get_the_last_values_while_levels_are_merged_and_cleaned() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut merges, mut expected) = (open(dir.path()), BTreeMap::new());
+    for round in 0..80_u8 {
+        // Some buffers overlap nothing, so the database moves them by itself.
+        let first = u32::from(round) * if round % 9 < 3 { 400 } else { 7 };
+        let keys = (first..first + 300).step_by(usize::from(round % 5 + 3));
+        let value = vec![round; [20, 0, 2000, 500][usize::from(round % 4)]];
+        merges.write(keys.clone(), &value);
+        expected.extend(keys.map(|key| (key, value.clone())));
+
+        if round % 30 == 29 && merges.cleaning.is_none() {
+            merges.begin_cleaning().unwrap();
+        }
+        merges.settle(if round % 8 == 0 { 0 } else { usize::MAX }, PLENTY);
+        for (key, value) in &expected {
+            let found = merges.keyspace.get(key.to_be_bytes()).unwrap();
+            assert!(found.as_deref().unwrap_or_default() == value, "key {key} in round {round}");
+        }
+    }
+    merges.clean(PLENTY);
+    assert_eq!(merges.keyspace.tree.table_count(), 1);
+}
+
+#[test]
+fn buffers_are_merged_while_a_merge_into_the_last_level_does_not_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut merges = open(dir.path());
+    let (end, ended) = std::sync::mpsc::channel::<()>();
+    let thread = std::thread::spawn(move || ended.recv().or(Ok(())));
+    let step = Step::Merge { from: LAST - 1, into: LAST };
+    merges.under_way.push(Merge { step, claimed_bytes: 0, cleaning: None, thread });
+
+    for _ in 0..=STORE_UNMERGED_MAX {
+        merges.write(0..9, b"value");
+        merges.settle(1, PLENTY);
+        assert!(merges.keyspace.l0_table_count() < 4);
+    }
+    drop(end);
+}
+
+#[test]
+fn a_cleaning_frees_overwritten_long_values_whose_keys_lie_among_many_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut merges, long) = (open(dir.path()), vec![7; 32 << 10]);
+    merges.write(1000..3000, &[7; 100]);
+    (0..10).for_each(|file| merges.write(file * 10..file * 10 + 10, &long));
+    merges.clean(PLENTY);
+    let before = merges.keyspace.disk_space();
+
+    // Each file keeps one value.
+    merges.write((0..100).filter(|key| key % 10 > 0), &long);
+    merges.settle(0, PLENTY);
+    assert!(merges.keyspace.disk_space() > before * 17 / 10);
+    merges.clean(PLENTY);
+    assert!(merges.keyspace.disk_space() < before * 12 / 10);
+
+    merges.write(0..3000, &[]);
+    merges.clean(PLENTY);
+    assert_eq!(std::fs::read_dir(merges.keyspace.path().join("blobs")).unwrap().count(), 0);
+}
+
+#[test]
+fn without_room_for_a_whole_level_only_small_steps_are_made() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut merges = Merges { small_bytes: 0, ..open(dir.path()) };
+    merges.write(0..2000, &[1; 100]);
+    merges.clean(PLENTY);
+    merges.write(0..9, b"new");
+    merges.clean(1000);
+    assert!(merges.keyspace.tree.table_count() == 2 && merges.small_step_at.is_some());
+    merges.clean(PLENTY);
+    assert_eq!(merges.keyspace.tree.table_count(), 1);
+}
+
+#[test]
+fn a_merge_that_is_ended_loses_nothing_and_writes_fail_instead_of_waiting() {
+    let dir = tempfile::tempdir().unwrap();
+    let merges = open(dir.path());
+    (1..=2).for_each(|value| merges.write(0..9, &[value]));
+    merges.embedded.brake.end_merges();
+    assert!(make(Step::Merge { from: 0, into: LAST }, &merges.embedded, &merges.keyspace).is_err());
+    assert!(wait_for_merges(&merges.embedded).is_err());
+
+    drop(merges);
+    assert_eq!(*open(dir.path()).keyspace.get([0; 4]).unwrap().unwrap(), [2]);
+}

@@ -1,0 +1,251 @@
+//! Opens the *parts* of a store, and reads them as one. Each part is an embedded database, with its own
+//! journal, writing thread and merges. [`Partition`] says which keys it has.
+//!
+//! - P1. The store does one write or task at a time, which ends when all parts have ended their shares. Views
+//!   are taken in between.
+//! - P2. Each part has a sync note, which is also written if the part has got nothing. The store counts the
+//!   lowest positions. So after a crash, the other parts repeat some work, which changes nothing.
+//! - P3. Damage in one part is damage of the store.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::ops::Bound;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use fjall::{Keyspace, KvPair};
+use halfmoon_fold::key::Kind;
+use halfmoon_fold::{Key, Partition, StoreContents};
+use halfmoon_wire::broken;
+
+use super::embedded::{Caches, Embedded, MergedBy, VerifiedBinaries, is_damage};
+use super::files::StoreFiles;
+use super::overlap;
+use super::view::{DatabaseView, View};
+use crate::NodeError;
+use crate::data_dir::sync_dir;
+use crate::limits::STORE_LONG_READ_BYTES;
+use crate::state::key_value::{KeyValueEvent, Synced};
+use crate::state::scan::Page;
+use crate::state::selection::Selection;
+
+/// The database accepts no lower limit of open files.
+const OPEN_FILES_LEAST: usize = 10;
+
+/// A task for a reading thread. [`KeyValue`](crate::KeyValue) describes them.
+pub(super) enum ReadTask {
+    Value { id: u64, key: Arc<[u8]> },
+    Binary { id: u64, hash: [u8; 32], offset: u64 },
+    Page { id: u64, after: Arc<[u8]> },
+    PageOfView { id: u64, view: View, after: Arc<[u8]> },
+    Selection { id: u64, selection: Selection },
+}
+
+/// All parts of a store.
+#[derive(Clone)]
+pub(super) struct Parts {
+    pub(super) partition: Partition,
+    pub(super) all: Vec<Embedded>,
+}
+
+/// Merges the pairs of several parts in the order of their keys. It reads one pair of each part ahead.
+#[derive(Default)]
+pub(super) struct Heads {
+    pairs: BinaryHeap<Reverse<(KvPair, usize)>>,
+    /// The parts whose next pairs are still to be read.
+    missing: Vec<usize>,
+}
+
+/// The directory of a part. The first one lies where a store without parts has its database.
+pub(super) fn directory(store: &Path, part: usize) -> PathBuf {
+    if part == 0 { store.to_owned() } else { store.join(format!("part-{part}")) }
+}
+
+impl Parts {
+    /// Opens the store in `path`, or creates it. `parts` is what the identity of its directory says.
+    pub(super) fn open(
+        path: &Path,
+        parts: Option<Partition>,
+        caches: Caches,
+    ) -> Result<Self, NodeError> {
+        let merged_by = if parts.is_some() { MergedBy::Node } else { MergedBy::Database };
+        let (partition, view) = (parts.unwrap_or_default(), DatabaseView::default());
+        let caches = Caches {
+            block_bytes: caches.block_bytes / partition.parts() as u64,
+            open_files: (caches.open_files / partition.parts()).max(OPEN_FILES_LEAST),
+        };
+
+        let open = |part| {
+            let opened = Embedded::open_with(&directory(path, part), caches, merged_by)?;
+            Ok(Embedded { store: path.to_owned(), view: view.clone(), ..opened })
+        };
+        let all = (0..partition.parts()).map(open).collect::<Result<_, NodeError>>()?;
+        sync_dir(path).map_err(NodeError::directory("write", path))?;
+        Ok(Self { partition, all })
+    }
+
+    /// The part that has the binaries and the bookmark.
+    pub(super) fn first(&self) -> &Embedded {
+        &self.all[0]
+    }
+
+    /// How much was durable when the store was opened (P2).
+    pub(super) fn synced(&self) -> Synced {
+        let combine = if broken!(FurthestPartCounts) { Synced::max } else { Synced::min };
+        self.all.iter().map(|part| part.synced).fold(self.first().synced, combine)
+    }
+
+    pub(super) fn files(&self) -> StoreFiles {
+        StoreFiles(self.all.iter().flat_map(|part| part.files().0).collect())
+    }
+
+    /// The keyspace that has this key.
+    pub(super) fn keyspace(&self, key: &[u8]) -> &Keyspace {
+        self.all[self.partition.part_of(key)].keyspace(key)
+    }
+
+    /// Whether a task reads a long value. If the database cannot tell, the read itself finds out why.
+    pub(super) fn is_long(&self, task: &ReadTask) -> bool {
+        let ReadTask::Value { key, .. } = task else { return false };
+        // A base or a result only names a long value. So most reads need no second look-up. The parts of the
+        // registry are long bases, but they are seldom read.
+        if Kind::Base.matches(key) || Kind::Result.matches(key) {
+            return false;
+        }
+        let size = self.keyspace(key).size_of(&**key);
+        size.is_ok_and(|size| size.is_some_and(|size| size >= STORE_LONG_READ_BYTES))
+    }
+
+    /// Carries out a task of a reading thread.
+    pub(super) fn read(
+        &self,
+        task: ReadTask,
+        verified: &mut VerifiedBinaries,
+    ) -> Result<KeyValueEvent, NodeError> {
+        let (ReadTask::Value { id, .. }
+        | ReadTask::Binary { id, .. }
+        | ReadTask::Page { id, .. }
+        | ReadTask::Selection { id, .. }
+        | ReadTask::PageOfView { id, .. }) = task;
+
+        let result = self.try_read(task, verified);
+        result.or_else(|error| match is_damage(&error) {
+            true => {
+                let (path, what) = (self.first().store.clone(), error.to_string());
+                let damage = NodeError::StateDamaged { path, what };
+                Ok(KeyValueEvent::Unreadable { id, damage })
+            }
+            false => Err(NodeError::store(&self.first().store)(error)),
+        })
+    }
+
+    fn try_read(
+        &self,
+        task: ReadTask,
+        verified: &mut VerifiedBinaries,
+    ) -> fjall::Result<KeyValueEvent> {
+        Ok(match task {
+            ReadTask::Value { id, key } => {
+                let value = self.keyspace(&key).get(&*key)?.map(|value| Arc::from(&*value));
+                KeyValueEvent::Value { id, value }
+            }
+            ReadTask::Binary { id, hash, offset } => {
+                let piece = self.first().read_binary(hash, offset, verified)?;
+                KeyValueEvent::Binary { id, piece }
+            }
+            ReadTask::Page { id, after } => {
+                KeyValueEvent::Page { id, page: self.read_page(&after)? }
+            }
+            ReadTask::Selection { id, selection } => {
+                KeyValueEvent::Page { id, page: selection.page(self)? }
+            }
+            ReadTask::PageOfView { id, view, after } => {
+                KeyValueEvent::Page { id, page: view.page(&after)? }
+            }
+        })
+    }
+
+    /// Reads the first page after a key.
+    fn read_page(&self, after: &[u8]) -> fjall::Result<Page> {
+        let mut parts: Vec<_> = self.all.iter().map(|part| pairs_after(part, after)).collect();
+        let mut heads = Heads::new(parts.len());
+        let pairs =
+            std::iter::from_fn(|| heads.next(|part| parts[part].next().transpose()).transpose());
+        Page::take(
+            pairs.map(|pair| pair.map(|(key, value)| (Arc::from(&*key), Arc::from(&*value)))),
+        )
+    }
+}
+
+fn pairs_after(part: &Embedded, after: &[u8]) -> impl Iterator<Item = fjall::Result<KvPair>> {
+    let ranges = part.ranges().into_iter().filter(move |(_, _, end)| after < *end);
+    ranges.flat_map(move |(keyspace, start, end)| {
+        let start = if after < start { Bound::Included(start) } else { Bound::Excluded(after) };
+        keyspace.range::<&[u8], _>((start, Bound::Excluded(end))).map(fjall::Guard::into_inner)
+    })
+}
+
+impl StoreContents for Parts {
+    type Value = fjall::UserValue;
+    type Error = fjall::Error;
+
+    fn get(&self, key: &[u8]) -> fjall::Result<Option<fjall::UserValue>> {
+        self.keyspace(key).get(key)
+    }
+
+    fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {
+        // Twice its share of the keys is nearly always enough of a part.
+        let of_each = max.div_ceil(self.all.len()).saturating_mul(2).min(max);
+        let (mut keys, mut from) = (Vec::new(), from.to_vec());
+        while keys.len() < max {
+            // A part that may have more keys ends the range for the next ones.
+            let mut end = upto.to_vec();
+            for part in &self.all {
+                let found = part.keys(&from, &end, of_each)?;
+                if let Some(last) = found.get(of_each - 1) {
+                    end = [last, &[0][..]].concat();
+                }
+                keys.extend(found);
+            }
+            keys.retain(|key| **key < *end);
+            if end == upto {
+                break;
+            }
+            from = end;
+        }
+
+        keys.sort();
+        keys.truncate(max);
+        Ok(keys)
+    }
+
+    fn read_each<I: Sync, T: Send>(
+        &self,
+        items: &[I],
+        read: impl Fn(&Self, &I) -> fjall::Result<T> + Sync,
+    ) -> fjall::Result<Vec<T>> {
+        overlap::read_each(items, |item| read(self, item))
+    }
+}
+
+impl Heads {
+    pub(super) fn new(parts: usize) -> Self {
+        Self { pairs: BinaryHeap::new(), missing: (0..parts).collect() }
+    }
+
+    /// Takes the pair with the lowest key. `read` takes the next pair of a part.
+    pub(super) fn next(
+        &mut self,
+        mut read: impl FnMut(usize) -> fjall::Result<Option<KvPair>>,
+    ) -> fjall::Result<Option<KvPair>> {
+        while let Some(part) = self.missing.pop() {
+            self.pairs.extend(read(part)?.map(|pair| Reverse((pair, part))));
+        }
+        let Some(Reverse((pair, part))) = self.pairs.pop() else { return Ok(None) };
+        self.missing.push(part);
+        Ok(Some(pair))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,151 @@
+//! The threads that write to the parts of a store. That of the first part also divides each task, and joins
+//! the results (P1 in `parts.rs`). So a store with one part hands nothing on.
+
+use std::sync::mpsc::{Receiver, Sender};
+
+use halfmoon_fold::{Task, TaskResult};
+use halfmoon_wire::SeqNum;
+
+use super::Reports;
+use super::buffers::Buffers;
+use super::embedded::{Embedded, MergedBy, PartTask};
+use super::merge::{self, GarbageCounter};
+use super::merging;
+use super::parts::Parts;
+use crate::{KeyValueEvent, NodeError, Put, Synced};
+
+/// A task for the writing threads. [`KeyValue`](crate::KeyValue) describes them.
+pub(super) enum WriteTask {
+    Apply(Vec<Put>),
+    RunTask(Task),
+    Persist { last_entry: u64 },
+    SetBookmark(Vec<u8>),
+    KeepView,
+    DropView,
+}
+
+type Written = Result<KeyValueEvent, NodeError>;
+
+/// Writes to one part.
+pub(super) struct PartWriter {
+    pub(super) embedded: Embedded,
+    pub(super) garbage: GarbageCounter,
+    pub(super) buffers: Buffers,
+    pub(super) reports: Reports,
+}
+
+/// The way to the thread of another part, and back. At most one task is on it.
+pub(super) struct OtherWriter {
+    pub(super) tasks: Sender<PartTask>,
+    pub(super) results: Receiver<Written>,
+}
+
+/// Writes to all parts.
+pub(super) struct Writers {
+    pub(super) parts: Parts,
+    pub(super) first: PartWriter,
+    pub(super) others: Vec<OtherWriter>,
+    /// The position up to which the log is folded.
+    pub(super) folded: SeqNum,
+}
+
+impl PartWriter {
+    pub(super) fn run(mut self, tasks: Receiver<PartTask>, results: &Sender<Written>) {
+        for task in tasks {
+            results.send(self.write(task)).ok();
+            self.tidy_up();
+        }
+    }
+
+    fn write(&mut self, task: PartTask) -> Written {
+        let caught_up = match self.embedded.merged_by {
+            MergedBy::Database => merge::catch_up(&self.embedded),
+            MergedBy::Node => merging::wait_for_merges(&self.embedded),
+        };
+        caught_up.map_err(self.embedded.failed())?;
+        self.embedded.write(task, &mut self.garbage)
+    }
+
+    /// Does what the result of a task need not wait for.
+    fn tidy_up(&mut self) {
+        if let Err(error) = self.buffers.empty_if_due(&mut self.embedded) {
+            self.reports.send(Err(self.embedded.failed()(error)));
+        }
+        self.garbage.merge_if_worthwhile(&self.embedded);
+    }
+}
+
+impl Writers {
+    /// Ends at the first error. Otherwise, a later sync note could count the task that has failed.
+    pub(super) fn run(mut self, tasks: Receiver<WriteTask>) {
+        for task in tasks {
+            match self.write(task) {
+                Ok(Some(event)) => self.first.reports.send(Ok(event)),
+                Ok(None) => {}
+                Err(error) => return self.first.reports.send(Err(error)),
+            }
+            self.first.tidy_up();
+        }
+    }
+
+    fn write(&mut self, task: WriteTask) -> Result<Option<KeyValueEvent>, NodeError> {
+        let (partition, first) = (self.parts.partition, self.parts.first());
+        let shares = match task {
+            WriteTask::Apply(puts) => {
+                let mut shares = vec![Vec::new(); partition.parts()];
+                for put in puts {
+                    shares[partition.part_of(&put.key)].push(put);
+                }
+                shares.into_iter().map(PartTask::Apply).collect()
+            }
+            WriteTask::RunTask(task) => {
+                task.divide(partition).into_iter().map(Box::new).map(PartTask::Run).collect()
+            }
+            WriteTask::Persist { last_entry } => {
+                let synced = Synced { entries: last_entry, folded: self.folded };
+                (0..partition.parts()).map(|_| PartTask::Persist(synced)).collect()
+            }
+            WriteTask::SetBookmark(bookmark) => {
+                return first.set_bookmark(&bookmark).map(|()| None).map_err(first.failed());
+            }
+            WriteTask::KeepView => {
+                first.view.keep(&self.parts.all);
+                return Ok(Some(KeyValueEvent::ViewKept { folded: self.folded }));
+            }
+            WriteTask::DropView => {
+                first.view.drop_view();
+                return Ok(None);
+            }
+        };
+
+        let event = self.write_shares(shares)?;
+        if let KeyValueEvent::TaskDone { result: TaskResult::Folded { upto, .. }, .. } = event {
+            self.folded = upto;
+        }
+        Ok(Some(event))
+    }
+
+    /// Has each part write its share, all at the same time.
+    fn write_shares(&mut self, mut shares: Vec<PartTask>) -> Written {
+        let mut asked = Vec::new();
+        for (other, share) in self.others.iter().zip(shares.drain(1..)) {
+            if !matches!(&share, PartTask::Apply(puts) if puts.is_empty()) {
+                other.tasks.send(share).ok();
+                asked.push(other);
+            }
+        }
+
+        let mut event = self.first.write(shares.remove(0))?;
+        for other in asked {
+            let ended = |_| NodeError::store(&self.first.embedded.store)(fjall::Error::Poisoned);
+            if let KeyValueEvent::TaskDone { result: of_other, changed: by_other } =
+                other.results.recv().map_err(ended)??
+                && let KeyValueEvent::TaskDone { result, changed } = &mut event
+            {
+                result.join(of_other);
+                changed.extend(by_other);
+            }
+        }
+        Ok(event)
+    }
+}
