@@ -126,7 +126,7 @@ const PARTS: [Part; 10] = [
     },
     Part {
         name: "scale",
-        quick_options: "--seconds 1",
+        quick_options: "--seconds 1 --objects 20000",
         run: Run::Local(|own_options, all, common| {
             let mut arguments: scale::Arguments = parse_options(own_options)?;
             arguments.local.settings = all.settings.clone();

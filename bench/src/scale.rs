@@ -47,6 +47,10 @@ pub struct Options {
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 
+    /// Objects of 512 bytes in the table on which updates are measured.
+    #[arg(long, default_value_t = 2_000_000, value_parser = clap::value_parser!(u64).range(1..))]
+    pub objects: u64,
+
     /// Seed of the simulation.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
@@ -78,13 +82,14 @@ pub fn simulate(options: &Options, costs: Costs, of_update: UpdateCosts) -> Simu
 }
 
 impl Simulated {
-    fn summary_of_hosts(&self) -> [String; 2] {
+    fn summary_of_hosts(&self) -> [String; 3] {
         let Hosts { costs, limits } = &self.hosts;
         let us = |ns: f64| digits(ns / 1e3);
         let costs = format!(
             "Processor time of one keyed update: {} µs in its engine's main thread, {} µs in the gateway, \
              {} µs in a worker, {} µs in each other engine, and {} µs in the sequencer. In each storage \
-             node: {} µs in the main thread, {} µs to write to the state store, and {} µs in other threads.",
+             node: {} µs in the main thread, {} µs in the first writing thread of the state store, and {} µs \
+             in other threads, of which {} µs are for merges.",
             us(costs.engine_ns),
             us(costs.gateway_ns),
             us(costs.worker_ns),
@@ -92,7 +97,8 @@ impl Simulated {
             us(costs.sequencer_ns),
             us(costs.storage_ns),
             us(costs.store_writer_ns),
-            us(costs.store_others_ns)
+            us(costs.store_others_ns),
+            us(costs.store_merges_ns)
         );
 
         let (first, next) = (limits[0], limits[1]);
@@ -104,7 +110,11 @@ impl Simulated {
             next.name,
             digits(next.updates_per_s)
         );
-        [costs, rate]
+        let of_store = limits.iter().filter(|part| part.name.ends_with("state store"));
+        let of_store: Vec<_> = of_store
+            .map(|part| format!("{} for {}", digits(part.updates_per_s), part.name))
+            .collect();
+        [costs, rate, format!("The limits of the state store: {}.", of_store.join(", "))]
     }
 
     /// Groups the clusters by their number of logs.

@@ -13,7 +13,7 @@ use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, tar
 
 const NAME: &str = "the Python SDK";
 /// The code in Python that is outside of the SDK's folder, as seen from there.
-const OUTSIDE: [&str; 2] = ["../../examples/tickets", "../../xtask/site"];
+const OUTSIDE: [&str; 3] = ["../../bench/chores", "../../examples/tickets", "../../xtask/site"];
 /// The linker of Zig links against an older C library than that of this machine.
 const ZIG: &str = "ziglang==0.17.1";
 /// With these, a wheel runs from glibc 2.28 on, as in Debian 10 and RHEL 8.

@@ -47,12 +47,21 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
             )
         })?;
 
-        let settings = NodeSettings { keep_results_s: updates::KEEP_RESULTS_S, ..settings.clone() };
+        let settings = NodeSettings {
+            keep_results_s: updates::KEEP_RESULTS_S,
+            state_parts: Some(updates::STORE_PARTS),
+            ..settings.clone()
+        };
         let shape = Shape::new(updates::ENGINES, 0);
         let calls = OwnCluster::start(&directory.join("calls"), shape, &settings, common)?;
         let of_update = calls.run(|own| {
             let usage = own.supervisor.usage();
-            run_until_interrupted(updates::measure(own.gateways(), &*usage, 3 * lasting))
+            run_until_interrupted(updates::measure(
+                own.gateways(),
+                &*usage,
+                options.objects,
+                3 * lasting,
+            ))
         })?;
         Ok((costs, of_update))
     })?;

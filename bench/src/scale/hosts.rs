@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::costs::Costs;
 use super::model::followers;
-use super::updates::{ENGINES, UpdateCosts};
+use super::updates::{ENGINES, STORE_PARTS, UpdateCosts};
 
 const HOSTS: u32 = 3;
 const PROCESSORS_OF_HOST: u32 = 32;
@@ -14,6 +14,8 @@ const PROCESSORS_OF_HOST: u32 = 32;
 const ENGINES_OF_HOST: u32 = PROCESSORS_OF_HOST / 4;
 /// The threads that serve HTTP in an engine of such a host.
 const GATEWAY_THREADS: f64 = 2.0;
+/// The threads that read short values in a storage node.
+const STORE_READERS: f64 = 16.0;
 /// The records of a keyed update: its step, which has the Init, and its Finish.
 const RECORDS_OF_UPDATE: f64 = 2.0;
 
@@ -64,6 +66,9 @@ impl Hosts {
             ("the sequencer", sequencer_ns),
             ("the main thread of each storage node", costs.storage_ns),
             ("the thread that writes to each state store", costs.store_writer_ns),
+            // A part often has several merges at once, but may need only one.
+            ("the merges of each state store", costs.store_merges_ns / f64::from(STORE_PARTS)),
+            ("the threads that read from each state store", costs.store_readers_ns / STORE_READERS),
             ("the main thread of each engine", engine_ns + of_forwarder * copy_ns),
             ("the gateway of each engine", costs.gateway_ns / engines / GATEWAY_THREADS),
             ("all processors together", all_ns / f64::from(HOSTS * PROCESSORS_OF_HOST)),
@@ -89,6 +94,8 @@ mod tests {
         storage_ns: 4000.0,
         store_writer_ns: 10_000.0,
         store_others_ns: 5000.0,
+        store_merges_ns: 2000.0,
+        store_readers_ns: 2000.0,
     };
 
     #[test]
@@ -96,6 +103,9 @@ mod tests {
         let first = |costs| Hosts::new(costs, &COSTS).limits[0];
         let store = first(UPDATE);
         assert!(store.name.ends_with("state store") && (store.updates_per_s - 1e5).abs() < 1.0);
+
+        let merges = first(UpdateCosts { store_merges_ns: 160_000.0, ..UPDATE });
+        assert!(merges.name.contains("merges") && (merges.updates_per_s - 5e4).abs() < 1.0);
 
         // An engine runs a twenty-fourth of the calls, and applies the records of the rest.
         let engines = first(UpdateCosts { applying_ns: 24_000.0, ..UPDATE });

@@ -2,6 +2,9 @@
 //!
 //! The cluster has two engines, and one of them gets all calls. The other one shows what it costs to apply
 //! the records of others. Results are kept for a second, so the state store also deletes one for each call.
+//!
+//! The large merges of a store are minutes apart, so a short load may see none. Therefore an update costs at
+//! least what the merges for its object and its result have cost while the table was filled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +15,8 @@ use halfmoon_cluster::{Gateways, returned, wait_until_up};
 use serde::Serialize;
 use serde_json::json;
 
-use super::times::{descendants_ns, threads};
-use crate::apps::work::{Deployed, VALUE_COUNT, Values};
+use super::times::{descendants_ns, processor_ns, threads};
+use crate::apps::work::{Deployed, Values};
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
 use crate::load::closed_loop;
@@ -23,6 +26,14 @@ use crate::random::random_from;
 pub(super) const ENGINES: u32 = 2;
 /// For how long that cluster keeps results, in s.
 pub(super) const KEEP_RESULTS_S: u32 = 1;
+/// The parts of its state stores, as on a host with 32 processors.
+pub(super) const STORE_PARTS: u8 = 8;
+/// An update writes an object and a result.
+const VALUES_OF_UPDATE: f64 = 2.0;
+/// How long the nodes may take to fold and merge what they have got.
+const SETTLED_WITHIN: Duration = Duration::from_secs(120);
+/// They have done so if each needs less time than this for it in a second, in ns.
+const IDLE_NS: f64 = 3e7;
 const CLIENTS: u32 = 64;
 /// How long the load runs before it is measured. By then, records are folded and results are deleted as fast
 /// as they come.
@@ -43,10 +54,15 @@ pub struct UpdateCosts {
     pub sequencer_ns: f64,
     /// In the main thread of a storage node.
     pub storage_ns: f64,
-    /// In the thread that writes to a state store, folds and deletes.
+    /// In the first thread that writes to a state store. It divides each task among the parts, and then does
+    /// the share of one, while other threads do theirs.
     pub store_writer_ns: f64,
-    /// In the other threads of a storage node. They read and compact its state store.
+    /// In the other threads of a storage node. They read, merge, and write to the other parts.
     pub store_others_ns: f64,
+    /// The share of that for writing and merging table files.
+    pub store_merges_ns: f64,
+    /// The share of that for the reads of engines.
+    pub store_readers_ns: f64,
 }
 
 impl UpdateCosts {
@@ -65,20 +81,38 @@ impl UpdateCosts {
                 "sequencer" => all.sequencer_ns += main_ns,
                 "storage" => {
                     let writer_ns = of(&|_, name| name == "store-write");
+                    // Each merge has a thread. Once that has ended, only the process has its time.
+                    let ended_ns = processor_ns(&process.to_string())? - main_ns - others_ns;
+                    let merging = ["store-merge", "store-writeback", "fjall:worker"];
+                    all.store_merges_ns +=
+                        (ended_ns + of(&|_, name| merging.contains(&name))) / 3.0;
+                    all.store_readers_ns += of(&|_, name| name == "store-read") / 3.0;
                     all.storage_ns += main_ns / 3.0;
                     all.store_writer_ns += writer_ns / 3.0;
-                    all.store_others_ns += (others_ns - writer_ns) / 3.0;
+                    all.store_others_ns += (others_ns + ended_ns - writer_ns) / 3.0;
                 }
                 _ => engines.push((main_ns, others_ns, descendants_ns(*process)?)),
             }
         }
 
-        // The engine that gets the calls has done more.
-        engines.sort_by(|one, other| one.0.total_cmp(&other.0));
-        let [(applying_ns, ..), (engine_ns, gateway_ns, worker_ns)] = engines[..] else {
+        // The first engine gets the calls.
+        let [(engine_ns, gateway_ns, worker_ns), (applying_ns, ..)] = engines[..] else {
             anyhow::bail!("{} engines are up, and not {ENGINES}", engines.len());
         };
         Ok(Self { engine_ns, gateway_ns, worker_ns, applying_ns, ..all })
+    }
+
+    /// Like [`Self::so_far`], once the state stores have little left to do.
+    async fn once_settled(nodes: &[Usage]) -> anyhow::Result<Self> {
+        let mut last = Self::so_far(nodes)?;
+        for _ in 0..SETTLED_WITHIN.as_secs() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let before = std::mem::replace(&mut last, Self::so_far(nodes)?);
+            if last.store_others_ns - before.store_others_ns < IDLE_NS {
+                break;
+            }
+        }
+        Ok(last)
     }
 
     /// The costs of each of so many calls, which were made since `before`.
@@ -93,6 +127,8 @@ impl UpdateCosts {
             storage_ns: each(|costs| costs.storage_ns),
             store_writer_ns: each(|costs| costs.store_writer_ns),
             store_others_ns: each(|costs| costs.store_others_ns),
+            store_merges_ns: each(|costs| costs.store_merges_ns),
+            store_readers_ns: each(|costs| costs.store_readers_ns),
         }
     }
 }
@@ -101,18 +137,22 @@ impl UpdateCosts {
 pub(super) async fn measure(
     gateways: Arc<Gateways>,
     nodes: &dyn Fn() -> Vec<Usage>,
+    objects: u64,
     lasting: Duration,
 ) -> anyhow::Result<UpdateCosts> {
     wait_until_up(&gateways, UP_WITHIN).await?;
     let engine = gateways.client(0).context("the first engine is down")?;
     let deployed =
         Deployed::new(gateways, &[Protocol::HalfmoonRead], Values::USUAL, &|_| {}).await?;
-    deployed.fill_objects(VALUE_COUNT).await?;
+    let nodes = nodes();
+    let empty = UpdateCosts::once_settled(&nodes).await?;
+    deployed.fill_objects(objects).await?;
+    let of_object = UpdateCosts::once_settled(&nodes).await?.per_call(empty, objects as f64);
 
     let load = |lasting| {
         let (engine, load_id) = (Arc::clone(&engine), fresh_seed());
         closed_loop(CLIENTS, lasting, move |client: u32, number: u64| {
-            let input = json!([random_from(u64::from(client) << 32 | number), VALUE_COUNT]);
+            let input = json!([random_from(u64::from(client) << 32 | number), objects]);
             let call = Protocol::HalfmoonRead.call("update_object", &input);
             let (engine, call) =
                 (Arc::clone(&engine), call.key(&format!("{load_id:x}-{client}-{number}")));
@@ -121,11 +161,14 @@ pub(super) async fn measure(
     };
 
     load(WARM_UP).await;
-    let nodes = nodes();
     let before = UpdateCosts::so_far(&nodes)?;
     let calls = load(lasting).await;
     anyhow::ensure!(calls.failed == 0, "{} of the updates have failed", calls.failed);
     #[expect(clippy::cast_precision_loss, reason = "a count far below 2^53")]
     let calls = calls.succeeded().max(1) as f64;
-    Ok(UpdateCosts::so_far(&nodes)?.per_call(before, calls))
+    let mut costs = UpdateCosts::so_far(&nodes)?.per_call(before, calls);
+    let unseen_ns = (VALUES_OF_UPDATE * of_object.store_merges_ns - costs.store_merges_ns).max(0.0);
+    costs.store_merges_ns += unseen_ns;
+    costs.store_others_ns += unseen_ns;
+    Ok(costs)
 }
