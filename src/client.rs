@@ -50,7 +50,9 @@ impl<'a> Session<'a> {
                 return explain(answer);
             }
 
-            std::thread::sleep(REPEAT_AFTER);
+            std::thread::sleep(
+                answer.as_ref().map_or_else(|it| it.pause(REPEAT_AFTER), |_| REPEAT_AFTER),
+            );
             // Engines that have started anew may have other addresses.
             if matches!(answer, Err(Error::NotSent(_)))
                 && let Ok(client) = client(self.target, false)

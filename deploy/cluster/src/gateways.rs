@@ -9,7 +9,9 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use halfmoon_api::functions::{DeployQuery, Deployment};
 use halfmoon_api::objects::AfterQuery;
-use halfmoon_api::{Credentials, Error, NotSent, Outcome, Request, Returned, SetupError};
+use halfmoon_api::{
+    Credentials, Error, ErrorCode, NotSent, Outcome, Request, Returned, SetupError,
+};
 use halfmoon_meta::NodeEntry;
 
 use crate::Cluster;
@@ -97,15 +99,21 @@ impl Gateways {
     ) -> anyhow::Result<T> {
         let end = tokio::time::Instant::now() + within;
         while tokio::time::Instant::now() < end {
+            let mut pause = RETRY_PAUSE;
             match self.ask(request).await {
                 Ok(answer) if is_final(&answer) => return Ok(answer),
                 Ok(_) => tracing::debug!("not final, asking again"),
                 Err(error) if is_mistake(&error) => {
                     return Err(error).with_context(|| format!("{request:?}"));
                 }
-                Err(error) => tracing::debug!(%error, "asking another engine"),
+                Err(error) => {
+                    tracing::debug!(%error, "asking another engine");
+                    if error.code() == Some(&ErrorCode::Overloaded) {
+                        pause = error.pause(RETRY_PAUSE);
+                    }
+                }
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
+            tokio::time::sleep(pause).await;
         }
         anyhow::bail!("no answer to {request:?} within {within:?}")
     }

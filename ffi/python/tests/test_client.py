@@ -13,6 +13,8 @@ from typing import Any
 import pytest
 
 import halfmoon as hm
+from halfmoon._exchanges import Cluster
+from halfmoon._http import Answer
 
 DOUBLE = hm.Function("double", int, int)
 # The server reads the request, and closes the connection.
@@ -90,6 +92,17 @@ def test_a_request_is_repeated_with_one_key(
     call(server.address)
     assert key
     assert server.requests[-1][1] != key
+
+
+def test_refused_clients_pause_as_asked_and_do_not_come_back_together() -> None:
+    pauses = set()
+    for _ in range(10):
+        exchange = Cluster("127.0.0.1:1", None, None, 60).start("f", b"", None, None)
+        next(exchange)
+        pause = exchange.send(Answer(429, {"retry-after": "3"}, b""))
+        assert isinstance(pause, float)
+        pauses.add(pause)
+    assert 3 <= min(pauses) < max(pauses) <= 6
 
 
 def test_unknown_is_never_reported_as_failed(

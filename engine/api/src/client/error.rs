@@ -1,5 +1,6 @@
 //! Why a client cannot be made, and why a request has no result.
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -12,6 +13,8 @@ use crate::{ErrorAnswer, ErrorCode, Problem, header};
 
 /// The most bytes of a body that an error quotes.
 const QUOTED_MAX_BYTES: usize = 1024;
+/// The longest pause that an answer may ask for.
+const ASKED_MAX: Duration = Duration::from_secs(30);
 
 /// Why a client or its credentials cannot be made.
 #[derive(Debug, thiserror::Error)]
@@ -132,6 +135,19 @@ impl Error {
             Self::Answered(reply) => Some(&reply.problem.code),
             Self::NotSent(_) | Self::Unknown { .. } => None,
         }
+    }
+
+    /// How long to wait before the request is sent again: at least `usual`, or what an overloaded engine asks
+    /// for. The pause is up to twice as long, by chance, so that refused clients do not come back together.
+    #[must_use]
+    pub fn pause(&self, usual: Duration) -> Duration {
+        let asked = match self {
+            Self::Answered(reply) if reply.status == 429 => reply.retry_after,
+            Self::Answered(_) | Self::NotSent(_) | Self::Unknown { .. } => None,
+        };
+        let least = usual.max(asked.unwrap_or_default().min(ASKED_MAX));
+        let thousandths = (RandomState::new().hash_one(()) % 1000) as u32;
+        least.saturating_add(least / 1000 * thousandths)
     }
 
     /// Whether the cause lies with the engine, so that another one may do better.

@@ -27,6 +27,8 @@ GRACE_S = 10.0
 # The pauses between requests grow from the first to the longest, in seconds.
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 1.0
+# The longest pause that an answer may ask for.
+ASKED_MAX_S = 30
 # With these codes, an engine says that the request has had no effect, and may be sent again.
 TRANSIENT = ("body_timeout", "overloaded", "unavailable", "gave_up")
 # These codes say how the call has ended, or that it is parked.
@@ -166,6 +168,7 @@ class Cluster:
                 return answer
 
             if isinstance(answer, Answer):
+                pause_s = max(pause_s, 2 * _asked_pause_s(answer))
                 answer = _failure_of(answer, key, may_have_begun=may_have_begun)
             assert answer is not None
             may_have_begun |= answer.was_sent
@@ -180,6 +183,12 @@ class Cluster:
                     raise Unknown(answer.why, key) if may_have_begun else Unavailable(answer.why)
                 yield min(pause_s * random.uniform(0.5, 1.0), left_s)
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+
+def _asked_pause_s(answer: Answer) -> int:
+    """For how long an overloaded engine wants to be left alone."""
+    asked = answer.headers.get("retry-after", "")
+    return min(int(asked), ASKED_MAX_S) if answer.status == 429 and asked.isdecimal() else 0
 
 
 def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoAnswer:
