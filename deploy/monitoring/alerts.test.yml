@@ -40,6 +40,7 @@ tests:
       - { series: 'halfmoon_safe_point_age_seconds{job="halfmoon",instance="e1"}', values: '70x1000' }
       - { series: 'halfmoon_requests_refused_total{job="halfmoon",instance="e1"}', values: '7x1000' }
       - { series: 'halfmoon_queue_waiting{job="halfmoon",instance="e1"}', values: '0 5 0 5 0x996' }
+      - { series: 'halfmoon_keys_deadlocked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x1000' }
       - { series: 'halfmoon_wake_backlog_seconds{job="halfmoon",instance="e1"}', values: '0 90 0 2x997' }
@@ -258,6 +259,7 @@ tests:
     input_series:
       - { series: 'halfmoon_requests_refused_total{job="halfmoon",instance="e1"}', values: '0+1x200' }
       - { series: 'halfmoon_queue_waiting{job="halfmoon",instance="e1"}', values: '5x200' }
+      - { series: 'halfmoon_keys_deadlocked{job="halfmoon",instance="e1"}', values: '2x200' }
       - { series: 'halfmoon_parked{job="halfmoon",instance="e1"}', values: '0x80 2x120' }
       - { series: 'halfmoon_suspended_parked{job="halfmoon",instance="e1"}', values: '0x80 2x120' }
     promql_expr_test:
@@ -266,6 +268,7 @@ tests:
         eval_time: 30m
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonCallsRefused",alertstate="firing",severity="critical",instance="e1"}', value: 1 }
+          - { labels: 'ALERTS{alertname="HalfmoonKeysDeadlocked",alertstate="firing",severity="critical"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsWait",alertstate="firing",severity="warning",instance="e1",job="halfmoon"}', value: 1 }
           - { labels: 'ALERTS{alertname="HalfmoonCallsParked",alertstate="firing",severity="warning",instance="e1",job="halfmoon"}', value: 1 }
 

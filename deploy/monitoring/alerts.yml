@@ -162,8 +162,16 @@ groups:
         for: 5m
         labels: { severity: critical }
         annotations:
-          summary: The engine at {{ $labels.instance }} is full, and refuses calls.
+          summary: The engine at {{ $labels.instance }} is overloaded, and refuses calls.
           help: docs/operating/alerts.md#halfmooncallsrefused
+
+      - alert: HalfmoonKeysDeadlocked
+        expr: max by (cluster) (halfmoon_keys_deadlocked) > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: Keys of queues wait for each other.
+          help: docs/operating/alerts.md#halfmoonkeysdeadlocked
 
       - alert: HalfmoonCallsWait
         expr: min_over_time(halfmoon_queue_waiting[10m]) > 0

@@ -79,6 +79,18 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/client/tests/client/forwarders.rs`
     Rule::LaggingForwarderKept,
     Rule::ForwarderNotReplaced,
+    // `engine/node/src/tests/overload.rs`, and `engine/roots/src/calls/sleepers/pages.rs` for the marks
+    Rule::AdmittedWithoutMemory,
+    Rule::QueuedWithoutMemory,
+    Rule::AnswerUncounted,
+    Rule::AbandonedCallBegins,
+    Rule::CrowdAdmitted,
+    Rule::DesertedCallGoesFirst,
+    Rule::LateStartUnpaid,
+    Rule::NewLimitsUnseen,
+    Rule::MarksShareOnePage,
+    Rule::SendingNeighboursKilled,
+    Rule::SpoilerSharesWorkers,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
     // `sequencer/core/src/takeover/tests.rs`

@@ -41,6 +41,8 @@ pub enum Feature {
     Queues,
     /// Calls are resumed with releases that call in another way or order, and are cancelled, also by force.
     Repairs,
+    /// Engines have little memory, and one namespace asks for more than all of it.
+    Greed,
 }
 
 /// The chance, in millionths, that a run with functions uses a feature.
@@ -271,10 +273,12 @@ impl Plan {
 
     /// Draws the features of a run with functions.
     fn with_features(mut self, seed: u64) -> Self {
-        use Feature::{Backlog, Queues, RareSchedule, Repairs, SecondStore, Secrets, Webhooks};
+        use Feature::{
+            Backlog, Greed, Queues, RareSchedule, Repairs, SecondStore, Secrets, Webhooks,
+        };
         let mut random = Random::new(seed, Concern::Plan, 800);
         self.features =
-            vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues, Repairs];
+            vec![Webhooks, Secrets, Backlog, RareSchedule, SecondStore, Queues, Repairs, Greed];
         self.features.retain(|_| random.chance(FEATURE_CHANCE));
 
         // If a result expired, a repeated request would begin a new call, which needs the removed secret.

@@ -221,6 +221,12 @@ impl Executor {
         !self.0.ready.0.is_empty()
     }
 
+    /// Whether only an eighth of all tasks is left. Work that has many tasks should leave these to others.
+    #[must_use]
+    pub fn is_nearly_full(&self) -> bool {
+        self.0.tasks.borrow().len() >= TASKS_MAX - TASKS_MAX / 8
+    }
+
     /// The time that was passed in last, in ns.
     #[must_use]
     pub fn now_ns(&self) -> u64 {

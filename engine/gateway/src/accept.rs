@@ -10,11 +10,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use super::connection::{self, Activity, Limits, Service};
 
-/// The most connections at the same time. Each takes about 10 KB while it is idle.
-const CONNECTIONS_MAX: usize = 4096;
-/// The open files that the rest of the process may need while all connections are in use. Most of them are
-/// for workers.
-const OTHER_FILES: u64 = 4096;
+/// The most connections at the same time. Each takes about 10 KB while it is idle. The clients of one
+/// function may wait on half of them.
+const CONNECTIONS_MAX: usize = 8192;
 /// The pause after the system has refused to accept a connection, usually for lack of file descriptors.
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(50);
 /// If no place is free, an idle connection is asked to close. After this time, another one is asked as well.
@@ -122,7 +120,7 @@ pub(super) async fn until_stopped(stopped: &mut watch::Receiver<bool>) {
 pub(super) fn connections_max() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let mut files = limit.current.unwrap_or(u64::MAX);
-    let wanted = CONNECTIONS_MAX as u64 + OTHER_FILES;
+    let wanted = 2 * CONNECTIONS_MAX as u64;
     if files < wanted {
         let raised = wanted.min(limit.maximum.unwrap_or(u64::MAX));
         match setrlimit(Resource::Nofile, Rlimit { current: Some(raised), maximum: limit.maximum })

@@ -64,6 +64,10 @@ impl Problem {
             .repeatable()
     }
 
+    pub(super) fn overloaded(why: impl ToString) -> Self {
+        Self::new(ErrorCode::Overloaded, why).hint("slow down, or add engines").repeatable()
+    }
+
     /// A change, such as a deployment, may have been made. It does no harm to make it twice.
     pub(super) fn unsure_of_change(why: impl ToString) -> Self {
         Self::new(ErrorCode::Unknown, why)
@@ -160,10 +164,7 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
         }
         Invoked::WithoutKey(why) => Problem::bad_request(why).into_response(),
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
-        Invoked::Overloaded(why) => Problem::new(ErrorCode::Overloaded, why)
-            .hint("slow down, or add engines")
-            .repeatable()
-            .into_response(),
+        Invoked::Overloaded(why) => Problem::overloaded(why).into_response(),
         Invoked::Unavailable(why) => Problem::unavailable(why).into_response(),
     };
 

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use halfmoon_roots::command::Command;
+use halfmoon_host::budget::Charge;
+use halfmoon_roots::command::{Command, Invoke, Invoked};
 use tokio::sync::oneshot;
 use tokio::time::timeout_at;
 
@@ -76,7 +77,22 @@ pub(super) async fn ask_until<T>(
     deadline: Instant,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<T, Unanswered> {
-    answer_until(send(context, command)?, deadline).await
+    answer_until(&mut send(context, command)?, deadline).await
+}
+
+/// Like [`ask_until`], for a call whose input has this memory. The main thread takes the client to wait for
+/// as long as the returned channel lives.
+pub(super) async fn call_until(
+    context: &Context,
+    deadline: Instant,
+    invoke: Invoke,
+    memory: Charge,
+) -> (Result<Invoked, Unanswered>, oneshot::Receiver<Invoked>) {
+    let (reply, mut channel) = oneshot::channel();
+    if context.commands.push_charged(Command::Invoke(Box::new(invoke), reply), memory).is_err() {
+        return (Err(Unanswered::QueueFull), channel);
+    }
+    (answer_until(&mut channel, deadline).await, channel)
 }
 
 /// Sends a command to the main thread. The time for its answer begins when that is awaited.
@@ -84,8 +100,8 @@ pub(super) fn ask_ahead<T, C: FnOnce(oneshot::Sender<T>) -> Command>(
     context: &Context,
     command: C,
 ) -> Result<impl Future<Output = Result<T, Unanswered>> + use<T, C>, Unanswered> {
-    let answer = send(context, command)?;
-    Ok(async { answer_until(answer, Instant::now() + ANSWER_WITHIN).await })
+    let mut answer = send(context, command)?;
+    Ok(async move { answer_until(&mut answer, Instant::now() + ANSWER_WITHIN).await })
 }
 
 fn send<T>(
@@ -97,7 +113,10 @@ fn send<T>(
     Ok(answer)
 }
 
-async fn answer_until<T>(answer: oneshot::Receiver<T>, deadline: Instant) -> Result<T, Unanswered> {
+async fn answer_until<T>(
+    answer: &mut oneshot::Receiver<T>,
+    deadline: Instant,
+) -> Result<T, Unanswered> {
     match timeout_at(deadline.into(), answer).await {
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(_)) => Err(Unanswered::Stopped),

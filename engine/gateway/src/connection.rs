@@ -17,7 +17,7 @@
 //! gone looks the same until something is sent to it. So the gateway sends the first byte of the answer
 //! early. A client that still waits takes it as the beginning of its answer. If the client has gone, its
 //! machine resets the connection. With TLS, a single byte cannot be sent early. There, a client that has
-//! closed its sending side counts as gone.
+//! closed its sending side counts as gone, unless it has done so at once ([`HALF_CLOSED_TIMEOUT`]).
 
 mod activity;
 mod socket;
@@ -47,7 +47,6 @@ use tokio_rustls::server::TlsStream;
 
 use super::accept::{connections_max, until_last_request, until_stopped};
 use super::access::Origin;
-use super::bodies::BODIES_MAX_BYTES;
 use super::handler::Handler;
 use super::secure;
 pub(super) use activity::Activity;
@@ -61,8 +60,13 @@ const HEAD_MAX_BYTES: usize = 32 * 1024;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(11 * 60);
 /// How long the head of a request may take to arrive, from its first byte.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// How often the gateway checks whether a waiting client is still there.
-const CHECK_CLIENT_EVERY: Duration = Duration::from_secs(5);
+/// How often the gateway checks at first whether a waiting client is still there. The checks become rarer as
+/// the client goes on waiting.
+const CHECK_CLIENT_EVERY: Duration = Duration::from_millis(100);
+/// How long a client with TLS may wait that has closed its sending side right after its request.
+const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(5);
+/// If a place is needed, a client loses its own once it has held up its request or its answer for this long.
+const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// How long a client may go without reading a byte of its answer.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -96,8 +100,6 @@ const FIRST_BYTE: &[u8] = b"H";
 pub(super) struct Limits {
     /// The most connections at the same time.
     pub(super) connections: usize,
-    /// The memory for all bodies.
-    pub(super) body_bytes: usize,
     /// See [`IDLE_TIMEOUT`].
     pub(super) idle: Duration,
     /// See [`HEAD_TIMEOUT`].
@@ -112,7 +114,6 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             connections: connections_max(),
-            body_bytes: BODIES_MAX_BYTES,
             idle: IDLE_TIMEOUT,
             head: HEAD_TIMEOUT,
             check_every: CHECK_CLIENT_EVERY,
@@ -295,7 +296,7 @@ impl HttpConnection<'_> {
                         if !is_waiting || is_gone(stream, activity, is_secure) {
                             return End::Dropped;
                         }
-                        activity.begin(Phase::Waiting);
+                        activity.note_client_is_there();
                     }
                     timer.as_mut().reset(activity.next_check(&limits));
                 }
@@ -325,40 +326,42 @@ async fn answer_request(
 }
 
 /// Whether the client has gone. A client without TLS that has closed its sending side may still be waiting.
-/// This function sends it the first byte of its answer, and the next check finds out whether it has gone.
+/// This function sends it the first byte of its answer, and a later look finds out whether it has gone.
 fn is_gone(stream: &TcpStream, activity: &Activity, is_secure: bool) -> bool {
-    let mut polled = [PollFd::new(stream, PollFlags::RDHUP)];
-    let without_waiting = Timespec { tv_sec: 0, tv_nsec: 0 };
-    if rustix::event::poll(&mut polled, Some(&without_waiting)).is_err() {
-        return false;
-    }
+    let look = || {
+        let mut polled = [PollFd::new(stream, PollFlags::RDHUP)];
+        let without_waiting = Timespec { tv_sec: 0, tv_nsec: 0 };
+        rustix::event::poll(&mut polled, Some(&without_waiting)).ok();
+        polled[0].revents()
+    };
 
-    let flags = polled[0].revents();
-    let has_closed_sending = flags.contains(PollFlags::RDHUP);
-    let is_gone = flags.intersects(PollFlags::HUP | PollFlags::ERR);
-    if is_secure {
-        return is_gone || has_closed_sending;
-    }
-
-    let mut state = activity.state();
-    if has_closed_sending && state.is_flushed && !state.has_sent_first_byte {
+    let (mut flags, mut state) = (look(), activity.state());
+    if !flags.contains(PollFlags::RDHUP) {
+        state.was_seen_open |= !state.has_unread_body;
+    } else if is_secure {
+        if state.was_seen_open || state.since.elapsed() >= HALF_CLOSED_TIMEOUT {
+            return true;
+        }
+    } else if state.is_flushed && !state.has_sent_first_byte {
         state.has_sent_first_byte = stream.try_write(FIRST_BYTE).is_ok_and(|sent| sent > 0);
+        // A proxy on this machine has answered by now.
+        flags = look();
     }
-    is_gone
+    flags.intersects(PollFlags::HUP | PollFlags::ERR)
 }
 
 /// Reads and throws away what the client sends. Stops when nothing has come for `pause`, and at the latest
 /// after [`DISCARD_TIMEOUT`] or [`DISCARD_MAX_BYTES`].
 async fn discard(stream: &TcpStream, pause: Duration) {
     let end = Instant::now() + DISCARD_TIMEOUT;
-    let mut piece = vec![0; DISCARD_PIECE_BYTES];
     let mut left = DISCARD_MAX_BYTES;
     while left > 0 {
         let deadline = end.min(Instant::now() + pause);
         if !matches!(timeout_at(deadline, stream.readable()).await, Ok(Ok(()))) {
             return;
         }
-        match stream.try_read(&mut piece) {
+        // Thousands of clients may be refused at once, so none keeps a buffer while it waits.
+        match stream.try_read_buf(&mut Vec::with_capacity(DISCARD_PIECE_BYTES)) {
             Ok(0) => return,
             Ok(read) => left = left.saturating_sub(read),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

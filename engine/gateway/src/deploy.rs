@@ -24,7 +24,7 @@ use halfmoon_workers::manifest_reader::ReadManifestError;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_until};
-use super::bodies::{BodyMemory, ReceivedBody};
+use super::room::{ReceivedBody, Room};
 use super::tokens::Right;
 use super::{Context, runtimes};
 
@@ -43,7 +43,7 @@ struct TemporaryBinary(PathBuf);
 
 pub(super) async fn deploy(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     query: Result<Query<DeployQuery>, QueryRejection>,
     program: Result<Query<ProgramQuery>, QueryRejection>,
@@ -64,7 +64,7 @@ pub(super) async fn deploy(
     let headers = request.headers().clone();
     // The binary is read before the names in the query are checked, because many clients read no answer
     // before they have sent everything.
-    let received = tokio::time::timeout_at(deadline.into(), receive(&body_memory, request)).await;
+    let received = tokio::time::timeout_at(deadline.into(), receive(&room, request)).await;
     let ReceivedBody { mut bytes, reserved: _reserved } = match received {
         Ok(received) => received?,
         Err(_) => return Err(Problem::bad_request("the binary did not arrive in time")),
@@ -140,8 +140,8 @@ fn parse_protocol(name: &str) -> Result<Protocol, Problem> {
 }
 
 /// Receives an executable or a bundle.
-async fn receive(body_memory: &BodyMemory, request: Request) -> Result<ReceivedBody, Problem> {
-    let received = body_memory.read(request, BINARY_MAX_BYTES).await;
+async fn receive(room: &Room, request: Request) -> Result<ReceivedBody, Problem> {
+    let received = room.of_operator().read(request, BINARY_MAX_BYTES).await;
     let body = received.map_err(|problem| {
         let is_too_large = *problem.code() == ErrorCode::TooLarge;
         if is_too_large { problem.hint("strip the binary of debug information") } else { problem }

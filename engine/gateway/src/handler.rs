@@ -20,9 +20,9 @@ use tokio::sync::watch;
 
 use super::access::{Guard, Origin};
 use super::answer::Problem;
-use super::bodies::BodyMemory;
 use super::ending::{self, EngineState};
 use super::invoke::{self, CallRequest};
+use super::room::Room;
 use super::routes::{self, RouteSet};
 use super::{Context, answer, secure};
 
@@ -38,20 +38,20 @@ pub(super) struct Handler {
 /// What the router would give to the handler of a call.
 struct Calls {
     context: Context,
-    body_memory: BodyMemory,
+    room: Room,
     guard: Guard,
 }
 
 impl Handler {
     pub(super) fn new(
         context: &Context,
-        body_memory: &BodyMemory,
+        room: &Room,
         (route_set, address): (RouteSet, IpAddr),
         engine_state: watch::Receiver<EngineState>,
     ) -> Self {
-        let router = routes::router(context.clone(), body_memory.clone(), route_set, address);
+        let router = routes::router(context.clone(), room.clone(), route_set, address);
         let guard = Guard::new(context, address, routes::RIGHT_TO_CALL, false);
-        let calls = Calls { context: context.clone(), body_memory: body_memory.clone(), guard };
+        let calls = Calls { context: context.clone(), room: room.clone(), guard };
         Self { router, calls: Some(Arc::new(calls)), engine_state }
     }
 
@@ -77,8 +77,24 @@ impl Handler {
             request.extensions_mut().insert(origin);
         }
         let method = request.method().clone();
+        let uri = request.uri().clone();
         let Ok(response) = TowerToHyperService::new(self.router.clone()).call(request).await;
-        answer::explain_wrong_method(&method, response)
+        let response = answer::explain_wrong_method(&method, response);
+
+        let is_below = |pattern: &str| {
+            pattern.split_once('{').is_some_and(|(top, _)| uri.path().starts_with(top))
+        };
+        // Calls have counted their answers.
+        let Some(calls) =
+            self.calls.as_ref().filter(|_| method == Method::GET && !is_below(path::WEBHOOK))
+        else {
+            return response;
+        };
+        if [path::INVOCATION, path::INVOCATION_BY_KEY, path::TABLE].into_iter().any(is_below) {
+            calls.room.of_readers().count_or_refuse(response).await
+        } else {
+            calls.room.of_operator().count(response).await
+        }
     }
 }
 
@@ -87,7 +103,7 @@ impl Calls {
         match self.guard.admit(request.headers()) {
             Ok(caller) => {
                 let call = CallRequest { function: Ok(function), request, caller: &caller, wait };
-                invoke::run(&self.context, &self.body_memory, call).await
+                invoke::run(&self.context, &self.room, call).await
             }
             Err(denied) => Problem::from(denied).into_response(),
         }

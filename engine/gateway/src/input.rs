@@ -10,8 +10,8 @@ use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::de::IgnoredAny;
 
 use super::answer::Problem;
-use super::bodies::{BodyMemory, ReceivedBody};
 use super::headers;
+use super::room::{ReceivedBody, Share};
 
 /// How long a request's body may take to arrive.
 const BODY_WITHIN: Duration = Duration::from_secs(60);
@@ -20,13 +20,10 @@ const BODY_WITHIN: Duration = Duration::from_secs(60);
 pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// Reads the body of a request as a function's input.
-pub(super) async fn read(
-    request: Request,
-    body_memory: &BodyMemory,
-) -> Result<ReceivedBody, Problem> {
+pub(super) async fn read(request: Request, share: Share<'_>) -> Result<ReceivedBody, Problem> {
     let declares_json = headers::declares_json(request.headers());
     let encoding = request.headers().get(CONTENT_ENCODING).cloned();
-    let mut body = receive(request, body_memory).await?;
+    let mut body = receive(request, share).await?;
     if !declares_json {
         return Ok(body);
     }
@@ -74,8 +71,8 @@ fn json_problem(text: &[u8]) -> Option<Problem> {
     Some(problem.hint("convert text to UTF-8; send other bytes as application/octet-stream"))
 }
 
-async fn receive(request: Request, body_memory: &BodyMemory) -> Result<ReceivedBody, Problem> {
-    receive_at_most(request, body_memory, INPUT_MAX_BYTES).await.map_err(|problem| {
+async fn receive(request: Request, share: Share<'_>) -> Result<ReceivedBody, Problem> {
+    receive_at_most(request, share, INPUT_MAX_BYTES).await.map_err(|problem| {
         let is_too_large = *problem.code() == ErrorCode::TooLarge;
         if is_too_large {
             problem.hint("write large data to a table and pass its key")
@@ -88,10 +85,10 @@ async fn receive(request: Request, body_memory: &BodyMemory) -> Result<ReceivedB
 /// Reads a body of at most `max_bytes`, as it is.
 pub(super) async fn receive_at_most(
     request: Request,
-    body_memory: &BodyMemory,
+    share: Share<'_>,
     max_bytes: usize,
 ) -> Result<ReceivedBody, Problem> {
-    match tokio::time::timeout(BODY_WITHIN, body_memory.read(request, max_bytes)).await {
+    match tokio::time::timeout(BODY_WITHIN, share.read(request, max_bytes)).await {
         Ok(received) => received,
         Err(_) => Err(Problem::new(
             ErrorCode::BodyTimeout,

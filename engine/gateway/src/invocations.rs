@@ -35,6 +35,7 @@ use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{ask_to_change, ask_until};
 use super::peers::{Peer, PeerError, Reply};
+use super::room::Room;
 use super::routes::InPath;
 use super::tokens::Right;
 pub(super) use history::history;
@@ -101,12 +102,16 @@ fn relay(id: InstanceId, reply: Reply) -> Response {
 
 pub(super) async fn show(
     State(context): State<Arc<Context>>,
+    Extension(room): Extension<Room>,
     InPath(id): InPath,
     query: Result<Query<ShowQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
     let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
-    if let Some(wait_ms) = query.wait_ms {
+    // If too many wait already, the client gets the present state at once.
+    if let Some(wait_ms) = query.wait_ms
+        && let Some(_waits) = room.of_readers().try_wait()
+    {
         let id = whole_id(&context, &requester, &id).await?;
         wait_for_end(&context, id, Duration::from_millis(wait_ms).min(WAIT_MAX), &requester)
             .await?;

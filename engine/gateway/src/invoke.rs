@@ -9,18 +9,19 @@ use axum::extract::{Path, Request, State};
 use axum::http::HeaderName;
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::header;
+use halfmoon_host::budget::Charge;
 use halfmoon_host::metrics::count;
 use halfmoon_registry::calendar::parse_time;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::oneshot;
 
 use super::access::{Caller, provenance};
 use super::answer::{self, Problem};
-use super::ask::{Unanswered, ask_until};
-use super::bodies::{BodyMemory, ReceivedBody};
+use super::ask::{Unanswered, ask_until, call_until};
 use super::headers::{self, Key};
+use super::room::{ReceivedBody, Room};
 use super::{Context, input};
 
 /// How long a client waits if its request does not say how long.
@@ -37,26 +38,26 @@ const CONSISTENCY: HeaderName = HeaderName::from_static(header::CONSISTENCY);
 /// Runs a function, and answers with its result.
 pub(super) async fn invoke(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     name: Result<Path<String>, PathRejection>,
     request: Request,
 ) -> Response {
     let call = CallRequest { function: named(name), request, caller: &caller, wait: Wait::Result };
-    run(&context, &body_memory, call).await
+    run(&context, &room, call).await
 }
 
 /// Runs a function, and answers once it is sure to run.
 pub(super) async fn start(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     name: Result<Path<String>, PathRejection>,
     request: Request,
 ) -> Response {
     let call =
         CallRequest { function: named(name), request, caller: &caller, wait: Wait::Accepted };
-    run(&context, &body_memory, call).await
+    run(&context, &room, call).await
 }
 
 /// A request to run a function.
@@ -73,38 +74,36 @@ struct ParsedCall {
     invoke: Invoke,
     /// When the client stops waiting for the answer. A root with effects continues after that.
     deadline: Instant,
-    /// The memory of the body, which is reserved until the request is answered.
-    _reserved: OwnedSemaphorePermit,
+    /// The memory of the input.
+    reserved: Charge,
+    /// The client's place among those that wait.
+    _waits: Charge,
 }
 
 /// Runs a function, and answers as the request says.
-pub(super) async fn run(
-    context: &Context,
-    body_memory: &BodyMemory,
-    call: CallRequest<'_>,
-) -> Response {
+pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -> Response {
     let began = Instant::now();
     count(&context.metrics.requests_total);
     let (caller, wait) = (call.caller, call.wait);
-    let ParsedCall { mut invoke, deadline, _reserved } =
-        match parse(context, body_memory, call, began).await {
+    let ParsedCall { mut invoke, deadline, mut reserved, _waits } =
+        match parse(context, room, call, began).await {
             Ok(parsed) => parsed,
             Err(problem) => return problem.into_response(),
         };
 
-    let (id, answer) = loop {
+    let (function, has_key) = (invoke.function.clone(), invoke.keyed);
+    let (id, answer, channel) = loop {
         let id = invoke.id;
-        let command = |reply| Command::Invoke(Box::new(invoke), reply);
-        match ask_until(context, deadline, command).await {
+        match call_until(context, deadline, invoke, std::mem::take(&mut reserved)).await {
             // The log has the call under another id, so the request is sent again with that id.
-            Ok(Invoked::KnownAs(known)) => invoke = *known,
-            answer => break (id, answer),
+            (Ok(Invoked::KnownAs(known)), _) => invoke = *known,
+            (answer, channel) => break (id, answer, channel),
         }
     };
 
     let answer = match answer {
         Err(Unanswered::Late) if wait == Wait::Result => {
-            Box::pin(keep(context, id, Invoked::Running)).await
+            Box::pin(keep_at_deadline(context, id, has_key, channel)).await
         }
         Ok(goes_on @ Invoked::Running) if wait == Wait::Result => {
             Box::pin(keep(context, id, goes_on)).await
@@ -135,7 +134,32 @@ pub(super) async fn run(
     } else if matches!(outcome, Invoked::Overloaded(_)) {
         count(&context.metrics.requests_refused_total);
     }
-    answer::invocation(id, outcome)
+    let response = answer::invocation(id, outcome);
+    // The main thread has counted a result.
+    if response.status().is_success() {
+        response
+    } else {
+        Box::pin(room.of(&function).count(response)).await
+    }
+}
+
+/// Makes sure that a call goes on after its deadline. One without a key would be dropped as soon as its
+/// channel is closed, so that stays open meanwhile.
+async fn keep_at_deadline(
+    context: &Context,
+    id: InstanceId,
+    has_key: bool,
+    mut channel: oneshot::Receiver<Invoked>,
+) -> Result<Invoked, Unanswered> {
+    if has_key {
+        channel.close();
+    }
+    let kept = keep(context, id, Invoked::Running).await;
+    channel.close();
+    match channel.try_recv() {
+        Ok(last @ (Invoked::Ended { .. } | Invoked::Overloaded(_))) => Ok(last),
+        Ok(_) | Err(_) => kept,
+    }
 }
 
 /// Returns the answer `goes_on` only once the call is sure to go on.
@@ -150,7 +174,7 @@ async fn keep(context: &Context, id: InstanceId, goes_on: Invoked) -> Result<Inv
 
 async fn parse(
     context: &Context,
-    body_memory: &BodyMemory,
+    room: &Room,
     CallRequest { function, request, caller, wait }: CallRequest<'_>,
     began: Instant,
 ) -> Result<ParsedCall, Problem> {
@@ -181,7 +205,9 @@ async fn parse(
         None => (InstanceId(context.random.draw()), Vec::new()),
     };
 
-    let ReceivedBody { bytes: input, reserved } = input::read(request, body_memory).await?;
+    let share = room.of(&function);
+    let waits = share.wait()?;
+    let ReceivedBody { bytes: input, reserved } = input::read(request, share).await?;
     let invoke = Invoke {
         webhook: None,
         id,
@@ -196,7 +222,7 @@ async fn parse(
         caller: trace,
         provenance: provenance(key.map(|key| key.text), Some(caller)),
     };
-    Ok(ParsedCall { invoke, deadline: began + time_limit, _reserved: reserved })
+    Ok(ParsedCall { invoke, deadline: began + time_limit, reserved, _waits: waits })
 }
 
 /// The function with the name in a path.

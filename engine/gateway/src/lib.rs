@@ -13,7 +13,6 @@ mod accept;
 mod access;
 mod answer;
 mod ask;
-mod bodies;
 mod connection;
 mod deploy;
 mod ending;
@@ -29,6 +28,7 @@ mod page;
 mod peers;
 mod queues;
 mod releases;
+mod room;
 mod routes;
 mod runtimes;
 mod secrets;
@@ -43,6 +43,7 @@ use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_host::budget::Budget;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_roots::command::Commands;
@@ -54,10 +55,10 @@ use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use self::bodies::BodyMemory;
 use self::connection::{Limits, Service};
 use self::ending::EngineState;
 use self::handler::Handler;
+use self::room::Room;
 use self::routes::RouteSet;
 use self::tokens::Tokens;
 pub use access::{AccessDenied, Caller};
@@ -78,6 +79,8 @@ pub const LAST_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 pub struct Context {
     /// The commands to the main thread.
     pub commands: Arc<Commands>,
+    /// The bytes that calls may keep in memory.
+    pub memory: Arc<Budget>,
     /// The metrics of the engine.
     pub metrics: Arc<Metrics>,
     /// What the functions have logged or printed.
@@ -158,11 +161,11 @@ impl Gateway {
             .map_err(|source| GatewayError::Io { address: wanted.http, source })?;
         let (stop, stopped) = watch::channel(false);
         let (engine_state, state_receiver) = watch::channel(EngineState::Running);
-        let body_memory = BodyMemory::new(limits.body_bytes);
         let serve = |address: SocketAddr, route_set: RouteSet, limits: Limits| {
             let (listener, address) = listen(&runtime, address)?;
             let routes = (route_set, address.ip());
-            let handler = Handler::new(&context, &body_memory, routes, state_receiver.clone());
+            let room = Room::new(&context, limits.connections);
+            let handler = Handler::new(&context, &room, routes, state_receiver.clone());
             let service = Service { handler, certificates: context.certificates.clone() };
             let stopped = stopped.clone();
             runtime.spawn(accept::accept_connections(listener, service, limits, stopped));

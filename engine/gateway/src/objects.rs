@@ -24,7 +24,7 @@ use halfmoon_wire::{DecodeError, Reader, Writer};
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::ask_until;
-use super::bodies::{BodyMemory, ReceivedBody};
+use super::room::{ReceivedBody, Room};
 use super::routes::InPath;
 use super::{Context, input, tables};
 
@@ -125,14 +125,14 @@ pub(super) async fn size(
 
 pub(super) async fn write(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
     request: Request,
 ) -> Result<Response, Problem> {
     let table = users_table(&caller, &table)?;
     let ReceivedBody { bytes, reserved: _reserved } =
-        input::receive_at_most(request, &body_memory, BATCH_MAX_BYTES).await?;
+        input::receive_at_most(request, room.of_operator(), BATCH_MAX_BYTES).await?;
     let batch = aside(move || parse_batch(&bytes)).await??;
 
     let objects = batch.len() as u64;

@@ -20,7 +20,7 @@ use super::access::RequiredRight::{self, Any, Everywhere, InNamespace, Nothing, 
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
 use super::ask::ask_for_list;
-use super::bodies::BodyMemory;
+use super::room::Room;
 use super::tokens::Right;
 use super::{
     Context, deploy, health, invocations, invoke, nodes, objects, page, queues, releases, secrets,
@@ -112,12 +112,7 @@ pub(super) enum RouteSet {
 }
 
 /// The router of an address.
-pub(super) fn router(
-    context: Context,
-    body_memory: BodyMemory,
-    route_set: RouteSet,
-    address: IpAddr,
-) -> Router {
+pub(super) fn router(context: Context, room: Room, route_set: RouteSet, address: IpAddr) -> Router {
     let mut router = Router::new();
     for Route { method, path, required_right, is_call, mut handler } in ROUTES {
         // A front end cancels where it calls. Without tokens, everybody could.
@@ -144,8 +139,7 @@ pub(super) fn router(
     };
 
     router
-        .layer(Extension(body_memory))
-        .layer(Extension(webhooks::PublicBodyMemory::default()))
+        .layer(Extension(room))
         .fallback(no_such_path)
         .method_not_allowed_fallback(wrong_method)
         .with_state(Arc::new(context))

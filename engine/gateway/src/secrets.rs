@@ -17,7 +17,7 @@ use halfmoon_roots::secrets::Change;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_for_list, ask_until};
-use super::bodies::BodyMemory;
+use super::room::Room;
 use super::routes::InPath;
 use super::{Context, input};
 
@@ -42,13 +42,13 @@ pub(super) async fn list(
 
 pub(super) async fn set(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     InPath(name): InPath,
     request: Request,
 ) -> Result<Response, Problem> {
     let removal = removal_of(&caller, &name, &request)?;
-    let body = input::receive_at_most(request, &body_memory, VALUE_MAX_BYTES).await?;
+    let body = input::receive_at_most(request, room.of_operator(), VALUE_MAX_BYTES).await?;
     if body.bytes.is_empty() {
         return Err(Problem::bad_request("the value of the secret is empty"));
     }

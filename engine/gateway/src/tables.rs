@@ -18,7 +18,7 @@ use halfmoon_wire::transition::LoggingPolicy;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask, ask_to_change};
-use super::bodies::{BodyMemory, ReceivedBody};
+use super::room::{ReceivedBody, Room};
 use super::routes::InPath;
 use super::{Context, input};
 
@@ -60,7 +60,7 @@ pub(super) async fn adopt(
 /// Gives a promise a value, unless it has one.
 pub(super) async fn resolve(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
+    Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
     InPath(table): InPath,
     query: Result<Query<ResolveQuery>, QueryRejection>,
@@ -76,7 +76,7 @@ pub(super) async fn resolve(
     }
 
     let ReceivedBody { bytes: value, reserved: _reserved } =
-        input::read(request, &body_memory).await?;
+        input::read(request, room.of_operator()).await?;
     let resolve = Box::new(Resolve { table: table.clone(), key: key.into_bytes(), value });
     let unsure = |why: &str| {
         Problem::new(ErrorCode::Unknown, format!("{why}; the promise may be resolved"))

@@ -59,6 +59,7 @@ impl ManifestReader for FakeManifestReader {
 struct Setup {
     peers: Peers,
     limits: Limits,
+    memory: Option<Arc<Budget>>,
     tokens: Option<Arc<Tokens>>,
     certificates: Option<Certificates>,
     has_admin_address: bool,
@@ -110,11 +111,13 @@ impl Fixture {
 
         let directory = tempfile::tempdir().unwrap();
         let is_secure = setup.certificates.is_some();
+        let usual = context(commands, directory.path());
         let context = Context {
+            memory: setup.memory.unwrap_or(usual.memory),
             peers: setup.peers,
             tokens: setup.tokens,
             certificates: setup.certificates,
-            ..context(commands, directory.path())
+            ..usual
         };
         let admin = setup.has_admin_address.then_some(ANY_PORT);
         let addresses = Addresses { http: ANY_PORT, admin };
@@ -169,6 +172,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
     Context {
         commands,
         lines: Arc::default(),
+        memory: Budget::new(1 << 30),
         metrics: Arc::new(Metrics::default()),
         random: Arc::new(RandomSource::seeded([1; 32])),
         binaries: Binaries::open(scratch).unwrap(),

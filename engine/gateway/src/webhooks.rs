@@ -26,9 +26,9 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
 use super::access::{AccessDenied, Caller, provenance};
 use super::answer::{self, Problem};
-use super::ask::{Unanswered, ask, ask_until};
-use super::bodies::BodyMemory;
+use super::ask::{Unanswered, ask, ask_until, call_until};
 use super::headers::{IDEMPOTENCY_KEY, Key};
+use super::room::Room;
 use super::routes::InPath;
 use super::tokens::{self, Right};
 use super::{Context, input};
@@ -39,21 +39,12 @@ const BODY_MAX_BYTES: usize = 4 * 1024 * 1024;
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// How often a delivery asks for the end of the call that another delivery of its event has begun.
 const ASK_EVERY: Duration = Duration::from_millis(250);
-
-/// The memory for the bodies of requests without a token. So these take none from other requests.
-#[derive(Clone)]
-pub(super) struct PublicBodyMemory(BodyMemory);
-
-impl Default for PublicBodyMemory {
-    fn default() -> Self {
-        Self(BodyMemory::new(32 * BODY_MAX_BYTES))
-    }
-}
+/// What a sender without a token is told in place of a reason.
+const HIDDEN_CAUSE: &str = "the cause is shown only to callers with a token";
 
 pub(super) async fn run(
     State(context): State<Arc<Context>>,
-    Extension(body_memory): Extension<BodyMemory>,
-    Extension(PublicBodyMemory(public_memory)): Extension<PublicBodyMemory>,
+    Extension(room): Extension<Room>,
     InPath(name): InPath,
     request: Request,
 ) -> Result<Response, Problem> {
@@ -67,8 +58,13 @@ pub(super) async fn run(
     count(&context.metrics.requests_total);
     let head = head_of(&request, &spec, context.tokens.is_some() && has_right);
     let headers = request.headers().clone();
-    let memory = if has_right { &body_memory } else { &public_memory };
-    let body = input::receive_at_most(request, memory, BODY_MAX_BYTES).await?;
+    let share = room.of(&function);
+    let hide_cause = |problem: Problem| {
+        let is_hidden = !has_right && *problem.code() == ErrorCode::Overloaded;
+        if is_hidden { Problem::overloaded(HIDDEN_CAUSE) } else { problem }
+    };
+    let _waits = share.wait().map_err(hide_cause)?;
+    let body = input::receive_at_most(request, share, BODY_MAX_BYTES).await.map_err(hide_cause)?;
 
     let key = key_of(&spec, &headers, &body.bytes)?;
     let full_name = function.with_namespace();
@@ -82,7 +78,7 @@ pub(super) async fn run(
         id,
         keyed,
         known_ids: Vec::new(),
-        function,
+        function: function.clone(),
         input: webhook::Request { body: body.bytes, ..head }.encode(),
         consistency: Consistency::Sequential,
         cursor: SeqNum::ZERO,
@@ -93,9 +89,8 @@ pub(super) async fn run(
         webhook: Some(spec),
     };
 
-    let command = |reply| Command::Invoke(Box::new(invoke), reply);
     let deadline = Instant::now() + ANSWER_WITHIN;
-    let outcome = match ask_until(&context, deadline, command).await {
+    let outcome = match call_until(&context, deadline, invoke, body.reserved).await.0 {
         Ok(Invoked::KeyReused) if names_event => {
             let first = outcome_of_first(&context, id, deadline).await;
             if has_right { first } else { status_only(first) }
@@ -106,8 +101,10 @@ pub(super) async fn run(
     };
     if matches!(outcome, Invoked::Ended { .. }) {
         context.metrics.answered(began.elapsed());
+    } else if matches!(outcome, Invoked::Overloaded(_)) {
+        count(&context.metrics.requests_refused_total);
     }
-    Ok(respond(id, outcome, has_right))
+    Ok(share.count(respond(id, outcome, has_right)).await)
 }
 
 /// The idempotency key of a request, if it has one.
@@ -259,7 +256,7 @@ fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
         | Invoked::Overloaded(text)
         | Invoked::Unavailable(text) => {
             if !has_right {
-                "the cause is shown only to callers with a token".clone_into(text);
+                HIDDEN_CAUSE.clone_into(text);
             }
         }
         Invoked::Unknown(similar) => similar.clear(),

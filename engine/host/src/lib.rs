@@ -7,6 +7,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod budget;
 pub mod ids;
 pub mod metrics;
 pub mod operation;
@@ -70,6 +71,8 @@ pub struct WorkerRequest {
     pub interpreted: bool,
     /// The most invocations that the process may run, this one included; `None` means any number.
     pub invocations_max: Option<usize>,
+    /// Whether the invocation lets others go first, because no client waits for it.
+    pub is_deferred: bool,
 }
 
 /// How long a value waits for room in a worker that other functions use, in ns. Usually, room is free again

@@ -15,6 +15,9 @@ halfmoon_transport::define_metrics! {
     ready: gauge "1 if this node serves, 0 if it starts, stops, or waits for something.";
     requests_total: counter "Requests to run a function.";
     requests_refused_total: counter "Requests refused for want of room.";
+    call_memory_bytes: gauge "Memory of bodies, inputs, journals and answers that are not sent yet.";
+    call_memory_max_bytes: gauge "The budget for that memory.";
+    keys_deadlocked: gauge "Keys of queues whose calls wait for each other, as far as they were found.";
     roots_finished_total: counter "Roots that ended with a result or an error of the function.";
     roots_failed_total: counter "Roots that ended with an error of the function.";
     roots_parked_total: counter "Roots that were parked because they failed too often.";

@@ -46,6 +46,23 @@ pub struct Shares {
     namespaces: BTreeMap<String, usize>,
 }
 
+/// Rule S1, for a function that has `own` of the places that are `taken`.
+pub(crate) const fn gets_share(
+    places: usize,
+    taken: usize,
+    own: usize,
+    of_namespace: usize,
+) -> bool {
+    let (free, for_newcomers) = (places.saturating_sub(taken), places / NEWCOMERS_PART);
+    if of_namespace == 0 {
+        free > 0
+    } else if own == 0 {
+        free > for_newcomers / 2
+    } else {
+        free > for_newcomers && own < free * FREE_FACTOR
+    }
+}
+
 impl Shares {
     /// Makes this many places to share, and those that are set aside.
     #[must_use]
@@ -58,18 +75,7 @@ impl Shares {
     /// of calls. `function` is the function of the tree's root, and the place counts towards its share.
     #[must_use]
     pub fn find(&self, function: &FunctionName, depth: usize) -> Option<Place> {
-        let free = self.places.saturating_sub(self.taken);
-        let for_newcomers = self.places / NEWCOMERS_PART;
-        let own = self.of(function);
-        let gets_shared = if self.of_namespace(function) == 0 {
-            free > 0
-        } else if own == 0 {
-            free > for_newcomers / 2
-        } else {
-            free > for_newcomers && own < free * FREE_FACTOR
-        };
-
-        if gets_shared {
+        if gets_share(self.places, self.taken, self.of(function), self.of_namespace(function)) {
             return Some(Place::Shared);
         }
         (self.aside < depth.min(DEPTH_MAX)).then_some(Place::Aside)

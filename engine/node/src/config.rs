@@ -52,6 +52,8 @@ pub struct Config {
     pub worker_memory_mib: u32,
     /// The memory for values that were fetched from storage nodes, in bytes.
     pub cache_bytes: usize,
+    /// The memory for the bodies, inputs, journals and unsent answers of calls, in bytes.
+    pub call_memory_bytes: usize,
     /// What functions may reach.
     pub sandbox: halfmoon_sandbox::Options,
     /// The interpreters that run bundles.
@@ -103,6 +105,7 @@ impl Config {
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
             cache_bytes: 32 << 20,
+            call_memory_bytes: 512 << 20,
             sandbox: halfmoon_sandbox::Options::default(),
             runtimes: Runtimes::default(),
             drain: DRAIN_DEFAULT,

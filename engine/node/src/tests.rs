@@ -29,6 +29,7 @@ mod many;
 mod named_effects;
 mod neighbours;
 mod outages;
+mod overload;
 mod providers;
 mod queues;
 mod refusals;
@@ -59,6 +60,7 @@ use halfmoon_channel::{Doorbell, EngineSide};
 use halfmoon_client::AppendRequest;
 use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_host::Host;
+use halfmoon_host::budget::Budget;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_protocol::intents::Owner;
@@ -95,6 +97,8 @@ struct TestEngine {
     world: World,
     inner: Rc<Engine>,
     workers: Rc<Workers>,
+    /// The memory for calls.
+    budget: Arc<Budget>,
     app: App,
     control: Rc<WorkerControl>,
     arenas: Arenas,
@@ -339,6 +343,7 @@ impl TestEngine {
         let region = world.driver.expose(memory.clone()).unwrap();
         let (metrics, doorbell) = (Arc::new(Metrics::default()), Doorbell::new().unwrap());
         let workers = Workers::new(pool, Box::new(threads), doorbell, Arc::clone(&metrics));
+        let budget = Budget::new(512 << 20);
         let inner = Engine::new(Parts {
             me: Owner { engine, incarnation },
             executor: world.driver.executor(),
@@ -347,6 +352,7 @@ impl TestEngine {
             host: Rc::clone(&workers) as Rc<dyn Host>,
             scratch: Scratch::new(memory, region),
             cache_bytes: 1 << 20,
+            memory: Arc::clone(&budget),
             metrics,
             random: Arc::new(RandomSource::seeded([7; 32])),
             // The clock orders the writes of unlogged tables.
@@ -368,7 +374,7 @@ impl TestEngine {
             },
         });
         let arenas = Arenas::default();
-        Self { world, inner, workers, app, control, arenas, directory }
+        Self { world, inner, workers, budget, app, control, arenas, directory }
     }
 
     /// Ends this engine without a message to the others. Another one takes its place in the same cluster.

@@ -213,6 +213,13 @@ pub async fn may_have_sleepers<O: Ops>(ops: &O, line: Line, at: SeqNum) -> Proto
     Ok(watch::marked_at(ops, &line.object(), at).await?.is_some())
 }
 
+/// Marks a few lines. A mark decides nothing, so a needless one is harmless. The caller holds the log from
+/// `at` on.
+pub async fn mark<O: Ops>(ops: &O, lines: &[Line], at: SeqNum) -> ProtocolResult<(), O> {
+    let writes = lines.iter().map(|line| empty(LineMark::at_once(*line, at).object())).collect();
+    change::append(ops, Body::Change { writes }, Vec::new(), at).await.map(drop)
+}
+
 /// Does what a mark asks for (L5), and returns the number of turns that this has given. The mark stays if
 /// another record was faster. `prepare` gets the image of each root before its turn.
 pub async fn clear_mark<O: Ops>(
@@ -333,6 +340,12 @@ async fn find_waiter<O: Ops>(
     Ok(asleep.filter(|asleep| matches!(asleep.image.rest, Rest::InLine { .. })))
 }
 
+/// The time in the pace of a line at the position `at`, if it has one.
+pub async fn last_start_ns<O: Ops>(ops: &O, line: Line, at: SeqNum) -> ProtocolResult<Option<u64>, O> {
+    let pace = halfmoon_read::last_written(ops, &line.pace(), at).await?;
+    Ok(pace.and_then(|pace| pace.value?.to_vec().try_into().ok()).map(u64::from_le_bytes))
+}
+
 /// The next start that the pace of a line allows, as of the position `at`.
 async fn next_start<O: Ops>(
     ops: &O,
@@ -341,9 +354,7 @@ async fn next_start<O: Ops>(
     at: SeqNum,
     now_ns: u64,
 ) -> ProtocolResult<Paced, O> {
-    let pace = halfmoon_read::last_written(ops, &line.pace(), at).await?;
-    let last_ns =
-        pace.and_then(|pace| pace.value?.to_vec().try_into().ok()).map(u64::from_le_bytes);
+    let last_ns = last_start_ns(ops, line, at).await?;
     let at_ns = match last_ns.filter(|last_ns| *last_ns <= now_ns.saturating_add(PACE_WRONG_NS)) {
         Some(last_ns) => {
             let catch_up_ns = CATCH_UP_MAX_NS.min(interval_ns / 32);

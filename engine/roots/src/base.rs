@@ -13,7 +13,7 @@ pub(crate) mod horizons;
 pub(crate) mod journal;
 pub(crate) mod kept_filter;
 pub(crate) mod limits;
-mod look;
+pub(crate) mod look;
 pub(crate) mod meter;
 mod not_done;
 pub(crate) mod ops;
@@ -31,6 +31,7 @@ use std::sync::Arc;
 
 use halfmoon_client::{Executor, Log, State};
 use halfmoon_host::Host;
+use halfmoon_host::budget::Budget;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_protocol::intents::{Intents, Owner};
@@ -108,8 +109,8 @@ pub(crate) struct Base {
     // What operations need besides.
     /// The values that were fetched from storage nodes.
     pub(crate) cache: Cache,
-    /// The memory for long journals.
-    pub(crate) long_journals: Rc<journal::Room>,
+    /// See [`Parts::memory`].
+    pub(crate) memory: Arc<Budget>,
     pub(crate) secrets: Keyring,
     /// The stores of external tables.
     pub(crate) stores: Stores,
@@ -134,6 +135,8 @@ pub struct Parts {
     /// The memory for values that were fetched from storage nodes, in bytes. The filter of kept results may
     /// take a quarter as much.
     pub cache_bytes: usize,
+    /// The bytes that calls may keep in memory. The gateway draws on them, too.
+    pub memory: Arc<Budget>,
     /// Counters of the engine.
     pub metrics: Arc<Metrics>,
     /// Random numbers.
@@ -189,7 +192,7 @@ impl Base {
             horizons: Rc::default(),
             stopping: Cell::new(false),
             cache: Cache::new(parts.cache_bytes),
-            long_journals: Rc::default(),
+            memory: parts.memory,
             secrets: Keyring::new(parts.secrets_key),
             stores: Stores::new(parts.stores),
             meter: Meter::default(),

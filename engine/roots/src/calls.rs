@@ -17,6 +17,7 @@ pub mod webhooks;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -29,10 +30,11 @@ use halfmoon_wire::{Evict, FunctionName, InstanceId, NodeId, RecordRef, SeqNum, 
 
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
-use admission::{Admission, Kind, Next};
+use admission::{Admission, Kind, Next, Queued};
 use history::Trails;
+use messages::{Invoke, Wait};
 use queues::Queues;
-use roots::{EndedRoots, Origin, RestTable, Root, Unsuccessful, Whereabouts};
+use roots::{EndedRoots, Origin, Refusals, RestTable, Root, Unsuccessful, Whereabouts};
 use schedules::Overdue;
 use seats::{Seat, Seats};
 use session::{Joins, Wary};
@@ -50,6 +52,8 @@ pub(crate) struct Calls {
     scans: Rc<Scans>,
     /// Decides which roots may run.
     pub(crate) admission: Rc<RefCell<Admission>>,
+    /// The latest refusals for want of room.
+    pub(crate) refusals: RefCell<Refusals>,
 
     // The roots here.
     /// The roots that have begun here, and are attempted or rest.
@@ -115,7 +119,7 @@ impl Calls {
             gauge.store(0, Ordering::Relaxed);
         }
 
-        let admission = Rc::new(RefCell::new(Admission::new(awake_max)));
+        let admission = Rc::new(RefCell::new(Admission::new(awake_max, Arc::clone(&base.memory))));
         Self {
             base,
             scans,
@@ -123,6 +127,7 @@ impl Calls {
             seats: Seats::new(&admission, Kind::Seat),
             beds: Seats::new(&admission, Kind::Bed),
             admission,
+            refusals: RefCell::default(),
             rest_table: RestTable::default(),
             heir: Cell::new(None),
             takeovers: RefCell::default(),
@@ -214,6 +219,7 @@ impl Calls {
                 drop(admission);
                 self.sleepers.note_end_of_run(root);
                 self.joins.note_end_of_run(root);
+                self.queues.take_paid(root);
                 self.base.intents.borrow_mut().note_finish(root);
                 let took_ns = self.takeovers.borrow_mut().ends(root, self.base.now_ns());
                 self.update_takeover_metrics(took_ns);
@@ -231,6 +237,9 @@ impl Calls {
     fn note_init(&self, Begun { root, ticket }: Begun, owner: Owner, record: RecordRef<'_>) {
         if let Some(ticket) = ticket {
             queues::note_awake(self, ticket.standing(root, record.seq()));
+            if owner == self.base.me {
+                queues::note_if_paced(self, root, ticket.line, record);
+            }
             if let Some(pause) =
                 self.paused.borrow_mut().as_mut().filter(|_| self.base.is_caught_up())
             {
@@ -298,7 +307,8 @@ impl Calls {
 
     /// Queues a root that this engine is to run. No task here runs it yet.
     pub(crate) fn take_up_later(&self, root: InstanceId, function: FunctionName) {
-        self.admission.borrow_mut().queue(function, root);
+        let must_load = roots::must_load(&self.base, root);
+        self.admission.borrow_mut().queue(function, Queued { root, must_load });
     }
 
     /// Begins the queued roots. Those that find no seat stay queued, because a root under way takes a task
@@ -309,8 +319,8 @@ impl Calls {
             let next_queued = || self.admission.borrow().next_queued(&function);
             while let Some(next) = next_queued() {
                 let is_begun = match next {
-                    Next::Run(id) => self.take_up(id, self.seats.take(&function)),
-                    Next::Suspend(id) => roots::suspend_queued(self, id, &function),
+                    Next::Run(it) => self.take_up(it.root, self.seats.take_for(&function, it)),
+                    Next::Suspend(it) => roots::suspend_queued(self, it, &function),
                 };
                 if !is_begun {
                     break;
@@ -356,17 +366,22 @@ impl Calls {
         }
     }
 
-    /// Finds a seat for another root of this function, or says why there is none.
-    pub(crate) fn find_seat(
-        &self,
-        id: InstanceId,
-        function: &FunctionName,
-    ) -> Result<Seat, String> {
+    /// Finds a seat for the root of a client's request, or says why there is none.
+    pub(crate) fn find_seat(&self, request: &Invoke) -> Result<Seat, String> {
+        let (id, function, input_bytes) = (request.id, &request.function, request.input.len());
         // The last places in the log are for roots that have begun, here or on another engine, so that these
         // can end.
         let has_begun = || self.base.log.tag_len(tag::step(id)) > 0;
         let is_full = self.base.fullness() == Fullness::Full && !has_begun();
-        self.admission.borrow().admit(function, is_full.then(|| self.base.log.places()))?;
-        Ok(self.seats.take(function))
+        let mut admission = self.admission.borrow_mut();
+        admission.admit(function, input_bytes, is_full.then(|| self.base.log.places()))?;
+        if request.wait == Wait::Result {
+            admission.crowds.admit(function, self.base.now_ns())?;
+        }
+        drop(admission);
+
+        let mut seat = self.seats.take(function);
+        seat.weigh(input_bytes);
+        Ok(seat)
     }
 }

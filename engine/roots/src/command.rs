@@ -137,7 +137,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
             });
         }
         Command::Status(id, reply) => {
-            answer_later(engine, reply, async move { roots::newest_root(&calls, id).await.status });
+            answer_later(engine, reply, async move {
+                requests::counted(&base, roots::newest_root(&calls, id).await.status)
+            });
         }
         Command::Function(id, reply) => {
             answer_later(engine, reply, async move { requests::function_of(&calls, id).await });

@@ -205,6 +205,7 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     for function in calls.admission.borrow().streaks.failing(calls.base.now_ns()) {
         problems.push(format!("attempts of {function} keep failing"));
     }
+    problems.extend(calls.refusals.borrow().problem(&calls.base));
     problems.extend(calls.overdue.problems());
     problems.extend(calls.queues.problems());
     problems.extend(crate::base::stores::problems(&calls.base));

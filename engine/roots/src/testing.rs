@@ -67,6 +67,7 @@ impl TestEngine {
             host,
             scratch: Scratch::new(memory, region),
             cache_bytes: 1 << 20,
+            memory: halfmoon_host::budget::Budget::new(1 << 30),
             metrics: Arc::default(),
             random: Arc::new(RandomSource::seeded([7; 32])),
             clock_ns: Box::new(|| 0),

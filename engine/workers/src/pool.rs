@@ -23,6 +23,10 @@
 //! - P8. An interpreter uses one processor. So the invocations of a bundle are spread over a worker for each
 //!   processor. None of them waits for the start of a worker while it could share another one.
 //! - P9. Of one bundle, only one worker for each processor starts at a time. More would slow each other down.
+//! - P10. A function *spoils* a worker if that has to end because of it, as after a time limit. The others
+//!   there may run for long. So until that worker is gone, the function's trees share workers only with each
+//!   other. The further workers that it spoils then count towards its own share.
+//! - P11. A deferred invocation lets the others of its function go first, except once in a while.
 
 mod assignments;
 mod queues;
@@ -36,7 +40,7 @@ use halfmoon_channel::RunsAs;
 use halfmoon_host::shares::Shares;
 use halfmoon_host::{DEPTH_MAX, Refused, WorkerRequest};
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::FunctionName;
+use halfmoon_wire::{FunctionName, broken};
 
 use assignments::{Assigned, Assignments, Capacity};
 use queues::{QueueKey, Queues, Waiting};
@@ -117,6 +121,8 @@ pub struct Pool {
     worker_shares: Shares,
     queues: Queues,
     running: RunningCounts,
+    /// The workers that are spoiled, with the root functions that have done it (P10).
+    spoiled: BTreeSet<(WorkerId, FunctionName)>,
     actions: VecDeque<Action>,
     last_worker: u64,
     now: Duration,
@@ -156,6 +162,7 @@ impl Pool {
             worker_shares: Shares::new(workers_max - DEPTH_MAX),
             queues: Queues::new(config.queue_max),
             running: RunningCounts::default(),
+            spoiled: BTreeSet::new(),
             actions: VecDeque::new(),
             last_worker: 0,
             now: Duration::ZERO,
@@ -197,6 +204,7 @@ impl Pool {
             runs_as,
             interpreted,
             invocations_max,
+            is_deferred,
         } = request;
         if depth >= DEPTH_MAX {
             return Err(Refused::TooDeep);
@@ -208,8 +216,16 @@ impl Pool {
             RunsAs::Process => 1,
             RunsAs::Thread | RunsAs::Task => invocations_max.unwrap_or(usize::MAX),
         };
-        let key =
-            QueueKey { root, depth, function, recursive, runs_as, interpreted, invocations_max };
+        let key = QueueKey {
+            root,
+            depth,
+            function,
+            recursive,
+            runs_as,
+            interpreted,
+            invocations_max,
+            is_deferred,
+        };
         self.queues.add(key, ticket, Waiting { version, concurrency, place });
         self.schedule();
         Ok(())
@@ -251,6 +267,30 @@ impl Pool {
         self.close_by(id, Capacity::close_for_good);
     }
 
+    /// Closes a worker because of one of its invocations (P10).
+    pub fn spoil(&mut self, id: WorkerId, ticket: Ticket) {
+        if let Some(Worker { state: WorkerState::Busy(assigned), .. }) = self.workers.get(&id)
+            && !broken!(SpoilerSharesWorkers)
+        {
+            self.spoiled.extend(assigned.root_of(ticket).map(|root| (id, root.clone())));
+        }
+        self.close(id);
+    }
+
+    /// The root function of a queue, if P10 keeps it apart from the others.
+    fn kept_apart<'a>(&self, key: &'a QueueKey) -> Option<&'a FunctionName> {
+        self.spoiled.iter().any(|(_, root)| *root == key.root).then_some(&key.root)
+    }
+
+    /// Whether a worker with this capacity takes an invocation from a queue.
+    fn fits(&self, capacity: &Capacity, key: &QueueKey) -> bool {
+        capacity.free_for(key) > 0
+            && match &capacity.only_for {
+                Some(root) => *root == key.root,
+                None => self.kept_apart(key).is_none(),
+            }
+    }
+
     /// Replaces a worker as soon as that harms no invocation. A busy worker may stay in use for now, so call
     /// this again later. The last invocations of a closed worker may take long, and such workers must not use
     /// up the pool.
@@ -284,6 +324,7 @@ impl Pool {
     /// Notes that a process is gone.
     pub fn exited(&mut self, id: WorkerId) {
         let Some(Worker { version, state, .. }) = self.workers.remove(&id) else { return };
+        self.spoiled.retain(|(spoiled, _)| *spoiled != id);
         match state {
             WorkerState::Busy(assigned) => {
                 remove_open(&mut self.open_workers, version, id);

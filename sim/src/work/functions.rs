@@ -2,6 +2,7 @@
 //! the answers.
 
 mod features;
+mod greed;
 mod outside;
 mod patient;
 mod repairs;
@@ -641,6 +642,7 @@ impl Work for FunctionWork {
             host: workers,
             scratch,
             cache_bytes,
+            memory: greed::memory(&self.plan),
             metrics: Arc::default(),
             random: Arc::new(RandomSource::seeded(seed)),
             clock_ns: Box::new(move || shared.now()),
@@ -678,8 +680,10 @@ impl Work for FunctionWork {
         assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
 
         for (&feature, number) in self.plan.features.iter().zip(clients + 2..) {
-            let is_everywhere =
-                matches!(feature, Feature::Webhooks | Feature::Queues | Feature::Repairs);
+            let is_everywhere = matches!(
+                feature,
+                Feature::Webhooks | Feature::Queues | Feature::Repairs | Feature::Greed
+            );
             if (process.number == 0 || is_everywhere) && !self.is_stopped.get() {
                 let user = self.client(process, &engine, number).use_feature(feature, process.node);
                 assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");

@@ -44,7 +44,7 @@ pub(super) const STRICT: &str = "strict-keeper";
 pub(super) const PUT: &str = "put";
 
 /// Bytes of a long value: more than most simulated engines put into a record.
-const LONG_BYTES: usize = 5000;
+pub(super) const LONG_BYTES: usize = 5000;
 
 /// How long the body of [`Program::IncrementSlowly`] takes, in ns. This is many times as long as a commit.
 const SLOW_NS: u64 = 10 * MILLI;
@@ -103,6 +103,10 @@ pub(super) enum Program {
     Queued { function: &'static str, key: u8, number: u8 },
     /// The webhook gets a request. Only one with a `delivery` is signed.
     Hook { event: u8, delivery: Option<u8> },
+    /// Keeps a long input for this many ms. If that number is odd, it spawns another one first.
+    Greedy { ms: u8 },
+    /// Does nothing, in a namespace of its own.
+    Modest,
     /// Reads all counters and accounts without a transaction.
     ReadShared,
     /// Reads the object of a workflow.
@@ -153,6 +157,8 @@ impl Program {
             Self::Relay => (DEFAULT_NAMESPACE, "relay"),
             Self::Put { .. } => (DEFAULT_NAMESPACE, PUT),
             Self::Queued { function, .. } => (DEFAULT_NAMESPACE, function),
+            Self::Greedy { .. } => ("greedy", "hoard"),
+            Self::Modest => ("modest", "nothing"),
             Self::Hook { .. } => (DEFAULT_NAMESPACE, "hook"),
             Self::ReadShared => (DEFAULT_NAMESPACE, "read-shared"),
             Self::ReadObject { table: 2, .. } => (BOKI, "read-object"),
@@ -166,7 +172,8 @@ impl Program {
     pub(super) fn input(self) -> Vec<u8> {
         match self {
             Self::Transfer { from, to, amount } => vec![from, to, amount],
-            Self::Audit | Self::ReadShared | Self::Occupier | Self::Relay => vec![],
+            Self::Audit | Self::ReadShared | Self::Occupier | Self::Relay | Self::Modest => vec![],
+            Self::Greedy { ms } => vec![ms; LONG_BYTES],
             Self::Increment { counter }
             | Self::IncrementSlowly { counter }
             | Self::Delegate { counter } => vec![counter],
@@ -322,6 +329,14 @@ pub(super) fn with_queues(salt: &str) -> DeployBinary {
     )
 }
 
+/// The applications of the greedy namespace and of the modest one.
+pub(super) fn with_greed() -> [DeployBinary; 2] {
+    [Program::Greedy { ms: 0 }, Program::Modest].map(Program::function).map(|function| {
+        let manifest = serde_json::json!({"functions": [{"name": function.name()}]});
+        application(function.namespace(), Protocol::Auto, &manifest.to_string(), "greed")
+    })
+}
+
 /// A release of the payroll. Its number decides whether a wage is a callee, waits, or is in a queue.
 pub(super) fn with_payroll(release: u64) -> DeployBinary {
     let queue = (release % 4 == 1).then(|| serde_json::json!({"name": WAGE, "at_once": 2}));
@@ -440,7 +455,8 @@ pub(super) async fn run(
         (HEIR, input) => waits::heir(&caller, &decode(input)).await?,
         ("probe", []) => vec![caller.version(), caller.instance().0 as i64],
         (BEAT, _) => waits::beat(&caller).await?,
-        (RARE, _) => vec![],
+        (RARE | "nothing", _) => vec![],
+        ("hoard", [ms, ..]) => hoard(&caller, *ms).await?,
         (SAGA, [table, most, by_callee]) => {
             sagas::saga(&caller, *table, *most, *by_callee == 1).await?
         }
@@ -476,6 +492,14 @@ pub(super) async fn run(
         _ => return Err(Stopped::Failed(format!("no program is {name} of {input:?}"))),
     };
     Ok(encode(&reply))
+}
+
+async fn hoard(caller: &Caller, ms: u8) -> ProgramResult<Reply> {
+    if ms % 2 == 1 {
+        caller.spawn("hoard", &Program::Greedy { ms: ms - 1 }.input()).await?;
+    }
+    caller.sleep(u64::from(ms) * MILLI).await;
+    Ok(vec![])
 }
 
 /// Runs the body of a transaction until it commits.

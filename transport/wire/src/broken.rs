@@ -494,6 +494,28 @@ rules! {
     FilterIgnoresGap,
     /// That filter takes a list that was asked for before it began anew.
     FilterTakesOldList,
+    /// A client's request gets a seat although its function has no memory.
+    AdmittedWithoutMemory,
+    /// A root from the log gets a seat although its function has no memory.
+    QueuedWithoutMemory,
+    /// A result that its client has yet to read does not count as memory.
+    AnswerUncounted,
+    /// A call without key, effect or client begins.
+    AbandonedCallBegins,
+    /// Requests are let in although the clients of their function give up.
+    CrowdAdmitted,
+    /// A call whose client has gone gets a worker before those whose clients wait.
+    DesertedCallGoesFirst,
+    /// A function under a rate starts at once, however long it has waited for its worker.
+    LateStartUnpaid,
+    /// New limits of a queue apply only at the next call or end of each key.
+    NewLimitsUnseen,
+    /// The marks of the lines of all queues have one page.
+    MarksShareOnePage,
+    /// A worker is killed for one invocation while others there make side effects.
+    SendingNeighboursKilled,
+    /// A function that has closed a worker goes on sharing workers with others.
+    SpoilerSharesWorkers,
     /// A repeated attempt does not count towards the rate of its queue.
     RetryIgnoresRate,
     /// A root that is cancelled by force ends only if its steps can be replayed.

@@ -5,6 +5,17 @@ use std::path::{Path, PathBuf};
 /// The memory that is assumed if a machine does not tell how much it has, in bytes.
 const ASSUMED_BYTES: u64 = 4 << 30;
 
+/// The calls of an engine may keep one part in so many of its memory. An input is copied up to three times on
+/// its way to a worker or to disk, and workers and caches need the rest.
+const CALLS_PART: u32 = 8;
+/// The least and the most memory for calls, in MiB. A large host has many engines.
+const CALLS_MIBS: (u32, u32) = (32, 4096);
+
+/// The memory that the calls of an engine may keep.
+pub(crate) fn for_calls_bytes() -> usize {
+    ((available_mib() / CALLS_PART).clamp(CALLS_MIBS.0, CALLS_MIBS.1) as usize) << 20
+}
+
 /// The machine's memory in MiB, or the limit of this process's control group if that is lower.
 pub(crate) fn available_mib() -> u32 {
     let bytes = available_bytes(&|path| std::fs::read_to_string(path).unwrap_or_default());

@@ -329,6 +329,7 @@ impl NodeSettings {
         config.worker_memory_mib = self.worker_memory_mib;
         // A large host has many engines, and one storage node.
         config.cache_bytes = ((self.state_cache_mib as usize) << 20) / 2;
+        config.call_memory_bytes = memory::for_calls_bytes();
     }
 
     /// What functions of the engine in `data_dir` may reach.

@@ -341,6 +341,7 @@ fn add_promises(document: &mut Document) {
             UnsupportedEncoding,
             Unknown,
         ])
+        .errors(&[Overloaded])
         .add();
 }
 
@@ -388,6 +389,7 @@ fn add_invocations(document: &mut Document) {
         .id()
         .query::<crate::invocations::ShowQuery>()
         .answer::<FlatInvocation>(200, "The invocation, even if it has failed.")
+        .errors(&[Overloaded])
         .add();
     document
         .request(("get", path::INVOCATIONS), "invocations", "admin", "List invocations")
@@ -440,11 +442,13 @@ fn add_searches(document: &mut Document) {
         .query::<KeyQuery>()
         .answer::<FlatInvocation>(200, "The invocation with this idempotency key.")
         .errors(&[UnknownInvocation])
+        .errors(&[Overloaded])
         .add();
     document
         .request(("get", path::HISTORY), "history", "admin", "Show what an invocation has done")
         .id()
         .answer::<History>(200, "The request and the steps.")
+        .errors(&[Overloaded])
         .add();
     document
         .request(("get", path::LOGS), "logs", "admin", "List the lines of functions")
@@ -475,6 +479,7 @@ fn add_deployments(document: &mut Document) {
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<Deployment>(200, "The deployment is durable.")
         .errors(&[DeployRefused, Unknown])
+        .errors(&[Overloaded])
         .add();
     document
         .request(("post", path::ROLLBACK), "rollback", "deploy", "Deploy an earlier version again")
@@ -552,6 +557,7 @@ fn add_secrets(document: &mut Document) {
         .body("The value, 1 to 65536 bytes.", true, &["application/octet-stream"])
         .answer::<SecretChanged>(200, "The value is durable.")
         .errors(&[ErrorCode::SecretRefused, BodyTimeout, Unknown])
+        .errors(&[Overloaded])
         .add();
     document
         .request(("post", path::REMOVE_SECRET), "remove_secret", "deploy", "Remove a secret")

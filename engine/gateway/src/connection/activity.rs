@@ -4,11 +4,15 @@
 //! place.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::{DISCARD_TIMEOUT, Limits};
+use super::{DISCARD_TIMEOUT, Limits, SLOW_AFTER};
+
+/// The pause between two checks of a waiting client grows to one part in so many of its wait.
+const CHECK_AFTER_PART: u32 = 16;
 
 /// What a connection is doing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -30,6 +34,10 @@ pub(super) struct State {
     pub(super) phase: Phase,
     /// When the phase began, or last made progress.
     pub(super) since: Instant,
+    /// How long after `since` the client was last found to wait.
+    checked_after: Duration,
+    /// Whether a check in this phase has found that the client may still send.
+    pub(super) was_seen_open: bool,
     /// Whether part of the request's body is still unread.
     pub(super) has_unread_body: bool,
     /// Whether all bytes written so far were passed to the operating system.
@@ -50,6 +58,7 @@ impl State {
     /// Begins a phase, or notes that it has made progress.
     pub(super) fn begin(&mut self, phase: Phase) {
         (self.phase, self.since) = (phase, Instant::now());
+        (self.checked_after, self.was_seen_open) = (Duration::ZERO, false);
     }
 }
 
@@ -58,6 +67,8 @@ impl Default for Activity {
         let state = State {
             phase: Phase::Idle,
             since: Instant::now(),
+            checked_after: Duration::ZERO,
+            was_seen_open: false,
             has_unread_body: false,
             is_flushed: true,
             has_sent_first_byte: false,
@@ -67,10 +78,21 @@ impl Default for Activity {
 }
 
 impl Activity {
-    /// The time since which the connection could be closed without harm. `None` while it serves a request.
+    /// The time since which the connection is idle, or its client is too slow. `None` while it gets on.
     pub(crate) fn closable_since(&self) -> Option<Instant> {
         let state = self.state();
-        matches!(state.phase, Phase::Idle | Phase::Discarding).then_some(state.since)
+        match state.phase {
+            Phase::Idle | Phase::Discarding => Some(state.since),
+            Phase::Waiting if !state.has_unread_body => None,
+            Phase::ReceivingHead | Phase::Waiting | Phase::Answering => {
+                Some(state.since + SLOW_AFTER).filter(|slow_since| *slow_since <= Instant::now())
+            }
+        }
+    }
+
+    pub(super) fn note_client_is_there(&self) {
+        let mut state = self.state();
+        state.checked_after = state.since.elapsed();
     }
 
     /// Asks the connection to close, because its place is needed.
@@ -96,7 +118,9 @@ impl Activity {
         let time_limit = match state.phase {
             Phase::Idle => limits.idle,
             Phase::ReceivingHead => limits.head,
-            Phase::Waiting => limits.check_every,
+            Phase::Waiting => {
+                state.checked_after + limits.check_every.max(state.checked_after / CHECK_AFTER_PART)
+            }
             Phase::Answering => limits.stall,
             Phase::Discarding => DISCARD_TIMEOUT,
         };

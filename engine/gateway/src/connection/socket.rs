@@ -34,6 +34,8 @@ impl AsyncRead for Socket {
                     let mut state = self.activity.state();
                     if read > 0 && state.phase == Phase::Idle {
                         state.begin(Phase::ReceivingHead);
+                    } else if read > 0 && state.phase == Phase::Waiting && state.has_unread_body {
+                        state.begin(Phase::Waiting);
                     }
                     return Poll::Ready(Ok(()));
                 }

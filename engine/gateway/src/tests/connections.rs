@@ -1,5 +1,8 @@
 //! Connections: slow clients, limits, and the end of the gateway.
 
+use halfmoon_host::budget::Account;
+use halfmoon_wire::FunctionName;
+
 use super::*;
 
 #[test]
@@ -43,20 +46,18 @@ fn the_connection_that_is_idle_for_longest_makes_room() {
 
 #[test]
 fn a_body_that_finds_no_memory_is_refused_and_may_be_sent_again() {
-    let (note_begun, begun) = mpsc::channel();
-    let (let_end, may_end) = mpsc::channel();
-    let fixture =
-        Fixture::with_limits(Limits { body_bytes: 16, ..Limits::default() }, move |command| {
+    let memory = Budget::new(16);
+    let fixture = Fixture::start(
+        Setup { memory: Some(Arc::clone(&memory)), ..Setup::default() },
+        |command| {
             let Command::Invoke(invoke, reply) = command else { panic!("{command:?}") };
-            note_begun.send(()).unwrap();
-            may_end.recv().unwrap();
             reply.send(ended(Ended::Returned(invoke.input.into()))).unwrap();
-        });
+        },
+    );
 
-    // The first body takes 10 of the 16 bytes until its request is answered.
-    let mut first = fixture.connect();
-    first.write_all(&request("POST", INVOKE, "", "0123456789")).unwrap();
-    begun.recv().unwrap();
+    let of_function = memory.charge(Account::of(&FunctionName::recorded("travel.search")), 11);
+    assert_eq!(fixture.send("POST", "/v1/functions/other/invoke", "", "0123").status, 200);
+    let of_operator = memory.charge(Account::OPERATOR, 5);
     let chunked = format!(
         "POST {INVOKE} HTTP/1.1\r\nhost: x\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n\
          a\r\n0123456789\r\n0\r\n\r\n"
@@ -66,15 +67,41 @@ fn a_body_that_finds_no_memory_is_refused_and_may_be_sent_again() {
         Answer::parse(&fixture.send_raw(chunked.as_bytes())),
         fixture.send("POST", "/v1/deploy", "", "\x7fELF code"),
     ] {
-        assert_eq!((refused.status, refused.code().as_str()), (503, "unavailable"));
+        assert_eq!((refused.status, refused.code().as_str()), (429, "overloaded"));
         assert!(refused.head.contains("retry-after"), "{}", refused.head);
         assert!(refused.body.contains("memory"), "{}", refused.body);
     }
 
-    let_end.send(()).unwrap();
-    assert_eq!(Answer::read(&mut first).status, 200);
-    let_end.send(()).unwrap();
+    drop((of_function, of_operator));
     assert_eq!(fixture.send("POST", INVOKE, "", "0123456789").status, 200);
+}
+
+#[test]
+fn neither_waiting_nor_slow_clients_take_all_connections() {
+    let (note_begun, begun) = mpsc::channel();
+    let limits = Limits { connections: 8, head: Duration::from_secs(3600), ..Limits::default() };
+    let fixture = Fixture::with_limits(limits, move |command| {
+        let Command::Invoke(invoke, reply) = command else { panic!("{command:?}") };
+        match invoke.function.name() {
+            "search" => note_begun.send(reply).unwrap(),
+            _ => reply.send(Invoked::Accepted).unwrap(),
+        }
+    });
+    let begin = |bytes: &[u8]| {
+        let mut stream = fixture.connect();
+        stream.write_all(bytes).unwrap();
+        stream
+    };
+
+    let waiting =
+        [(); 4].map(|()| (begin(&request("POST", INVOKE, "", "")), begun.recv().unwrap()));
+    let refused = fixture.send("POST", INVOKE, "", "");
+    assert!(refused.status == 429 && refused.body.contains("4 clients wait"), "{}", refused.body);
+    assert_eq!(fixture.send("POST", "/v1/functions/other/start", "", "").status, 202);
+
+    let _slow = [(); 4].map(|()| begin(b"POST /v1/func"));
+    assert_eq!(fixture.send("GET", "/readyz", "", "").status, 200);
+    assert!(waiting.iter().all(|(_, reply)| !reply.is_closed()));
 }
 
 #[test]

@@ -11,6 +11,7 @@ use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
 use halfmoon_gateway::{Addresses, Context, Gateway, Peers};
 use halfmoon_host::Host;
+use halfmoon_host::budget::Budget;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_meta::{ClusterError, Durability, MetaStore, NodeEntry, cluster, nodes, pause};
@@ -68,7 +69,7 @@ impl Node {
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 
         let mut driver = make_lanes(&config, &reactor, cluster.id(), incarnation)?;
-        let memory = Scratch::memory();
+        let (scratch, memory) = (Scratch::memory(), Budget::new(config.call_memory_bytes));
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
         let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
@@ -81,8 +82,9 @@ impl Node {
             log: driver.log(),
             state: driver.state(),
             host: Rc::clone(&workers) as Rc<dyn Host>,
-            scratch: Scratch::new(memory.clone(), driver.expose(memory)?),
+            scratch: Scratch::new(scratch.clone(), driver.expose(scratch)?),
             cache_bytes: config.cache_bytes,
+            memory: Arc::clone(&memory),
             metrics: Arc::clone(&metrics),
             random: Arc::clone(&random),
             clock_ns: Box::new(unix_time_ns),
@@ -102,6 +104,7 @@ impl Node {
         let context = Context {
             commands: Arc::clone(&commands),
             lines: Arc::clone(&workers.lines),
+            memory,
             metrics,
             random,
             binaries,

@@ -74,6 +74,7 @@ fn a_worker_is_idle_again_if_the_task_that_waited_for_it_has_gone() {
         runs_as: RunsAs::Thread,
         interpreted: false,
         invocations_max: None,
+        is_deferred: false,
     };
 
     let mut acquiring = workers.acquire(request);

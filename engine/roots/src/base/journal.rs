@@ -31,7 +31,6 @@
 mod handover;
 mod kept;
 mod recorder;
-mod room;
 mod starts;
 #[cfg(test)]
 mod tests;
@@ -47,7 +46,6 @@ use halfmoon_wire::{DecodeError, Reader, Writer};
 pub(crate) use handover::Extent;
 pub(crate) use kept::{CallResult, Journals, Pin, Slot};
 pub(crate) use recorder::{Recorder, Replay};
-pub(crate) use room::{Room, TakenRoom};
 pub(crate) use starts::{Difference, Start, Way};
 
 /// The room with which a journal begins. It is enough for most functions.

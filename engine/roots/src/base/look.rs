@@ -2,6 +2,8 @@
 
 use std::rc::Rc;
 
+use halfmoon_host::budget::LONG_BYTES;
+use halfmoon_protocol::payload::Stored;
 use halfmoon_protocol::suspend::{self, Asleep};
 use halfmoon_protocol::{Fault, Stop, force};
 use halfmoon_wire::wait::Image;
@@ -33,7 +35,14 @@ impl Look {
         Box::pin(suspend::find(&self.ops, root, self.at())).await
     }
 
-    /// The same for people. An image that cannot be read has a stand-in, so that they can find its root.
+    /// Like [`Self::show`], without the input and the journals. So many such images may be kept at once.
+    pub(crate) async fn outline(&self, root: InstanceId) -> Result<Option<Image>, Halt> {
+        let mut found = self.show(root).await?;
+        found.iter_mut().for_each(strip);
+        Ok(found)
+    }
+
+    /// Like `find`, for people. An image that cannot be read has a stand-in, so they find its root.
     pub(crate) async fn show(&self, root: InstanceId) -> Result<Option<Image>, Halt> {
         match self.find(root).await {
             Err(Stop::Fault(fault @ Fault::Corrupt { .. })) => {
@@ -43,4 +52,15 @@ impl Look {
             found => Ok(found?.map(|asleep| asleep.image)),
         }
     }
+}
+
+/// Whether an image takes so much memory that only a few may be kept.
+pub(crate) fn is_long(image: &Image) -> bool {
+    let input_bytes = if let Stored::Inline(input) = &image.init.input { input.len() } else { 0 };
+    input_bytes + image.carried.journals.len() > LONG_BYTES
+}
+
+/// Frees the input and the journals of an image. No root may be woken from what is left.
+pub(crate) fn strip(image: &mut Image) {
+    (image.init.input, image.carried.journals) = (Stored::Inline(Vec::new()), Vec::new());
 }

@@ -477,6 +477,7 @@ impl Ops for EngineOps {
         let _under_way = self.begin_operation();
         let Object { table, key } = object;
         self.count_copy(value);
+        let _charge = self.charge_put(value);
         let (to_put, deadline_ns) = (value.to_new_value(), self.deadline_ns());
         let began_ns = self.base.now_ns();
         let result = self.base.state.put_value(table, key, id, to_put, deadline_ns).await;

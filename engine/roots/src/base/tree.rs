@@ -17,7 +17,7 @@ use halfmoon_wire::{InstanceId, WriteRank};
 use crate::base::blame::Blame;
 use crate::base::flights::Flights;
 use crate::base::hold::{Activity, Advice, Hold, HoldEvent};
-use crate::base::journal::{Journals, TakenRoom};
+use crate::base::journal::Journals;
 use crate::base::ops::Pending;
 use crate::base::trail::Trail;
 
@@ -56,8 +56,12 @@ pub(crate) struct Tree {
     pub(crate) has_lost_batch: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
-    /// Set if the root was woken with long journals.
-    pub(crate) room: RefCell<Option<TakenRoom>>,
+    /// False for work that belongs to no root.
+    pub(crate) has_root: bool,
+    /// What the root does while it waits for a worker.
+    pub(crate) precedence: Cell<Precedence>,
+    /// Tells the root's session that `precedence` has changed.
+    pub(crate) requeue: Notify,
     /// What the functions have done, for people.
     pub(crate) trail: RefCell<Trail>,
     waits: Rc<Waits>,
@@ -71,6 +75,17 @@ pub(crate) struct Tree {
     /// Set if this is no tree of a root, but a batch of a table's switch: the bytes of large values that the
     /// batch may still read.
     pub(crate) batch_room: Cell<Option<usize>>,
+}
+
+/// How a root waits for a worker.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(crate) enum Precedence {
+    #[default]
+    InOrder,
+    /// It lets those go first for which clients wait.
+    Deferred,
+    /// It stops waiting, and is refused.
+    Refused,
 }
 
 /// Appends of one root's tree, by kind.
@@ -185,7 +200,7 @@ impl Drop for ReservationWait {
 impl Tree {
     /// The tree of a root that gets its first horizon now.
     pub(crate) fn new(known_ids: Vec<InstanceId>, now_ns: u64) -> Rc<Self> {
-        let tree = Rc::new(Self { known_ids, ..Self::default() });
+        let tree = Rc::new(Self { known_ids, has_root: true, ..Self::default() });
         tree.note_hold(HoldEvent::NewHorizon(now_ns));
         tree
     }
@@ -240,6 +255,13 @@ impl Tree {
             .find(|(_, awaited)| *awaited == Awaited::Store)
             .or_else(|| long.next())
             .copied()
+    }
+
+    /// Since when the root's own function has waited for a worker, if it does.
+    pub(crate) fn waits_for_worker_since_ns(&self) -> Option<u64> {
+        let all = self.waits.since_ns.borrow();
+        let found = all.iter().find(|(_, (_, awaited))| matches!(awaited, Awaited::Worker { .. }));
+        found.map(|(_, (since_ns, _))| *since_ns)
     }
 
     /// Whether the log or the state store owes the tree an answer.

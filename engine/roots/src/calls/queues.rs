@@ -1,7 +1,10 @@
 //! Roots whose functions are in a queue: how they enter a line, get their turn, and keep to a rate. The rules
 //! are L1 to L6 in [`halfmoon_protocol::queue`].
 
+mod cycles;
 mod doors;
+mod lengths;
+mod releases;
 mod show;
 
 use std::cell::{Cell, RefCell};
@@ -12,8 +15,9 @@ use halfmoon_protocol::Stop;
 use halfmoon_protocol::lines::Head;
 use halfmoon_protocol::queue::{self, Limits, RESERVE_AHEAD_NS, Reserved, Sight};
 use halfmoon_registry::{Function, Queue};
+use halfmoon_wire::payload::{self, Stored};
 use halfmoon_wire::wait::line::{Line, LineMark, Queuing, Standing};
-use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
+use halfmoon_wire::{FunctionName, InstanceId, RecordRef, SeqNum, broken};
 
 use crate::base::ops::Halt;
 use crate::base::tree::Tree;
@@ -26,6 +30,9 @@ pub(crate) use show::{describe_line, list, status, tidy};
 
 /// How often a repeated attempt tries in a row to take a time, while other starts get in its way.
 const TRIES_MAX: u32 = 8;
+/// A function has to start within this time after its engine has got a time for it, in ns. The period of a
+/// rate has as much to spare.
+const START_WITHIN_NS: u64 = 50_000_000;
 
 /// What an engine keeps for queues, besides their members.
 #[derive(Default)]
@@ -34,6 +41,25 @@ pub(crate) struct Queues {
     /// When a member of each queue has last begun a run, in ns, by the hash of the queue.
     last_awake_ns: RefCell<BTreeMap<u64, u64>>,
     survey: RefCell<show::Survey>,
+    /// The roots of this engine that have a time under a rate, and have not used it yet.
+    paid: RefCell<BTreeMap<InstanceId, Paid>>,
+    releases: releases::Releases,
+    cycles: RefCell<cycles::Cycles>,
+}
+
+/// When a root has got a time under a rate, in ns.
+#[derive(Clone, Copy)]
+pub(crate) struct Paid {
+    /// By the engine's clock.
+    here_ns: u64,
+    /// By the sequencer's clock.
+    there_ns: u64,
+}
+
+impl Paid {
+    pub(crate) const fn has_lapsed(self, now_ns: u64) -> bool {
+        now_ns > self.here_ns + START_WITHIN_NS
+    }
 }
 
 /// The right of a root to enter its line as a holder (L3).
@@ -47,18 +73,24 @@ pub(crate) struct Entry {
 pub(crate) struct Debt {
     line: Line,
     is_paid: Cell<bool>,
+    /// Set if the attempt had a time, and has missed it.
+    lapsed: Option<Paid>,
 }
 
 impl Debt {
     pub(crate) const fn new(line: Line) -> Self {
-        Self { line, is_paid: Cell::new(false) }
+        Self::after(line, None)
+    }
+
+    pub(crate) const fn after(line: Line, lapsed: Option<Paid>) -> Self {
+        Self { line, is_paid: Cell::new(false), lapsed }
     }
 
     /// Waits until the rate allows the attempt. If that takes long, this returns the time at which the root
     /// should ask again, by the sequencer's clock.
     pub(crate) async fn pay(&self, calls: &Calls, tree: &Tree) -> Result<Option<u64>, Halt> {
         if !self.is_paid.get()
-            && let Some(at_ns) = keep_to_rate(calls, self.line).await?
+            && let Some(at_ns) = keep_to_rate(calls, self.line, self.lapsed).await?
         {
             // Not every root can be suspended. Such a root must not fill the log while it waits.
             if !tree.must_leave(calls.base.now_ns()) {
@@ -74,7 +106,18 @@ impl Debt {
 impl Queues {
     /// The keys that stand still, in words.
     pub(crate) fn problems(&self) -> Vec<String> {
-        self.survey.borrow().stalls.clone()
+        self.survey
+            .borrow()
+            .stalls
+            .iter()
+            .chain(self.cycles.borrow().found.values())
+            .cloned()
+            .collect()
+    }
+
+    /// Takes the time that a root has under a rate.
+    pub(crate) fn take_paid(&self, root: InstanceId) -> Option<Paid> {
+        self.paid.borrow_mut().remove(&root)
     }
 }
 
@@ -167,6 +210,28 @@ pub(crate) fn note_awake(calls: &Calls, standing: Standing) {
     }
 }
 
+/// Notes if the record with the Init of one of this engine's roots is a turn under a rate.
+pub(crate) fn note_if_paced(calls: &Calls, root: InstanceId, line: Line, record: RecordRef<'_>) {
+    if has_rate(&calls.base, line)
+        && let Ok(entry) = payload::Entry::decode(record.payload())
+        && let Some(Some(Stored::Inline(pace))) = entry.written_value(&line.pace())
+        && let Some(at_ns) = pace.first_chunk()
+    {
+        note_paid(calls, root, u64::from_le_bytes(*at_ns));
+    }
+}
+
+/// Notes that the rate lets a root start now. The sequencer's clock shows `there_ns`.
+pub(crate) fn note_paid(calls: &Calls, root: InstanceId, there_ns: u64) {
+    if calls.base.own_horizon(root).is_some() {
+        calls
+            .queues
+            .paid
+            .borrow_mut()
+            .insert(root, Paid { here_ns: calls.base.now_ns(), there_ns });
+    }
+}
+
 /// Whether a root is known to have a place that another one waits for.
 pub(crate) fn is_awaited(calls: &Calls, root: InstanceId) -> bool {
     let lines = &calls.admission.borrow().lines;
@@ -207,7 +272,11 @@ pub(crate) async fn clear_mark(calls: &Calls, mark: LineMark) -> Result<(), Halt
 }
 
 /// Takes the next time that the rate of a line allows, and waits for it. Returns like [`Debt::pay`].
-async fn keep_to_rate(calls: &Calls, line: Line) -> Result<Option<u64>, Halt> {
+async fn keep_to_rate(
+    calls: &Calls,
+    line: Line,
+    lapsed: Option<Paid>,
+) -> Result<Option<u64>, Halt> {
     let base = &calls.base;
     let Limits { at_once, interval_ns: Some(interval_ns) } = limits(base, line) else {
         return Ok(None);
@@ -215,7 +284,16 @@ async fn keep_to_rate(calls: &Calls, line: Line) -> Result<Option<u64>, Halt> {
     let now_ns = || base.log.sequencer_time_ns().unwrap_or(0);
     let reserve = async || {
         let look = Look::new(base);
-        queue::reserve(&look.ops, line, interval_ns, look.at(), now_ns()).await
+        let mut gap_ns = interval_ns;
+        // If the missed time is still the line's last one, it only moves to now. Under a slow rate, the
+        // worker would be gone again before the next one.
+        if let Some(Paid { there_ns, .. }) = lapsed
+            && let Some(last_ns) = queue::last_start_ns(&look.ops, line, look.at()).await?
+            && last_ns <= there_ns
+        {
+            gap_ns = gap_ns.min(START_WITHIN_NS);
+        }
+        queue::reserve(&look.ops, line, gap_ns, look.at(), now_ns()).await
     };
 
     let next_ns = match base.append_until_first(TRIES_MAX, reserve).await? {

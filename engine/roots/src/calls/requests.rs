@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use halfmoon_channel::ErrorKind;
+use halfmoon_host::budget::{Account, LONG_BYTES};
 use halfmoon_protocol::Stop;
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_wire::wait::Image;
 use halfmoon_wire::{InstanceId, broken, tag};
 use tokio::sync::oneshot;
 
-use crate::base::{Base, Look, NotDone, client_end, tail_lease};
+use crate::base::{Base, Ended, Look, NotDone, client_end, tail_lease};
 use crate::calls::messages::{Cancelled, Choice, Invoke, Invoked, Resumed, RootStatus};
 use crate::calls::roots::{self, Newest};
 use crate::calls::{Calls, queues, sleepers};
@@ -82,6 +83,21 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
         },
         Err(stop) => RootStatus::Unavailable(stop.to_string()),
     }
+}
+
+/// A state for a client. A long result counts as memory until the gateway is done with it.
+pub(crate) fn counted(base: &Base, mut status: RootStatus) -> RootStatus {
+    if let RootStatus::Ended { ended: Ended::Returned(result), .. } = &mut status
+        && result.len() > LONG_BYTES
+    {
+        if !base.memory.has_room(Account::READERS, 0, result.len()) {
+            return RootStatus::Unavailable(
+                "the call has ended, and there is no memory for its result now".to_owned(),
+            );
+        }
+        *result = base.memory.count(Account::READERS, std::mem::take(result));
+    }
+    status
 }
 
 /// The name of a root's function. If this engine does not know it, the log is asked.

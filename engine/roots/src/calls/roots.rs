@@ -8,7 +8,9 @@ mod gates;
 mod journals;
 mod keep;
 pub(crate) mod life;
+mod memory;
 mod moves;
+mod overload;
 mod rest;
 mod restart;
 mod root;
@@ -31,12 +33,15 @@ use crate::calls::seats::Seat;
 pub(crate) use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
 pub(crate) use keep::keep;
+pub(crate) use memory::must_load;
+pub(crate) use overload::{Refusals, check_is_wanted, survey_load};
 pub(crate) use rest::{RestTable, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{Acceptance, KeyUse, Sight, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use surplus::suspend_queued;
 pub(crate) use suspension::relieve_log;
+pub(crate) use turns::start_at_rate;
 pub(crate) use unsuccessful::Unsuccessful;
 pub(crate) use versions::resume;
 
@@ -81,7 +86,9 @@ fn admit(calls: &Calls, request: &Invoke) -> Result<Seat, Invoked> {
         let why = "the engine has not seen the end of the log yet";
         return Err(Invoked::Unavailable(why.to_owned()));
     }
-    calls.find_seat(request.id, &request.function).map_err(Invoked::Overloaded)
+    calls
+        .find_seat(request)
+        .map_err(|why| calls.refusals.borrow_mut().note(why, calls.base.now_ns()))
 }
 
 /// Lets a request wait for a root that is here, or answers it at once.
@@ -115,7 +122,7 @@ fn join(base: &Base, root: &Root, request: Invoke, reply: oneshot::Sender<Invoke
 fn wait_for_key(root: &Root, request: Invoke, reply: oneshot::Sender<Invoked>) {
     let mut waiting = root.other_inputs.borrow_mut();
     waiting.retain(|(_, reply)| !reply.is_closed());
-    if waiting.len() < OTHER_INPUTS_MAX {
+    if waiting.len() < OTHER_INPUTS_MAX && memory::add_input(root, request.input.len()) {
         waiting.push((request, reply));
         return;
     }

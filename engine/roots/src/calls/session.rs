@@ -11,6 +11,7 @@ mod declined;
 mod detached;
 mod effects;
 mod joins;
+mod load;
 mod operations;
 mod starts;
 mod steps;
@@ -25,6 +26,7 @@ use std::rc::Rc;
 
 use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
+use halfmoon_host::budget::Charge;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
@@ -44,7 +46,7 @@ use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Extent, Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
-use crate::base::tree::{Awaited, Tree};
+use crate::base::tree::{Awaited, Precedence, Tree};
 use crate::calls::Calls;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
@@ -74,6 +76,8 @@ pub(crate) enum AttemptLost {
     Stop(Halt),
     /// The attempt got no worker.
     NoWorker(AcquireError),
+    /// The root has waited for a worker until its client has gone, or is about to.
+    Refused,
     /// The log or the state store did not answer in time. The function is attempted again, for as long as it
     /// takes.
     Outage(String),
@@ -105,6 +109,7 @@ impl AttemptLost {
         match self {
             Self::Stop(stop) => stop.to_string(),
             Self::NoWorker(error) => error.to_string(),
+            Self::Refused => "the call has waited too long for a worker".to_owned(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
             Self::Elsewhere => "another engine has the call".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
@@ -167,6 +172,8 @@ struct Session {
     children: Children,
     /// The bytes of the inputs of the callees that run.
     input_bytes: usize,
+    /// The memory of those inputs, of the journal, and of results that wait to be joined.
+    memory: Charge,
     /// The side effect that the function was told to make, until it has sent the result.
     begun_effect: Option<BegunEffect>,
     /// Set while the function may be in a side effect.
@@ -267,11 +274,14 @@ async fn run_on_worker(
     calls: &Rc<Calls>,
     tree: &Rc<Tree>,
     plan: Plan,
-    attempt: Box<Attempt<EngineOps>>,
+    mut attempt: Box<Attempt<EngineOps>>,
 ) -> Result<Ending<EngineOps>, AttemptLost> {
     let known_as = attempt.identity().known_as;
     let place = place_in_tree(&plan, known_as);
-    let worker = acquire(&calls.base, tree, &plan, place).await.map_err(AttemptLost::NoWorker)?;
+    let worker = load::wait_for_worker(calls, tree, &plan, attempt.identity().root, place).await?;
+    if attempt.ticket().is_some() && plan.debt.is_none() && plan.cancel != Cancel::Asked {
+        attempt = Box::pin(super::roots::start_at_rate(calls, attempt)).await?;
+    }
 
     let (watch, slot) = (Rc::clone(&plan.watch), plan.slot);
     let limit_ms = plan.function.spec.timeout_ms.max(1);
@@ -291,6 +301,7 @@ async fn run_on_worker(
         handles: Handles::default(),
         children: Children::default(),
         input_bytes: 0,
+        memory: Charge::default(),
         begun_effect: None,
         flight: None,
         next_limits: StepLimits::NONE,
@@ -326,6 +337,7 @@ async fn acquire(
     };
     let _wait = tree.begin_wait(base.now_ns(), awaited);
     let mut request = worker_request(plan);
+    request.is_deferred = request.depth == 0 && tree.precedence.get() == Precedence::Deferred;
     if !tree.flights.are_any_left() {
         return Rc::clone(&base.host).acquire(request).await;
     }
@@ -361,6 +373,7 @@ fn worker_request(plan: &Plan) -> WorkerRequest {
         runs_as: spec.runs_as,
         interpreted: spec.interpreted,
         invocations_max: plan.invocations_max,
+        is_deferred: false,
     }
 }
 
@@ -462,6 +475,7 @@ impl Session {
     fn note_answered(&mut self, kind: Work, own_steps: u32) {
         (self.next_limits, self.next_key) = (StepLimits::NONE, None);
         self.note_reached();
+        self.weigh();
         self.note_if_told();
         if (kind == Work::Progress || broken!(ReadIsProgress))
             && self.attempt.own_steps() > own_steps

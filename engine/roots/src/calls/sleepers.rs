@@ -45,8 +45,8 @@ use leftovers::Leftovers;
 pub(crate) use missed::missed;
 use pages::{Pages, Topic};
 pub(crate) use requests::{can_be_told, cancel, resolve, resume, wake_moved};
-pub(crate) use show::{counts, list, status, total};
-pub(crate) use wakers::{serve, take_deployed_version};
+pub(crate) use show::{child_in, counts, list, status, total};
+pub(crate) use wakers::{serve, take_deployed_version, wake_if_paced};
 pub(crate) use waves::waves;
 
 /// What an engine knows of the sleepers.

@@ -5,16 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 
 use crossbeam_queue::ArrayQueue;
+use halfmoon_host::budget::Charge;
 
 use super::{Command, Invoked};
 
 /// The most commands that may wait for the engine's thread. Beyond that, the gateway refuses requests with
 /// status 503.
 pub const COMMANDS_MAX: usize = 8 * 1024;
+/// New calls leave the rest of the queue to other commands, so that an operator gets in.
+const CALLS_MAX: usize = COMMANDS_MAX - 1024;
 
 /// The queue of commands from the gateway's threads to the engine's thread.
 pub struct Commands {
-    queue: ArrayQueue<Command>,
+    /// Each command, with the memory that it takes until the engine's thread has it.
+    queue: ArrayQueue<(Command, Charge)>,
     /// Wakes the engine's thread.
     wake: Box<dyn Fn() + Send + Sync>,
     /// Whether functions can be run.
@@ -40,7 +44,17 @@ impl Commands {
     /// Hands a command over, or gives it back if the queue is full. After [`close`](Self::close), commands
     /// are refused at once.
     pub fn push(&self, command: Command) -> Result<(), Command> {
-        self.queue.push(command)?;
+        self.push_charged(command, Charge::default())
+    }
+
+    /// Like [`push`](Self::push). The charge ends when the engine's thread takes the command.
+    pub fn push_charged(&self, command: Command, charge: Charge) -> Result<(), Command> {
+        if matches!(command, Command::Invoke(..) | Command::FindWebhook(..))
+            && self.queue.len() >= CALLS_MAX
+        {
+            return Err(command);
+        }
+        self.queue.push((command, charge)).map_err(|(command, _)| command)?;
         // The queue may be closed at the same moment. The two fences make sure that this call sees that it is
         // closed, or that `close` sees the command.
         fence(Ordering::SeqCst);
@@ -61,7 +75,7 @@ impl Commands {
 
     /// Refuses all commands in the queue.
     fn refuse(&self, why: &str) {
-        while let Some(command) = self.queue.pop() {
+        while let Some(command) = self.pop() {
             // The reply channel of any other command is dropped. This tells the gateway that there is no
             // answer.
             if let Command::Invoke(_, reply) = command {
@@ -74,7 +88,7 @@ impl Commands {
     /// Takes the oldest command.
     #[must_use]
     pub fn pop(&self) -> Option<Command> {
-        self.queue.pop()
+        self.queue.pop().map(|(command, _)| command)
     }
 
     /// Whether functions can be run. They can once the engine has seen the log up to its tail.

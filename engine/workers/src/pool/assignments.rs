@@ -23,6 +23,8 @@ pub(super) struct Capacity {
     is_closed: bool,
     /// Whether the worker ends once it is idle.
     is_unfit: bool,
+    /// Set if the worker takes only the trees of this function, until it is idle.
+    pub(super) only_for: Option<FunctionName>,
 }
 
 /// The invocations that are assigned to one worker.
@@ -49,13 +51,13 @@ pub(super) struct Assigned {
 
 impl Capacity {
     /// The capacity of an empty worker with this place.
-    pub(super) const fn new(place: Place) -> Self {
+    pub(super) const fn new(place: Place, only_for: Option<FunctionName>) -> Self {
         let invocations_max = match place {
             Place::Shared => usize::MAX,
             // By rule P2 of the pool, a worker that is set aside runs one invocation.
             Place::Aside => 1,
         };
-        Self { threads: 0, tasks: 0, invocations_max, is_closed: false, is_unfit: false }
+        Self { threads: 0, tasks: 0, invocations_max, is_closed: false, is_unfit: false, only_for }
     }
 
     /// How many more invocations from a queue the worker has room for.
@@ -110,14 +112,8 @@ impl Capacity {
 }
 
 impl Assignments {
-    pub(super) const fn new(root: FunctionName, place: Place) -> Self {
-        Self {
-            capacity: Capacity::new(place),
-            place,
-            root,
-            invocations: BTreeMap::new(),
-            roots: BTreeMap::new(),
-        }
+    pub(super) const fn new(root: FunctionName, place: Place, capacity: Capacity) -> Self {
+        Self { capacity, place, root, invocations: BTreeMap::new(), roots: BTreeMap::new() }
     }
 
     pub(super) fn add(&mut self, ticket: Ticket, key: &QueueKey) {
@@ -151,6 +147,11 @@ impl Assignments {
             self.root = other_root.clone();
         }
         Some(removed)
+    }
+
+    /// The root function of an invocation here.
+    pub(super) fn root_of(&self, ticket: Ticket) -> Option<&FunctionName> {
+        self.invocations.get(&ticket).map(|assigned| &assigned.root)
     }
 
     /// The function of each invocation here.

@@ -9,6 +9,10 @@ use halfmoon_wire::FunctionName;
 
 use super::Ticket;
 
+/// A deferred invocation goes first once in so many times, so that it ends under any load. The number is a
+/// prime, so that no function which takes turns with others always misses it.
+const DEFERRED_FIRST_EVERY: u64 = 29;
+
 /// What decides which queue an invocation waits in. The invocations in one queue differ only in their age and
 /// in the version of their binary, and the oldest is served first.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -25,6 +29,8 @@ pub(super) struct QueueKey {
     pub(super) interpreted: bool,
     /// The most invocations in the worker, this one included.
     pub(super) invocations_max: usize,
+    /// Whether the invocations let others go first.
+    pub(super) is_deferred: bool,
 }
 
 /// An invocation that waits.
@@ -122,6 +128,11 @@ impl Queues {
         }
         self.key_of.remove(&ticket);
         self.shares.give_back(&key.root, waiting.place);
+    }
+
+    /// Whether a queue has to let the other kind go first now (P11).
+    pub(super) const fn gives_way(&self, key: &QueueKey) -> bool {
+        key.is_deferred != self.served_count.is_multiple_of(DEFERRED_FIRST_EVERY)
     }
 
     /// When the function of a root was last served. A lower number means longer ago.

@@ -94,7 +94,8 @@ impl Pool {
                 Some(count) if *count > 0 => *count -= 1,
                 Some(_) | None => missing.push((version, key.interpreted)),
             }
-            let (root, capacity) = (key.root.clone(), Capacity::new(place));
+            let (root, capacity) =
+                (key.root.clone(), Capacity::new(place, self.kept_apart(&key).cloned()));
             plan.workers.push(PlannedWorker {
                 version,
                 first: key.function.clone(),
@@ -139,12 +140,14 @@ impl Pool {
             let candidate = self.candidate(plan, key, queue)?;
             Some((key, candidate))
         });
-        let next = candidates.min_by_key(|(QueueKey { root, depth, .. }, candidate)| {
+        let next = candidates.min_by_key(|(key, candidate)| {
+            let QueueKey { root, depth, .. } = key;
             (
                 self.worker_shares.of_namespace(root),
                 self.worker_shares.of(root),
                 self.queues.last_served(root),
                 Reverse(*depth),
+                self.queues.gives_way(key),
                 candidate.ticket,
             )
         });
@@ -176,7 +179,7 @@ impl Pool {
     fn find_placement(&self, plan: &Plan, key: &QueueKey, version: Version) -> Option<Placement> {
         let has_room = |id: &&WorkerId| match self.workers.get(id) {
             Some(worker @ Worker { state: WorkerState::Busy(assigned), .. }) => {
-                assigned.capacity.free_for(key) > 0 && worker.may_run(&key.function)
+                self.fits(&assigned.capacity, key) && worker.may_run(&key.function)
             }
             Some(_) | None => false,
         };
@@ -191,7 +194,7 @@ impl Pool {
         let planned = plan.workers.iter().position(|worker| {
             worker.version == version
                 && worker.first.namespace() == key.function.namespace()
-                && worker.capacity.free_for(key) > 0
+                && self.fits(&worker.capacity, key)
         });
         if let Some(index) = planned {
             return Some(Placement::Planned(index));
@@ -220,9 +223,10 @@ impl Pool {
 
     /// Begins to use an idle worker.
     fn use_idle(&mut self, id: WorkerId, key: &QueueKey, place: Place) {
+        let capacity = Capacity::new(place, self.kept_apart(key).cloned());
         if let Some(worker) = self.workers.get_mut(&id) {
             worker.namespace.get_or_insert_with(|| key.function.namespace().to_owned());
-            let assignments = Assignments::new(key.root.clone(), place);
+            let assignments = Assignments::new(key.root.clone(), place, capacity);
             worker.state = WorkerState::Busy(Box::new(assignments));
             self.open_workers.entry(worker.version).or_default().insert(id);
         }

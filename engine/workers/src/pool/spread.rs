@@ -27,7 +27,7 @@ impl Pool {
         for (id, worker) in self.workers_for(key, version) {
             has_idle |= matches!(worker.state, WorkerState::Idle { .. });
             if let WorkerState::Busy(assigned) = &worker.state
-                && assigned.capacity.free_for(key) > 0
+                && self.fits(&assigned.capacity, key)
             {
                 busy += 1;
                 least = least.into_iter().chain([(assigned.len(), *id)]).min();

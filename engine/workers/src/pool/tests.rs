@@ -31,6 +31,7 @@ fn request(binary: u8, depth: usize) -> WorkerRequest {
         runs_as: RunsAs::Process,
         interpreted: false,
         invocations_max: None,
+        is_deferred: false,
     }
 }
 

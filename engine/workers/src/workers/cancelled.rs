@@ -2,8 +2,9 @@
 //! started.
 //!
 //! A thread cannot be stopped alone. Nor is it known which invocation has started a process: if only the
-//! process were killed, another invocation might take that for an answer. So the whole worker is killed. Its
-//! other invocations are attempted again, and that does not count against them.
+//! process were killed, another invocation might take that for an answer. So the whole worker is killed,
+//! once no other invocation there is in a side effect. The others are attempted again, and that does not
+//! count against them.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -54,7 +55,8 @@ impl WorkerProcess {
 }
 
 impl Workers {
-    /// Kills the workers in which a cancelled root goes on. Call this in each turn.
+    /// Kills the workers in which a cancelled root goes on, and those that are doomed. Call this in each
+    /// turn.
     pub(super) fn stop_cancelled(&self, now: Duration) {
         if now < self.search_cancelled_at.get() {
             return;
@@ -64,9 +66,9 @@ impl Workers {
         let mut to_kill = Vec::new();
         let mut processes = self.processes.borrow_mut();
         for (id, process) in processes.iter_mut().filter(|(_, process)| !process.is_killed) {
-            if process.runs_cancelled() {
-                to_kill.push(*id);
-            }
+            let for_cancel =
+                process.runs_cancelled().then_some("a cancelled invocation went on in it");
+            to_kill.extend(process.doomed_for.or(for_cancel).map(|why| (*id, why)));
             process.unfinished.retain(|Unfinished { tree, time }| {
                 let is_due = tree.is_cancelled() && time.end + PROCESSES_END_WITHIN <= now;
                 if is_due {
@@ -78,8 +80,8 @@ impl Workers {
         }
         drop(processes);
 
-        for id in to_kill {
-            self.kill_shared(id, "a cancelled invocation went on in it");
+        for (id, why) in to_kill {
+            self.kill_shared(id, why);
         }
     }
 

@@ -74,7 +74,7 @@ impl Workers {
     /// Notes that an invocation has left its worker, which gets no further ones. The invocations that still
     /// run there can finish.
     fn note_left_unfit(&self, id: WorkerId, ticket: Ticket) {
-        self.pool.borrow_mut().close(id);
+        self.pool.borrow_mut().spoil(id, ticket);
         self.note_left(id, ticket);
     }
 
@@ -144,7 +144,7 @@ impl Workers {
         self.abandoned.borrow_mut().push_back(AbandonedInvocation { end_by, place });
         // The next attempt must not come back to a thread that is kept.
         if lacks_room || matches!(process.async_thread, AsyncThread::Kept { .. }) {
-            self.pool.borrow_mut().close(place.worker);
+            self.pool.borrow_mut().spoil(place.worker, place.ticket);
         }
         Ok(Departure::Later)
     }
@@ -175,6 +175,7 @@ impl Workers {
     fn end_overdue(&self, InvocationPlace { worker, slot, ticket }: InvocationPlace) {
         let is_async = slot.thread().is_none();
         if is_async {
+            self.pool.borrow_mut().spoil(worker, ticket);
             self.kill_shared(worker, "an async function holds up the thread of all others");
         } else {
             self.note_left_unfit(worker, ticket);

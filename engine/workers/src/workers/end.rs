@@ -8,6 +8,7 @@ use std::fmt;
 use halfmoon_channel::SendError;
 use halfmoon_host::metrics::count;
 use halfmoon_host::{AcquireError, WorkerLost};
+use halfmoon_wire::broken;
 
 use super::process::WorkerProcess;
 use super::{Admission, Workers};
@@ -110,10 +111,19 @@ impl Workers {
         self.kill_because(id, WorkerLost::Broke(error.to_string()));
     }
 
-    /// Ends a worker because of an invocation that has lost its session. So the others are not to blame.
-    pub(super) fn kill_shared(&self, id: WorkerId, why: &str) {
-        let processes = self.processes.borrow();
-        let Some(process) = processes.get(&id).filter(|process| !process.is_killed) else { return };
+    /// Ends a worker because of an invocation that has lost its session. So the others are not to blame. If
+    /// one of them makes a side effect, the kill would put that in doubt. The worker is then only *doomed*:
+    /// it gets no further invocations, and is killed later.
+    pub(super) fn kill_shared(&self, id: WorkerId, why: &'static str) {
+        let mut processes = self.processes.borrow_mut();
+        let Some(process) = processes.get_mut(&id).filter(|process| !process.is_killed) else {
+            return;
+        };
+        let is_sending = process.invocations.values().any(|it| it.is_sending && !it.is_abandoned);
+        if is_sending && !broken!(SendingNeighboursKilled) {
+            process.doomed_for = Some(why);
+            return self.pool.borrow_mut().close(id);
+        }
         let invocations = process.invocations.len();
         drop(processes);
 

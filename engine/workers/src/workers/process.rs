@@ -68,6 +68,8 @@ pub(super) struct WorkerProcess {
     pub(super) async_thread: AsyncThread,
     /// Answers whose values wait for room.
     pub(super) delayed_answers: VecDeque<DelayedAnswer>,
+    /// Why the process is to be killed, once no side effect runs in it.
+    pub(super) doomed_for: Option<&'static str>,
     /// Whether the engine has killed the process. Its messages are ignored then.
     pub(super) is_killed: bool,
     /// Whether the process has ended by itself.
@@ -84,6 +86,8 @@ pub(super) struct RunningInvocation {
     pub(super) heard_at: Duration,
     /// Whether the function has ended with a result or an error of its own, and its session gets that.
     pub(super) has_result: bool,
+    /// Whether the function may be in a side effect. Directly after one, it may begin the next one unasked.
+    pub(super) is_sending: bool,
     /// Messages that the session has not taken yet.
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
@@ -131,6 +135,7 @@ impl RunningInvocation {
             began,
             heard_at: began,
             has_result: false,
+            is_sending: false,
             messages: VecDeque::new(),
             unanswered: Vec::new(),
             notify,
@@ -166,6 +171,7 @@ impl WorkerProcess {
             unfinished: VecDeque::new(),
             async_thread: AsyncThread::Free,
             delayed_answers: VecDeque::new(),
+            doomed_for: None,
             is_killed: false,
             has_exited: false,
         }
@@ -218,8 +224,18 @@ impl WorkerProcess {
                 continue;
             }
 
-            match message.message {
-                Message::Ask(id, _) => invocation.unanswered.push(id),
+            match &message.message {
+                // A side effect may ask for a secret.
+                Message::Ask(id, Operation::Secret { .. }) => invocation.unanswered.push(*id),
+                Message::Ask(id, operation) => {
+                    invocation.unanswered.push(*id);
+                    invocation.is_sending = matches!(
+                        operation,
+                        Operation::SideEffectBegin
+                            | Operation::NamedEffectBegin { .. }
+                            | Operation::SideEffectDone { .. }
+                    );
+                }
                 Message::Finish(Finished::Returned(_) | Finished::Failed(_)) => {
                     invocation.has_result = true
                 }

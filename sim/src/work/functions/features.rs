@@ -1,5 +1,5 @@
 //! The clients of the [features](Feature) that only some runs use. Each one works in rounds, and gives a
-//! round up if a request fails. Only webhooks, queues and repairs have a client at each engine.
+//! round up if a request fails. Only webhooks, queues, repairs and greed have a client at each engine.
 
 use std::rc::Rc;
 
@@ -48,6 +48,10 @@ impl Client {
             self.deploy_one(programs::with_second_store()).await;
         } else if feature == Feature::Queues {
             self.deploy_one(programs::with_queues("the first")).await;
+        } else if feature == Feature::Greed {
+            for application in programs::with_greed() {
+                self.deploy_one(application).await;
+            }
         }
 
         let (every_ns, mut planned_s) = (self.work.plan.faults_ns / ROUNDS, None);
@@ -65,6 +69,7 @@ impl Client {
                 Feature::SecondStore => self.trouble_second_store(engine).await,
                 Feature::Queues => self.fill_queues(round).await,
                 Feature::Repairs => self.release_and_start().await,
+                Feature::Greed => self.flood().await,
             };
             if self.work.is_stopped.get() {
                 return;

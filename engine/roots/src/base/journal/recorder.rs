@@ -269,6 +269,11 @@ impl Recorder {
         self.asked.map(|asked| asked.kind)
     }
 
+    /// The length of the journal.
+    pub(crate) const fn len_bytes(&self) -> usize {
+        self.own.journal.bytes.len()
+    }
+
     /// Whether a value of this length may fit into the journal.
     pub(crate) const fn has_room_for(&self, len: usize) -> bool {
         !self.own.journal.is_cut && self.own.journal.bytes.len() + len <= self.max_bytes

@@ -12,17 +12,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_client::{LentMemory, StateError, Value as ReadValue};
+use halfmoon_host::budget::{Account, Charge};
 use halfmoon_host::metrics::{Metrics, count};
 use halfmoon_host::value::{LandedBuffer, Value};
 use halfmoon_host::{LentBuffer, ROOM_WITHIN_NS};
+use halfmoon_protocol::ops::Value as _;
 
 use super::{EngineOps, OpsError};
 use crate::base::scratch::Borrowed;
 
 /// The pause between two tries to find room, in ns.
 const ROOM_PAUSE_NS: u64 = 2_000_000;
+/// The puts that belong to no root may take one part in so many of the memory for calls.
+const CHORES_PART: usize = 8;
 
 impl EngineOps {
+    /// Counts a value while it is stored, unless a root has it.
+    pub(super) fn charge_put(&self, value: &Value) -> Option<Charge> {
+        (!self.tree.has_root).then(|| self.base.memory.charge(Account::CHORES, value.len_bytes()))
+    }
+
     /// Finds room for a value of `len` bytes.
     async fn find_room(&self, len: usize) -> Result<Room, OpsError> {
         let Some(arena) = self.arena.borrow().clone().filter(|arena| arena.admit_landing()) else {
@@ -30,7 +39,12 @@ impl EngineOps {
                 let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
                 self.tree.batch_room.set(Some(left));
             }
-            return Ok(Room::Own(self.base.scratch.borrow(len).await));
+            let (scratch, memory) = (self.base.scratch.borrow(len).await, &self.base.memory);
+            // A wake stores what it has read. Reads are quicker, so they wait for the puts.
+            while !self.tree.has_root && memory.of(Account::CHORES) > memory.max() / CHORES_PART {
+                self.base.executor.sleep(ROOM_PAUSE_NS).await;
+            }
+            return Ok(Room::Own(scratch));
         };
 
         let until_ns = self.base.now_ns() + ROOM_WITHIN_NS;

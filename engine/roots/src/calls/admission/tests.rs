@@ -6,11 +6,15 @@ use halfmoon_wire::broken::Broken;
 use super::*;
 use crate::testing::name;
 
+fn queued(id: u128) -> Queued {
+    Queued { root: InstanceId(id), must_load: false }
+}
+
 /// Lets this many roots of a function arrive in one of the ways in which an engine gets roots.
 fn flood(admission: &mut Admission, function: &FunctionName, way: u128, count: usize) {
-    for root in (0..count as u128).map(InstanceId) {
+    for root in (0..count as u128).map(queued) {
         match way {
-            0 if admission.admit(function, None).is_ok() => admission.take(Kind::Seat, function),
+            0 if admission.admit(function, 0, None).is_ok() => admission.take(Kind::Seat, function),
             1 => admission.queue(function.clone(), root),
             2 if admission.wakes(function) > 0 => admission.queue(function.clone(), root),
             // A root that rests for long gets a bed in any case.
@@ -30,17 +34,18 @@ fn flood(admission: &mut Admission, function: &FunctionName, way: u128, count: u
 fn no_function_keeps_another_one_out() {
     let (flooded, healthy) = (["a", "b", "c"].map(name), name("healthy"));
     for seed in 0..4 {
-        let (random, mut admission) = (RandomSource::seeded([seed; 32]), Admission::new(AWAKE_MAX));
+        let (random, mut admission) =
+            (RandomSource::seeded([seed; 32]), Admission::new(AWAKE_MAX, Budget::new(1 << 30)));
         for _ in 0..24 {
             let [which, way, count] = [3, 4, 2 * SEATS as u128].map(|end| random.draw() % end);
             admission.is_pressed = count % 2 == 0;
             flood(&mut admission, &flooded[which as usize], way, count as usize);
 
-            assert_eq!(admission.admit(&healthy, None), Ok(()), "seed {seed}");
+            assert_eq!(admission.admit(&healthy, 0, None), Ok(()), "seed {seed}");
             assert_eq!(admission.wakes(&healthy), AWAKE_MAX, "seed {seed}");
-            admission.queue(healthy.clone(), InstanceId(1));
-            assert_eq!(admission.next_queued(&healthy), Some(Next::Run(InstanceId(1))));
-            admission.unqueue(&healthy, Next::Run(InstanceId(1)));
+            admission.queue(healthy.clone(), queued(1));
+            assert_eq!(admission.next_queued(&healthy), Some(Next::Run(queued(1))));
+            admission.unqueue(&healthy, Next::Run(queued(1)));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Describes queues to people: who runs, how many wait, and which keys stand still.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
@@ -15,7 +16,8 @@ use halfmoon_wire::wait::line::{Line, Member};
 use halfmoon_wire::wait::{self, Due, Image, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
-use super::{head, limits};
+use super::lengths::{Length, Walk};
+use super::{cycles, head, limits, releases};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::messages::RootStatus;
@@ -23,6 +25,8 @@ use crate::calls::{Calls, sleepers};
 
 /// The most keys of a queue that are listed.
 const KEYS_MAX: usize = 100;
+/// For how long a list looks for the longest lines, in ns. That is half as long as the gateway waits.
+const COUNT_WITHIN_NS: u64 = 5_000_000_000;
 /// The most holders of a key that are listed, and the most waiters.
 const CALLS_MAX: usize = 3;
 /// The most parked roots of one function that are looked at, to find the keys that stand still.
@@ -141,21 +145,30 @@ async fn add_keys(
     Ok(())
 }
 
-/// The lines of a queue that may have members, up to one more than are listed. Those with suspended members
-/// come first.
-async fn lines_of(calls: &Calls, hash: u64) -> Result<Vec<Line>, Halt> {
-    let (mut lines, mut from) = (Vec::new(), Line::objects_of(hash));
-    let end = end_of(&from);
-    while from < end && lines.len() <= KEYS_MAX {
-        let page = sleepers::list_keys(calls, &from, &end).await.map_err(Stop::Ops)?;
-        lines.extend(page.keys.iter().filter_map(|key| Line::of_object(key)));
-        from = page.end;
+/// The longest lines of a queue, up to one more than are listed.
+async fn lines_of(calls: &Calls, queue: u64) -> Result<Vec<Line>, Halt> {
+    let mut awake = BTreeMap::<Line, usize>::new();
+    for it in calls.admission.borrow().lines.awake().filter(|it| it.line.queue == queue) {
+        *awake.entry(it.line).or_default() += usize::from(it.member.is_waiter);
     }
 
-    let awake: BTreeSet<_> = calls.admission.borrow().lines.awake().map(|it| it.line).collect();
-    let others = awake.into_iter().filter(|line| line.queue == hash && !lines.contains(line));
-    lines.extend(others.take(KEYS_MAX + 1).collect::<Vec<_>>());
-    Ok(lines)
+    let (mut longest, mut walk) = (BTreeSet::new(), Walk::new(Line { queue, key: 0 }));
+    let mut note = |line, waiters| {
+        longest.insert((Reverse(waiters), line));
+        if longest.len() > KEYS_MAX + 1 {
+            longest.pop_last();
+        }
+    };
+    let until_ns = calls.base.now_ns() + COUNT_WITHIN_NS;
+    while calls.base.now_ns() < until_ns
+        && let Some(lengths) = walk.step(calls).await?
+    {
+        for Length { line, waiters, .. } in lengths {
+            note(line, waiters + awake.remove(&line).unwrap_or(0));
+        }
+    }
+    awake.into_iter().for_each(|(line, waiters)| note(line, waiters));
+    Ok(longest.into_iter().map(|(_, line)| line).collect())
 }
 
 /// The holders and the waiters of a head.
@@ -210,9 +223,11 @@ pub(crate) async fn status(calls: &Calls, image: &Image) -> RootStatus {
     status
 }
 
-/// Updates the metrics of queues, and looks for keys that stand still. Call this a few times a second.
+/// Follows the limits of queues, updates their metrics, and looks for keys that stand still. Call this a few
+/// times a second.
 pub(crate) fn tidy(calls: &Rc<Calls>) {
     let base = &calls.base;
+    releases::follow(calls);
     let has_queues = base.registry.borrow().queues().next().is_some();
     if !has_queues || base.now_ns() < calls.queues.survey.borrow().due_ns {
         return;
@@ -230,6 +245,9 @@ pub(crate) fn tidy(calls: &Rc<Calls>) {
     let own = Rc::clone(calls);
     let survey = async move {
         let found = stalls(&own, &queues).await;
+        if let Err(stop) = cycles::search(&own, &queues).await {
+            tracing::info!(%stop, "the queues are not searched for cycles now");
+        }
         let mut survey = own.queues.survey.borrow_mut();
         survey.due_ns = own.base.now_ns() + SURVEY_EVERY_NS;
         if let Ok(stalls) = found {

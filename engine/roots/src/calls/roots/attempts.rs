@@ -32,10 +32,13 @@ use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
-use super::{Acceptance, Origin, Root, journals, note_init, surplus, turns, versions};
+use super::{
+    Acceptance, Origin, Root, journals, memory, note_init, overload, surplus, turns, versions,
+};
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
+use crate::calls::admission::Crowds;
 use crate::calls::messages::{Consistency, Invoke, Invoked};
 use crate::calls::session::{self, AttemptLost, Cancel, Plan, Watch};
 use crate::calls::sleepers::Deferral;
@@ -259,6 +262,9 @@ async fn after_loss(
             root.answer(&Invoked::Ended { ended, cursor, appends });
             Next::Left(Exit::Done)
         }
+        AttemptLost::Refused => {
+            Next::After(Setback::QueueFull(Crowds::why_refused(&root.function_name())))
+        }
         AttemptLost::NoWorker(error) => after_no_worker(&error),
         AttemptLost::Outage(why) => Next::After(Setback::Outage(why)),
         AttemptLost::SharedWorker { why, invocations } => {
@@ -334,6 +340,7 @@ async fn start(calls: &Rc<Calls>, root: &Rc<Root>) -> Result<Box<Attempt<EngineO
     match started {
         Ok(Started::Run(attempt)) => {
             *root.function.borrow_mut() = Some(attempt.identity().function.clone());
+            memory::note_loaded(root, &attempt);
             carry_over_failures(calls, root, &attempt.carried().failures);
             let identity = attempt.identity();
             root.tree.trail.borrow_mut().begin_attempt(&calls.base, &attempt);
@@ -727,7 +734,8 @@ enum Source {
 
 /// Answers the callers with the root's end. Returns whether any caller still waited.
 fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -> bool {
-    let ended = client_end(end.status, &end.result);
+    let mut ended = client_end(end.status, &end.result);
+    memory::note_result(calls, root, &mut ended, source == Source::Log);
     count(&calls.base.metrics.roots_finished_total);
     let is_expected = end.status == Status::Failed
         && ErrorKind::split(&end.result.bytes()).1 == ErrorKind::Expected;
@@ -753,6 +761,7 @@ fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -
         false => calls.unsuccessful.borrow_mut().note(root, &ended),
     }
     if source == Source::Attempt {
+        overload::note_end(calls, root);
         root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
     }
     root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })

@@ -5,7 +5,7 @@ use halfmoon_registry::Function;
 use halfmoon_wire::limits::{JOURNALS_MAX_BYTES, PIECE_BYTES};
 use halfmoon_wire::{broken, tag};
 
-use super::{Root, surplus};
+use super::{Root, memory, surplus};
 use crate::base::Base;
 use crate::base::journal::Slot;
 use crate::base::ops::{EngineOps, Halt};
@@ -17,7 +17,7 @@ const FIRST_JOURNAL_MAX_BYTES: usize = 16 * 1024;
 /// the engine has no room for them.
 pub(super) fn wait_for_room(base: &Base, root: &Root, attempt: &Attempt<EngineOps>) -> bool {
     !attempt.carried().pieces.is_empty()
-        && !base.long_journals.admits(&attempt.identity().function)
+        && root.seat.borrow().as_ref().is_some_and(|seat| !seat.has_memory_for(0))
         && surplus::is_fresh(base, root)
         && base.log.tag_len(tag::rivals(attempt.identity().run)) == 0
 }
@@ -29,6 +29,7 @@ pub(super) async fn begin(
     attempt: &Attempt<EngineOps>,
     function: &Function,
 ) -> Result<Option<Slot>, Halt> {
+    memory::note_running(base, root, attempt);
     let identity = attempt.identity();
     if identity.mode != Mode::Halfmoon || (identity.seed.is_none() && !function.spec.waits) {
         return Ok(None);
@@ -44,10 +45,7 @@ pub(super) async fn begin(
     if !journals.borrow().are_of(identity.run) {
         let woken = match attempt.carried().pieces.len() {
             0 => attempt.carried().journals.clone(),
-            pieces => {
-                root.tree.room.replace(Some(base.long_journals.take(&function.name, pieces)));
-                Box::pin(attempt.woken_journals()).await?
-            }
+            _ => Box::pin(attempt.woken_journals()).await?,
         };
         let begun = journals.borrow_mut().begin_run(identity.run, &woken);
         begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;

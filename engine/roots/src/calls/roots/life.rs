@@ -174,7 +174,7 @@ pub(super) enum Setback {
     /// The attempt's worker failed while it ran this many invocations. Another invocation may be to blame, so
     /// this does not count as a failure either.
     SharedWorker { why: String, invocations: usize },
-    /// The queue for workers is full.
+    /// The queue for workers is full, or the root has waited there for too long.
     QueueFull(String),
     /// The engine is stopping, and begins no more attempts.
     Stopping,

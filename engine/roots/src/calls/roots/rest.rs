@@ -146,6 +146,8 @@ fn look_at(calls: &Rc<Calls>, root: &Rc<Root>) {
 
     let has_seat = root.seat.borrow().as_ref().is_some_and(|seat| seat.kind() == Kind::Seat);
     if !has_seat || !super::start_task(calls, root) {
+        // The root must not wait for memory that it has itself.
+        root.seat.replace(Some(calls.beds.take(&root.function_name())));
         root.whereabouts.set(Whereabouts::Queue);
         calls.take_up_later(root.id, root.function_name());
     }

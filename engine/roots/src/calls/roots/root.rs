@@ -139,6 +139,8 @@ pub(crate) struct Root {
     /// Requests with the root's key and another input. They wait until the log says which request the key
     /// belongs to.
     pub(super) other_inputs: RefCell<Vec<(Invoke, oneshot::Sender<Invoked>)>>,
+    /// Whether a survey has found that a client has stopped waiting for the result.
+    pub(super) was_left: Cell<bool>,
     /// The answer that the callers got. A caller that asks again before the Finish is committed gets the
     /// same.
     pub(super) answered: RefCell<Option<Invoked>>,
@@ -210,6 +212,7 @@ impl Root {
 
             waiters: RefCell::default(),
             other_inputs: RefCell::default(),
+            was_left: Cell::new(false),
             answered: RefCell::default(),
             acceptance: Cell::new(Acceptance::Open),
             is_keyed,

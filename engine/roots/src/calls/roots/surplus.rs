@@ -14,21 +14,21 @@ use super::{Origin, Root};
 use crate::base::Base;
 use crate::base::hold::HoldEvent;
 use crate::base::ops::{EngineOps, Halt};
-use crate::calls::admission::Kind;
+use crate::calls::admission::{Kind, Queued};
 use crate::calls::seats::Seats;
 use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, sleepers};
 
 /// Begins to suspend a root that finds no seat. Returns false if that is not possible now.
-pub(crate) fn suspend_queued(calls: &Rc<Calls>, id: InstanceId, function: &FunctionName) -> bool {
-    let base = &calls.base;
+pub(crate) fn suspend_queued(calls: &Rc<Calls>, queued: Queued, function: &FunctionName) -> bool {
+    let (base, id) = (&calls.base, queued.root);
     let can_leave = sleepers::can_be_listed(base)
         && knows_all_attempts(base, id)
         && !calls.roots.borrow().contains_key(&id);
     let Some(horizon) = base.own_horizon(id).filter(|_| can_leave) else { return false };
 
     let root = Root::new(id, Origin::Log, base.hold(horizon), base.now_ns());
-    root.seat.replace(Some(Seats::new(&calls.admission, Kind::Exit).take(function)));
+    root.seat.replace(Some(Seats::new(&calls.admission, Kind::Exit).take_for(function, queued)));
     root.tree.note_hold(HoldEvent::NoSeat);
     super::begin(calls, &root)
 }

@@ -119,7 +119,7 @@ async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
 
 /// Whether the root can be dropped: no caller waits for it, it has left no trace, and no append is under way
 /// that could still leave one.
-fn can_be_dropped(base: &Base, root: &Root) -> bool {
+pub(super) fn can_be_dropped(base: &Base, root: &Root) -> bool {
     root.tree.prune();
     root.is_abandoned() && root.tree.is_settled() && !has_effects(base, root)
 }
@@ -175,7 +175,10 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
                 return None;
             }
             Action::GiveUp(error) => break Invoked::GaveUp { error },
-            Action::Refuse(why) => break Invoked::Overloaded(why),
+            Action::Refuse(why) if root.is_abandoned() => break Invoked::Overloaded(why),
+            Action::Refuse(why) => {
+                break calls.refusals.borrow_mut().note(why, calls.base.now_ns());
+            }
             Action::Stop => break answer_when_leaving(&calls.base, root, "the engine is stopping"),
         }
     };

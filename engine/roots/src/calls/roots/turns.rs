@@ -13,6 +13,7 @@ use super::attempts::{Passed, find_cancel, has_init, is_inherited};
 use super::rest::is_newly_asked;
 use super::{Origin, Root, surplus};
 use crate::base::Base;
+use crate::base::journal::Extent;
 use crate::base::ops::{EngineOps, Halt};
 use crate::calls::messages::{Invoke, Invoked};
 use crate::calls::queues::Debt;
@@ -108,12 +109,54 @@ pub(super) async fn keep_to_rate(
         return Ok((attempt, (!broken!(DebtUnpaid)).then(|| Rc::new(debt))));
     }
     let Some(at_ns) = debt.pay(calls, &root.tree).await.map_err(AttemptLost::Stop)? else {
+        queues::note_paid(calls, root.id, base.log.sequencer_time_ns().unwrap_or(now_ns));
         return Ok((attempt, None));
     };
 
     let at_ns = at_ns.min(now_ns.saturating_add(undo_in_ns));
     if surplus::is_fresh(base, root) && !is_newly_asked(base, root) {
         surplus::give_way(base, root, *attempt, Deferral::Rate(at_ns))
+            .await
+            .map_err(AttemptLost::Stop)?;
+    }
+    Err(AttemptLost::TooEarly(at_ns))
+}
+
+/// Returns an attempt that has its worker, once its function may start. A time under a rate is only good for
+/// a moment. Otherwise, all that have waited for one new worker would start together.
+pub(crate) async fn start_at_rate(
+    calls: &Calls,
+    attempt: Box<Attempt<EngineOps>>,
+) -> Result<Box<Attempt<EngineOps>>, AttemptLost> {
+    let (base, id) = (&calls.base, attempt.identity().root);
+    let line =
+        attempt.ticket().map(|ticket| ticket.line).filter(|line| queues::has_rate(base, *line));
+    let root = line.and_then(|_| calls.roots.borrow().get(&id).cloned());
+    let (Some(line), Some(root)) = (line, root) else { return Ok(attempt) };
+    if root.tree.journals.borrow().extent == Extent::Rehearsal
+        || base.own_horizon(id).is_none()
+        || broken!(LateStartUnpaid)
+    {
+        return Ok(attempt);
+    }
+
+    let paid = calls.queues.take_paid(id);
+    // A root that was suspended between its turn and its start has no time any more.
+    let is_first_start = root.attempts() <= 1
+        && attempt.carried().journals.is_empty()
+        && attempt.carried().pieces.is_empty()
+        && attempt.identity().lineage.round == 0;
+    if !paid.map_or(is_first_start, |paid| paid.has_lapsed(base.now_ns())) {
+        return Ok(attempt);
+    }
+    let Some(at_ns) =
+        Debt::after(line, paid).pay(calls, &root.tree).await.map_err(AttemptLost::Stop)?
+    else {
+        return Ok(attempt);
+    };
+
+    if surplus::has_not_begun(base, &root) && !is_newly_asked(base, &root) {
+        surplus::give_way(base, &root, *attempt, Deferral::Rate(at_ns))
             .await
             .map_err(AttemptLost::Stop)?;
     }

@@ -229,9 +229,9 @@ impl Session {
         self.refuse(id, Refusal::TooLong, &text).map(|()| true)
     }
 
-    /// Waits for the oldest callees to end, until there is room for an input of `len` bytes.
+    /// Waits for the oldest callees to end, until there is room for an input of `len` bytes, and for a task.
     async fn make_room_for_input(&mut self, len: usize) -> Result<(), Unanswered> {
-        while self.input_bytes + len > INPUTS_HELD_MAX_BYTES {
+        while self.input_bytes + len > INPUTS_HELD_MAX_BYTES || self.lacks_room_for_callee(len) {
             let running = self
                 .callees
                 .iter()
@@ -300,6 +300,7 @@ impl Session {
         })?;
         self.handles.0.insert(number, handle);
         self.input_bytes += input_bytes;
+        self.weigh();
         Ok(LiveCall::Runs { number, slot, input_bytes, watch })
     }
 

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::base::tree::Appends;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoked, RootStatus};
-use crate::calls::requests::status_of_root;
+use crate::calls::requests::{counted, status_of_root};
 use crate::calls::roots::life::CALLER_TIMEOUT_NS;
 
 /// The most clients that wait. Others are told at once that their roots go on.
@@ -90,7 +90,7 @@ pub(super) fn tell(calls: &Rc<Calls>) {
 
 async fn tell_of(calls: Rc<Calls>, root: InstanceId, has_run: bool) {
     let is_far = |in_ms: u64| in_ms > CALLER_TIMEOUT_NS / 1_000_000;
-    let answer = match status_of_root(&calls, root).await {
+    let answer = match counted(&calls.base, status_of_root(&calls, root).await) {
         RootStatus::Ended { ended, cursor } => {
             Invoked::Ended { ended, cursor, appends: Appends::default() }
         }

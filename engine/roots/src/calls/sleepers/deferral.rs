@@ -5,7 +5,7 @@ use halfmoon_wire::broken;
 use halfmoon_wire::wait::Rest;
 
 /// How long other engines leave a moving root alone, in ns. After that, they take its engine to be dead.
-const MOVE_WITHIN_NS: u64 = 5_000_000_000;
+pub(super) const MOVE_WITHIN_NS: u64 = 5_000_000_000;
 
 /// Why a root is put off. Times are those of the sequencer's clock, in ns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

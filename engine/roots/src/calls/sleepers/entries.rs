@@ -13,12 +13,13 @@ use halfmoon_protocol::Stop;
 use halfmoon_protocol::suspend::{Asleep, Reason, Woke};
 use halfmoon_wire::wait::line::Line;
 use halfmoon_wire::wait::{Due, Image, Queue, Rest, State};
-use halfmoon_wire::{InstanceId, NodeId};
+use halfmoon_wire::{InstanceId, NodeId, SeqNum};
 use tokio::sync::Mutex;
 
 use super::keys::{end_of, list};
 use super::pages::Topic;
 use super::wakers::{room_for, take_deployed_version};
+use crate::base::look::is_long;
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::Calls;
@@ -29,6 +30,16 @@ const BATCH_MAX: usize = 64;
 /// One lock for each queue, by its hash. It only keeps an engine's tasks from doing the same work.
 #[derive(Default)]
 pub(super) struct Entrances(RefCell<BTreeMap<u64, Rc<Mutex<()>>>>);
+
+/// A delayed start that is due.
+struct Entrant {
+    root: InstanceId,
+    /// Its time, and the position at which it was started.
+    order: (u64, SeqNum),
+    line: Option<Line>,
+    /// `None`: the image is long, and is read again for the Wake.
+    asleep: Option<Asleep>,
+}
 
 /// The hash of the queue that a root enters when it is woken, if it is a delayed start that does.
 pub(super) fn queue_entered_by(base: &Base, look: &Look, image: &Image) -> Option<u64> {
@@ -54,14 +65,17 @@ pub(super) async fn enter(calls: &Calls, queue: u64, image: Image) -> Result<(),
 
     let (look, mut lines) = (Look::new(base), BTreeMap::<_, Vec<_>>::new());
     let mut earliest = earliest_entries(calls, &look, queue).await?;
-    earliest.sort_by_key(|asleep| (asleep.image.due().at_ns, asleep.image.declared_at));
-    for mut asleep in earliest {
-        take_deployed_version(base, &mut asleep.image, look.at());
-        lines.entry(asleep.image.init.ticket().map(|it| it.line)).or_default().push(asleep);
+    earliest.sort_by_key(|entrant| entrant.order);
+    for entrant in earliest {
+        lines.entry(entrant.line).or_default().push(entrant);
     }
 
-    let wake_in_order = async |line: Vec<Asleep>| {
-        for asleep in line {
+    let wake_in_order = async |line: Vec<Entrant>| {
+        for Entrant { root, mut asleep, .. } in line {
+            if asleep.is_none() {
+                asleep = look.find(root).await?;
+            }
+            let Some(asleep) = asleep else { break };
             if look.wake(base, asleep, Reason::Due).await? == Woke::Early {
                 break;
             }
@@ -72,7 +86,7 @@ pub(super) async fn enter(calls: &Calls, queue: u64, image: Image) -> Result<(),
 }
 
 /// The earliest delayed starts of a queue that are due. Other sleepers of its functions are passed over.
-async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<Asleep>, Halt> {
+async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<Entrant>, Halt> {
     let base = &calls.base;
     let functions =
         base.registry.borrow().queue(queue).map(|it| it.functions.clone()).unwrap_or_default();
@@ -90,17 +104,31 @@ async fn earliest_entries(calls: &Calls, look: &Look, queue: u64) -> Result<Vec<
         after = (last.at_ns, last.root);
 
         let mut entries = Vec::new();
-        for (due, found) in
-            keys.iter().zip(join_all(keys.iter().map(|due| look.find(due.root))).await)
-        {
-            entries.extend(found?.filter(|Asleep { image, .. }| {
-                image.due() == *due && queue_entered_by(base, look, image) == Some(queue)
-            }));
+        for found in join_all(keys.iter().map(|due| find_entrant(base, look, queue, *due))).await {
+            entries.extend(found?);
         }
         if !entries.is_empty() {
             return Ok(entries);
         }
     }
+}
+
+/// The sleeper with this key, if it is a delayed start that enters the queue.
+async fn find_entrant(
+    base: &Base,
+    look: &Look,
+    queue: u64,
+    due: Due,
+) -> Result<Option<Entrant>, Halt> {
+    let enters = |Asleep { image, .. }: &Asleep| {
+        image.due() == due && queue_entered_by(base, look, image) == Some(queue)
+    };
+    Ok(look.find(due.root).await?.filter(enters).map(|mut asleep| {
+        let order = (due.at_ns, asleep.image.declared_at);
+        take_deployed_version(base, &mut asleep.image, look.at());
+        let line = asleep.image.init.ticket().map(|ticket| ticket.line);
+        Entrant { root: due.root, order, line, asleep: (!is_long(&asleep.image)).then_some(asleep) }
+    }))
 }
 
 /// The first keys of a function's sleepers that are due, after this time and root: a batch, or all of them.

@@ -1,6 +1,6 @@
 //! The keys of the wait table that an engine has to act on next: one *page* of each queue that has times, one
-//! of each function's ready roots, one of the marks of objects, and one of those of lines. Nothing here
-//! waits, or knows the engine.
+//! of each function's ready roots, one of the marks of objects, and one of those of each queue's lines.
+//! Nothing here waits, or knows the engine.
 //!
 //! - K1. A page has all keys of its queue before some key. It learns of them from the log. If it overflows,
 //!   it drops its last keys.
@@ -11,9 +11,9 @@
 use std::collections::BTreeMap;
 
 use halfmoon_client::RangePage;
-use halfmoon_wire::NodeId;
 use halfmoon_wire::wait::line::LineMark;
 use halfmoon_wire::wait::{self, Due, Queue, Ready, State};
+use halfmoon_wire::{NodeId, broken};
 
 use super::keys::end_of;
 
@@ -31,7 +31,8 @@ pub(super) enum Topic {
     /// The ready roots of the function with this hash.
     Ready(u64),
     Marks,
-    LineMarks,
+    /// The marks of the lines of the queue with this hash. They lie among those of all other queues.
+    LineMarks(u64),
 }
 
 /// All pages of an engine.
@@ -84,7 +85,10 @@ impl Topic {
         let ready = Ready::parse(key).map(|ready| Self::Ready(ready.function));
         ready.or(match key.first() {
             Some(&wait::MARK) => Some(Self::Marks),
-            Some(&wait::LINE_MARK) => Some(Self::LineMarks),
+            Some(&wait::LINE_MARK) if broken!(MarksShareOnePage) => Some(Self::LineMarks(0)),
+            Some(&wait::LINE_MARK) => {
+                LineMark::parse(key).map(|mark| Self::LineMarks(mark.line.queue))
+            }
             _ => None,
         })
     }
@@ -95,7 +99,7 @@ impl Topic {
             Self::Times(queue) => queue.prefix(),
             Self::Ready(function) => Ready::prefix(function),
             Self::Marks => vec![wait::MARK],
-            Self::LineMarks => vec![wait::LINE_MARK],
+            Self::LineMarks(_) => vec![wait::LINE_MARK],
         }
     }
 }
@@ -274,7 +278,9 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::InstanceId;
+    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::wait::line::Line;
+    use halfmoon_wire::{InstanceId, SeqNum};
 
     use super::*;
 
@@ -322,6 +328,31 @@ mod tests {
         assert_eq!(pages.of(Topic::Marks).first_ns(), Some(20));
         pages.of(Topic::Marks).note_told(&hot, 50);
         assert_eq!(pages.of(Topic::Marks).first_ns(), Some(50));
+    }
+
+    #[test]
+    fn the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one() {
+        let (mut pages, timer) =
+            (found(), LineMark::timer(Line { queue: 2, key: 0 }, 5).object().key);
+        pages.note(&timer, true, true, 0);
+        for key in 0..2 * PAGE_KEYS_MAX as u128 {
+            pages.note(
+                &LineMark::at_once(Line { queue: 1, key }, SeqNum(1)).object().key,
+                true,
+                true,
+                0,
+            );
+        }
+        assert_eq!(pages.of(Topic::of(&timer).unwrap()).take_ripe(5, 1, 0).keys, [timer]);
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::set(Some(Broken::MarksShareOnePage));
+        let test = the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one;
+        let passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!passed);
     }
 
     #[test]

@@ -87,7 +87,7 @@ pub(crate) fn status(base: &Base, image: &Image) -> RootStatus {
 }
 
 /// The child whose end a watched object gets, if it is such an object.
-pub(super) fn child_in(object: &halfmoon_protocol::Object) -> Option<InstanceId> {
+pub(crate) fn child_in(object: &halfmoon_protocol::Object) -> Option<InstanceId> {
     let child = object.key.last_chunk().filter(|_| object.table == wait::TABLE)?;
     Some(InstanceId(u128::from_be_bytes(*child)))
 }
@@ -150,7 +150,7 @@ pub(crate) async fn list(calls: &Rc<Calls>, filter: &Filter) -> Result<Vec<Liste
             wait::State::Waiting
             | wait::State::Retrying
             | wait::State::Parked
-            | wait::State::InLine => look.show(due.root).await,
+            | wait::State::InLine => look.outline(due.root).await,
         };
         for found in join_all(some.iter().map(find)).await {
             listed.extend(found?.map(|image| describe(&calls.base, &image)));

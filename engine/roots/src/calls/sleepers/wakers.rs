@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::join_all;
+use halfmoon_host::budget::Account;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
@@ -13,11 +14,13 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::payload::Stored;
 use halfmoon_wire::wait::line::LineMark;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
-use halfmoon_wire::{FunctionName, SeqNum, broken};
+use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
+use super::deferral::MOVE_WITHIN_NS;
 use super::keys::{can_be_listed, end_of, list, list_patiently};
 use super::pages::{Page, Topic};
 use super::{callers, census, entries};
+use crate::base::look::{is_long, strip};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::{Calls, queues, roots};
@@ -53,6 +56,7 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
             sleepers.callers.borrow_mut().prune();
             sleepers.leftovers.borrow_mut().stop_cancelled(&calls.base);
             roots::relieve_log(&calls);
+            roots::survey_load(&calls);
             queues::tidy(&calls);
             if let Some(now_ns) = calls.time_to_wake_ns() {
                 let late_s =
@@ -76,18 +80,21 @@ async fn survey(calls: Rc<Calls>) {
 
     let sleepers = &calls.sleepers;
     sleepers.pages.borrow_mut().of(Topic::Marks);
-    sleepers.pages.borrow_mut().of(Topic::LineMarks);
     sleepers.changed.notify();
 
     let times = (vec![wait::DUE], vec![wait::DUE, State::Parked as u8]);
     let in_line = (vec![wait::DUE, State::InLine as u8], end_of(&[wait::DUE]));
-    for (mut from, end) in [times, in_line, (vec![wait::READY], end_of(&[wait::READY]))] {
+    let [ready, of_lines] =
+        [wait::READY, wait::LINE_MARK].map(|kind| (vec![kind], end_of(&[kind])));
+    for (mut from, end) in [times, in_line, ready, of_lines] {
         while from < end {
             let page = list_patiently(&calls, &from, &end).await;
             from = page.end;
             for topic in page.keys.iter().filter_map(|key| Topic::of(key)) {
                 sleepers.pages.borrow_mut().of(topic);
-                from = from.max(end_of(&topic.prefix()));
+                if !matches!(topic, Topic::LineMarks(_)) {
+                    from = from.max(end_of(&topic.prefix()));
+                }
             }
             sleepers.changed.notify();
         }
@@ -104,7 +111,7 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
     let mut pause_ns = u64::MAX;
 
     for (topic, page) in &mut calls.sleepers.pages.borrow_mut().all {
-        if calls.is_paused() && *topic != Topic::LineMarks {
+        if calls.is_paused() && !matches!(topic, Topic::LineMarks(_)) {
             continue;
         }
         if let Some((from, end)) = page.begin_fill()
@@ -122,7 +129,7 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
                 (room_in(calls, queue.function, names), allowance)
             }
             Topic::Ready(function) => (room_in(calls, function, names), usize::MAX),
-            Topic::Marks | Topic::LineMarks => (usize::MAX, usize::MAX),
+            Topic::Marks | Topic::LineMarks(_) => (usize::MAX, usize::MAX),
         };
         let max = room.min(UNDER_WAY_MAX).saturating_sub(page.under_way).min(allowance);
         let ripe = page.take_ripe(now_ns, max, calls.base.random.draw() as usize);
@@ -158,15 +165,12 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
 
 /// How many more roots of a function may be woken now.
 pub(super) fn room_for(calls: &Calls, function: &FunctionName) -> usize {
-    if calls.base.long_journals.admits(function) {
-        calls.admission.borrow().wakes(function)
-    } else {
-        0
-    }
+    calls.admission.borrow().wakes(function)
 }
 
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
-    let listed = list_patiently(&calls, &from, &end).await;
+    let mut listed = list_patiently(&calls, &from, &end).await;
+    listed.keys.retain(|key| Topic::of(key) == Some(topic));
     let (me, now_ns) = (calls.base.me.engine, calls.base.log.sequencer_time_ns().unwrap_or(0));
     calls.sleepers.pages.borrow_mut().of(topic).fill(&from, Some(listed), me, now_ns);
     calls.sleepers.changed.notify();
@@ -186,7 +190,8 @@ async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
 
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
     let mut pages = calls.sleepers.pages.borrow_mut();
-    let of_line = pages.of(topic).pause_for_line(&key).filter(|_| topic == Topic::LineMarks);
+    let of_line =
+        pages.of(topic).pause_for_line(&key).filter(|_| matches!(topic, Topic::LineMarks(_)));
     let pause_ns = |tries| match result {
         // The mark may be one that stays until the pause ends.
         Ok(()) if calls.is_paused() => calls.base.backoff_ns(tries).min(LOOK_EVERY_NS),
@@ -263,14 +268,16 @@ async fn clear_mark(calls: &Rc<Calls>, key: &[u8]) -> Result<(), Halt> {
 /// possible yet, because some node does not know such roots.
 async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<bool, Halt> {
     let (look, Some(root)) = (Look::new(&calls.base), wait::watcher(key)) else { return Ok(true) };
-    let Some(asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
+    let Some(mut asleep) = look.find(root).await?.filter(|asleep| asleep.since < marked) else {
         return Ok(true);
     };
 
     let ready = Topic::Ready(asleep.image.due().queue.function);
     let has_ready =
         calls.sleepers.pages.borrow().all.get(&ready).and_then(Page::first_ns).is_some();
-    if !has_ready && room_for(calls, &asleep.image.init.function) > 0 {
+    // Many marks are cleared at once, and each has many watchers.
+    let is_too_long = is_long(&asleep.image) && !calls.base.memory.has_room(Account::CHORES, 0, 0);
+    if !has_ready && !is_too_long && room_for(calls, &asleep.image.init.function) > 0 {
         return look.wake(&calls.base, asleep, Reason::Changed).await.map(|_| true);
     }
 
@@ -278,7 +285,20 @@ async fn tell_watcher(calls: &Rc<Calls>, key: &[u8], marked: SeqNum) -> Result<b
         return Ok(false);
     }
     let now_ns = calls.base.log.sequencer_time_ns().unwrap_or(0);
+    strip(&mut asleep.image);
     watch::make_ready(&look.ops, &asleep, key.to_vec(), now_ns).await.map(|()| true)
+}
+
+/// Wakes a root if it waits long for the rate of its queue, so that it asks again.
+pub(crate) async fn wake_if_paced(base: &Rc<Base>, root: InstanceId) -> Result<(), Halt> {
+    let look = Look::new(base);
+    let Some(asleep) = look.find(root).await? else { return Ok(()) };
+    // A root that moves has a time, too, and must be left to its engine.
+    let soon_ns = base.log.sequencer_time_ns().unwrap_or(0) + 2 * MOVE_WITHIN_NS;
+    if matches!(asleep.image.rest, Rest::Queued { since_ns } if since_ns > soon_ns) {
+        look.wake(base, asleep, Reason::Changed).await?;
+    }
+    Ok(())
 }
 
 impl Look {

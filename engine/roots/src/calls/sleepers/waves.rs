@@ -37,7 +37,7 @@ pub(crate) async fn waves(calls: &Calls, filter: &Filter, force: bool) -> Result
 
     for some in keys.chunks(IMAGES_AT_ONCE) {
         let look = Look::new(&calls.base);
-        let find = async |due: &Due| match look.show(due.root).await? {
+        let find = async |due: &Due| match look.outline(due.root).await? {
             Some(image) if force || is_news(&image) => wave_of(&look, image).await.map(Some),
             Some(_) | None => Ok(None),
         };
@@ -83,7 +83,7 @@ async fn wave_of(look: &Look, mut image: Image) -> Result<usize, Halt> {
             return Ok(depth.min(1));
         }
         let Some(child) = image.watched().iter().find_map(child_in) else { break };
-        let Some(of_child) = look.show(child).await? else { break };
+        let Some(of_child) = look.outline(child).await? else { break };
         image = of_child;
     }
     Ok(2)
