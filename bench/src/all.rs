@@ -78,7 +78,7 @@ const PARTS: [Part; 10] = [
     },
     Part {
         name: "functions",
-        quick_options: "--rounds 2 --seconds 1 --tail-seconds 45",
+        quick_options: "--rounds 2 --seconds 1 --tail-seconds 45 --overload-seconds 0",
         run: Run::Anywhere(call_functions::<functions::Options>),
     },
     Part {

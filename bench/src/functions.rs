@@ -1,10 +1,12 @@
 //! The benchmark `functions`: how long calls take over HTTP, and how many the cluster answers in a second.
 
+mod overload;
 mod tail;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use halfmoon_api::{Outcome, Request};
 use halfmoon_cluster::Gateways;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
@@ -17,6 +19,7 @@ use crate::random::random_from;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution};
 use crate::rounds::{self, COLUMNS, Interval, Load, Medians, Repeats, Rounds, merged, remarks};
+use overload::Overload;
 use tail::Tail;
 
 /// The kinds of work that this benchmark measures.
@@ -97,6 +100,10 @@ pub struct Options {
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub tail_rate: u32,
 
+    /// For how many seconds each load around and beyond a function's capacity lasts; 0 leaves them out.
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(0..=600))]
+    pub overload_seconds: u64,
+
     /// How often and for how long loads are measured.
     #[command(flatten)]
     pub repeats: Repeats,
@@ -111,6 +118,9 @@ pub struct Measured {
     /// The calls on a schedule.
     #[serde(skip_serializing_if = "Option::is_none")]
     tail: Option<Tail>,
+    /// The loads beyond the capacity.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    overload: Option<Overload>,
 }
 
 /// Makes the calls of one kind of work.
@@ -181,7 +191,15 @@ impl Benchmark for Options {
         let mut rounds =
             rounds::Measured::new(&Vec::from_iter(loads.into_iter().map(|load| load.0)));
         rounds.latencies.extend(tail.iter().flat_map(Tail::intervals));
-        Ok(Measured { rounds, tail })
+
+        let mut overload = None;
+        if self.overload_seconds > 0 {
+            say("loads beyond the capacity of a function".to_owned());
+            overload = Some(
+                Overload::measure(&deployed, Duration::from_secs(self.overload_seconds)).await?,
+            );
+        }
+        Ok(Measured { rounds, tail, overload })
     }
 }
 
@@ -201,13 +219,17 @@ impl Caller {
     }
 
     fn call(&self, call_id: u64) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
-        let deployed = Arc::clone(&self.deployed);
-        let input = (self.work.input)(random_from(deployed.seed ^ call_id), self.objects);
+        let (deployed, call) = (Arc::clone(&self.deployed), self.request(call_id));
+        async move { deployed.send(call).await.map(drop) }
+    }
+
+    fn request(&self, call_id: u64) -> Request<Outcome> {
+        let input = (self.work.input)(random_from(self.deployed.seed ^ call_id), self.objects);
         let mut call = Protocol::HalfmoonRead.call(self.work.function, &input);
         if let Some(load_id) = self.load_id {
             call = call.key(&format!("{load_id:x}-{call_id:x}"));
         }
-        async move { deployed.send(call).await.map(drop) }
+        call
     }
 }
 
@@ -256,6 +278,7 @@ impl Figures for Measured {
             + &self.plot("Median latency", "ms", Medians::p50_at)
             + &distribution("Latency of all calls", loads)
             + &self.tail.as_ref().map(Tail::plot).unwrap_or_default()
+            + &self.overload.as_ref().map(Overload::plot).unwrap_or_default()
     }
 
     fn summary(&self) -> Vec<String> {
@@ -274,6 +297,7 @@ impl Figures for Measured {
             ));
         }
         lines.extend(self.tail.iter().flat_map(Tail::summary));
+        lines.extend(self.overload.iter().flat_map(Overload::summary));
         lines.extend(remarks(self.rounds.loads.iter().map(|load| &load.medians)));
         lines
     }
@@ -284,6 +308,8 @@ impl Figures for Measured {
 
     fn failed(&self) -> u64 {
         let of_rounds: u64 = self.rounds.loads.iter().map(|load| load.medians.failed).sum();
-        of_rounds + self.tail.as_ref().map_or(0, |tail| tail.calls.failed)
+        of_rounds
+            + self.tail.as_ref().map_or(0, |tail| tail.calls.failed)
+            + self.overload.as_ref().map_or(0, Overload::failed)
     }
 }

@@ -163,10 +163,11 @@ mod tests {
             objects: 9,
             tail_seconds: 0,
             tail_rate: 1,
+            overload_seconds: 0,
             repeats,
         };
-        let text =
-            "clients: [1, 64], objects: 9, tail_seconds: 0, tail_rate: 1, rounds: 5, seconds: 2";
+        let text = "clients: [1, 64], objects: 9, tail_seconds: 0, tail_rate: 1, overload_seconds: 0, \
+                    rounds: 5, seconds: 2";
         assert_eq!(options_text(&options), text);
     }
 }

@@ -22,9 +22,26 @@ fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
 #[test]
 fn a_benchmark_leaves_a_report_that_can_be_compared() {
     let scratch = Scratch::new();
-    let options = ["--clients", "1", "--rounds", "1", "--seconds", "1", "--tail-seconds", "2"];
+    let options = [
+        "--clients",
+        "1",
+        "--rounds",
+        "1",
+        "--seconds",
+        "1",
+        "--tail-seconds",
+        "2",
+        "--overload-seconds",
+        "1",
+    ];
     let output = bench(&scratch, &[&["functions", "--output", "report"][..], &options].concat());
-    for part in ["10 recorded steps", "10 reads", "updates a second, for 2 s", "A bare flush"] {
+    for part in [
+        "10 recorded steps",
+        "10 reads",
+        "updates a second, for 2 s",
+        "A bare flush",
+        "at 10 times",
+    ] {
         assert!(output.contains(part), "{output}");
     }
 

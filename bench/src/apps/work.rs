@@ -180,6 +180,7 @@ pub(crate) fn add_to(app: App) -> App {
         .async_function("update_sized", json_async(update_sized))
         .async_function("update_object", json_async(update_object))
         .function_with(Function::new_async("fill_objects", json_async(fill_objects)).batched())
+        .function_with(Function::new("pause", handler(pause)).concurrency(1))
         .function("mix", handler(mix))
         .function("external", handler(external))
         .function("timed", handler(timed))
@@ -196,6 +197,12 @@ fn key(random: u64) -> String {
 async fn read_and_write(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
     ctx.read(VALUES, key(random_from(seed))).await?;
     ctx.write(VALUES, key(random_from(!seed)), [7; VALUE_BYTES]).await
+}
+
+/// Keeps its place for this many ms.
+fn pause(_: &mut Ctx, ms: u64) -> Result<()> {
+    std::thread::sleep(Duration::from_millis(ms));
+    Ok(())
 }
 
 /// Does a sequence of reads and writes, with the given share of reads.
@@ -382,7 +389,7 @@ fn fill(ctx: &mut Ctx, Fill { first, values }: Fill) -> Result<()> {
 
 /// The functions, deployed once for each protocol.
 pub(crate) struct Deployed {
-    gateways: Arc<Gateways>,
+    pub(crate) gateways: Arc<Gateways>,
     /// A number that differs between runs.
     pub(crate) seed: u64,
 }

@@ -357,6 +357,12 @@ fn declare(table: Table) -> halfmoon::Table {
     }
 }
 
+/// Keeps its place for this many ms.
+fn toil(_: &mut Ctx, ms: u64) -> Result<()> {
+    std::thread::sleep(Duration::from_millis(ms));
+    Ok(())
+}
+
 fn main() {
     let app = Table::ALL.into_iter().map(declare).fold(App::new(), App::table);
     let app = app
@@ -364,6 +370,7 @@ fn main() {
         .function("carry_out", halfmoon::json(carry_out))
         .async_function("carry_out_async", halfmoon::json_async(carry_out_async))
         .function("receive", halfmoon::json(receive))
+        .function_with(Function::new("toil", halfmoon::json(toil)).concurrency(1))
         .function("books", halfmoon::json(books));
 
     let run = Function::new("run", halfmoon::json(run));

@@ -6,6 +6,7 @@
 mod audit;
 mod client;
 mod draw;
+mod greed;
 mod importer;
 mod model;
 mod operator;
@@ -244,6 +245,9 @@ impl Workload for Programs {
             stage.note(self.imports.audit(stage));
             operator.wait_until_erased()
         })?;
+        if self.begins_with == Release::Current {
+            stage.note(driver.supervise(|| greed::check(self, stage)));
+        }
 
         if let Some(outside) = &self.outside {
             stage.note(outside.judge(self, stage, driver));

@@ -173,7 +173,14 @@ fn take_steps(
         check_benchmark(
             &playbooks,
             folder,
-            &["functions", "--clients=1", "--rounds=1", "--seconds=1", "--tail-seconds=1"],
+            &[
+                "functions",
+                "--clients=1",
+                "--rounds=1",
+                "--seconds=1",
+                "--tail-seconds=1",
+                "--overload-seconds=0",
+            ],
         )
         .map(drop)
     })?;
