@@ -117,6 +117,7 @@ async function ownToken() {
 addEventListener("hashchange", () => {
   document.querySelector("dialog")?.close();
   tell(null);
+  scrollTo(0, 0);
   show();
 });
 addEventListener("acted", show);

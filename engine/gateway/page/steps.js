@@ -1,14 +1,16 @@
 // The steps of a call, as a list with a time line.
 
 import { badge, element, remark } from "./dom.js";
+import { isUnfolded, toggle, withFolds } from "./folds.js";
 import { clock, duration, time } from "./format.js";
 import { withLinks } from "./states.js";
 
 /** @typedef {import("./api.js").Schemas["Step"]} Step */
 
 /**
- * A step as it is shown. `isOpen` says that it goes on.
- * @typedef {Step & {isOpen?: boolean}} Row
+ * A step as it is shown. `isOpen` says that it goes on. `isParallel` marks the calls and ends of callees
+ * that run at once. A fold has `inner` rows.
+ * @typedef {Step & {isOpen?: boolean, isParallel?: boolean, inner?: Row[]}} Row
  */
 
 /** @type {Record<string, [label: string, tone: import("./dom.js").Tone]>} */
@@ -32,7 +34,7 @@ const LASTING = ["call", "undo", "side_effect", "wait"];
  * @param {import("./api.js").Schemas["History"]} history
  * @param {string} state the state of the call
  */
-export function steps({ steps, started_at_ms: started }, state) {
+export function steps({ steps, started_at_ms: started, steps_missing: missing }, state) {
   if (steps.length === 0) return remark("No step is known.");
 
   const rows = withEnds(withChildren(steps.map(withUndo))).map(plain);
@@ -43,7 +45,29 @@ export function steps({ steps, started_at_ms: started }, state) {
   const span = (/** @type {string} */ text, className = "") => element("span", { className }, text);
   const axis = element("span", { className: "axis" }, span("0"), span(took(total)));
   const head = element("li", { className: "head" }, span("Time"), span("Step"), span("Took", "took"), axis);
-  return element("ol", { className: "steps" }, head, ...rows.map((row) => item(row, begin, total)));
+  const shown = withFolds(rows, Boolean(missing)).flatMap((row) => items(row, begin, total));
+  return element("ol", { className: "steps" }, head, ...shown);
+}
+
+/** @type {(row: Row, begin: number, total: number) => HTMLElement[]} */
+function items(row, begin, total) {
+  const own = item(row, begin, total);
+  if (!row.inner) return [own];
+
+  const inner = row.inner.map((step) => item(step, begin, total));
+  const button = element("button", { className: "fold" });
+  const update = () => {
+    button.ariaExpanded = String(isUnfolded(row));
+    button.textContent = `${isUnfolded(row) ? "Hide" : "Show"} ${inner.length} steps`;
+    for (const step of inner) step.hidden = !isUnfolded(row);
+  };
+  button.onclick = () => {
+    toggle(row);
+    update();
+  };
+  update();
+  own.querySelector(".step")?.append(button);
+  return [own, ...inner];
 }
 
 /** @type {(ms: number) => string} */
@@ -100,11 +124,13 @@ function withEnds(rows) {
     const place = `${isEnd ? row.depth - 1 : row.depth} ${functionOf(row)}`;
     const group = running.get(place) ?? { calls: [], ended: 0 };
     if (isCall(row)) running.set(place, { ...group, calls: [...group.calls, row] });
+    if (isCall(row) && group.calls.length > 0) group.calls[0].isParallel = row.isParallel = true;
     if (!isEnd) return true;
 
     row.error ??= row.detail.endsWith(" failed") ? "failed" : undefined;
     if (++group.ended >= group.calls.length) running.delete(place);
-    if (group.calls.length !== 1) return true;
+    row.isParallel = group.calls.length !== 1;
+    if (row.isParallel) return true;
 
     const [call] = group.calls;
     Object.assign(call, { took_ms: row.at_ms - call.at_ms, result: row.result, error: row.error });

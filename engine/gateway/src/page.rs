@@ -29,6 +29,7 @@ const FILES: &[(&str, &str, &str)] = &[
     ("/call-acts.js", SCRIPT, include_str!("../page/call-acts.js")),
     ("/calls.js", SCRIPT, include_str!("../page/calls.js")),
     ("/dom.js", SCRIPT, include_str!("../page/dom.js")),
+    ("/folds.js", SCRIPT, include_str!("../page/folds.js")),
     ("/format.js", SCRIPT, include_str!("../page/format.js")),
     ("/functions.js", SCRIPT, include_str!("../page/functions.js")),
     ("/overview.js", SCRIPT, include_str!("../page/overview.js")),
