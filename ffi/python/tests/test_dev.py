@@ -74,6 +74,8 @@ def test_a_project_in_python_is_deployed_with_a_token_and_with_its_new_packages(
     assert halfmoon("new", "--python", tmp_path / "counter").returncode == 0
     token = halfmoon("token", "add", "me", "--rights=admin", "--tokens", tmp_path / "tokens").stdout.strip()
     app = (tmp_path / "counter/app.py").read_text()
+    (tmp_path / "counter/mails/en").mkdir(parents=True)
+    (tmp_path / "counter/mails/en/welcome.txt").write_text("Hello")
 
     with Terminal(tmp_path, "halfmoon dev counter --tokens tokens", HALFMOON_TOKEN=token) as dev:
         dev.wait_for(DEPLOYED)
@@ -85,6 +87,13 @@ def test_a_project_in_python_is_deployed_with_a_token_and_with_its_new_packages(
         dev.save("counter/steps/sizes.py", "STEP = 5")
         dev.wait_for(DEPLOYED)
         assert dev.run("""halfmoon invoke count '{"page": "home"}'""") == "5\n"
+
+        # The only function gets another name, and a module in a folder that has other files.
+        dev.save("counter/app.py", "import mails.en.text\n" + app.replace("def count", "def add"))
+        dev.wait_for("No module named 'mails'")
+        dev.save("counter/mails/en/text.py", "")
+        dev.wait_for("removed")
+        assert "no such function" in dev.run("halfmoon invoke count")
 
 
 def test_a_project_in_rust_is_built_at_each_change(tmp_path: Path) -> None:

@@ -32,6 +32,7 @@ NOT_DATA = re.compile(r"(^|/)\.|\.pyc$|\.pyi$|(^|/)py\.typed$")
 NAMES_ITS_SOURCE = re.compile(r"^(-i|-f|--index-url|--extra-index-url|--find-links|--no-index)|--hash")
 # The metadata of a script, as in PEP 723.
 SCRIPT_METADATA = re.compile(r"^# /// script\s*$((?:\n#(?: .*)?$)+?)\n# ///\s*$", re.MULTILINE)
+IMPORT = re.compile(r"^[ \t\ufeff]*(?:from|import) (.*)", re.MULTILINE)
 # The most files that a note names.
 NAMED_MAX = 5
 
@@ -80,8 +81,9 @@ def inputs_of(source: Path) -> set[Path]:
         if program.package:
             beside = (path for folder in folders - {home} for path in _files_in(folder))
             inputs |= {path for path in beside if not NOT_DATA.search(str(path.relative_to(home)))}
-        # A new package is empty at first.
+        # A new package has no module at first.
         inputs |= {path for folder in folders for path in folder.iterdir() if _is_empty_directory(path)}
+        inputs |= _imported_folders(program, folders)
     return inputs
 
 
@@ -90,6 +92,18 @@ def _is_empty_directory(path: Path) -> bool:
         return next(path.iterdir(), None) is None
     except OSError:
         return False
+
+
+def _imported_folders(program: Program, folders: set[Path]) -> set[Path]:
+    """The directories below these that an import may mean. Others may be large, or change all the time."""
+    sources = (path.read_text(errors="replace") for path in program.files.values() if path.suffix == ".py")
+    words = set(re.findall(r"\w+", " ".join(line for text in sources for line in IMPORT.findall(text))))
+    found: set[Path] = set()
+    while folders:
+        below = (path for folder in folders for path in folder.iterdir() if path.name in words)
+        folders = {path for path in below if path.is_dir() and not path.is_symlink()} - found
+        found |= folders
+    return found
 
 
 def _read_script(script: Path) -> Program:
