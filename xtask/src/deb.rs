@@ -9,6 +9,7 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
+use crate::notices;
 use crate::run::{cargo, has, must_run, root, succeeds, target};
 
 /// Programs that are needed, and the packages that have them on Debian.
@@ -108,6 +109,7 @@ impl Packages {
             "Depends: {depends}\nProvides: {provides}\n\
              Recommends: libibverbs1, ibverbs-providers\nDescription: {text}\n"
         );
+        self.add_licences("halfmoon", ".")?;
         self.pack_tree("halfmoon", &fields, &["postinst", "prerm", "postrm"])
     }
 
@@ -148,7 +150,20 @@ impl Packages {
 
         let text = "Header and static library for functions in C";
         let fields = format!("Section: libdevel\nDepends: libc6-dev\nDescription: {text}\n");
+        self.add_licences("halfmoon-dev", "ffi/c")?;
         self.pack_tree("halfmoon-dev", &fields, &[])
+    }
+
+    /// Adds our licence to the tree `name`, and those of what the crate in `source` links.
+    fn add_licences(&self, name: &str, source: &str) -> anyhow::Result<()> {
+        let docs = self.folder.join(format!("{name}/usr/share/doc/{name}"));
+        for (from, to) in [("LICENSE-MIT", "copyright"), ("LICENSE-APACHE", "LICENSE-APACHE")] {
+            install("644", &root().join(from), &docs.join(to))?;
+        }
+        let file = self.folder.join(notices::FILE);
+        fs::write(&file, notices::of(&root().join(source))?)?;
+        install("644", &file, &docs.join(notices::FILE))?;
+        Ok(fs::remove_file(file)?)
     }
 
     /// Packs the tree `name` in the folder as a package for Debian. `fields` are further lines of its control
@@ -156,9 +171,6 @@ impl Packages {
     fn pack_tree(&self, name: &str, fields: &str, scripts: &[&str]) -> anyhow::Result<PathBuf> {
         let Self { folder, version } = self;
         let tree = folder.join(name);
-        let licence = tree.join(format!("usr/share/doc/{name}/copyright"));
-        install("644", &root().join("LICENSE-MIT"), &licence)?;
-
         let architecture = architecture();
         let control = tree.join("DEBIAN");
         fs::create_dir_all(&control)?;

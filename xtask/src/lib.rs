@@ -14,6 +14,7 @@ pub mod deb;
 mod faults;
 pub mod hosts;
 mod mongodb;
+mod notices;
 mod page;
 pub mod python;
 pub mod run;

@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use anyhow::Context as _;
 
 use crate::build::{self, PROGRAM_UNDER_TEST};
+use crate::notices;
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
 
 const NAME: &str = "the Python SDK";
@@ -30,6 +31,9 @@ pub(crate) struct Arguments {
 pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> {
     install_tools()?;
     must_run(tool("pip").args(["install", "--quiet", ZIG]))?;
+    for package in [".", "ffi/python"].map(|folder| root().join(folder)) {
+        fs::write(package.join(notices::FILE), notices::of(&package)?)?;
+    }
     let wheels = target().join("wheels");
     let sdk = build_wheel(profile, &PORTABLE, &wheels)?;
     make_pure_wheel(&sdk, &wheels.join("client"))?;
