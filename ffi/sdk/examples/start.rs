@@ -1,23 +1,24 @@
 //! Counts the visits of pages.
 
-use halfmoon::{App, Ctx, JsonTable, Table};
-use serde::Deserialize;
+use halfmoon::{App, Ctx, JsonFunction, JsonTable, Table};
+use serde::{Deserialize, Serialize};
 
 /// How often each page was visited.
 const VISITS: JsonTable<u64> = JsonTable::new("visits");
+const COUNT: JsonFunction<Visit, u64> = JsonFunction::new("count");
 
-#[derive(Deserialize)]
+#[derive(Serialize, Deserialize)]
 struct Visit {
     page: String,
 }
 
 /// Counts a visit, and returns the new count.
 fn count(ctx: &mut Ctx, visit: Visit) -> halfmoon::Result<u64> {
-    ctx.change(VISITS, visit.page, |old| old.unwrap_or(0) + 1)
+    VISITS.change(ctx, visit.page, |old| old.unwrap_or(0) + 1)
 }
 
 fn app() -> App {
-    App::new().table(Table::from(VISITS).transactional()).function("count", halfmoon::json(count))
+    App::new().table(Table::from(VISITS).transactional()).function_with(COUNT.declare(count))
 }
 
 fn main() {
@@ -26,15 +27,16 @@ fn main() {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon::testing::{Ended, harness};
+    use halfmoon::testing::Engine;
+
+    use super::{COUNT, Visit, app};
 
     #[test]
-    fn a_visit_counts_once_even_if_its_call_is_interrupted() {
-        let mut engine = harness(&super::app()).unwrap();
-        engine.invoke("count", br#"{"page": "home"}"#).unwrap();
+    fn a_visit_counts_once_wherever_its_call_crashes() {
+        let mut engine = Engine::new(&app()).unwrap();
+        let visit = Visit { page: "home".to_owned() };
 
-        engine.interrupt_at(2);
-        let second = engine.invoke("count", br#"{"page": "home"}"#).unwrap();
-        assert_eq!(second, Ended::Returned(b"2".to_vec()));
+        assert_eq!(engine.call(COUNT, &visit).unwrap(), 1);
+        assert_eq!(engine.call_with_crashes(COUNT, &visit).unwrap(), 2);
     }
 }

@@ -11,6 +11,7 @@ use halfmoon_channel::names::{self, NAME_MAX_BYTES, RULE};
 
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
+use crate::ops::outside::StandIn;
 #[cfg(feature = "async")]
 use crate::tasks::AsyncHandler;
 use crate::webhook::Webhook;
@@ -163,6 +164,9 @@ pub struct Function {
     pub(crate) keeps_history: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
+    /// Whether the planned time of a schedule can be the function's input, as far as that is known.
+    pub(crate) takes_planned_time: fn() -> bool,
+    pub(crate) stand_in: Option<StandIn>,
     pub(crate) webhook: Option<Webhook>,
     pub(crate) queue: Option<queue::Declared>,
     pub(crate) timeout: Option<Duration>,
@@ -201,6 +205,8 @@ impl Function {
             is_batched: false,
             keeps_history: false,
             schedule: None,
+            takes_planned_time: || true,
+            stand_in: None,
             webhook: None,
             queue: None,
             timeout: None,
@@ -254,7 +260,8 @@ impl Function {
 
     /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time
     /// zone such as `Europe/Berlin`. Its input is the planned time, as text by RFC 3339. No run starts before
-    /// the last one has ended, and times that were missed become one run.
+    /// the last one has ended, and times that were missed become one run. A function from JSON to JSON gets
+    /// the time as a string, or takes `()`.
     #[must_use]
     pub fn schedule(self, cron: &str, zone: &str) -> Self {
         Self { schedule: Some((cron.to_owned(), zone.to_owned())), ..self }
@@ -341,6 +348,11 @@ pub enum AppError {
     /// A transactional table has a protocol that does not support transactions.
     #[error("transactions use table {0:?}, so its protocol can only be HalfmoonRead, or Auto")]
     Transactional(String),
+    /// A function with a schedule has an input of another type than the planned time.
+    #[error(
+        "function {0:?} has a schedule, so its input must be `()`, a String, or a time with a zone"
+    )]
+    Schedule(String),
     /// A function cannot be in its queue, as that is declared.
     #[error("function {function:?} cannot be in the queue {queue:?}: {why}")]
     Queue {
@@ -408,6 +420,9 @@ impl App {
             let ms = function.timeout.map_or(0, |timeout| timeout.as_millis());
             let what = format!("timeout of function {:?}, in ms", function.name);
             check_limit(&what, u64::try_from(ms).unwrap_or(u64::MAX), TIMEOUT_MAX_MS)?;
+            if function.schedule.is_some() && !(function.takes_planned_time)() {
+                return Err(AppError::Schedule(function.name.clone()));
+            }
         }
 
         for table in &self.tables {

@@ -15,6 +15,7 @@ const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const NO_JSON: &[u8] = b"?";
 
 /// Turns a function from JSON to JSON into a handler. An empty input counts as `null`.
+/// [`JsonFunction`](crate::JsonFunction) does the same, and checks the types of calls, too.
 ///
 /// ```no_run
 /// # use halfmoon::{App, Ctx};
@@ -35,7 +36,10 @@ where
     Out: Serialize,
     F: Fn(&mut Ctx, In) -> Result<Out> + Send + Sync + 'static,
 {
-    move |ctx, input| encode(&function(ctx, parse(input)?)?)
+    move |ctx, input| {
+        let input = parse(input, ctx.ops.is_scheduled)?;
+        encode(&function(ctx, input)?)
+    }
 }
 
 /// Turns an async function from JSON to JSON into a handler, like [`json`].
@@ -48,18 +52,49 @@ where
     Out: Serialize + 'static,
     F: AsyncFn(&mut AsyncCtx, In) -> Result<Out> + Send + Sync + 'static,
 {
-    async move |ctx: &mut AsyncCtx, input: &[u8]| encode(&function(ctx, parse(input)?).await?)
+    async move |ctx: &mut AsyncCtx, input: &[u8]| {
+        let input = parse(input, ctx.ops.is_scheduled)?;
+        encode(&function(ctx, input).await?)
+    }
 }
 
 /// Parses the input of a function.
-fn parse<In: DeserializeOwned>(input: &[u8]) -> Result<In> {
+fn parse<In: DeserializeOwned>(input: &[u8], is_scheduled: bool) -> Result<In> {
     let wanted = "input of this function";
     let text = input.strip_prefix(BYTE_ORDER_MARK).unwrap_or(input);
     if text.is_empty() {
         let why = "it is empty".to_owned();
         return serde_json::from_slice(b"null").map_err(|_| Error::Form { wanted, why });
     }
-    serde_json::from_slice(text).map_err(|why| Error::Form { wanted, why: why.to_string() })
+    serde_json::from_slice(text).or_else(|why| {
+        let meant = match str::from_utf8(text) {
+            // `halfmoon invoke` sends this if it is given no input.
+            Ok("{}") => nothing(),
+            Ok(text) if is_scheduled && is_time(text) => planned_time(text),
+            Ok(_) | Err(_) => None,
+        };
+        meant.ok_or_else(|| Error::Form { wanted, why: why.to_string() })
+    })
+}
+
+/// The input of a function that takes none, such as `()`.
+fn nothing<In: DeserializeOwned>() -> Option<In> {
+    let parse = |json| serde_json::from_str(json).ok();
+    (size_of::<In>() == 0).then(|| parse("null").or_else(|| parse("{}")))?
+}
+
+/// Whether the text begins as a time by RFC 3339 does. No JSON begins like that.
+fn is_time(text: &str) -> bool {
+    matches!(text.as_bytes(), [b'0'..=b'9', _, _, _, b'-', _, _, b'-', _, _, b'T', ..])
+}
+
+/// The input of a scheduled run. A schedule sends its time without quotes.
+fn planned_time<In: DeserializeOwned>(time: &str) -> Option<In> {
+    serde_json::from_value(time.into()).ok().or_else(nothing)
+}
+
+pub(crate) fn takes_planned_time<In: DeserializeOwned>() -> bool {
+    planned_time::<In>("2030-01-01T00:00:00+00:00").is_some()
 }
 
 /// Parses the value of an object. The error names the object.
@@ -68,13 +103,21 @@ pub(crate) fn parse_stored<T: DeserializeOwned>(
     table: &str,
     key: &[u8],
 ) -> Result<Option<T>> {
-    value.map(|value| serde_json::from_slice(&value)).transpose().map_err(|why| Error::Form {
+    value.map(|value| parse_object(&value, table, key)).transpose()
+}
+
+pub(crate) fn parse_object<T: DeserializeOwned>(
+    value: &[u8],
+    table: &str,
+    key: &[u8],
+) -> Result<T> {
+    serde_json::from_slice(value).map_err(|why| Error::Form {
         wanted: "JSON value of this type",
         why: format!("table {table}, key {:?}: {why}", String::from_utf8_lossy(key)),
     })
 }
 
-fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
+pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
     Ok(serde_json::to_vec(value)?)
 }
 

@@ -1,17 +1,18 @@
 //! Write exactly-once stateful functions in Rust.
 //!
 //! ```no_run
-//! use halfmoon::{App, Ctx, JsonTable, Table};
+//! use halfmoon::{App, Ctx, JsonFunction, JsonTable, Table};
 //!
 //! const VISITS: JsonTable<u64> = JsonTable::new("visits");
+//! const COUNT: JsonFunction<String, u64> = JsonFunction::new("count");
 //!
 //! fn count(ctx: &mut Ctx, page: String) -> halfmoon::Result<u64> {
-//!     ctx.change(VISITS, page, |old| old.unwrap_or(0) + 1)
+//!     VISITS.change(ctx, page, |old| old.unwrap_or(0) + 1)
 //! }
 //!
 //! fn main() {
 //!     let app = App::new().table(Table::from(VISITS).transactional());
-//!     halfmoon::serve(app.function("count", halfmoon::json(count)))
+//!     halfmoon::serve(app.function_with(COUNT.declare(count)))
 //! }
 //! ```
 //! `halfmoon deploy ./program` asks the program for its functions and tables, and hands the program to the
@@ -61,8 +62,6 @@ pub mod embed;
 mod error;
 #[cfg(feature = "json")]
 mod json;
-#[cfg(feature = "json")]
-mod json_table;
 mod link;
 #[cfg(feature = "async")]
 mod mailbox;
@@ -74,6 +73,8 @@ mod serve;
 mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[cfg(feature = "json")]
+mod typed;
 mod value;
 pub mod webhook;
 
@@ -90,8 +91,6 @@ pub use halfmoon_channel::{AllocError, Draft, EndReason, Level, Refusal};
 pub use json::json;
 #[cfg(all(feature = "json", feature = "async"))]
 pub use json::json_async;
-#[cfg(feature = "json")]
-pub use json_table::JsonTable;
 pub use ops::calls::Pending;
 pub use ops::limits::Limits;
 pub use ops::outside::Uuid;
@@ -102,6 +101,12 @@ pub use ops::transactions::Txn;
 pub use ops::waits::{Changed, Until};
 pub use queue::Queue;
 pub use serve::{ServeError, serve, serve_worker};
+#[cfg(feature = "json")]
+pub use typed::{
+    AnyCtx, FunctionCtx, Like,
+    function::{JsonCall, JsonFunction},
+    table::{JsonTable, TextPage},
+};
 pub use value::Value;
 
 /// The SDK with which the program was built, as its manifest names it.

@@ -44,6 +44,8 @@ pub(crate) struct Ops {
     unjoined: unjoined::Unjoined,
     /// Whether the function is declared to wait, so that a callee may become a child.
     waits: bool,
+    pub(crate) is_scheduled: bool,
+    stand_in: Option<outside::StandIn>,
     /// If the function is batched: the tables that have taken a write of this attempt. They are few, because
     /// the program declares each.
     pub(crate) written_tables: Option<Vec<String>>,
@@ -72,6 +74,8 @@ impl Ops {
             time_limit: None,
             unjoined: unjoined::Unjoined::NONE,
             waits: false,
+            is_scheduled: false,
+            stand_in: None,
             written_tables: None,
             effect_name: None,
             has_begun_effect: false,
@@ -101,6 +105,8 @@ impl Ops {
     /// Takes over the settings of the function that is about to run.
     pub(crate) fn declare(&mut self, function: &Function) {
         self.waits = function.waits;
+        self.is_scheduled = function.schedule.is_some();
+        self.stand_in.clone_from(&function.stand_in);
         self.written_tables = function.is_batched.then(Vec::new);
     }
 

@@ -1,18 +1,25 @@
 //! Runs functions without a cluster, with an engine in memory.
 //!
 //! ```
-//! use halfmoon::{App, Ctx, Table};
-//! use halfmoon::testing::{Ended, harness};
+//! use halfmoon::testing::Engine;
+//! use halfmoon::{App, Ctx, JsonFunction, JsonTable};
 //!
-//! fn set(ctx: &mut Ctx, input: &[u8]) -> halfmoon::Result<Vec<u8>> {
-//!     ctx.write("names", "first", input)?;
-//!     Ok(b"done".to_vec())
+//! const NAMES: JsonTable<String> = JsonTable::new("names");
+//! const SET: JsonFunction<String> = JsonFunction::new("set");
+//!
+//! fn set(ctx: &mut Ctx, name: String) -> halfmoon::Result<()> {
+//!     NAMES.put(ctx, "first", name)
 //! }
 //!
-//! let mut engine = harness(&App::new().table("names").function("set", set)).unwrap();
-//! assert_eq!(engine.invoke("set", b"Ada").unwrap(), Ended::Returned(b"done".to_vec()));
-//! assert_eq!(engine.object("names", b"first"), Some(&b"Ada"[..]));
+//! let mut engine = Engine::new(&App::new().table(NAMES).function_with(SET.declare(set)))?;
+//! engine.call(SET, "Ada")?;
+//! assert_eq!(engine.get(NAMES, "first")?.as_deref(), Some("Ada"));
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
+//! [`harness`] gives the same engine for functions that take bytes.
+
+#[cfg(feature = "json")]
+mod typed;
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -20,6 +27,8 @@ use std::os::fd::OwnedFd;
 pub use halfmoon_channel::testing::{Ended, FakeEngine, FakeError, ProcessLaunch};
 use halfmoon_channel::testing::{Launch, RunningWorker, ThreadLaunch};
 use halfmoon_channel::{EngineSide, WorkerSide};
+#[cfg(feature = "json")]
+pub use typed::{CallError, Engine};
 
 use crate::serve::serve_on;
 use crate::{App, SDK};

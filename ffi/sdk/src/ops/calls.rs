@@ -28,7 +28,7 @@ pub struct Pending {
 
 /// How a function is called.
 #[derive(Clone, Copy)]
-enum CallKind {
+pub(crate) enum CallKind {
     /// The caller waits for the result.
     Wait,
     /// The caller goes on, and joins the call later.
@@ -80,12 +80,12 @@ impl Ops {
         Ok(())
     }
 
-    pub(super) async fn call(&mut self, function: &str, input: &[u8]) -> Result<Value> {
+    pub(crate) async fn call(&mut self, function: &str, input: &[u8]) -> Result<Value> {
         let id = self.send_call(CallKind::Wait, function, input).await?;
         self.callee_result(function, id).await
     }
 
-    async fn begin_call(&mut self, function: &str, input: &[u8]) -> Result<Pending> {
+    pub(crate) async fn begin_call(&mut self, function: &str, input: &[u8]) -> Result<Pending> {
         self.unjoined.repeat_cancel()?;
         let id = self.send_call(CallKind::Begin, function, input).await?;
         let mut pending = Pending { id, function: function.to_owned(), child: None };
@@ -105,12 +105,12 @@ impl Ops {
         Ok(pending)
     }
 
-    async fn join(&mut self, pending: Pending) -> Result<Value> {
+    pub(crate) async fn join(&mut self, pending: Pending) -> Result<Value> {
         let id = self.send_join(&pending).await?;
         self.finish_join(&pending, id).await
     }
 
-    async fn join_all(
+    pub(crate) async fn join_all(
         &mut self,
         pending: impl IntoIterator<Item = Pending>,
     ) -> Result<Vec<Result<Value>>> {
@@ -177,12 +177,22 @@ impl Ops {
         }
     }
 
-    async fn spawn_at(&mut self, time: SystemTime, function: &str, input: &[u8]) -> Result<u128> {
+    pub(crate) async fn spawn_at(
+        &mut self,
+        time: SystemTime,
+        function: &str,
+        input: &[u8],
+    ) -> Result<u128> {
         self.check_engine_knows("delayed starts")?;
         self.spawn(CallKind::SpawnAt(time_ns(time)), function, input).await
     }
 
-    async fn spawn(&mut self, kind: CallKind, function: &str, input: &[u8]) -> Result<u128> {
+    pub(crate) async fn spawn(
+        &mut self,
+        kind: CallKind,
+        function: &str,
+        input: &[u8],
+    ) -> Result<u128> {
         let id = self.send_call(kind, function, input).await?;
         match self.link.answer(id).await? {
             Answer::Instance(instance) => Ok(instance),

@@ -10,12 +10,12 @@ use crate::link::{Payload, ready};
 use crate::{Ctx, Result, Value};
 
 impl Ops {
-    pub(super) async fn read(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
+    pub(crate) async fn read(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
         let id = self.link.send(&Operation::Read { table, key }).await?;
         self.value(id).await
     }
 
-    pub(super) async fn read_many(
+    pub(crate) async fn read_many(
         &mut self,
         table: &str,
         keys: &[impl AsRef<[u8]>],
@@ -44,7 +44,7 @@ impl Ops {
         Ok(values)
     }
 
-    async fn read_latest(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
+    pub(crate) async fn read_latest(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
         // The engine carries out the two operations one after the other.
         let fence = self.link.send(&Operation::Fence).await?;
         let read = self.link.send(&Operation::Read { table, key }).await?;
@@ -68,7 +68,7 @@ impl Ops {
 
     /// Waits for the answer to a write. A batched function waits only at its first write to each table. The
     /// engine would refuse a later one only for its lengths, and those were checked when it was sent.
-    async fn end_write(&mut self, table: &str, id: u64) -> Result<()> {
+    pub(crate) async fn end_write(&mut self, table: &str, id: u64) -> Result<()> {
         if self.written_tables.iter().flatten().any(|written| written == table) {
             self.link.forget(id);
             return Ok(());

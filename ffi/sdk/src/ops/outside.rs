@@ -2,6 +2,7 @@
 //! same in every attempt.
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use halfmoon_channel::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
@@ -15,6 +16,9 @@ use crate::{Ctx, Error, Result, Value};
 
 /// What is recorded in place of a result that is too long, so that its effect is not made again.
 const TOO_LONG: &[u8] = b"\xffhalfmoon: the result of this side effect was too long";
+
+/// What a test runs in place of the side effect with this name. `None`: the side effect itself runs.
+pub(crate) type StandIn = Arc<dyn Fn(&[u8]) -> Option<Result<Vec<u8>>> + Send + Sync>;
 
 /// A random UUID (version 4), the same in every attempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -76,8 +80,15 @@ impl Ops {
     /// Begins a side effect. Returns its result if that is recorded already. Otherwise, the caller has to
     /// make the effect, and to pass its result to [`Self::end_side_effect`].
     pub(crate) async fn begin_side_effect(&mut self) -> Result<Option<Value>> {
+        let stand_in = self.stand_in.clone().map(|effect| (effect, self.effect_name.clone()));
         let request = self.ask_for_side_effect().await?;
-        self.take_side_effect(request).await
+        if let Some(recorded) = self.take_side_effect(request).await? {
+            return Ok(Some(recorded));
+        }
+        match stand_in.and_then(|(effect, name)| effect(&name.unwrap_or_default())) {
+            Some(result) => Box::pin(self.end_side_effect(result)).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// Returns the id of the request; `None` if there is no need to ask.

@@ -11,7 +11,12 @@ use crate::link::ready;
 use crate::{Ctx, Result};
 
 impl Ops {
-    async fn scan(&mut self, table: &str, prefix: &[u8], after: Option<&[u8]>) -> Result<Page> {
+    pub(crate) async fn scan(
+        &mut self,
+        table: &str,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> Result<Page> {
         self.check_engine_knows("scans")?;
         if let Some(len) = after.map(<[u8]>::len).filter(|len| *len > KEY_MAX_BYTES) {
             return Err(TooLong { what: "the key", len, limit: KEY_MAX_BYTES }.into());

@@ -11,15 +11,15 @@ use crate::{Ctx, Error, Result, Value};
 
 /// The handle for the body of a transaction, see [`Ctx::transaction`].
 pub struct Txn<'a> {
-    ops: &'a mut Ops,
-    writes: Writes,
+    pub(crate) ops: &'a mut Ops,
+    pub(crate) writes: Writes,
 }
 
 /// The handle for the body of a transaction, see [`AsyncCtx::transaction`].
 #[cfg(feature = "async")]
 pub struct AsyncTxn<'a> {
-    ops: &'a mut Ops,
-    writes: Writes,
+    pub(crate) ops: &'a mut Ops,
+    pub(crate) writes: Writes,
 }
 
 /// The writes of one run of a transaction's body.

@@ -8,6 +8,7 @@ use halfmoon_channel::wait::{self, CONDITIONS_MAX, child, digest};
 use halfmoon_channel::{Answer, Operation, Refusal, TooLong};
 
 use super::errors::Call;
+use super::transactions::Writes;
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
@@ -137,7 +138,7 @@ impl Ops {
         self.wait(&[], Some(until)).await.map(drop)
     }
 
-    async fn promise(
+    pub(crate) async fn promise(
         &mut self,
         table: &str,
         key: &[u8],
@@ -147,7 +148,30 @@ impl Ops {
         Ok(changed.and_then(|(_, value)| value))
     }
 
-    fn undo(&mut self, function: &str, input: &[u8]) {
+    pub(crate) async fn resolve(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Vec<u8>> {
+        loop {
+            self.begin_transaction().await?;
+            let mut writes = Writes::default();
+            let body = async {
+                if let Some(first) = self.read(table, key).await? {
+                    return Ok(first.to_vec());
+                }
+                let write = self.begin_write(table, key, value).await?;
+                writes.add(self, write).await.map(|()| value.to_vec())
+            };
+            let result = body.await;
+            if let Some(first) = self.end_transaction(writes, result).await? {
+                return Ok(first);
+            }
+        }
+    }
+
+    pub(crate) fn undo(&mut self, function: &str, input: &[u8]) {
         self.undos.push(Call { function: function.to_owned(), input: input.to_vec() });
     }
 }
@@ -195,11 +219,7 @@ impl Ctx {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Vec<u8>> {
-        let (key, value) = (key.as_ref(), value.as_ref());
-        self.transaction(|txn| match txn.read(table, key)? {
-            Some(first) => Ok(first.to_vec()),
-            None => txn.write(table, key, value).map(|()| value.to_vec()),
-        })
+        ready(self.ops.resolve(table, key.as_ref(), value.as_ref()))
     }
 
     /// Notes a call that makes up for something that this function does. If this function returns an error,
@@ -249,12 +269,7 @@ impl AsyncCtx {
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
     ) -> Result<Vec<u8>> {
-        let (key, value) = (key.as_ref(), value.as_ref());
-        self.transaction(async |txn| match txn.read(table, key).await? {
-            Some(first) => Ok(first.to_vec()),
-            None => txn.write(table, key, value).await.map(|()| value.to_vec()),
-        })
-        .await
+        self.ops.resolve(table, key.as_ref(), value.as_ref()).await
     }
 
     /// Notes a call that is made if this function returns an error.

@@ -9,4 +9,5 @@ mod program;
 mod queues;
 mod refusals;
 mod secrets;
+mod typed;
 mod waits;
