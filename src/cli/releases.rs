@@ -17,7 +17,7 @@ pub(crate) struct New {
     #[arg(long, conflicts_with = "sdk")]
     pub(crate) python: bool,
 
-    /// The folder ffi/sdk in a clone of Halfmoon [default: the one that this command was built from].
+    /// A git URL of Halfmoon, or the folder ffi/sdk of a clone [default: the project gets a copy of the SDK].
     #[arg(long, value_parser = paths::path())]
     pub(crate) sdk: Option<PathBuf>,
 }

@@ -1,7 +1,8 @@
 //! `halfmoon new`: makes a project with a function, a test and a README.
 
+mod sdk;
+
 use std::fs;
-use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context as _, ensure};
@@ -9,8 +10,10 @@ use anyhow::{Context as _, ensure};
 use crate::cli::New;
 use crate::commands::print;
 
-/// The SDK in the source from which this program was built.
-const OWN_SDK: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ffi/sdk");
+const ABOUT_COPY: &str = "
+`vendor/halfmoon` is a copy of the SDK. Commit it, so that others can build the project. To upgrade, replace
+it with the folder that a later `halfmoon new` makes.
+";
 /// The program. As an example of the SDK, it is built and tested with it.
 const MAIN: &str = include_str!("../../ffi/sdk/examples/start.rs");
 /// The same in Python, and its test. They are linted and tested with the Python SDK.
@@ -30,8 +33,7 @@ pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
     );
     ensure!(!TAKEN_NAMES.contains(&name), "a program cannot have the name {name}");
 
-    let files =
-        if options.python { in_python(name) } else { in_rust(name, options.sdk.as_deref())? };
+    let files = if options.python { in_python(name) } else { in_rust(name, options)? };
     let is_empty = fs::read_dir(directory).map_or(true, |mut entries| entries.next().is_none());
     ensure!(is_empty, "{} has files already", directory.display());
     for (file, text) in files {
@@ -46,29 +48,21 @@ pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
 }
 
 /// The files of a project, each with its path.
-type Files = Vec<(&'static str, String)>;
+type Files = Vec<(String, String)>;
 
-fn in_rust(name: &str, sdk: Option<&Path>) -> anyhow::Result<Files> {
-    let sdk = sdk.unwrap_or(Path::new(OWN_SDK));
-    let sdk =
-        sdk.canonicalize().ok().filter(|sdk| sdk.join("src/serve.rs").exists()).with_context(
-            || {
-                format!(
-                    "{} is not the SDK; name the folder ffi/sdk of a clone of Halfmoon with --sdk, \
-                     or use --python",
-                    sdk.display()
-                )
-            },
-        )?;
-    // A string of JSON is also one of TOML.
-    let sdk = serde_json::to_string(&sdk).context("cannot write the path of the SDK")?;
+fn files<const N: usize>(files: [(&str, String); N]) -> Files {
+    files.map(|(path, text)| (path.to_owned(), text)).into()
+}
 
-    Ok(vec![
+fn in_rust(name: &str, options: &New) -> anyhow::Result<Files> {
+    let (sdk, of_sdk) = sdk::source(options.sdk.as_deref(), &options.directory)?;
+    let own = files([
         ("Cargo.toml", manifest(name, &sdk)),
-        ("README.md", readme(name)),
+        ("README.md", readme(name) + if of_sdk.is_empty() { "" } else { ABOUT_COPY }),
         (".gitignore", "/target\n".to_owned()),
         ("src/main.rs", MAIN.to_owned()),
-    ])
+    ]);
+    Ok([own, of_sdk].concat())
 }
 
 fn in_python(name: &str) -> Files {
@@ -98,14 +92,14 @@ For another cluster, run `halfmoon deploy .`.
 `help(halfmoon.Ctx)` describes what a function can do.
 "#
     );
-    vec![
+    files([
         ("pyproject.toml", project),
         ("requirements.txt", "# One package on each line, such as numpy==2.3.0\n".to_owned()),
         ("README.md", readme),
         (".gitignore", "__pycache__/\n/.venv\n/.env\n".to_owned()),
         ("app.py", PYTHON_APP.to_owned()),
         ("test_app.py", PYTHON_TEST.to_owned()),
-    ]
+    ])
 }
 
 fn manifest(name: &str, sdk: &str) -> String {
@@ -116,14 +110,15 @@ version = "0.1.0"
 edition = "2024"
 
 [dependencies]
-halfmoon = {{ path = {sdk} }}
+halfmoon = {{ {sdk} }}
 serde = {{ version = "1", features = ["derive"] }}
 
 [dev-dependencies]
-halfmoon = {{ path = {sdk}, features = ["testing"] }}
+halfmoon = {{ {sdk}, features = ["testing"] }}
 
 # The project also builds inside another workspace.
 [workspace]
+exclude = ["vendor"]
 "#
     )
 }
