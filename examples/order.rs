@@ -2,35 +2,35 @@
 
 use std::time::Duration;
 
-use halfmoon::{App, Ctx, Function, Result, Table};
+use halfmoon::{App, Ctx, JsonFunction, JsonTable, Result, Table};
 
-const THREE_DAYS: Duration = Duration::from_secs(3 * 24 * 3600);
+const SEATS: JsonTable<String> = JsonTable::new("seats");
+const REMINDERS: JsonTable<String> = JsonTable::new("reminders");
+const PAYMENTS: JsonTable<String> = JsonTable::new("payments");
+const ORDER: JsonFunction<String, String> = JsonFunction::new("order");
+const FREE_SEAT: JsonFunction<String> = JsonFunction::new("free_seat");
 
-fn order(ctx: &mut Ctx, seat: &[u8]) -> Result<Vec<u8>> {
-    ctx.write("seats", seat, "held")?;
-    ctx.undo("free_seat", seat);
+fn order(ctx: &mut Ctx, seat: String) -> Result<String> {
+    SEATS.put(ctx, &seat, "held")?;
+    FREE_SEAT.undo(ctx, &seat)?;
 
-    let deadline = ctx.after(THREE_DAYS)?;
-    if ctx.promise("payments", seat, deadline)?.is_none() {
-        ctx.write("reminders", seat, "please pay")?;
-        ctx.promise("payments", seat, None)?;
+    let deadline = ctx.after(Duration::from_secs(3 * 24 * 3600))?;
+    if PAYMENTS.promise(ctx, &seat, deadline)?.is_none() {
+        REMINDERS.put(ctx, &seat, "please pay")?;
+        PAYMENTS.promise(ctx, &seat, None)?;
     }
 
-    ctx.delete("payments", seat)?;
-    ctx.write("seats", seat, "sold")?;
-    Ok(b"sold".to_vec())
-}
-
-fn free_seat(ctx: &mut Ctx, seat: &[u8]) -> Result<Vec<u8>> {
-    ctx.delete("seats", seat).map(|()| Vec::new())
+    PAYMENTS.delete(ctx, &seat)?;
+    SEATS.put(ctx, &seat, "sold")?;
+    Ok("sold".to_owned())
 }
 
 fn main() {
     let app = App::new()
-        .table("seats")
-        .table("reminders")
-        .table(Table::new("payments").watched())
-        .function_with(Function::new("order", order).waits())
-        .function("free_seat", free_seat);
+        .table(SEATS)
+        .table(REMINDERS)
+        .table(Table::from(PAYMENTS).watched())
+        .function_with(ORDER.declare(order).waits())
+        .function_with(FREE_SEAT.declare(|ctx, seat| SEATS.delete(ctx, seat)));
     halfmoon::serve(app)
 }

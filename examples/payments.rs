@@ -7,8 +7,10 @@
 use std::io::{Read as _, Write as _};
 use std::time::Duration;
 
-use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Result, Table};
+use halfmoon::{App, AsyncCtx, Ctx, Error, JsonFunction, JsonTable, Result, Table};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+const ORDERS: JsonTable<u64> = JsonTable::from(ORDERS);
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -20,8 +22,8 @@ struct Order {
 /// counted once.
 async fn charge(ctx: &mut AsyncCtx, order: Order) -> Result<String> {
     let receipt: String = ctx.try_side_effect_json(ask(&order)).await?;
-    let count = ctx.update("orders", &order.order, one_more).await?;
-    Ok(format!("{receipt} {}", String::from_utf8_lossy(&count)))
+    let count = ORDERS.change(ctx, &order.order, |old| old.unwrap_or(0) + 1).await?;
+    Ok(format!("{receipt} {count}"))
 }
 
 /// Asks the provider. If a request is sent again, the provider recognizes it by the order's key.
@@ -43,8 +45,8 @@ fn charge_on_thread(ctx: &mut Ctx, order: Order) -> Result<String> {
         provider.read_to_string(&mut answer).map_err(Error::retry)?;
         receipt(&answer)
     })?;
-    let count = ctx.update("orders", &order.order, one_more)?;
-    Ok(format!("{receipt} {}", String::from_utf8_lossy(&count)))
+    let count = ORDERS.change(ctx, &order.order, |old| old.unwrap_or(0) + 1)?;
+    Ok(format!("{receipt} {count}"))
 }
 
 fn request(order: &Order) -> String {
@@ -63,18 +65,12 @@ fn receipt(answer: &str) -> Result<String> {
     }
 }
 
-fn one_more(old: Option<&[u8]>) -> Vec<u8> {
-    let old = old.and_then(|bytes| std::str::from_utf8(bytes).ok()?.parse().ok());
-    let count: u64 = old.unwrap_or(0);
-    (count + 1).to_string().into_bytes()
-}
-
 fn main() {
     let functions = [
-        Function::new_async("charge", halfmoon::json_async(charge)),
-        Function::new("charge_on_thread", halfmoon::json(charge_on_thread)),
+        JsonFunction::new("charge").declare_async(charge),
+        JsonFunction::new("charge_on_thread").declare(charge_on_thread),
     ];
-    let mut app = App::new().table(Table::new("orders").transactional());
+    let mut app = App::new().table(Table::from(ORDERS).transactional());
     for function in functions {
         // Some providers take minutes.
         app = app.function_with(function.timeout(Duration::from_secs(300)));

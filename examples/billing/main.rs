@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use halfmoon::webhook::{Request, Response, Webhook};
-use halfmoon::{App, Ctx, Error, Function, JsonTable, Level, Result, Table, json};
+use halfmoon::{App, Ctx, Error, Function, JsonFunction, JsonTable, Level, Result, Table};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -19,7 +19,8 @@ pub(crate) const CUSTOMERS: JsonTable<Customer> = JsonTable::new("customers");
 /// By `CUSTOMER/MONTH`, so that a scan finds those of one customer.
 const INVOICES: JsonTable<Invoice> = JsonTable::new("invoices");
 /// A promise for each invoice that was paid in another way than by the card.
-const PAYMENTS: &str = "payments";
+const PAYMENTS: JsonTable<bool> = JsonTable::new("payments");
+const RENEW: JsonFunction<(String, String)> = JsonFunction::new("renew");
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Customer {
@@ -46,33 +47,33 @@ enum State {
 }
 
 fn subscribe(ctx: &mut Ctx, (name, customer): (String, Customer)) -> Result<()> {
-    ctx.transaction(|txn| match txn.get(CUSTOMERS, &name)? {
+    ctx.transaction(|txn| match CUSTOMERS.get(txn, &name)? {
         Some(_) => Err("the customer exists".into()),
-        None => txn.put(CUSTOMERS, &name, &customer),
+        None => CUSTOMERS.put(txn, &name, &customer),
     })
 }
 
 /// Renews all subscriptions. The input is the planned time, such as `2027-01-01T03:00:00+00:00`.
-fn bill(ctx: &mut Ctx, planned: &[u8]) -> Result<Vec<u8>> {
-    let month = String::from_utf8_lossy(planned.get(..7).ok_or("the input is not a time")?);
-    for name in keys(ctx, CUSTOMERS.name(), "")? {
-        ctx.spawn_json("renew", &(String::from_utf8_lossy(&name), &month))?;
+fn bill(ctx: &mut Ctx, planned: String) -> Result<()> {
+    let month = planned.get(..7).ok_or("the input is not a time")?;
+    for name in keys(ctx, CUSTOMERS, "")? {
+        RENEW.spawn(ctx, (name, month.to_owned()))?;
     }
-    Ok(Vec::new())
+    Ok(())
 }
 
 /// Makes the invoice for a month, and ends when it is paid.
 fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
     let id = format!("{name}/{month}");
     let opened = ctx.transaction(|txn| {
-        let mut customer = txn.get(CUSTOMERS, &name)?.ok_or("no such customer")?;
-        if customer.cancelled || txn.get(INVOICES, &id)?.is_some() {
+        let mut customer = CUSTOMERS.get(txn, &name)?.ok_or("no such customer")?;
+        if customer.cancelled || INVOICES.get(txn, &id)?.is_some() {
             return Ok(None);
         }
         customer.last_invoice = Some(id.clone());
         let invoice = Invoice { id: id.clone(), cents: customer.cents, state: State::Open };
-        txn.put(CUSTOMERS, &name, &customer)?;
-        txn.put(INVOICES, &id, &invoice)?;
+        CUSTOMERS.put(txn, &name, &customer)?;
+        INVOICES.put(txn, &id, &invoice)?;
         Ok(Some((invoice, customer.card)))
     })?;
     let Some((mut invoice, card)) = opened else { return Ok(()) };
@@ -82,9 +83,9 @@ fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
     if ask_provider(ctx, "charges", &id, &charge)?["paid"] != true {
         let patience = humantime::parse_duration(&setting("REMIND_AFTER")?);
         let deadline = ctx.after(patience.map_err(Error::retry)?)?;
-        if ctx.promise(PAYMENTS, &id, deadline)?.is_none() {
+        if PAYMENTS.promise(ctx, &id, deadline)?.is_none() {
             ask_provider(ctx, "reminders", &id, &charge)?;
-            ctx.promise(PAYMENTS, &id, None)?;
+            PAYMENTS.promise(ctx, &id, None)?;
         }
     }
     report::add(ctx, &id, invoice.cents.into())?;
@@ -92,8 +93,8 @@ fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
     // If the customer cancels meanwhile, the later one of the two transactions leads to the refund.
     invoice.state = State::Paid;
     let customer = ctx.transaction(|txn| {
-        txn.put(INVOICES, &id, &invoice)?;
-        Ok(txn.get(CUSTOMERS, &name)?.ok_or("no such customer")?)
+        INVOICES.put(txn, &id, &invoice)?;
+        Ok(CUSTOMERS.get(txn, &name)?.ok_or("no such customer")?)
     })?;
     let is_refunded = customer.cancelled && customer.last_invoice == Some(id);
     if is_refunded { refund(ctx, invoice) } else { Ok(()) }
@@ -102,10 +103,10 @@ fn renew(ctx: &mut Ctx, (name, month): (String, String)) -> Result<()> {
 /// Ends a subscription, and gives its last month back.
 fn cancel(ctx: &mut Ctx, name: String) -> Result<()> {
     let last = ctx.transaction(|txn| {
-        let mut customer = txn.get(CUSTOMERS, &name)?.ok_or("no such customer")?;
+        let mut customer = CUSTOMERS.get(txn, &name)?.ok_or("no such customer")?;
         let is_first = !std::mem::replace(&mut customer.cancelled, true);
-        txn.put(CUSTOMERS, &name, &customer)?;
-        customer.last_invoice.filter(|_| is_first).map_or(Ok(None), |id| txn.get(INVOICES, id))
+        CUSTOMERS.put(txn, &name, &customer)?;
+        customer.last_invoice.filter(|_| is_first).map_or(Ok(None), |id| INVOICES.get(txn, id))
     })?;
     last.filter(|last| last.state == State::Paid).map_or(Ok(()), |last| refund(ctx, last))
 }
@@ -114,19 +115,19 @@ fn refund(ctx: &mut Ctx, invoice: Invoice) -> Result<()> {
     let invoice = Invoice { state: State::Refunded, ..invoice };
     ask_provider(ctx, "refunds", &invoice.id, &serde_json::json!({"cents": invoice.cents}))?;
     report::add(ctx, &invoice.id, -i128::from(invoice.cents))?;
-    ctx.put(INVOICES, &invoice.id, &invoice)
+    INVOICES.put(ctx, &invoice.id, &invoice)
 }
 
 fn invoices(ctx: &mut Ctx, name: String) -> Result<Vec<Invoice>> {
-    let ids = keys(ctx, INVOICES.name(), &format!("{name}/"))?;
-    ids.iter().filter_map(|id| ctx.get(INVOICES, id).transpose()).collect()
+    let ids = keys(ctx, INVOICES, &format!("{name}/"))?;
+    ids.iter().filter_map(|id| INVOICES.get(ctx, id).transpose()).collect()
 }
 
-fn keys(ctx: &mut Ctx, table: &str, prefix: &str) -> Result<Vec<Vec<u8>>> {
-    let mut page = ctx.scan(table, prefix, None)?;
+fn keys<T>(ctx: &mut Ctx, table: JsonTable<T>, prefix: &str) -> Result<Vec<String>> {
+    let mut page = table.scan(ctx, prefix, None)?;
     let mut keys = page.keys;
     while let Some(after) = page.next {
-        page = ctx.scan(table, prefix, Some(&after))?;
+        page = table.scan(ctx, prefix, Some(&after))?;
         keys.append(&mut page.keys);
     }
     Ok(keys)
@@ -140,7 +141,7 @@ fn paid(ctx: &mut Ctx, request: Request) -> Result<Response> {
         return Ok(Response::text(401, "the signature is wrong"));
     }
 
-    ctx.resolve(PAYMENTS, &request.body, "paid")?;
+    PAYMENTS.resolve(ctx, &request.body, true)?;
     Ok(Response::text(200, "thank you"))
 }
 
@@ -184,13 +185,13 @@ pub(crate) fn app() -> App {
     App::new()
         .table(Table::from(CUSTOMERS).transactional())
         .table(Table::from(INVOICES).transactional())
-        .table(Table::new(PAYMENTS).watched())
-        .function_with(Function::new("bill", bill).schedule("0 3 1 * *", "UTC"))
-        .function_with(Function::new("renew", json(renew)).waits().concurrency(16))
+        .table(Table::from(PAYMENTS).watched())
+        .function_with(JsonFunction::new("bill").declare(bill).schedule("0 3 1 * *", "UTC"))
+        .function_with(RENEW.declare(renew).waits().concurrency(16))
         .function_with(Function::webhook("paid", webhook, paid))
-        .function("subscribe", json(subscribe))
-        .function("cancel", json(cancel))
-        .function("invoices", json(invoices))
+        .function_with(JsonFunction::new("subscribe").declare(subscribe))
+        .function_with(JsonFunction::new("cancel").declare(cancel))
+        .function_with(JsonFunction::new("invoices").declare(invoices))
 }
 
 fn main() {

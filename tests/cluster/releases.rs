@@ -46,7 +46,7 @@ fn a_rollback_brings_back_what_a_deployment_has_pruned() {
     let second = run(&dev, &["deploy", &example("unruly")]);
     assert_eq!([note(&second, "order"), note(&second, "count")], ["changed", "new"]);
     assert!(note(&second, "free_seat").starts_with("left behind"), "{second}");
-    run(&dev, &["invoke", "free_seat", "1A"]);
+    run(&dev, &["invoke", "free_seat", r#""1A""#]);
 
     let pruned = json(&dev, &["deploy", &example("unruly"), "--prune"]);
     assert_eq!(
@@ -54,14 +54,14 @@ fn a_rollback_brings_back_what_a_deployment_has_pruned() {
         serde_json::json!(["free_seat"]),
         "another program keeps its functions"
     );
-    assert!(refusal(&dev, &["invoke", "free_seat", "1A"]).contains("no such function"));
+    assert!(refusal(&dev, &["invoke", "free_seat", r#""1A""#]).contains("no such function"));
     assert_eq!(run(&dev, &["invoke", "count", "calls"]), "1\n");
 
     let dev = restart(dev, &data);
     let back = run(&dev, &["rollback"]);
     let notes = ["order", "free_seat", "count"].map(|function| note(&back, function));
     assert_eq!(notes, ["changed", "new", "removed"]);
-    run(&dev, &["invoke", "free_seat", "1A"]);
+    run(&dev, &["invoke", "free_seat", r#""1A""#]);
     assert!(refusal(&dev, &["invoke", "count", "calls"]).contains("no such function"));
 
     let version = pruned["version"].as_str().unwrap();
@@ -77,7 +77,7 @@ fn a_call_that_waits_ends_although_its_function_is_removed() {
     let data = scratch.path("data");
     let dev = start(&data);
     let version = json(&dev, &["deploy", &example("order")])["version"].clone();
-    let order = ["invoke", "order", "1A", "--key", "first"];
+    let order = ["invoke", "order", r#""1A""#, "--key", "first"];
     let start_order = |dev: &Dev| json(dev, &[&order[..], &["--async"]].concat())["id"].clone();
     let id = start_order(&dev);
     block_on(until_state(&dev, id.as_str().unwrap(), "waiting"));
@@ -91,16 +91,17 @@ fn a_call_that_waits_ends_although_its_function_is_removed() {
 
     let dev = restart(dev, &data);
     assert!(
-        refusal(&dev, &["invoke", "order", "1A", "--key", "other"]).contains("no such function")
+        refusal(&dev, &["invoke", "order", r#""1A""#, "--key", "other"])
+            .contains("no such function")
     );
     assert_eq!(start_order(&dev), id, "a repeated request finds its call");
     let waiting = json(&dev, &["invocations", "--state", "waiting"]).to_string();
     assert!(waiting.contains(id.as_str().unwrap()), "it stays listed: {waiting}");
-    run(&dev, &["table", "resolve", "payments", "1A", "paid"]);
-    assert_eq!(run(&dev, &order), "sold\n");
+    run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
+    assert_eq!(run(&dev, &order), "\"sold\"\n");
 
     until_deleted(&dev, 1);
-    assert_eq!(run(&dev, &order), "sold\n", "the result needs no binary");
+    assert_eq!(run(&dev, &order), "\"sold\"\n", "the result needs no binary");
     assert!(dev.stop());
 }
 
@@ -114,8 +115,9 @@ fn a_new_project_names_the_sdk_and_overwrites_nothing() {
     let manifest: toml::Table = manifest.parse().unwrap();
     assert_eq!(manifest["package"]["name"].as_str(), Some("shop"));
     let sdk = Path::new(manifest["dependencies"]["halfmoon"]["path"].as_str().unwrap());
+    assert!(sdk.is_relative() && scratch.path("shop").join(sdk).join("src/lib.rs").exists());
     let program = std::fs::read(scratch.path("shop/src/main.rs")).unwrap();
-    assert_eq!(program, std::fs::read(sdk.join("examples/start.rs")).unwrap());
+    assert_eq!(program, include_bytes!("../../ffi/sdk/examples/start.rs"));
 
     assert!(text(&new("shop").stderr).contains("has files already"));
     assert!(text(&new("1st \"shop\"").stderr).contains("is no name"));

@@ -29,7 +29,8 @@ pub async fn until_state(dev: &Dev, id: &str, state: &str) {
 
 /// Starts an order, and returns its id once it waits.
 async fn order(dev: &Dev, seat: &str) -> String {
-    let reply = post(dev.engines[0], "/v1/functions/order/start", &[], seat).await.unwrap();
+    let reply =
+        post(dev.engines[0], "/v1/functions/order/start", &[], &format!("{seat:?}")).await.unwrap();
     let started: Value = serde_json::from_slice(&reply.body).unwrap();
     let id = started["id"].as_str().unwrap().to_owned();
     until_state(dev, &id, "waiting").await;
@@ -67,11 +68,11 @@ fn orders_survive_a_switch_a_new_version_and_kills_while_they_wait() {
         assert_eq!(listed.matches("in default/payments").count(), 3, "{listed}");
         until("the count", async || run(&dev, &["status"]).contains("suspended: 3 waiting")).await;
 
-        run(&dev, &["table", "resolve", "payments", "1A", "paid"]);
+        run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
         run(&dev, &["invocations", "cancel", &cancelled]);
         run(&dev, &["invocations", "cancel", "--force", &forced]);
         for (id, seat, state) in
-            [(&paid, "1A", "sold"), (&cancelled, "2B", ""), (&forced, "3C", "held")]
+            [(&paid, "1A", r#""sold""#), (&cancelled, "2B", ""), (&forced, "3C", r#""held""#)]
         {
             until_state(&dev, id, "finished").await;
             assert_eq!(run(&dev, &["invoke", "seat", seat]).trim(), state);
@@ -98,7 +99,7 @@ fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
         dev.deploy(&example("order"));
         let paid = order(&dev, "1A").await;
         dev.deploy(&example("unruly"));
-        let far = json(&dev, &["invoke", "free_seat", "1A", "--at", "10years"]);
+        let far = json(&dev, &["invoke", "free_seat", r#""1A""#, "--at", "10years"]);
         until_state(&dev, far["id"].as_str().unwrap(), "waiting").await;
         backup(&backups, &data);
         dev.kill_everything();
@@ -106,17 +107,17 @@ fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
         let said = text(&restore(&backups, &trial, &["--paused"]).stdout);
         assert!(said.contains("unfinished calls: 2, schedules: 0. They go on after"), "{said}");
         let dev = Dev::start_with(&trial, &["--engines", "2"]);
-        run(&dev, &["table", "resolve", "payments", "1A", "paid"]);
+        run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
         let due = json(&dev, &["invoke", "seat", "1A", "--at", "2001-02-03T04:05:06+07:00"]);
         let due = due["id"].as_str().unwrap();
         until_state(&dev, due, "waiting").await;
         assert!(run(&dev, &["status"]).contains("paused: "));
-        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), "held");
+        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), r#""held""#);
 
         assert!(halfmoon(&["wake", "on", "--data-dir", trial.to_str().unwrap()]).status.success());
         until_state(&dev, &paid, "finished").await;
         until_state(&dev, due, "finished").await;
-        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), "sold");
+        assert_eq!(run(&dev, &["invoke", "seat", "1A"]).trim(), r#""sold""#);
 
         let wrong = [("halfmoon-start-at", "tomorrow")];
         assert_eq!(
