@@ -43,6 +43,10 @@ pub struct Options {
         value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub network: u32,
 
+    /// Size of each append in bytes. A value of up to 32 KiB is in its record.
+    #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
+    pub size: u32,
+
     /// Seconds for which the costs of an append are measured. Those of an update take three times as long.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,

@@ -42,7 +42,13 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
         let costs = log.run(|own| {
             let (usage, layout) = (own.supervisor.usage(), &own.layout);
             measure(
-                &Cluster { meta: &|| layout.open(), nodes: &*usage, settings, directory },
+                &Cluster {
+                    meta: &|| layout.open(),
+                    nodes: &*usage,
+                    settings,
+                    directory,
+                    payload_bytes: options.size as usize,
+                },
                 lasting,
             )
         })?;

@@ -23,7 +23,6 @@ use crate::log_client::LogClient;
 
 /// The number of appends in flight.
 const DEPTH: usize = 128;
-const PAYLOAD_BYTES: usize = 256;
 /// The number of nodes that get each record without followers: the client and three storage nodes.
 const RECEIVERS: f64 = 4.0;
 /// This many followers do not forward. So they all get their records from the sequencer.
@@ -72,6 +71,8 @@ pub struct Cluster<'a> {
     pub settings: &'a NodeSettings,
     /// A directory on the disk that the nodes use.
     pub directory: &'a Path,
+    /// The size of the payload of each record that is appended.
+    pub payload_bytes: usize,
 }
 
 /// The processor time of the nodes and of the client.
@@ -109,7 +110,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
     let floors = floors(cluster.directory, Duration::ZERO, cluster.settings)?;
     let mut log = LogClient::join((cluster.meta)()?, CLIENT, Polling::Sleeping, Choice::Auto)?;
     // The first appends do not count.
-    log.peak(DEPTH, PAYLOAD_BYTES, lasting / 4)?;
+    log.peak(DEPTH, cluster.payload_bytes, lasting / 4)?;
 
     let alone = load(cluster, &mut log, lasting)?.times;
     let (with_followers, follow_ns) = load_with_followers(cluster, &mut log, FOLLOWERS, lasting)?;
@@ -124,7 +125,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
         store_ns: alone.storage_ns / 3.0,
         append_ns: alone.client_ns,
         follow_ns,
-        record_bytes: f64::from(u32::try_from(encoded_len(1, PAYLOAD_BYTES))?),
+        record_bytes: f64::from(u32::try_from(encoded_len(1, cluster.payload_bytes))?),
         delay_us: floors.d_us,
         flush_us: floors.f_us,
         checked_ns: checked.sequencer_ns,
@@ -134,7 +135,7 @@ pub fn measure(cluster: &Cluster<'_>, lasting: Duration) -> anyhow::Result<Costs
 /// Appends for the time `lasting`, and measures the processor times.
 fn load(cluster: &Cluster<'_>, log: &mut LogClient, lasting: Duration) -> anyhow::Result<Load> {
     let before = processor_times(cluster)?;
-    let calls = log.peak(DEPTH, PAYLOAD_BYTES, lasting)?;
+    let calls = log.peak(DEPTH, cluster.payload_bytes, lasting)?;
     let after = processor_times(cluster)?;
     #[expect(clippy::cast_precision_loss, reason = "a count far below 2^53")]
     let appends = calls.succeeded().max(1) as f64;
