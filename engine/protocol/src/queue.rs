@@ -341,7 +341,11 @@ async fn find_waiter<O: Ops>(
 }
 
 /// The time in the pace of a line at the position `at`, if it has one.
-pub async fn last_start_ns<O: Ops>(ops: &O, line: Line, at: SeqNum) -> ProtocolResult<Option<u64>, O> {
+pub async fn last_start_ns<O: Ops>(
+    ops: &O,
+    line: Line,
+    at: SeqNum,
+) -> ProtocolResult<Option<u64>, O> {
     let pace = halfmoon_read::last_written(ops, &line.pace(), at).await?;
     Ok(pace.and_then(|pace| pace.value?.to_vec().try_into().ok()).map(u64::from_le_bytes))
 }

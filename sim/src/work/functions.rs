@@ -680,11 +680,7 @@ impl Work for FunctionWork {
         assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
 
         for (&feature, number) in self.plan.features.iter().zip(clients + 2..) {
-            let is_everywhere = matches!(
-                feature,
-                Feature::Webhooks | Feature::Queues | Feature::Repairs | Feature::Greed
-            );
-            if (process.number == 0 || is_everywhere) && !self.is_stopped.get() {
+            if (process.number == 0 || features::is_everywhere(feature)) && !self.is_stopped.get() {
                 let user = self.client(process, &engine, number).use_feature(feature, process.node);
                 assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");
             }

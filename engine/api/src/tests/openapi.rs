@@ -340,8 +340,8 @@ fn add_promises(document: &mut Document) {
             BodyTimeout,
             UnsupportedEncoding,
             Unknown,
+            Overloaded,
         ])
-        .errors(&[Overloaded])
         .add();
 }
 
@@ -441,8 +441,7 @@ fn add_searches(document: &mut Document) {
         .in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
         .query::<KeyQuery>()
         .answer::<FlatInvocation>(200, "The invocation with this idempotency key.")
-        .errors(&[UnknownInvocation])
-        .errors(&[Overloaded])
+        .errors(&[UnknownInvocation, Overloaded])
         .add();
     document
         .request(("get", path::HISTORY), "history", "admin", "Show what an invocation has done")
@@ -478,8 +477,7 @@ fn add_deployments(document: &mut Document) {
         .variables()
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<Deployment>(200, "The deployment is durable.")
-        .errors(&[DeployRefused, Unknown])
-        .errors(&[Overloaded])
+        .errors(&[DeployRefused, Unknown, Overloaded])
         .add();
     document
         .request(("post", path::ROLLBACK), "rollback", "deploy", "Deploy an earlier version again")
@@ -556,8 +554,7 @@ fn add_secrets(document: &mut Document) {
         .in_path("name", name, &pattern)
         .body("The value, 1 to 65536 bytes.", true, &["application/octet-stream"])
         .answer::<SecretChanged>(200, "The value is durable.")
-        .errors(&[ErrorCode::SecretRefused, BodyTimeout, Unknown])
-        .errors(&[Overloaded])
+        .errors(&[ErrorCode::SecretRefused, BodyTimeout, Unknown, Overloaded])
         .add();
     document
         .request(("post", path::REMOVE_SECRET), "remove_secret", "deploy", "Remove a secret")

@@ -73,8 +73,7 @@ impl Node {
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
         let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
-        let workers =
-            Workers::new(config.pool, Box::new(spawner), doorbell.clone(), Arc::clone(&metrics));
+        let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(&metrics));
 
         let engine = Engine::new(Parts {
             me: Owner { engine: config.node, incarnation },
@@ -97,8 +96,7 @@ impl Node {
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
-        let began = Instant::now();
-        set_up(&engine, began);
+        let began = set_up(&engine);
 
         let commands = Commands::new(move || waker.wake());
         let context = Context {
@@ -186,19 +184,22 @@ fn start_spawner(
     binaries: &Binaries,
     marker_name: u128,
     waker: impl Wake,
-) -> Result<ThreadedSpawner, RunError> {
+) -> Result<Box<ThreadedSpawner>, RunError> {
     let marker = WorkerMarker::create(&config.data_dir, marker_name)
         .map_err(system("write to the engine's data directory"))?;
     let (binaries, sandbox) = (binaries.clone(), Arc::clone(sandbox));
     let wake = move || waker.wake();
     ThreadedSpawner::start(binaries, sandbox, marker, config.worker_memory_mib, wake)
+        .map(Box::new)
         .map_err(system("start the thread that starts workers"))
 }
 
-/// Adds to an engine what it has only on a real machine.
-fn set_up(engine: &Rc<Engine>, began: Instant) {
+/// Adds to an engine what it has only on a real machine. Returns the beginning of its clock.
+fn set_up(engine: &Rc<Engine>) -> Instant {
+    let began = Instant::now();
     engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
     engine.survey_secrets();
+    began
 }
 
 /// The other engines of the cluster with this id.

@@ -1,5 +1,5 @@
 //! The clients of the [features](Feature) that only some runs use. Each one works in rounds, and gives a
-//! round up if a request fails. Only webhooks, queues, repairs and greed have a client at each engine.
+//! round up if a request fails.
 
 use std::rc::Rc;
 
@@ -39,6 +39,11 @@ const OWN_ANSWER: &str = "a real request to a webhook gets the result of a real 
 const SECRET_KEPT: &str = "a call does not need a secret again that it has read before it slept";
 const REPEAT_FINDS_CALL: &str = "a repeated request gets the result of its call";
 const MARK_GOES: &str = "no mark waits until a function has room";
+
+/// Whether a feature has a client at each engine.
+pub(super) const fn is_everywhere(feature: Feature) -> bool {
+    matches!(feature, Feature::Webhooks | Feature::Queues | Feature::Repairs | Feature::Greed)
+}
 
 impl Client {
     /// Uses a feature in one round at least. `engine` is the id of the client's engine.

@@ -170,19 +170,9 @@ fn take_steps(
     steps.take("the demo runs from outside", || operator.short_demo())?;
     steps.take("nodes talk over TCP", || operator.wait_for_lanes("tcp", "rdma"))?;
     steps.take("bench.yml fetches a report", || {
-        check_benchmark(
-            &playbooks,
-            folder,
-            &[
-                "functions",
-                "--clients=1",
-                "--rounds=1",
-                "--seconds=1",
-                "--tail-seconds=1",
-                "--overload-seconds=0",
-            ],
-        )
-        .map(drop)
+        let rounds = ["functions", "--clients=1", "--rounds=1", "--seconds=1"];
+        let options = [&rounds[..], &["--tail-seconds=1", "--overload-seconds=0"]].concat();
+        check_benchmark(&playbooks, folder, &options).map(drop)
     })?;
     steps.take("a missing token or certificate is refused", || operator.check_refusals())?;
     steps.take("functions cannot read the files of nodes", || operator.check_sandbox(prying))?;
