@@ -92,8 +92,8 @@ impl Simulated {
         let costs = format!(
             "Processor time of one keyed update: {} µs in its engine's main thread, {} µs in the gateway, \
              {} µs in a worker, {} µs in each other engine, and {} µs in the sequencer. In each storage \
-             node: {} µs in the main thread, {} µs in the first writing thread of the state store, and {} µs \
-             in other threads, of which {} µs are for merges.",
+             node: {} µs in the main thread, {} µs in the first writing thread of the state store, and \
+             {} µs in other threads, of which {} µs are for merges.",
             us(costs.engine_ns),
             us(costs.gateway_ns),
             us(costs.worker_ns),

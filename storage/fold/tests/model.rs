@@ -455,7 +455,10 @@ fn tasks_fetch_their_values_together_but_not_too_many() {
 
     let begin = |seq: u64| entry(seq, seq.into(), Some(init(seq.into(), inline(1))), Body::Init);
     let roots: Vec<_> = (101..=1600).map(begin).collect();
-    assert_eq!(store.reads_of(fold_task(&roots, 1600), Kind::Result), [256, 256, 256, 256, 256, 220]);
+    assert_eq!(
+        store.reads_of(fold_task(&roots, 1600), Kind::Result),
+        [256, 256, 256, 256, 256, 220]
+    );
     assert_eq!(store.count(Kind::Result), 1500);
 }
 

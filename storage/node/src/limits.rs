@@ -162,8 +162,8 @@ pub const STORE_WATCH_EVERY: Duration = Duration::from_secs(1);
 pub const STORE_JOURNAL_PIECE_BYTES: u64 = 4 << 20;
 /// Bytes of the embedded database's journals on disk. It accepts no smaller limit.
 pub const STORE_JOURNAL_BYTES: u64 = 64 << 20;
-/// The embedded database keeps values from this length on apart from their keys, in files of their own. Merges
-/// then move only their keys, but a read needs one more access.
+/// The embedded database keeps values from this length on apart from their keys, in files of their own.
+/// Merges then move only their keys, but a read needs one more access.
 pub const STORE_APART_BYTES: u32 = 1 << 10;
 /// The same for a store without parts. If that is large, it frees the room of such values late.
 pub const STORE_APART_UNDIVIDED_BYTES: u32 = 4 << 10;

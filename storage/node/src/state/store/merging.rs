@@ -90,7 +90,8 @@ pub(super) fn run(
 ) {
     let mut both = [&embedded.cells, &embedded.values].map(|it| Merges::new(embedded, it, claimed));
     if let Err(error) = serve(&mut both, requests, stagger) {
-        tracing::error!(store = %embedded.path.display(), %error, "cannot merge the files of the state store");
+        tracing::error!(store = %embedded.path.display(), %error,
+            "cannot merge the files of the state store");
     }
 
     let under_way: Vec<_> = both.into_iter().flat_map(|merges| merges.under_way).collect();
@@ -206,7 +207,8 @@ impl Merges {
     }
 
     fn end_cleaning(&mut self, error: &str) {
-        tracing::warn!(store = %self.embedded.path.display(), error, "deleted values still take room on the disk");
+        tracing::warn!(store = %self.embedded.path.display(), error,
+            "deleted values still take room on the disk");
         self.cleaning = None;
     }
 
