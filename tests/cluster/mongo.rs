@@ -16,6 +16,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use halfmoon_meta::{FileStore, nodes};
 use mongodb::bson::doc;
 use serde_json::{Value, json};
 
@@ -50,8 +51,20 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) {
 fn open_bank(data: &Path, address: &str, engines: &str) -> Dev {
     let dev = Dev::start_with(data, &[&COLLECTING[..], &["--engines", engines]].concat());
     set_secret(&dev, "db", address);
-    dev.deploy(&example("stored_bank"));
+    // On a busy machine, shards may not make a table in time.
+    until("the deployment", || {
+        let output = halfmoon(&["deploy", &example("stored_bank"), "--server", &dev.server()]);
+        let why = text(&output.stderr);
+        assert!(output.status.success() || why.contains("MongoDB at"), "{why}");
+        output.status.success()
+    });
     dev
+}
+
+/// The addresses of the engines. One that is started again has another port.
+fn engines(data: &Path) -> Vec<SocketAddr> {
+    let store = FileStore::open(data.join("meta")).unwrap();
+    nodes::list(&store).unwrap().into_iter().filter_map(|node| node.gateway).collect()
 }
 
 /// The id, the accounts and the cents of a transfer. The two accounts are in different halves.
@@ -61,12 +74,12 @@ fn transfer_of(number: usize) -> (String, String, String, i64) {
 }
 
 /// Asks the engines in turn until a transfer has ended.
-fn transfer(engines: &[SocketAddr], number: usize) {
-    let (mut engines, id) = (engines.iter().cycle().skip(number), number.to_string());
+fn transfer(data: &Path, number: usize) {
+    let (mut turns, id) = (number.., number.to_string());
     let (headers, input) = ([("idempotency-key", &*id)], json!(transfer_of(number)).to_string());
     until("a transfer", || {
-        let sent =
-            post(*engines.next().unwrap(), "/v1/functions/transfer/invoke", &headers, &input);
+        let engine = engines(data).into_iter().cycle().nth(turns.next().unwrap()).unwrap();
+        let sent = post(engine, "/v1/functions/transfer/invoke", &headers, &input);
         block_on(sent).is_ok_and(|reply| reply.status == 200)
     });
 }
@@ -129,9 +142,9 @@ fn tables_are_scanned_restored_adopted_and_dropped() {
     let unused = doc! { "q": { "_id": { "$regex": "^other/" } }, "limit": 0 };
     admin.run(servers::DATABASE, &doc! { "delete": "halfmoon.gates", "deletes": [unused] });
 
-    transfer(&dev.engines, 0);
+    transfer(&data, 0);
     backup(&backups, &data);
-    transfer(&dev.engines, 1);
+    transfer(&data, 1);
     until_exported(&dev, &admin);
     dev.kill_everything();
 
@@ -146,7 +159,7 @@ fn tables_are_scanned_restored_adopted_and_dropped() {
         let adopt = ["table", "adopt", table, "--server", &dev.server()];
         until("the adoption", || text(&halfmoon(&adopt).stdout).contains("in era 2"));
     }
-    transfer(&dev.engines, 2);
+    transfer(&restored, 2);
     until_exported(&dev, &admin);
     audit(&dev, 3);
 
@@ -169,7 +182,7 @@ fn the_bank_is_exact_under_kills_of_primaries_routers_and_engines_while_ranges_m
     }
     let (mut sharded, scratch) = (Sharded::start([3, 1], 2, ""), Scratch::new());
     let data = scratch.path("data");
-    let (dev, next) = (open_bank(&data, &sharded.address(), "2"), AtomicUsize::new(0));
+    let (mut dev, next) = (open_bank(&data, &sharded.address(), "2"), AtomicUsize::new(0));
     sharded.move_range(TRANSFERS, b"5", "b");
 
     thread::scope(|scope| {
@@ -177,10 +190,10 @@ fn the_bank_is_exact_under_kills_of_primaries_routers_and_engines_while_ranges_m
         let (_running, ends): (Vec<_>, Vec<_>) =
             (0..CLIENTS).map(|_| mpsc::channel::<()>()).unzip();
         for end in ends {
-            let (engines, next) = (&dev.engines, &next);
+            let (data, next) = (&data, &next);
             scope.spawn(move || {
                 while end.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
-                    transfer(engines, next.fetch_add(1, Ordering::SeqCst));
+                    transfer(data, next.fetch_add(1, Ordering::SeqCst));
                 }
             });
         }
@@ -198,7 +211,7 @@ fn the_bank_is_exact_under_kills_of_primaries_routers_and_engines_while_ranges_m
                 match victim {
                     0 | 2 => sharded.shards[victim / 2].primary().restart(),
                     1 => sharded.routers[round % 2].restart(),
-                    _ => block_on(kill_engine(dev.engines[round % 2], &data)),
+                    _ => block_on(kill_engine(engines(&data)[round % 2], &data)),
                 }
                 until_recovered(&sharded.admin);
             }
@@ -206,6 +219,8 @@ fn the_bank_is_exact_under_kills_of_primaries_routers_and_engines_while_ranges_m
         }
     });
 
+    // The first engine was killed last, and may not be back.
+    dev.engines = engines(&data).split_off(1);
     until_exported(&dev, &sharded.admin);
     audit(&dev, next.into_inner());
 }

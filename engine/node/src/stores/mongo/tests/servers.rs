@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
+use std::time::{Duration, Instant};
 
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
@@ -15,6 +16,8 @@ use super::server::{becomes_true, free_port, installed};
 
 /// The database of the tests.
 pub(crate) const DATABASE: &str = "shop";
+/// How long a command may fail. It may need a server that is starting again.
+const COMMAND_WITHIN: Duration = Duration::from_secs(240);
 
 static RUNTIME: LazyLock<Runtime> =
     LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
@@ -155,7 +158,11 @@ impl Sharded {
         let config = Set::start("config-set", 1, &format!("--configsvr {options}"));
         let of_router = format!("--configdb {} {options}", config.seeds());
         let routers: Vec<_> = (0..routers).map(|_| Process::start("mongos", &of_router)).collect();
-        let of_shard = format!("--shardsvr --setParameter orphanCleanupDelaySecs=10 {options}");
+        // A range moves only between transactions, which take seconds on a busy machine.
+        let of_shard = format!(
+            "--shardsvr --setParameter orphanCleanupDelaySecs=10 \
+             --setParameter migrationLockAcquisitionMaxWaitMS=30000 {options}"
+        );
         let shards = [("a", a), ("b", b)].map(|(name, len)| Set::start(name, len, &of_shard));
 
         let root = doc! { "createUser": "root", "pwd": "root", "roles": ["root"] };
@@ -211,11 +218,11 @@ impl Admin {
 
     /// Repeats a command until it succeeds.
     pub(crate) fn run(&self, database: &str, command: &Document) -> Document {
-        let mut reply = Err(String::new());
-        becomes_true(|| {
+        let (began, mut reply) = (Instant::now(), self.try_run(database, command.clone()));
+        while reply.is_err() && began.elapsed() < COMMAND_WITHIN {
+            std::thread::sleep(Duration::from_millis(200));
             reply = self.try_run(database, command.clone());
-            reply.is_ok()
-        });
+        }
         reply.unwrap_or_else(|why| panic!("{command}: {why}"))
     }
 
