@@ -10,7 +10,7 @@ use std::time::Duration;
 use halfmoon::{App, AsyncCtx, Ctx, Error, JsonFunction, JsonTable, Result, Table};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-const ORDERS: JsonTable<u64> = JsonTable::from(ORDERS);
+const ORDERS: JsonTable<u64> = JsonTable::new("orders");
 
 #[derive(serde::Deserialize)]
 struct Order {
