@@ -1,6 +1,6 @@
 //! External tables on a cluster, with real servers of MongoDB. `cargo xtask mongodb` runs these tests.
 
-#![allow(clippy::print_stdout, reason = "the long runs report their counts")]
+#![expect(clippy::print_stdout, reason = "the long runs report their counts")]
 
 #[path = "../../engine/node/src/stores/mongo/tests/servers.rs"]
 #[expect(dead_code, reason = "the tests of the store use the rest")]

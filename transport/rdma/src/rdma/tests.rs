@@ -557,7 +557,7 @@ fn a_lane_carries_many_more_batches_in_both_directions_than_there_is_room_for_at
 fn long_writes_leave_a_region_without_a_copy_even_if_no_peer_writes_into_it() {
     let (mut node, address) = listening();
     let (mut peer, to_node, to_peer) = new_peer(&mut node, &address);
-    let len = crate::link::DIRECT_BYTES;
+    let len = DIRECT_BYTES;
     let [source, target] = [(); 2].map(|()| Arc::new(HeapMemory::new(len)));
     let region = node.transport.expose(target, Access::Lane(to_peer)).unwrap();
     peer.transport.expose(source.clone(), Access::Any).unwrap();

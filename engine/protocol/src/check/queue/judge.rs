@@ -58,7 +58,7 @@ impl World {
         self.last(tag::step(root), SeqNum::MAX).is_some()
     }
 
-    pub(super) fn is_awake(&self, root: InstanceId) -> bool {
+    pub(in crate::check) fn is_awake(&self, root: InstanceId) -> bool {
         !self
             .last_written(&wait::image(root))
             .is_ok_and(|it| it.is_some_and(|it| it.value.is_some()))
