@@ -1,4 +1,4 @@
-//! Lists the sources of the Rust SDK. The command carries them, and `halfmoon new` copies them into a project.
+//! Lists the sources of the Rust SDK. The command carries them for `halfmoon new`.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! A keyed update as people make it by hand: `PostgreSQL` with a table of idempotency keys. It has two standbys,
-//! and waits for the flush of one. So it is as durable as Halfmoon.
+//! A keyed update as people make it by hand: `PostgreSQL` with a table of idempotency keys. It has two
+//! standbys, and waits for the flush of one. So it is as durable as Halfmoon.
 //!
 //! It gets every advantage. A client sends one prepared statement, with no HTTP and no application between.
 //! The server makes the value itself, does not compress it, and does not read the old one.
@@ -18,8 +18,8 @@ use crate::load::{Calls, closed_loop};
 use crate::random::random_from;
 
 /// What the report says of this comparison.
-pub(super) const METHOD: &str = "For keyed updates, PostgreSQL has two standbys and waits for the flush of one. \
-    Its clients send one prepared statement, which notes the key and replaces the value.";
+pub(super) const METHOD: &str = "For keyed updates, PostgreSQL has two standbys and waits for the flush \
+    of one. Its clients send one prepared statement, which notes the key and replaces the value.";
 
 const SETTINGS: [&str; 3] = ["shared_buffers=512MB", "max_wal_size=4GB", "wal_keep_size=1GB"];
 /// How long the first commit may wait for the standbys.

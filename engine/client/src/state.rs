@@ -329,7 +329,7 @@ impl State {
         self.read_until(deadline_ns, read).await
     }
 
-    /// Lists the first roots after `after` of which a result is kept, and says whether they are the last ones.
+    /// Lists the first roots after `after` of which a result is kept, and says whether they are the last.
     /// The answer comes from a node that has folded the log at least up to `min_folded`.
     ///
     /// # Errors

@@ -45,8 +45,8 @@ pub(crate) struct Step {
 pub(crate) enum Logged {
     /// The step is in the log.
     Step(Step),
-    /// Another record has the place, and the attempt has to replay it. Or the step has overtaken the Init, and
-    /// has to be sent again.
+    /// Another record has the place, and the attempt has to replay it. Or the step has overtaken the Init,
+    /// and has to be sent again.
     PlaceTaken,
     /// One of the step's own conditions failed, because of the record at this position in the log.
     ConditionFailed(SeqNum),

@@ -128,7 +128,7 @@ pub const fn batch_bytes(body_len: usize) -> usize {
     (BATCH_HEADER_BYTES + body_len).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Writes a batch to the front of `out`, padding included, and returns its checksum. Its body has these parts.
+/// Writes a batch to the front of `out`, padding included, and returns its checksum. `parts` are its body.
 ///
 /// # Panics
 /// If `out` is shorter than [`batch_bytes`], or the body is over the limit. The caller has checked both.

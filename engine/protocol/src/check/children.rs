@@ -1,5 +1,5 @@
 //! The exhaustive test of [children](crate::detached). A parent waits for its child, which may end at any
-//! moment. An engine wakes the parent only if it finds a mark, and a person may wake it once without a reason.
+//! moment. An engine wakes the parent only if it finds a mark. A person may wake it once without a reason.
 
 use halfmoon_wire::wait::{self, child, digest};
 use halfmoon_wire::{InstanceId, SeqNum};

@@ -76,8 +76,8 @@ impl TableKeys {
         later.for_each(|(seq, key)| visit(key, *seq));
     }
 
-    /// Lists the keys in a range that had none at the position `after`. `None`: only the state store can tell,
-    /// or they are many.
+    /// Lists the keys in a range that had none at the position `after`. `None`: only the state store can
+    /// tell, or they are many.
     pub(crate) fn list_new(
         &self,
         base: &Base,
