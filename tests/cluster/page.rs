@@ -176,9 +176,15 @@ fn show_calls_that_run_at_once(browser: &Browser) {
     let end = |at, it| json!({"kind": "end", "detail": "f", "at_ms": at, "depth": 1, "result": it});
     let steps = [call(1), call(2), end(3, "b"), end(4, "a"), call(5), end(6, "c")];
     let script = "return import(new URL('ui/steps.js', location)).then(({ steps }) =>
-        [...steps(arguments[0], 'failed').querySelectorAll('.step')].map((it) => it.textContent));";
+        [...steps(arguments[0], 'failed').querySelectorAll('li:not([hidden]) .step')]
+            .map((it) => it.textContent));";
     let shown = browser.evaluate(script, &json!([{"steps": steps}]));
-    assert_eq!(shown, json!(["callf", "callf", "endf→ b", "endf→ a", "callf→ c"]));
+    let fold = "callf, 2 timesHide 4 steps";
+    assert_eq!(shown, json!([fold, "callf", "callf", "endf→ b", "endf→ a", "callf→ c"]));
+
+    let fan_out: Vec<_> = (0..50).map(call).chain((50..100).map(|at| end(at, "a"))).collect();
+    let shown = browser.evaluate(script, &json!([{"steps": fan_out}]));
+    assert_eq!(shown, json!(["callf, 50 timesShow 100 steps"]));
 }
 
 fn roll_back(browser: &Browser, dev: &Dev) {

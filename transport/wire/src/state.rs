@@ -475,35 +475,29 @@ impl<'a> StateRequest<'a> {
     pub fn encode(&self, out: &mut Writer<'_>) {
         match *self {
             Self::GetCell { object, landing } => {
-                out.u8(0);
-                object.encode(out);
+                object.encode(out.u8(0));
                 put_landing(out, landing);
             }
             Self::PutCell { object, rank, at, value } => {
-                out.u8(1);
-                object.encode(out);
+                object.encode(out.u8(1));
                 out.rank(rank).seq(at).option(value, |out, value| value.encode(out));
             }
             Self::ForgetCell { object, rank } => {
-                out.u8(10);
-                object.encode(out);
+                object.encode(out.u8(10));
                 out.rank(rank);
             }
             Self::GetValue { object, id, landing } => {
-                out.u8(2);
-                object.encode(out);
+                object.encode(out.u8(2));
                 out.u128(id.0);
                 put_landing(out, landing);
             }
             Self::PutValue { object, id, at, value } => {
-                out.u8(3);
-                object.encode(out);
+                object.encode(out.u8(3));
                 out.u128(id.0).seq(at);
                 value.encode(out);
             }
             Self::GetBase { object, min_folded, cursor, landing } => {
-                out.u8(4);
-                object.encode(out);
+                object.encode(out.u8(4));
                 out.seq(min_folded).seq(cursor);
                 put_landing(out, landing);
             }
@@ -534,8 +528,7 @@ impl<'a> StateRequest<'a> {
                 outline.encode(out.u8(16).bytes(after).bytes(upto));
             }
             Self::List { after, bases } => {
-                out.u8(12);
-                after.encode(out);
+                after.encode(out.u8(12));
                 out.u8(u8::from(bases));
             }
             Self::ListRange { from, end, min_folded } => {
