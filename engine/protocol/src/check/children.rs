@@ -10,7 +10,7 @@ use super::program::root_id;
 use super::queue::{request, suspension};
 use super::stage::{Never, Stage};
 use super::world::{TestValue, World};
-use crate::payload::{Entry, Launch, Seed};
+use crate::payload::{Body, Entry, Launch, Seed};
 use crate::root::{self, Request, Start, Started};
 use crate::suspend::{self, Reason};
 use crate::wait::Wait;
@@ -31,9 +31,9 @@ pub(crate) fn explore(limit: usize) -> Report {
 fn check_end(world: &World) -> Result<(), &'static str> {
     let object = object_of_child(world).ok_or("there is no child")?;
     let last = world.last(object.tag(), SeqNum::MAX).ok_or("the child has no object")?;
-    let written = Entry::decode(&last.payload).ok().and_then(|it| it.into_written_value(&object));
-    match written {
-        Some(None) if world.has_finished(root_id(0)) => Ok(()),
+    let last = Entry::decode(&last.payload).map_err(|_| "a record is damaged")?;
+    match (&last.body, last.written_value(&object)) {
+        (Body::Finish { .. }, Some(None)) if last.instance == root_id(0) => Ok(()),
         _ => Err("the parent sleeps on, or has left the object of its child"),
     }
 }
