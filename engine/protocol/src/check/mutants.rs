@@ -32,7 +32,7 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::AdoptedSeqnumOnly, "write: rivals and another root, one object twice"),
     (Broken::ConditionNamesRoot, "read: a call"),
     (Broken::NoInitCondition, "read: a call"),
-    (Broken::LateInitIsGone, "read: a call before any step"),
+    (Broken::LateInitIsGone, "read: a call"),
     (Broken::ValueIdWithoutRun, "read: large values"),
     (Broken::TransactionValueIdWithoutCursor, "transaction: large values"),
     (Broken::CellValueIdWithoutCell, "write: large values"),

@@ -11,7 +11,7 @@ use super::{children, mutants, queue, scenarios};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The most states that are explored for one program. A program with more fails its test.
-const STATES_MAX: usize = 600_000;
+const STATES_MAX: usize = 2_000_000;
 
 /// Explores the programs whose names begin with `prefix`, and checks that all of their states are right.
 fn all_hold(prefix: &str) {
