@@ -85,6 +85,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::AnswerUncounted,
     Rule::AbandonedCallBegins,
     Rule::CrowdAdmitted,
+    Rule::DroppedClientUncounted,
     Rule::DesertedCallGoesFirst,
     Rule::LateStartUnpaid,
     Rule::NewLimitsUnseen,

@@ -504,6 +504,8 @@ rules! {
     AbandonedCallBegins,
     /// Requests are let in although the clients of their function give up.
     CrowdAdmitted,
+    /// A client that has left is not counted if its call is dropped before the next survey.
+    DroppedClientUncounted,
     /// A call whose client has gone gets a worker before those whose clients wait.
     DesertedCallGoesFirst,
     /// A function under a rate starts at once, however long it has waited for its worker.

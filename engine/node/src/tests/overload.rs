@@ -142,6 +142,30 @@ fn once_clients_give_up_late_ones_are_refused_and_new_ones_go_first() {
 }
 
 #[test]
+fn clients_that_leave_just_before_their_turn_show_an_overload_too() {
+    let gate = Gate::default();
+    let mut engine = TestEngine::with_waits(app_with(gated(&gate).concurrency(1)));
+    let unkeyed = |number| Invoke { keyed: false, ..numbered("f", number, b"") };
+    engine.begin(numbered("f", 0, b"in"));
+    engine.until_at_gate(&gate, 1);
+    let clients: Vec<_> = (1..=8).map(|number| engine.invoke(unkeyed(number))).collect();
+    engine.go_on_for(SECOND);
+
+    // Each round has the time of this one, so no survey finds these calls without their clients.
+    let now_ns = engine.world.now_ns;
+    engine.round();
+    drop(clients);
+    gate.open();
+    engine.until("their ends", |engine| {
+        engine.world.now_ns = now_ns;
+        engine.inner.unfinished() <= 1
+    });
+    engine.go_on_for(SECOND / 3);
+    let mut clients: Vec<_> = (10..30).map(|number| engine.invoke(unkeyed(number))).collect();
+    assert!(matches!(clients[19].try_recv(), Ok(Invoked::Overloaded(_))));
+}
+
+#[test]
 fn calls_that_have_waited_for_a_worker_since_their_turns_still_keep_to_the_rate() {
     let gate = Gate::default();
     let function = gated(&gate).concurrency(1).queue(Queue::new("q").at_once(9).rate(1, HOUR));
@@ -278,6 +302,10 @@ fn each_planted_bug_is_found() {
         ),
         (Broken::AbandonedCallBegins, a_call_without_key_effect_or_client_does_not_begin),
         (Broken::CrowdAdmitted, crowd),
+        (
+            Broken::DroppedClientUncounted,
+            clients_that_leave_just_before_their_turn_show_an_overload_too,
+        ),
         (Broken::DesertedCallGoesFirst, crowd),
         (
             Broken::LateStartUnpaid,

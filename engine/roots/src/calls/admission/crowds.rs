@@ -33,6 +33,8 @@ const LEAVERS_MIN: f64 = 3.0;
 pub(crate) struct Crowds {
     all: BTreeMap<FunctionName, Crowd>,
     surveyed_ns: u64,
+    /// What is counted for the next survey.
+    counts: BTreeMap<FunctionName, Count>,
 }
 
 /// What a survey has found of one function.
@@ -130,8 +132,14 @@ impl Crowds {
         }
     }
 
-    /// Takes the counts of a survey. Call this a few times a second.
-    pub(crate) fn update(&mut self, counts: &BTreeMap<FunctionName, Count>, now_ns: u64) {
+    /// The count of a function for the next survey.
+    pub(crate) fn count_of(&mut self, function: FunctionName) -> &mut Count {
+        self.counts.entry(function).or_default()
+    }
+
+    /// Ends a survey, and takes its counts. Call this a few times a second.
+    pub(crate) fn update(&mut self, now_ns: u64) {
+        let counts = std::mem::take(&mut self.counts);
         let passed_ns = now_ns - std::mem::replace(&mut self.surveyed_ns, now_ns);
         for function in counts.keys().filter(|_| !broken!(CrowdAdmitted)) {
             self.all.entry(function.clone()).or_default();
@@ -219,11 +227,12 @@ mod tests {
             }
 
             if ms % 240 == 0 {
-                let mut count = Count { running: calls.len(), ..Count::default() };
+                let count = crowds.count_of(f.clone());
+                count.running = calls.len();
                 let ages = calls.iter().map(|(began, _)| ms - began);
                 ages.filter(|age| (2000..2240).contains(age))
                     .for_each(|age| count.note_left(age * MS, true));
-                crowds.update(&BTreeMap::from([(f.clone(), count)]), ms * MS);
+                crowds.update(ms * MS);
             }
         }
         (in_time, refused)
@@ -246,8 +255,8 @@ mod tests {
         for (waiting, longest_wait_ns, is_let_in) in
             [(1000, WAIT_MAX_NS / 2, true), (1000, WAIT_MAX_NS, false), (3, WAIT_MAX_NS, true)]
         {
-            let count = Count { waiting, longest_wait_ns, ..Count::default() };
-            crowds.update(&BTreeMap::from([(f.clone(), count)]), 0);
+            *crowds.count_of(f.clone()) = Count { waiting, longest_wait_ns, ..Count::default() };
+            crowds.update(0);
             assert_eq!(crowds.admit(&f, 0).is_ok(), is_let_in);
         }
     }

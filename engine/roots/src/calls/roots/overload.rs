@@ -1,7 +1,6 @@
 //! Lets an engine work for the clients that still wait. A survey tells [`Crowds`] who waits and who has left,
 //! and then decides how each root goes on waiting for its worker.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use halfmoon_wire::{InstanceId, broken};
@@ -62,9 +61,10 @@ pub(crate) fn survey_load(calls: &Calls) {
         refusals.last_ns = Some(now_ns);
     }
 
-    let (roots, mut counts, mut waiting) = (calls.roots.borrow(), BTreeMap::new(), Vec::new());
+    let (roots, seated, mut waiting) = (calls.roots.borrow(), calls.seats.taken(), Vec::new());
+    let crowds = &mut calls.admission.borrow_mut().crowds;
     let attempted = roots.values().filter(|root| root.life.borrow().is_attempted());
-    for root in attempted.take(calls.seats.taken()) {
+    for root in attempted.take(seated) {
         let waited_ns = root.tree.waits_for_worker_since_ns().map(|since_ns| now_ns - since_ns);
         waiting.extend(waited_ns.map(|waited_ns| (root, waited_ns)));
         let (is_awaited, is_left) = (has_client(root, false), has_client(root, true));
@@ -72,10 +72,8 @@ pub(crate) fn survey_load(calls: &Calls) {
             continue;
         }
 
-        let count: &mut Count = counts.entry(root.function_name()).or_default();
-        if is_left && !root.was_left.replace(true) {
-            count.note_left(now_ns - root.began_ns, waited_ns.is_none());
-        }
+        let count = crowds.count_of(root.function_name());
+        count_if_left(count, root, now_ns, waited_ns.is_none());
         match waited_ns {
             Some(waited_ns) if is_awaited => count.note_waiting(waited_ns),
             Some(_) => {}
@@ -83,8 +81,7 @@ pub(crate) fn survey_load(calls: &Calls) {
         }
     }
 
-    let crowds = &mut calls.admission.borrow_mut().crowds;
-    crowds.update(&counts, now_ns);
+    crowds.update(now_ns);
     // The roots that are deferred together keep their order.
     waiting.sort_by_key(|(_, waited_ns)| std::cmp::Reverse(*waited_ns));
     for (root, waited_ns) in waiting {
@@ -92,6 +89,13 @@ pub(crate) fn survey_load(calls: &Calls) {
         if root.tree.precedence.replace(precedence) != precedence {
             root.tree.requeue.notify();
         }
+    }
+}
+
+/// Counts the client of a root if that has left, but only once.
+fn count_if_left(count: &mut Count, root: &Root, now_ns: u64, is_running: bool) {
+    if has_client(root, true) && !root.was_left.replace(true) {
+        count.note_left(now_ns - root.began_ns, is_running);
     }
 }
 
@@ -134,6 +138,11 @@ pub(crate) fn check_is_wanted(calls: &Calls, id: InstanceId) {
     if let Some(root) = calls.roots.borrow().get(&id).filter(|root| is_unwanted(&calls.base, root))
     {
         root.tree.precedence.set(Precedence::Refused);
+        // In a mild overload, clients leave just before their turn. So a survey would find hardly any.
+        if !broken!(DroppedClientUncounted) {
+            let crowds = &mut calls.admission.borrow_mut().crowds;
+            count_if_left(crowds.count_of(root.function_name()), root, calls.base.now_ns(), false);
+        }
     }
 }
 
