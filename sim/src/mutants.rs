@@ -114,6 +114,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::NamingBaseUnread,
     Rule::NoteInOtherPart,
     Rule::NeedInOtherPart,
+    Rule::SlicesOutOfOrder,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/node/fold.rs`

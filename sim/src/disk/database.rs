@@ -51,7 +51,7 @@ enum Change {
     /// Writes that other nodes have sent.
     Puts(Vec<Put>),
     /// What garbage collection writes. `None` deletes a key.
-    Collected(BTreeMap<Key, Option<Arc<[u8]>>>),
+    Collected(Writes),
     /// A new bookmark.
     Bookmark(Vec<u8>),
 }
@@ -232,7 +232,7 @@ impl Contents {
             Change::Collected(writes) => {
                 for (key, value) in writes {
                     match value {
-                        Some(value) => drop(self.0.insert(key.clone(), value.clone())),
+                        Some(value) => drop(self.0.insert(key.clone(), value[..].into())),
                         None => drop(self.0.remove(key)),
                     }
                 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot, Stored};
+use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag};
 
@@ -35,21 +35,30 @@ pub struct Fold {
 pub(crate) struct FoldShare {
     /// The fold, without its records.
     fold: Fold,
-    contents: Contents,
+    /// The effects of each slice, in the order of the log.
+    slices: Vec<Contents>,
     latest_ns: u64,
 }
 
-/// The effects of the records in one fold, for each part.
-struct DividedContents {
+/// Records of a fold that follow each other. Threads can decode several slices at once.
+pub struct Slice {
+    records: Vec<Bytes>,
     partition: Partition,
-    parts: Vec<Contents>,
+    keep_results_ns: u64,
 }
 
-/// The effects of the records in one fold on one part.
+/// The effects of the records in one slice, for each part.
+pub struct DecodedSlice {
+    partition: Partition,
+    parts: Vec<Contents>,
+    latest_ns: u64,
+}
+
+/// The effects of some records on one part.
 #[derive(Default)]
 struct Contents {
-    /// The writes in the order of the log, each with the key of its object's base.
-    writes: Vec<(Key, Write)>,
+    /// The writes in the order of the log, each as the key and the value of a base.
+    writes: Vec<(Key, Vec<u8>)>,
     /// The Inits and Finishes in the order of the log, each with the key of its root's result.
     roots: Vec<(Key, Box<RootContents>)>,
     deployments: Vec<DeploymentRecord>,
@@ -57,13 +66,6 @@ struct Contents {
     deletion_candidates: BTreeSet<Key>,
     /// The binaries that roots may still need, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
-}
-
-/// A write to an object among the records of a fold.
-struct Write {
-    seq: SeqNum,
-    /// `None` if the object was deleted.
-    value: Option<Stored>,
 }
 
 /// What the records of a fold say about one root.
@@ -99,23 +101,50 @@ impl Fold {
         Self { records: Vec::new(), upto, keep_results_ns: 0, stamp: 0, ahead_upto: SeqNum::MAX }
     }
 
-    /// Decodes the records. All parts wait for this, so it leaves even the sorting to them.
-    pub(crate) fn divide(mut self, partition: Partition) -> impl Iterator<Item = FoldShare> {
-        let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
-        let (mut contents, mut latest_ns) = (DividedContents { partition, parts }, 0);
-        let records = std::mem::take(&mut self.records);
-        for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
-            contents.add(&record, self.keep_results_ns);
-            latest_ns = latest_ns.max(record.time_ns());
+    /// Has the records decoded, in at most one slice for each part.
+    pub(crate) fn divide<E>(
+        mut self,
+        partition: Partition,
+        decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
+    ) -> Result<Vec<FoldShare>, E> {
+        let (records, keep_results_ns) = (std::mem::take(&mut self.records), self.keep_results_ns);
+        let slices = records.chunks(records.len().div_ceil(partition.parts()).max(1));
+        let slices =
+            slices.map(|some| Slice { records: some.to_vec(), partition, keep_results_ns });
+        let decoded = decode(slices.collect())?;
+
+        let latest_ns = decoded.iter().map(|slice| slice.latest_ns).max().unwrap_or(0);
+        let share = |_| FoldShare { fold: self.clone(), slices: Vec::new(), latest_ns };
+        let mut shares: Vec<_> = (0..partition.parts()).map(share).collect();
+        for slice in decoded {
+            shares.iter_mut().zip(slice.parts).for_each(|(share, own)| share.slices.push(own));
         }
-        let share = move |contents| FoldShare { fold: self.clone(), contents, latest_ns };
-        contents.parts.into_iter().map(share)
+        Ok(shares)
+    }
+}
+
+impl Slice {
+    /// Decodes the records.
+    #[must_use]
+    pub fn decode(self) -> DecodedSlice {
+        let Self { records, partition, keep_results_ns } = self;
+        let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
+        let mut decoded = DecodedSlice { partition, parts, latest_ns: 0 };
+        for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
+            decoded.add(&record, keep_results_ns);
+            decoded.latest_ns = decoded.latest_ns.max(record.time_ns());
+        }
+        decoded
     }
 }
 
 impl FoldShare {
     pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, contents, latest_ns } = self;
+        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, mut slices, latest_ns } = self;
+        if broken!(SlicesOutOfOrder) {
+            slices.reverse();
+        }
+        let contents = slices.into_iter().reduce(Contents::followed_by).unwrap_or_default();
 
         // These records will be trimmed, and then no longer keep the stored values that they name. So each
         // such value gets a note for deletion, unless a base or a result in the store names it.
@@ -142,6 +171,10 @@ impl FoldShare {
     }
 }
 
+fn parse_own(base: &[u8]) -> Base<'_> {
+    Base::parse(base).expect("this fold has encoded the base")
+}
+
 /// Combines what the records say about each root.
 fn combine_roots(in_order: Vec<(Key, Box<RootContents>)>) -> BTreeMap<Key, Box<RootContents>> {
     let mut roots = BTreeMap::<_, Box<RootContents>>::new();
@@ -159,7 +192,19 @@ fn combine_roots(in_order: Vec<(Key, Box<RootContents>)>) -> BTreeMap<Key, Box<R
     roots
 }
 
-impl DividedContents {
+impl Contents {
+    /// Adds the effects of the next records.
+    fn followed_by(mut self, next: Self) -> Self {
+        self.writes.extend(next.writes);
+        self.roots.extend(next.roots);
+        self.deployments.extend(next.deployments);
+        self.deletion_candidates.extend(next.deletion_candidates);
+        self.needs.extend(next.needs);
+        self
+    }
+}
+
+impl DecodedSlice {
     fn part_of(&mut self, key: &[u8]) -> &mut Contents {
         &mut self.parts[self.partition.part_of(key)]
     }
@@ -198,7 +243,7 @@ impl DividedContents {
         for (object, value) in entry.writes() {
             if has_tag(object.tag()) {
                 let key = key::base(ObjectKey { table: &object.table, key: &object.key });
-                self.part_of(&key).writes.push((key, Write { seq, value: value.cloned() }));
+                self.part_of(&key).writes.push((key, Base::of(seq, value).encode()));
             }
         }
 
@@ -235,7 +280,7 @@ impl Changes {
     fn write_bases<S: StoreContents>(
         &mut self,
         store: &S,
-        mut writes: Vec<(Key, Write)>,
+        mut writes: Vec<(Key, Vec<u8>)>,
         ahead_upto: SeqNum,
     ) -> Result<(), S::Error> {
         writes.reverse();
@@ -244,24 +289,27 @@ impl Changes {
 
         let ahead_upto = if broken!(NewerBaseUnread) { ahead_upto.prev() } else { ahead_upto };
         let mut to_read = Vec::new();
-        for of_table in writes.chunk_by(|(one, _), (next, _)| key::table(one) == key::table(next)) {
+        for of_table in
+            writes.chunk_by_mut(|(one, _), (next, _)| key::table(one) == key::table(next))
+        {
             let (from, upto) = key::values_of_table(&of_table[0].0);
             let has_values = !store.keys(&from, &upto, 1)?.is_empty() && !broken!(NamingBaseUnread);
-            for (key, Write { seq, value }) in of_table {
-                let base = Base::of(*seq, value.as_ref());
-                if has_values || *seq <= ahead_upto {
+            for (key, base) in of_table {
+                let base = std::mem::take(base);
+                if has_values || parse_own(&base).seq <= ahead_upto {
                     to_read.push((key.clone(), base));
                 } else {
-                    self.write_base(key, None, &base);
+                    self.write_base(key, None, base);
                 }
             }
         }
-        fetch_each(store, to_read, |key, base, found| self.write_base(&key, found, &base))
+        fetch_each(store, to_read, |key, base, found| self.write_base(&key, found, base))
     }
 
     /// Writes the base of an object, unless the store has this base or a newer one. That happens if the
     /// records are folded again. `found` is what the store has.
-    fn write_base(&mut self, key: &Key, found: Option<&[u8]>, new: &Base<'_>) {
+    fn write_base(&mut self, key: &Key, found: Option<&[u8]>, encoded: Vec<u8>) {
+        let new = parse_own(&encoded);
         let old = found.and_then(|stored| Base::parse(stored).ok());
         if let Some(old) = old {
             if old.seq >= new.seq {
@@ -273,11 +321,11 @@ impl Changes {
             }
         }
 
-        self.keep_value_of(key, new);
-        self.writes.insert(key.clone(), Some(new.encode().into()));
+        self.keep_value_of(key, &new);
         if new.value == BaseValue::Deleted {
             add_note(&mut self.writes, key::note(Kind::DeletionNote, new.seq.0, key));
         }
+        self.writes.insert(key.clone(), Some(encoded));
     }
 
     /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
@@ -334,10 +382,10 @@ impl Changes {
                 let stamped = StampedNote { stamp: self.stamp, result_bytes };
                 let value = if names_values { Vec::new() } else { stamped.encode() };
                 let note = key::note(Kind::ExpiryNote, end.kept_until_ns, &key);
-                self.writes.insert(note, Some(value.into()));
+                self.writes.insert(note, Some(value));
                 self.first_expiry_ns = self.first_expiry_ns.min(end.kept_until_ns);
             }
-            self.writes.insert(key, Some(stored.into()));
+            self.writes.insert(key, Some(stored));
         }
     }
 
@@ -370,7 +418,7 @@ impl Changes {
             registry::add(&mut value, *seq, payload);
             let base = Base { seq: *seq, value: BaseValue::Inline(&value) };
             let key = key::base(Part::new(number).object());
-            self.writes.insert(key, Some(base.encode().into()));
+            self.writes.insert(key, Some(base.encode()));
             if value.len() >= PART_BYTES {
                 (number, value) = (number + 1, Vec::new());
             }

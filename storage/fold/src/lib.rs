@@ -50,7 +50,7 @@ mod task;
 mod value;
 
 pub use delete::Delete;
-pub use fold::Fold;
+pub use fold::{DecodedSlice, Fold, Slice};
 pub use key::Key;
 pub use partition::Partition;
 pub use sweep::Sweep;

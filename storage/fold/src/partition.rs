@@ -19,7 +19,7 @@ impl Partition {
     /// All keys are in one part.
     pub const ONE: Self = Self(1);
 
-    /// The most parts. One thread decodes the records for all of them, so more would gain little.
+    /// The most parts. With these, a store carries more than a sequencer.
     pub const PARTS_MAX: u8 = 8;
 
     /// A division into this many parts. `None` if there are none, or too many.

@@ -1,13 +1,13 @@
 //! The tasks of garbage collection, and their results.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::convert::Infallible;
 
 use halfmoon_wire::SeqNum;
 
 use crate::fold::FoldShare;
 use crate::key::Key;
-use crate::{Delete, Fold, Partition, Sweep};
+use crate::{DecodedSlice, Delete, Fold, Partition, Slice, Sweep};
 
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
@@ -58,7 +58,7 @@ enum Work {
 }
 
 /// The changes that a task makes to the store: the new value of each key. `None` deletes the key.
-pub type Writes = BTreeMap<Key, Option<Arc<[u8]>>>;
+pub type Writes = BTreeMap<Key, Option<Vec<u8>>>;
 
 /// What a task returns.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -132,12 +132,26 @@ impl Task {
     /// Returns the share of each part. [`TaskResult::join`] combines their results.
     #[must_use]
     pub fn divide(self, partition: Partition) -> Vec<Share> {
+        let decode = |slices: Vec<_>| Ok(slices.into_iter().map(Slice::decode).collect());
+        let Ok(shares) = self.divide_with::<Infallible>(partition, decode);
+        shares
+    }
+
+    /// Like [`Self::divide`]. For a fold, `decode` gets at most one slice for each part, and has to return
+    /// all of them in their order.
+    pub fn divide_with<E>(
+        self,
+        partition: Partition,
+        decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
+    ) -> Result<Vec<Share>, E> {
         let parts = 0..partition.parts();
-        match self {
-            Self::Fold(fold) => fold.divide(partition).map(Work::Fold).map(Share).collect(),
+        Ok(match self {
+            Self::Fold(fold) => {
+                fold.divide(partition, decode)?.into_iter().map(Work::Fold).map(Share).collect()
+            }
             Self::Delete(delete) => parts.map(|_| Share(Work::Delete(delete.clone()))).collect(),
             Self::Sweep(sweep) => parts.map(|_| Share(Work::Sweep(sweep.clone()))).collect(),
-        }
+        })
     }
 }
 
@@ -186,7 +200,7 @@ impl Share {
 
 /// Writes a note.
 pub(crate) fn add_note(writes: &mut Writes, note: Key) {
-    writes.insert(note, Some(Arc::from([])));
+    writes.insert(note, Some(Vec::new()));
 }
 
 /// Fetches the values of many keys together. Calls `visit` with each key, its item and its value, in order.

@@ -95,7 +95,12 @@ impl<'a> Base<'a> {
     /// Encodes the base.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let len = if let BaseValue::Inline(value) = self.value {
+            value.len()
+        } else {
+            size_of::<ValueId>()
+        };
+        let mut bytes = Vec::with_capacity(Self::HEAD_BYTES + len);
         let mut out = Writer(&mut bytes);
         out.seq(self.seq);
         match self.value {

@@ -118,7 +118,7 @@ impl Store {
         results.into_iter().for_each(|other| result.join(other));
         for (key, value) in writes {
             match value {
-                Some(value) => drop(self.0.insert(key, value)),
+                Some(value) => drop(self.0.insert(key, value.into())),
                 None => drop(self.0.remove(&key)),
             }
         }
@@ -922,7 +922,8 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     let unread = a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base;
-    let bugs: [(Broken, fn()); 12] = [
+    let bugs: [(Broken, fn()); 13] = [
+        (Broken::SlicesOutOfOrder, a_root_leaves_its_result_for_as_long_as_it_is_kept),
         (Broken::NewerBaseUnread, unread),
         (Broken::NamingBaseUnread, unread),
         (Broken::NoteInOtherPart, sweeps_find_every_stored_value_that_nothing_names),

@@ -207,6 +207,8 @@ rules! {
     NoteInOtherPart,
     /// What suspended roots may run lies in other parts of the state store than the binaries.
     NeedInOtherPart,
+    /// A part of the state store takes the slices of a fold in the wrong order.
+    SlicesOutOfOrder,
     /// A state store counts what its most advanced part has durably.
     FurthestPartCounts,
     /// A merge of table files passes over a level that another merge is filling.

@@ -139,9 +139,9 @@ impl Store {
         let mut others = Vec::new();
         for part in &parts.all[1..] {
             let writer = self.start_chores(part, reports, stagger, &claimed)?;
-            let ((tasks, own_tasks), (own_results, results)) = (channel(), channel());
-            self.spawn("store-part", move || writer.run(own_tasks, &own_results))?;
-            others.push(OtherWriter { tasks, results });
+            let ((jobs, own_jobs), (own_results, results)) = (channel(), channel());
+            self.spawn("store-part", move || writer.run(own_jobs, &own_results))?;
+            others.push(OtherWriter { jobs, results });
         }
 
         let (writes, tasks) = channel();

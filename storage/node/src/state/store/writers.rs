@@ -1,9 +1,9 @@
 //! The threads that write to the parts of a store. That of the first part also divides each task, and joins
 //! the results (P1 in `parts.rs`). So a store with one part hands nothing on.
 
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::{Receiver, RecvError, Sender, channel};
 
-use halfmoon_fold::{Task, TaskResult};
+use halfmoon_fold::{DecodedSlice, Slice, Task, TaskResult};
 use halfmoon_wire::SeqNum;
 
 use super::Reports;
@@ -34,9 +34,15 @@ pub(super) struct PartWriter {
     pub(super) reports: Reports,
 }
 
-/// The way to the thread of another part, and back. At most one task is on it.
+/// What the thread of another part is asked to do.
+pub(super) enum Job {
+    Decode(Slice, Sender<DecodedSlice>),
+    Write(PartTask),
+}
+
+/// The way to the thread of another part, and back. At most one job is on it.
 pub(super) struct OtherWriter {
-    pub(super) tasks: Sender<PartTask>,
+    pub(super) jobs: Sender<Job>,
     pub(super) results: Receiver<Written>,
 }
 
@@ -50,10 +56,15 @@ pub(super) struct Writers {
 }
 
 impl PartWriter {
-    pub(super) fn run(mut self, tasks: Receiver<PartTask>, results: &Sender<Written>) {
-        for task in tasks {
-            results.send(self.write(task)).ok();
-            self.tidy_up();
+    pub(super) fn run(mut self, jobs: Receiver<Job>, results: &Sender<Written>) {
+        for job in jobs {
+            match job {
+                Job::Decode(slice, decoded) => drop(decoded.send(slice.decode())),
+                Job::Write(task) => {
+                    results.send(self.write(task)).ok();
+                    self.tidy_up();
+                }
+            }
         }
     }
 
@@ -99,7 +110,13 @@ impl Writers {
                 shares.into_iter().map(PartTask::Apply).collect()
             }
             WriteTask::RunTask(task) => {
-                task.divide(partition).into_iter().map(Box::new).map(PartTask::Run).collect()
+                let shares = task.divide_with(partition, |slices| self.decode(slices));
+                shares
+                    .map_err(|_| self.thread_ended())?
+                    .into_iter()
+                    .map(Box::new)
+                    .map(PartTask::Run)
+                    .collect()
             }
             WriteTask::Persist { last_entry } => {
                 let synced = Synced { entries: last_entry, folded: self.folded };
@@ -125,21 +142,37 @@ impl Writers {
         Ok(Some(event))
     }
 
+    /// Has each thread decode one slice of a fold, all at the same time.
+    fn decode(&self, mut slices: Vec<Slice>) -> Result<Vec<DecodedSlice>, RecvError> {
+        let last = slices.pop();
+        let ask = |(index, slice): (usize, _)| {
+            let (sender, decoded) = channel();
+            self.others[index].jobs.send(Job::Decode(slice, sender)).ok();
+            decoded
+        };
+        let asked: Vec<_> = slices.into_iter().enumerate().map(ask).collect();
+        let last = last.map(Slice::decode);
+        asked.iter().map(Receiver::recv).chain(last.map(Ok)).collect()
+    }
+
+    fn thread_ended(&self) -> NodeError {
+        NodeError::store(&self.first.embedded.store)(fjall::Error::Poisoned)
+    }
+
     /// Has each part write its share, all at the same time.
     fn write_shares(&mut self, mut shares: Vec<PartTask>) -> Written {
         let mut asked = Vec::new();
         for (other, share) in self.others.iter().zip(shares.drain(1..)) {
             if !matches!(&share, PartTask::Apply(puts) if puts.is_empty()) {
-                other.tasks.send(share).ok();
+                other.jobs.send(Job::Write(share)).ok();
                 asked.push(other);
             }
         }
 
         let mut event = self.first.write(shares.remove(0))?;
         for other in asked {
-            let ended = |_| NodeError::store(&self.first.embedded.store)(fjall::Error::Poisoned);
             if let KeyValueEvent::TaskDone { result: of_other, changed: by_other } =
-                other.results.recv().map_err(ended)??
+                other.results.recv().map_err(|_| self.thread_ended())??
                 && let KeyValueEvent::TaskDone { result, changed } = &mut event
             {
                 result.join(of_other);
