@@ -538,3 +538,24 @@ fn each_planted_bug_is_found() {
         assert!(!has_passed, "no assertion fails with {bug:?}");
     }
 }
+
+#[test]
+fn a_value_is_copied_once_out_of_its_request_and_once_into_the_write_of_the_state_log() {
+    let (mut fixture, sent) = (Fixture::new(), vec![7; VALUE_BYTES]);
+    fixture.handle_events();
+    fixture.calls.borrow_mut().held_writes = Some(Vec::new());
+    let (id, value) = (ValueId(1), ValueSource::Inline(&sent));
+    fixture.request(1, StateRequest::PutValue { object: OBJECT, id, at: SeqNum::ZERO, value });
+
+    let first = fixture.state.overlay[&key::value(OBJECT, id)].value.clone();
+    assert_eq!(*first, sent);
+    let owners = Arc::strong_count(&first);
+    fixture.state.begin_writes(&mut fixture.disk, &mut fixture.helper, true).unwrap();
+    assert_eq!(Arc::strong_count(&first), owners - 1, "the state log had no copy until now");
+    let written = fixture.disk.0.iter().map(|write| *write.result.as_ref().unwrap());
+    assert_eq!(written.sum::<usize>() / VALUE_BYTES, 1);
+
+    fixture.handle_events();
+    let applied = fixture.calls.borrow_mut().held_writes.take().unwrap();
+    assert!(matches!(&applied[..], [put] if Arc::ptr_eq(&put.value, &first)));
+}
