@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 import halfmoon as hm
+from conftest import ROOT
 from halfmoon._exchanges import Cluster
 from halfmoon._http import Answer
 
@@ -94,15 +95,16 @@ def test_a_request_is_repeated_with_one_key(
     assert server.requests[-1][1] != key
 
 
-def test_refused_clients_pause_as_asked_and_do_not_come_back_together() -> None:
+@pytest.mark.parametrize("case", json.loads((ROOT / "engine/api/src/tests/pauses.json").read_text()))
+def test_refused_clients_pause_as_asked_and_do_not_come_back_together(case: dict[str, Any]) -> None:
     pauses = set()
     for _ in range(10):
         exchange = Cluster("127.0.0.1:1", None, None, 60).start("f", b"", None, None)
         next(exchange)
-        pause = exchange.send(Answer(429, {"retry-after": "3"}, b""))
+        pause = exchange.send(Answer(case["status"], {"retry-after": case["retry_after"]}, b""))
         assert isinstance(pause, float)
         pauses.add(pause)
-    assert 3 <= min(pauses) < max(pauses) <= 6
+    assert case["least_s"] <= min(pauses) < max(pauses) <= case["most_s"]
 
 
 def test_unknown_is_never_reported_as_failed(

@@ -227,6 +227,26 @@ async fn an_error_has_its_code_even_if_that_is_of_a_later_release() {
     assert!(error.code().is_some() && error.to_string().ends_with("for the proxy"), "{error:?}");
 }
 
+/// The client of Python runs the same cases.
+#[tokio::test]
+async fn refused_clients_pause_as_asked_and_do_not_come_back_together() {
+    #[derive(serde::Deserialize)]
+    struct Case {
+        status: u16,
+        retry_after: String,
+        least_s: f64,
+        most_s: f64,
+    }
+    let cases: Vec<Case> = serde_json::from_str(include_str!("pauses.json")).unwrap();
+    for Case { status, retry_after, least_s, most_s } in cases {
+        let head = format!("{status} X\r\nretry-after: {retry_after}");
+        let error = outcome_of(&head, "").await.unwrap_err();
+        let pauses = [(); 10].map(|()| error.pause(Duration::from_millis(10)));
+        let is_as_asked = |pause: &Duration| (least_s..=most_s).contains(&pause.as_secs_f64());
+        assert!(pauses.iter().all(is_as_asked) && pauses != [pauses[0]; 10], "{head}: {pauses:?}");
+    }
+}
+
 #[tokio::test]
 async fn a_malformed_request_is_not_sent() {
     let (_listener, address) = listen().await;
