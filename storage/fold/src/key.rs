@@ -166,6 +166,17 @@ pub fn parse_object(key: &[u8]) -> Option<(ObjectKey<'_>, Option<ValueId>)> {
     Some((ObjectKey { table, key }, Some(id)))
 }
 
+/// A key after all that begin with this prefix, which ends with the name of a table.
+#[must_use]
+pub fn after_table(prefix: &[u8]) -> Vec<u8> {
+    // The name of a table is text, so its last byte is not the highest one.
+    let mut end = prefix.to_vec();
+    if let Some(last) = end.last_mut() {
+        *last = last.saturating_add(1);
+    }
+    end
+}
+
 /// The key that stands for a whole binary in notes. The keys of all its pieces begin with it.
 #[must_use]
 pub fn binary(hash: &[u8; 32]) -> Key {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use halfmoon_fold::key::Kind;
+use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Base, BaseValue, Key, StoreContents};
 use halfmoon_wire::limits::STORED_KEY_MAX_BYTES;
 use halfmoon_wire::{Reader, Writer};
@@ -73,11 +73,7 @@ impl Selection {
     pub fn page<S: StoreContents>(&self, store: &S) -> Result<Page, S::Error> {
         match self {
             Self::Keys { after, prefix } => {
-                // The name of a table is text, so its last byte is not the highest one.
-                let mut end = after[..*prefix].to_vec();
-                if let Some(last) = end.last_mut() {
-                    *last = last.saturating_add(1);
-                }
+                let end = key::after_table(&after[..*prefix]);
                 let keys = keys_in(store, [after, &[0][..]].concat(), end);
                 Page::take(keys.map(|key| Ok((key?, Arc::from([])))))
             }

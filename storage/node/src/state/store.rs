@@ -1,6 +1,6 @@
 //! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own. Several read
 //! short values, and one does the reads that may take long. In each part of the store, one writes, one has
-//! table files merged, and one sends new files to the disk.
+//! table files merged, one sends new files to the disk, and one passes over deleted keys.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -10,6 +10,7 @@ mod buffers;
 mod close;
 mod contents;
 mod embedded;
+mod emptied;
 mod files;
 mod gaps;
 mod journals;
@@ -171,10 +172,14 @@ impl Store {
         self.sizes.push(size.clone());
         self.spawn("store-writeback", move || writeback::run(&sent, &new_files, &size))?;
 
+        let ((passes, due), passed) = (sync_channel(emptied::WAITING_MAX), part.clone());
+        self.spawn("store-gaps", move || emptied::run(&passed, due))?;
+
         Ok(PartWriter {
             embedded: part.clone(),
             garbage: GarbageCounter::new(merges, stagger),
             buffers: Buffers::new(part, stagger, writeback),
+            passes,
             reports: reports.clone(),
         })
     }

@@ -1,17 +1,17 @@
 //! The threads that write to the parts of a store. That of the first part also divides each task, and joins
 //! the results (P1 in `parts.rs`). So a store with one part hands nothing on.
 
-use std::sync::mpsc::{Receiver, RecvError, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvError, Sender, SyncSender, channel};
 
-use halfmoon_fold::{DecodedSlice, Slice, Task, TaskResult};
+use halfmoon_fold::{DecodedSlice, Key, Slice, Task, TaskResult};
 use halfmoon_wire::SeqNum;
 
 use super::Reports;
 use super::buffers::Buffers;
 use super::embedded::{Embedded, MergedBy, PartTask};
 use super::merge::{self, GarbageCounter};
-use super::merging;
 use super::parts::Parts;
+use super::{emptied, merging};
 use crate::{KeyValueEvent, NodeError, Put, Synced};
 
 /// A task for the writing threads. [`KeyValue`](crate::KeyValue) describes them.
@@ -31,6 +31,8 @@ pub(super) struct PartWriter {
     pub(super) embedded: Embedded,
     pub(super) garbage: GarbageCounter,
     pub(super) buffers: Buffers,
+    /// Tells the thread that passes over deleted keys where to begin.
+    pub(super) passes: SyncSender<Key>,
     pub(super) reports: Reports,
 }
 
@@ -74,7 +76,11 @@ impl PartWriter {
             MergedBy::Node => merging::wait_for_merges(&self.embedded),
         };
         caught_up.map_err(self.embedded.failed())?;
-        self.embedded.write(task, &mut self.garbage)
+        let event = self.embedded.write(task, &mut self.garbage)?;
+        if let KeyValueEvent::TaskDone { result: TaskResult::Deleted { .. }, changed } = &event {
+            emptied::note_deleted(changed, &self.passes);
+        }
+        Ok(event)
     }
 
     /// Does what the result of a task need not wait for.
