@@ -263,7 +263,10 @@ impl Embedded {
                 KeyValueEvent::Applied
             }
             PartTask::Run(share) => {
+                // A thread that carries a call may wait for this processor, even while another one is idle.
+                std::thread::yield_now();
                 let Outcome { writes, result } = share.run(self).map_err(self.failed())?;
+                std::thread::yield_now();
                 self.unflushed_bytes += self.write_all(&writes, garbage).map_err(self.failed())?;
                 if let TaskResult::Deleted { result_bytes, .. } = result {
                     garbage.count_results(result_bytes);
