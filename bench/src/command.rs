@@ -53,7 +53,7 @@ pub enum Bench {
     Overhead(FunctionBenchmark<overhead::Options>),
     /// How well the system chooses the protocol of a table, and what a call notices when it switches.
     ///
-    /// First the share of reads flips between 80 % and 20 %. Then the system's choice is compared with both
+    /// First the share of reads flips between 90 % and 10 %. Then the system's choice is compared with both
     /// protocols at several shares.
     Switching(FunctionBenchmark<switching::Options>),
     /// Latency of the demo's travel application at rising loads, up to the highest that the cluster can

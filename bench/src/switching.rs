@@ -17,7 +17,7 @@ use halfmoon_cluster::Gateways;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use crate::apps::work::{Deployed, ReadsAndWrites, Values};
+use crate::apps::work::{Deployed, ReadsAndWrites, VALUE_COUNT, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
 use crate::load::{Calls, Schedule, open_loop};
@@ -33,6 +33,9 @@ const LOGGED_MAX_BYTES: u32 = 32 * 1024;
 /// The default size of a value with `--prefer time`. Such values are kept outside the log. At this size, the
 /// share of reads decides which protocol is faster.
 const VALUE_BYTES_FOR_TIME: u32 = 40_000;
+/// The number of values, if they are kept outside the log. A switch copies them all, and the system makes
+/// none that does not pay.
+const LARGE_VALUE_COUNT: u64 = 200;
 /// The default size of a value with `--prefer space`.
 const VALUE_BYTES_FOR_SPACE: u32 = 256;
 /// The system has made its choice if it leaves a table alone for this long. If the other protocol is 5 %
@@ -46,7 +49,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Options {
-    /// How often the share of reads flips between 80 % and 20 %.
+    /// How often the share of reads flips between 90 % and 10 %.
     #[arg(long, default_value_t = 6, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub flips: u32,
 
@@ -162,7 +165,9 @@ impl Options {
             Prefer::Time => VALUE_BYTES_FOR_TIME,
             Prefer::Space => VALUE_BYTES_FOR_SPACE,
         };
-        Values { is_relaxed: true, bytes: self.value_bytes.unwrap_or(usual) as usize }
+        let bytes = self.value_bytes.unwrap_or(usual);
+        let count = if bytes > LOGGED_MAX_BYTES { LARGE_VALUE_COUNT } else { VALUE_COUNT };
+        Values { is_relaxed: true, bytes: bytes as usize, count }
     }
 }
 

@@ -47,6 +47,8 @@ pub(crate) struct Values {
     pub(crate) is_relaxed: bool,
     /// The size of each value.
     pub(crate) bytes: usize,
+    /// The number of values, at most [`VALUE_COUNT`].
+    pub(crate) count: u64,
 }
 
 /// The input of `mix`: reads and writes of values. The seed chooses the values.
@@ -153,7 +155,8 @@ impl ReadsAndWrites {
 
 impl Values {
     /// The values that most benchmarks use.
-    pub(crate) const USUAL: Self = Self { is_relaxed: false, bytes: VALUE_BYTES };
+    pub(crate) const USUAL: Self =
+        Self { is_relaxed: false, bytes: VALUE_BYTES, count: VALUE_COUNT };
     /// The usual values, in the table with `Order::Relaxed`.
     pub(crate) const RELAXED: Self = Self { is_relaxed: true, ..Self::USUAL };
 
@@ -212,7 +215,7 @@ fn mix(ctx: &mut Ctx, work: ReadsAndWrites) -> Result<()> {
         // The pause stands for one request to an external store. Each operation would make one such request,
         // whatever the protocol.
         std::thread::sleep(Duration::from_micros(work.store_us));
-        let random = random_from(work.seed ^ u64::from(number));
+        let random = random_from(work.seed ^ u64::from(number)) % work.values.count;
         if work.is_read(number) {
             ctx.read(table, key(random))?;
         } else {
@@ -406,7 +409,7 @@ impl Deployed {
         for protocol in protocols {
             crate::demo::deploy(&gateways, *protocol, binary.clone()).await?;
             fill_all(&gateways, *protocol, values).await?;
-            say(format!("{}: deployed, and {VALUE_COUNT} values written", protocol.name()));
+            say(format!("{}: deployed, and {} values written", protocol.name(), values.count));
         }
         Ok(Arc::new(Self { gateways, seed: fresh_seed() }))
     }
@@ -472,7 +475,7 @@ async fn fill_all(
     values: Values,
 ) -> anyhow::Result<()> {
     let call = |first| protocol.call("fill", &json!(Fill { first, values }));
-    fill_by(gateways, VALUE_COUNT, call).await
+    fill_by(gateways, values.count, call).await
 }
 
 /// Writes `count` values. `call` gets the number of the first value of each call.

@@ -19,7 +19,7 @@ use crate::report::plot::{Axis, Band, Line, Plot, Point, Width};
 use crate::rounds::{Interval, median};
 
 /// The shares of reads, in turn.
-const READS_PERCENT: [u32; 2] = [80, 20];
+const READS_PERCENT: [u32; 2] = [90, 10];
 /// How often the engine is asked about the table.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 /// How long the last switch may go on after the load. Engines abandon a switch after 60 s.
@@ -489,7 +489,7 @@ mod tests {
         let with_calls = flips(vec![switch(6.5, None)]);
         let without_calls = Flips { calls: Vec::new(), ..flips(vec![switch(6.5, None)]) };
         let svg = with_calls.plot();
-        assert!(svg.contains("20 % reads") && svg.contains("halfmoon-write"), "{svg}");
+        assert!(svg.contains("10 % reads") && svg.contains("halfmoon-write"), "{svg}");
         for svg in [svg, without_calls.plot()] {
             assert_well_formed(&svg);
             assert!(!svg.contains("NaN") && !svg.contains("inf"), "{svg}");
