@@ -78,6 +78,7 @@ impl Asked {
 }
 
 /// Tries a write once on this thread, which has the planted bug.
+#[expect(clippy::unwrap_in_result, reason = "only the errors of the write are tested")]
 fn write_with(bug: Option<Broken>, address: &str, action: Action) -> Tried<Answer> {
     let mongo = Arc::new(Mongo::new(address.as_bytes(), &Default::default()).unwrap());
     let table = RUNTIME.block_on(mongo.table("a/t")).unwrap();
