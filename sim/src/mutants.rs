@@ -130,6 +130,10 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/src/state/store/parts/tests.rs` and `storage/node/src/state/store/levels.rs`
     Rule::FurthestPartCounts,
     Rule::MergePassesMerge,
+    // `storage/node/src/state/store/large/tests.rs`
+    Rule::SegmentFreedUnderReader,
+    Rule::SegmentFreedBeforeFlush,
+    Rule::MoveUndoesWrite,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
     Rule::OvertakenReadCached,

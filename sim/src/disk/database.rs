@@ -6,9 +6,12 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use halfmoon_fold::{Key, Outcome, Partition, StoreContents, Task, TaskResult, Writes};
-use halfmoon_storage::{BinaryPiece, KeyValue, KeyValueEvent, Page, Put, Selection, Synced};
+use halfmoon_storage::{
+    BinaryPiece, KeyValue, KeyValueEvent, LogKind, Page, Put, Selection, Synced,
+};
 use halfmoon_wire::SeqNum;
 
+use super::device::BLOCK;
 use super::{Drive, DriveState};
 use crate::random::Random;
 use crate::time::MICRO;
@@ -341,6 +344,19 @@ impl SimDatabase {
     }
 }
 
+/// What the real database would read back for a value that it leaves in the state log.
+fn read_extents(drive: &DriveState, put: &Put) -> Vec<u8> {
+    let mut value = Vec::with_capacity(put.value.len());
+    for extent in &put.extents {
+        let file = &drive.device.files[drive.segments[&(LogKind::StateLog, extent.segment)]];
+        let before = extent.range().start % BLOCK;
+        let mut bytes = vec![0; before + extent.range().len()];
+        file.read((extent.range().start - before) as u64, &mut bytes);
+        value.extend_from_slice(&bytes[before..]);
+    }
+    value
+}
+
 impl KeyValue for SimDatabase {
     fn synced(&self) -> Synced {
         self.synced
@@ -360,6 +376,12 @@ impl KeyValue for SimDatabase {
     }
 
     fn apply(&mut self, puts: Vec<Put>) {
+        for put in puts.iter().filter(|put| !put.extents.is_empty()) {
+            assert!(
+                *read_extents(&self.drive.0.borrow(), put) == *put.value,
+                "a large value is not in its extents"
+            );
+        }
         self.start_write(Write::Apply(puts));
     }
 

@@ -10,7 +10,7 @@ use super::{Crash, DiskCounts};
 use crate::random::Random;
 
 /// The size of a block. Usually, a block is written or lost as a whole.
-const BLOCK: usize = 4096;
+pub(super) const BLOCK: usize = 4096;
 /// The size of a sector. A block may tear between its sectors.
 const SECTOR: usize = 512;
 
@@ -118,7 +118,7 @@ impl File {
         }
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) {
+    pub(super) fn read(&self, offset: u64, out: &mut [u8]) {
         for (number, place) in (offset / BLOCK as u64..).zip(out.chunks_mut(BLOCK)) {
             match self.blocks.get(&number) {
                 Some(block) => place.copy_from_slice(&block[..place.len()]),

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use halfmoon_log::SegmentId;
-use halfmoon_storage::{Helper, HelperEvent, LogKind, NodeError, Segment};
+use halfmoon_storage::{Fill, Helper, HelperEvent, LogKind, NodeError, Segment};
 use halfmoon_wire::{Epoch, NodeId};
 
 use super::{Drive, DriveState};
@@ -85,7 +85,7 @@ impl SimHelper {
 }
 
 impl Helper<usize> for SimHelper {
-    fn prepare(&mut self, which: LogKind, id: SegmentId) -> Result<(), NodeError> {
+    fn prepare(&mut self, which: LogKind, id: SegmentId, _: Fill) -> Result<(), NodeError> {
         self.start(Task::Prepare(which, id))
     }
 

@@ -36,7 +36,7 @@ pub use batch::{
 };
 pub use effect::{Effect, LogState, ReadAnswer, ReadPlan, StreamError, StreamOutcome, WelcomeInfo};
 pub use index::{Index, Run, extract};
-pub use log::{Contents, Durable, Log, LogConfig, SegmentDue, Ticket, Write};
+pub use log::{Contents, Durable, Extent, Log, LogConfig, SegmentDue, Ticket, Write};
 pub use recover::{CorruptError, Recovered, Scan};
 pub use replica::{Replica, WatermarkRule};
 pub use summary::{Checked, FollowError, LogSummary};

@@ -10,6 +10,7 @@
 //!    any order.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use halfmoon_wire::{Epoch, EpochStart, SafePoint, SeqNum, broken};
@@ -19,7 +20,8 @@ use crate::batch::{
 };
 use crate::index::{Index, Run};
 use crate::limits::{
-    BATCH_BODY_MAX_BYTES, BLOCK_BYTES, IN_FLIGHT_MAX, QUEUE_MAX_BYTES, WRITE_MAX_BYTES,
+    BATCH_BODY_MAX_BYTES, BLOCK_BYTES, IN_FLIGHT_MAX, JOINED_ENTRIES_MAX_BYTES, QUEUE_MAX_BYTES,
+    WRITE_MAX_BYTES,
 };
 use crate::recover::Recovered;
 use crate::safe_points::SafePoints;
@@ -80,6 +82,25 @@ pub struct Write {
     pub number: u64,
 }
 
+/// Where some bytes lie on disk.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Extent {
+    /// The segment.
+    pub segment: SegmentId,
+    /// The offset in the segment.
+    pub offset: u32,
+    /// The length in bytes.
+    pub len: u32,
+}
+
+impl Extent {
+    /// The offsets in the segment.
+    #[must_use]
+    pub const fn range(self) -> Range<usize> {
+        self.offset as usize..self.offset as usize + self.len as usize
+    }
+}
+
 /// A segment that should be prepared ([`Log::segment_due`]).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentDue {
@@ -113,6 +134,8 @@ pub struct Log {
     segments: VecDeque<SegmentInfo>,
     /// The kind of the last change that was laid out.
     last_kind: BatchKind,
+    /// See [`Self::last_extents`].
+    last_extents: Vec<(u64, Extent)>,
 }
 
 /// Where the next batch goes, and which one is before it.
@@ -151,8 +174,8 @@ struct Change {
 /// The records or the entries of a change.
 #[derive(Clone, Default, Debug)]
 struct Body {
-    /// The parts up to the last one that is shared with the caller. A log of records has none.
-    parts: Vec<Bytes>,
+    /// The head of each entry, and the part that is shared with the caller. A log of records has none.
+    parts: Vec<[Bytes; 2]>,
     /// The bytes after those.
     rest: BytesMut,
     len: usize,
@@ -164,7 +187,7 @@ impl Body {
         self.rest.unsplit(own);
         if let Some(shared) = shared {
             self.len += shared.len();
-            self.parts.extend([self.rest.split().freeze(), shared]);
+            self.parts.push([self.rest.split().freeze(), shared]);
         }
     }
 }
@@ -174,6 +197,7 @@ impl Body {
 struct PendingWrite {
     /// The durable part of the log once this write and all before it are complete.
     durable_after: Durable,
+    len: usize,
     is_complete: bool,
 }
 
@@ -208,6 +232,7 @@ impl Log {
             safe_points,
             segments,
             last_kind: BatchKind::Open,
+            last_extents: Vec::new(),
         };
         log.accept(BatchKind::Open, Epoch(0), SeqNum::ZERO);
         log
@@ -285,6 +310,13 @@ impl Log {
         Some(SegmentDue { id: self.segment_wanted(), ready_bytes })
     }
 
+    /// The mean size of the batches in the current segment.
+    #[must_use]
+    pub fn mean_batch_bytes(&self) -> u64 {
+        let batches = self.segments.back().map(|it| self.next.last_number + 1 - it.first_batch);
+        batches.and_then(|batches| self.next.offset.checked_div(batches)).unwrap_or(0)
+    }
+
     /// Accepts records, or opaque entries, that follow the end of the log. `checked` describes them. If the
     /// last change in the queue is of the same kind and has room, they join it, and get its ticket.
     ///
@@ -318,7 +350,10 @@ impl Log {
         self.accepted.extend(&checked);
         self.safe_points.extend(&checked.safe_points);
         self.queued_bytes += len;
-        let body_max = self.body_max();
+        let body_max = match self.config.contents {
+            Contents::Records => self.body_max(),
+            Contents::Opaque => self.body_max().min(JOINED_ENTRIES_MAX_BYTES),
+        };
         let own = self.tail.copy_in(bytes);
 
         if let Some(last) = self.queue.back_mut()
@@ -393,6 +428,16 @@ impl Log {
     /// if too many writes are under way, or if the write needs a segment after `ready`, the newest prepared
     /// one.
     pub fn next_write(&mut self, ready: SegmentId, out: &mut [u8]) -> Option<Write> {
+        self.next_write_within(usize::MAX, ready, out)
+    }
+
+    /// Like [`Self::next_write`], but no batch is added once `window` bytes are under way.
+    pub fn next_write_within(
+        &mut self,
+        window: usize,
+        ready: SegmentId,
+        out: &mut [u8],
+    ) -> Option<Write> {
         // The `Open` batch has a write of its own, and the next write waits until that is durable.
         let is_opening = self.durable.ticket < OPEN && !self.writes.is_empty();
         if self.writes.len() >= IN_FLIGHT_MAX || is_opening {
@@ -400,6 +445,10 @@ impl Log {
         }
 
         let needed = batch_bytes(self.queue.front()?.body.len);
+        let under_way: usize = self.writes.iter().map(|write| write.len).sum();
+        if under_way >= window {
+            return None;
+        }
         assert!(
             out.len() >= WRITE_MAX_BYTES,
             "the first batch of a segment and the longest other one fit"
@@ -418,6 +467,7 @@ impl Log {
         }
 
         // Add as many changes as fit.
+        self.last_extents.clear();
         let (segment, offset) = (self.next.segment, self.next.offset - len as u64);
         while let Some(change) = self.queue.front() {
             let needed = batch_bytes(change.body.len);
@@ -425,7 +475,7 @@ impl Log {
                 break;
             }
             len += self.lay_out_change(&mut out[len..]);
-            if self.last_laid_out() == OPEN {
+            if self.last_laid_out() == OPEN || under_way + len >= window {
                 break;
             }
         }
@@ -436,8 +486,15 @@ impl Log {
             end: self.laid_out.end,
             trimmed: self.laid_out.trimmed,
         };
-        self.writes.push_back(PendingWrite { durable_after, is_complete: false });
+        self.writes.push_back(PendingWrite { durable_after, len, is_complete: false });
         Some(Write { segment, offset, len, number: self.next.last_number })
+    }
+
+    /// The numbers of the entries in the last write that was laid out, and where their shared parts lie
+    /// ([`Self::append_entry`]).
+    #[must_use]
+    pub fn last_extents(&self) -> &[(u64, Extent)] {
+        &self.last_extents
     }
 
     /// Notes that the write with this number ([`Write::number`]) is complete. Returns whether the durable
@@ -561,7 +618,7 @@ impl Log {
         let Some(Change { info, checked, body }) = self.queue.pop_front() else { return 0 };
         let (segment, offset) = (self.next.segment, self.next.offset);
         self.last_kind = info.kind;
-        let parts = body.parts.iter().map(|part| &part[..]).chain([&body.rest[..]]);
+        let parts = body.parts.iter().flatten().map(|part| &part[..]).chain([&body.rest[..]]);
         let len = self.lay_out_batch(&info, parts, body.len, out);
 
         if info.kind != BatchKind::Records {
@@ -577,6 +634,15 @@ impl Log {
         self.laid_out.extend(&checked);
         if let Some(current) = self.segments.back_mut() {
             current.highest = current.highest.max(info.last);
+        }
+
+        let narrow = |bytes: u64| u32::try_from(bytes).expect("a segment has at most 1 GiB");
+        let mut end = offset + BATCH_HEADER_BYTES as u64;
+        for (entry, [head, shared]) in (info.first.0..).zip(&body.parts) {
+            let start = end + head.len() as u64;
+            end = start + shared.len() as u64;
+            let extent = Extent { segment, offset: narrow(start), len: narrow(end - start) };
+            self.last_extents.push((entry, extent));
         }
 
         if self.config.contents == Contents::Records {

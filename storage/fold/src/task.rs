@@ -19,6 +19,16 @@ pub trait StoreContents {
     /// The value of a key.
     fn get(&self, key: &[u8]) -> Result<Option<Self::Value>, Self::Error>;
 
+    /// Reads the head of a cell, and the length of the whole cell. Any bytes may follow the head.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    fn cell_head(&self, key: &[u8]) -> Result<Option<(Self::Value, usize)>, Self::Error> {
+        let cell = self.get(key)?;
+        let len = cell.as_ref().map(|cell| cell.as_ref().len());
+        Ok(cell.zip(len))
+    }
+
     /// The keys from `from` on and below `upto`, in order, at most `max`. No values are read.
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Self::Error>;
 

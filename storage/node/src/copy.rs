@@ -42,7 +42,7 @@ use halfmoon_wire::{
 
 use crate::limits::{COPY_AHEAD_BYTES, COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
 use crate::patience::Patience;
-use crate::state::{PageDigest, Pair, Put, PutRule};
+use crate::state::{PageDigest, Pair, Put};
 use feed::Feed;
 pub use feed::PageError;
 
@@ -400,7 +400,7 @@ impl StateCopy {
         let mut newest: Option<Put> = None;
         for source in &mut self.sources {
             let Some(value) = source.feed.take_value(&key) else { continue };
-            let put = Put { rule: PutRule::of(&key), key: key.clone(), value, last_entry: 0 };
+            let put = Put::new(key.clone(), value);
             if newest.as_ref().is_none_or(|newest| put.beats(&newest.value)) {
                 newest = Some(put);
             }

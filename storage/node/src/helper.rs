@@ -18,7 +18,7 @@ use halfmoon_wire::{Epoch, NodeId, Role};
 use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
 use crate::error::room;
-use crate::host::{Helper, HelperEvent, LogKind, Segment};
+use crate::host::{Fill, Helper, HelperEvent, LogKind, Segment};
 use crate::limits::FILL_PAUSE;
 use crate::repair;
 use crate::reserve::Reserve;
@@ -28,7 +28,7 @@ use queue::{DueBytes, TaskQueue};
 
 /// A task for the helper thread.
 enum Task {
-    Prepare(LogKind, SegmentId),
+    Prepare(LogKind, SegmentId, Fill),
     Recycle(LogKind, SegmentId),
     Find(NodeId),
     RecordAllState,
@@ -109,8 +109,8 @@ impl HelperThread {
 }
 
 impl Helper<Arc<File>> for HelperThread {
-    fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError> {
-        self.send_task(Task::Prepare(log, id))
+    fn prepare(&mut self, log: LogKind, id: SegmentId, fill: Fill) -> Result<(), NodeError> {
+        self.send_task(Task::Prepare(log, id, fill))
     }
 
     fn set_due(&mut self, log: LogKind, ready_bytes: u64) {
@@ -166,7 +166,7 @@ impl Drop for HelperThread {
 impl HelperWork {
     fn carry_out(&mut self, task: Task, queue: &mut TaskQueue) -> Option<HelperEvent<Arc<File>>> {
         match task {
-            Task::Prepare(log, id) => Some(match self.prepare(log, id, queue) {
+            Task::Prepare(log, id, fill) => Some(match self.prepare(log, id, fill, queue) {
                 Ok(segment) => HelperEvent::Prepared(log, segment),
                 Err(error @ NodeError::Full { .. }) => HelperEvent::NoRoom(log, error),
                 Err(error) => HelperEvent::Failed(error),
@@ -201,6 +201,7 @@ impl HelperWork {
         &self,
         log: LogKind,
         id: SegmentId,
+        fill: Fill,
         queue: &mut TaskQueue,
     ) -> Result<Segment<Arc<File>>, NodeError> {
         self.reserve.hold();
@@ -210,7 +211,7 @@ impl HelperWork {
             LogKind::StateLog => &self.log_dir,
         };
 
-        let result = dir.prepare_slowly(id, self.reserve.room_to_leave(), |file, filled| {
+        let result = dir.prepare_slowly(id, fill, self.reserve.room_to_leave(), |file, filled| {
             if queue.may_pause(log, filled) {
                 // Otherwise, the zeros would gather in the cache of the device, and a flush of the log would
                 // have to write all of them.

@@ -20,6 +20,15 @@ pub enum LogKind {
     StateLog,
 }
 
+/// How a new file for a segment gets its room.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fill {
+    /// It is filled with zeros. Later flushes are quick, because they change nothing in the file system.
+    Zeros,
+    /// The room is only reserved. Large values keep their segments, so zeros would double what is written.
+    Reserved,
+}
+
 /// A segment that is ready to be written.
 #[derive(Clone, Debug)]
 pub struct Segment<F> {
@@ -70,7 +79,7 @@ pub struct LostState {
 /// [`Helper::next`] returns the results.
 pub trait Helper<F> {
     /// Prepares a segment for writing.
-    fn prepare(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
+    fn prepare(&mut self, log: LogKind, id: SegmentId, fill: Fill) -> Result<(), NodeError>;
 
     /// Says how many bytes of the log's next segment should be ready by now. The helper may take its time
     /// while it is ahead of that. This is called before [`Helper::prepare`], and until the segment is there.

@@ -259,7 +259,7 @@ impl Inspection {
 /// Reads a state store in the order of its keys, so that several stores can be compared side by side.
 pub struct StateReader {
     pairs: AllPairs,
-    next: Option<fjall::KvPair>,
+    next: Option<crate::Pair>,
     binary: BinaryCheck,
 }
 

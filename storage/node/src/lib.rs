@@ -48,7 +48,9 @@ pub use disk::{Disk, DiskDone, ReactorDisk};
 pub use error::NodeError;
 pub use forecast::Forecast;
 pub use halfmoon_fold::{Base, BaseValue, Partition};
-pub use host::{Helper, HelperEvent, LogKind, LostState, NodeParts, OpenedLog, PutReader, Segment};
+pub use host::{
+    Fill, Helper, HelperEvent, LogKind, LostState, NodeParts, OpenedLog, PutReader, Segment,
+};
 pub use inspect::{Inspection, StateItem, StateReader};
 pub use metrics::{Metrics, Snapshot};
 pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration};

@@ -133,6 +133,20 @@ pub const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 /// disk.
 pub const VIEW_IDLE_MAX: Duration = Duration::from_secs(15 * 60);
 
+// Large values.
+
+/// A cell or a stored value of this length stays in the segments of the state log.
+pub const LARGE_LEAST_BYTES: usize = 32 << 10;
+/// A large value that is alone in the state log goes to the disk in about this many steps, each of at least
+/// one entry. A flush of the log waits for one step at most.
+pub const LARGE_WRITE_STEPS: usize = 4;
+/// Kept segments may have as much garbage as values, and as much more as fits into this many segments.
+pub const KEPT_GARBAGE_SEGMENTS: u64 = 2;
+/// How often a node looks for kept segments that it can free or empty.
+pub const KEPT_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// Values move out of a kept segment in batches of about this size. Other writes wait for at most one.
+pub const KEPT_MOVED_BYTES: usize = 1 << 20;
+
 // The embedded database.
 
 /// The most writes that the embedded database gets at once.

@@ -11,7 +11,8 @@ use halfmoon_wire::broken;
 
 use crate::NodeError;
 use crate::disk::Disk;
-use crate::host::{Helper, LogKind, Segment};
+use crate::host::{Fill, Helper, LogKind, Segment};
+use crate::limits::LARGE_LEAST_BYTES;
 use crate::stagger::Stagger;
 
 /// The files of one log, and the writes to them that are under way.
@@ -114,7 +115,13 @@ impl<F: Clone> LogWriter<F> {
         helper.set_due(self.log, if self.is_overdue { all } else { due.ready_bytes });
         if !self.is_preparing {
             self.is_preparing = true;
-            helper.prepare(self.log, due.id)?;
+            let has_large_values =
+                self.log == LogKind::StateLog && log.mean_batch_bytes() >= LARGE_LEAST_BYTES as u64;
+            helper.prepare(
+                self.log,
+                due.id,
+                if has_large_values { Fill::Reserved } else { Fill::Zeros },
+            )?;
         }
         Ok(())
     }
@@ -133,14 +140,14 @@ impl<F: Clone> LogWriter<F> {
         self.is_overdue = true;
     }
 
-    /// Hands a segment that the log has dropped back to the helper.
-    pub(crate) fn hand_back(
-        &mut self,
-        id: SegmentId,
-        helper: &mut dyn Helper<F>,
-    ) -> Result<(), NodeError> {
+    /// Whether a write is complete only once it is flushed.
+    pub(crate) const fn flushes(&self) -> bool {
+        self.flushes
+    }
+
+    /// Closes the file of a segment that the log has dropped.
+    pub(crate) fn close_segment(&mut self, id: SegmentId) {
         self.files.remove(&id);
-        helper.recycle(self.log, id)
     }
 
     /// Handles the completion of a write. Returns its number, or 0 if no such write is under way. If the

@@ -18,7 +18,7 @@ halfmoon_transport::define_metrics! {
     state_memory_hits: counter "Reads of the state store that were answered from memory.";
     state_overlay_bytes: gauge "Bytes of accepted writes, flushed or not, that the database lacks so far.";
     state_lag_seconds: gauge "For how long the state store has been at its present write or fold.";
-    state_bytes: gauge "Bytes of the embedded database's files, without its journals.";
+    state_bytes: gauge "Bytes of the state store's files, without its logs and journals.";
     state_unmerged_buffers: gauge "Written buffers that wait for a merge. Above 16, writes wait.";
     log_start: gauge "The log on this node begins after this position.";
     log_segments: gauge "Segment files of the log, with the one that is prepared.";

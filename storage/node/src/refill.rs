@@ -38,7 +38,7 @@ use crate::limits::{
 };
 use crate::patience::Patience;
 use crate::state::selection::{LAST_KEY, digest, encode_outline, is_outlined};
-use crate::state::{Page, Pair, Put, PutRule};
+use crate::state::{Page, Pair, Put};
 
 /// The first token of a refill's requests. A copy of the state counts its tokens from 1.
 const FIRST_TOKEN: u64 = 1 << 63;
@@ -441,7 +441,7 @@ impl Range {
             while let Some((key, _)) = feed.front().cloned()
                 && let Some(value) = feed.take_value(&key)
             {
-                missed.puts.push(Put { rule: PutRule::of(&key), key, value, last_entry: 0 });
+                missed.puts.push(Put::new(key, value));
             }
             compared_upto.clone_from(feed.last_key());
             self.outline.retain(|(key, _)| key > compared_upto);

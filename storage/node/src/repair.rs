@@ -18,8 +18,9 @@ use halfmoon_wire::SeqNum;
 
 use crate::data_dir::{DataDir, Identity, sync_dir};
 use crate::host::LostState;
+use crate::segment_dir::SegmentDir;
 use crate::state::{CellsPlace, Store, StoreSetup, clear, is_given_up, separate_cells};
-use crate::{KeyValue as _, NodeError};
+use crate::{KeyValue, NodeError};
 
 /// The directory of a store that was set aside. It is kept until the node has all of the state again.
 const OLD_STORE: &str = "store.damaged";
@@ -49,6 +50,7 @@ pub(crate) fn open(
     logs: Logs,
     may_copy: impl FnOnce() -> Result<bool, NodeError>,
     setup: &StoreSetup,
+    state_dir: &SegmentDir,
 ) -> Result<OpenedStore, NodeError> {
     let path = directory.path("store");
     if logs.are_new {
@@ -56,7 +58,7 @@ pub(crate) fn open(
     }
 
     let has_all_state = identity.has_all_state;
-    let database = match open_intact_store(&path, logs, has_all_state, setup) {
+    let mut database = match open_intact_store(&path, logs, has_all_state, setup) {
         Err(error) if error.is_state_lost() => {
             replace_store(directory, identity, logs, may_copy, &error)?;
             Store::open(&path, setup)?
@@ -71,7 +73,10 @@ pub(crate) fn open(
     };
     directory.note_moving(identity, database.cells_place() == CellsPlace::Moved)?;
 
-    let lost_state = identity.has_lost_state.then(|| open_old_store(directory, setup));
+    let mut old_store = identity.has_lost_state.then(|| open_old_store(directory, setup)).flatten();
+    database.look_after_segments(state_dir.clone(), old_store.as_mut())?;
+    let old_database = old_store.map(|store| Box::new(store) as Box<dyn KeyValue>);
+    let lost_state = identity.has_lost_state.then_some(LostState { old_database });
     Ok(OpenedStore { database, lost_state })
 }
 
@@ -160,16 +165,12 @@ pub(crate) fn remove_old_store(directory: &DataDir) -> Result<(), NodeError> {
 }
 
 /// Opens the store that was set aside, if anything in it can still be read.
-fn open_old_store(directory: &DataDir, setup: &StoreSetup) -> LostState {
+fn open_old_store(directory: &DataDir, setup: &StoreSetup) -> Option<Store> {
     let path = directory.path(OLD_STORE);
     if !is_given_up(&path) {
-        return LostState { old_database: None };
+        return None;
     }
-    match Store::open(&path, &setup.with_small_cache()) {
-        Ok(store) => LostState { old_database: Some(Box::new(store)) },
-        Err(error) => {
-            tracing::debug!(%error, "the store that was set aside cannot be read");
-            LostState { old_database: None }
-        }
-    }
+    Store::open(&path, &setup.with_small_cache())
+        .inspect_err(|error| tracing::debug!(%error, "the store that was set aside cannot be read"))
+        .ok()
 }

@@ -33,7 +33,7 @@ use crate::host::Segment;
 use crate::limits::{APPLY_MAX, COPY_TURN_BYTES};
 use crate::role::check_settings;
 use crate::segment_dir::SegmentDir;
-use crate::state::{KeyValue as _, KeyValueEvent, Put, PutRule, Store, StoreSetup, is_given_up};
+use crate::state::{KeyValue as _, KeyValueEvent, Put, Store, StoreSetup, is_given_up};
 use crate::{NodeError, RoleConfig};
 
 const RESTORING: &str = "restoring";
@@ -194,8 +194,7 @@ impl DirectoryFiller {
     /// Adds a key of the state store with its value, both as they are stored.
     pub fn add_value(&mut self, key: &[u8], value: &[u8]) -> Result<(), NodeError> {
         self.put_bytes += key.len() + value.len();
-        let rule = PutRule::of(key);
-        self.puts.push(Put { rule, key: key.into(), value: value.into(), last_entry: 0 });
+        self.puts.push(Put::new(key.into(), value.into()));
         if self.puts.len() >= APPLY_MAX || self.put_bytes >= COPY_TURN_BYTES {
             self.write_puts()?;
         }

@@ -62,6 +62,8 @@ pub struct Role<T, D: Disk> {
 struct Core<D: Disk> {
     config: RoleConfig,
     disk: D,
+    /// This is dropped before the helper, which has the lock of the directory.
+    state: State<D::File>,
     helper: Box<dyn Helper<D::File>>,
     replica: Replica,
     log_writer: LogWriter<D::File>,
@@ -69,7 +71,6 @@ struct Core<D: Disk> {
     /// The lanes on which a peer has asked for the node's pace in this turn.
     asking_pace: Vec<LaneId>,
     reads: Reads,
-    state: State<D::File>,
     lanes: Lanes,
     /// The lane of the sequencer whose epoch this node follows.
     sequencer: Option<LaneId>,
@@ -167,7 +168,7 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
         };
         let may_copy = || Ok(cluster::read(&*meta)?.members.nodes().len() > 1);
         let setup = StoreSetup::new(&config, identity.parts, wake.clone());
-        let store = repair::open(&directory, &mut identity, logs, may_copy, &setup)?;
+        let store = repair::open(&directory, &mut identity, logs, may_copy, &setup, &state_dir)?;
         if store.lost_state.is_some()
             && let Err(error) = cluster::mark_lost(&*meta, config.node)
         {
@@ -633,7 +634,8 @@ impl<D: Disk> Core<D> {
             let keep_after = if must_free { SeqNum::MAX } else { self.collecting.folded_by_all() };
 
             let Some(dropped) = log.drop_segment(keep_after) else { return Ok(()) };
-            self.log_writer.hand_back(dropped, &mut *self.helper)?;
+            self.log_writer.close_segment(dropped);
+            self.helper.recycle(LogKind::Log, dropped)?;
             self.room.note_freed(self.now);
         }
     }

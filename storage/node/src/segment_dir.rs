@@ -1,7 +1,8 @@
 //! The segment files of one log in a node's data directory.
 //!
 //! A file has its full size before it becomes a segment. The directory has a *pool* of such free files: new
-//! ones, which are full of zeros, and those of dropped segments.
+//! ones, which are full of zeros, and those of dropped segments. The state store may *keep* a dropped segment
+//! for a while, under another name.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -12,11 +13,12 @@ use std::sync::atomic::AtomicBool;
 use halfmoon_files::{Files, Reader, Span};
 use halfmoon_log::{Batch, Log, LogConfig, Recovered, Run, Scan, SegmentId};
 use halfmoon_reactor::AlignedBuffer;
+use rustix::fs::{Advice, FallocateFlags, OFlags, fadvise, fallocate, fcntl_setfl};
 
 use crate::NodeError;
 use crate::data_dir::sync_dir;
 use crate::error::room;
-use crate::host::{OpenedLog, Segment};
+use crate::host::{Fill, OpenedLog, Segment};
 use crate::limits::{FILL_PIECE_BYTES, POOL_MAX};
 use crate::locks;
 use crate::reread::reread;
@@ -36,6 +38,13 @@ pub(crate) enum EmptyLog {
     IsNew,
     /// The log is damaged, because it had segments once.
     IsDamaged,
+}
+
+/// Where a read may take its bytes from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum ReadFrom {
+    PageCache,
+    Disk,
 }
 
 impl SegmentDir {
@@ -193,7 +202,7 @@ impl SegmentDir {
         id: SegmentId,
         room_to_leave: u64,
     ) -> Result<Segment<Arc<File>>, NodeError> {
-        self.prepare_slowly(id, room_to_leave, |_, _| Ok(()))
+        self.prepare_slowly(id, Fill::Zeros, room_to_leave, |_, _| Ok(()))
     }
 
     /// Like [`Self::prepare`]. While a new file is filled, `pause` is called between the writes, with the
@@ -201,6 +210,7 @@ impl SegmentDir {
     pub(crate) fn prepare_slowly(
         &self,
         id: SegmentId,
+        fill: Fill,
         room_to_leave: u64,
         pause: impl FnMut(&File, u64) -> io::Result<()>,
     ) -> Result<Segment<Arc<File>>, NodeError> {
@@ -208,7 +218,7 @@ impl SegmentDir {
         if !path.exists() {
             let file = match self.free_files()?.pop() {
                 Some(free) => free,
-                None => self.make_file(id, room_to_leave, pause)?,
+                None => self.make_file(id, fill, room_to_leave, pause)?,
             };
             fs::rename(&file, &path)
                 .and_then(|()| sync_dir(&self.path))
@@ -228,9 +238,49 @@ impl SegmentDir {
         free.is_some_and(|free| fs::rename(&free, self.free_path(id)).is_ok())
     }
 
-    /// Removes a segment from the log. Its file goes to the pool, or is deleted if the pool is full.
-    pub(crate) fn recycle(&self, id: SegmentId) -> Result<(), NodeError> {
+    /// Removes a segment from the log, but keeps its file.
+    pub(crate) fn keep(&self, id: SegmentId) -> Result<(), NodeError> {
         let path = self.segment_path(id);
+        fs::rename(&path, self.kept_path(id))
+            .and_then(|()| sync_dir(&self.path))
+            .map_err(NodeError::directory("rename", &path))
+    }
+
+    /// The size of a kept segment.
+    pub(crate) fn kept_bytes(&self, id: SegmentId) -> Result<u64, NodeError> {
+        let path = self.kept_path(id);
+        Ok(fs::metadata(&path).map_err(NodeError::directory("read", &path))?.len())
+    }
+
+    /// Opens a segment that is in the log or kept, to read whole blocks. The log writes past the page cache,
+    /// so only kept segments are ever read through it.
+    pub(crate) fn open_to_read(&self, id: SegmentId, source: ReadFrom) -> io::Result<File> {
+        // In this order, a file is found even if it is renamed meanwhile.
+        let (file, source) = match File::open(self.segment_path(id)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                (File::open(self.kept_path(id))?, source)
+            }
+            opened => (opened?, ReadFrom::Disk),
+        };
+        if source == ReadFrom::Disk && fcntl_setfl(&file, OFlags::DIRECT).is_err() {
+            fadvise(&file, 0, None, Advice::DontNeed)?;
+        }
+        Ok(file)
+    }
+
+    /// The file of a segment that is in the log or kept.
+    pub(crate) fn current_path(&self, id: SegmentId) -> PathBuf {
+        Some(self.segment_path(id))
+            .filter(|path| path.exists())
+            .unwrap_or_else(|| self.kept_path(id))
+    }
+
+    /// Removes a segment that is in the log or kept. Its file goes to the pool, or is deleted if the pool is
+    /// full.
+    pub(crate) fn recycle(&self, id: SegmentId) -> Result<(), NodeError> {
+        let path = self.current_path(id);
+        // Otherwise, each later write to the file would have to remove its pages from the cache first.
+        File::open(&path).map(|file| fadvise(file, 0, None, Advice::DontNeed)).ok();
         let has_enough = self.free_files()?.len() >= POOL_MAX;
         let result =
             if has_enough { fs::remove_file(&path) } else { fs::rename(&path, self.free_path(id)) };
@@ -249,6 +299,7 @@ impl SegmentDir {
     fn make_file(
         &self,
         id: SegmentId,
+        fill: Fill,
         room_to_leave: u64,
         mut pause: impl FnMut(&File, u64) -> io::Result<()>,
     ) -> Result<PathBuf, NodeError> {
@@ -263,6 +314,12 @@ impl SegmentDir {
             // The zeros bypass the page cache. Otherwise, all of them would reach the disk at once, and
             // appends would have to wait.
             let (mut file, _) = halfmoon_reactor::open_direct(&path, false)?;
+            // Some file systems cannot reserve room. If the disk is full, the zeros fail as well.
+            if fill == Fill::Reserved
+                && fallocate(&file, FallocateFlags::empty(), 0, self.segment_bytes).is_ok()
+            {
+                return file.sync_all();
+            }
 
             let zeros = AlignedBuffer::zeroed(FILL_PIECE_BYTES);
             let mut missing = self.segment_bytes;
@@ -293,7 +350,8 @@ impl SegmentDir {
             for entry in fs::read_dir(&pool)? {
                 let entry = entry?;
                 let is_free = entry.path().extension().is_some_and(|ext| ext == "free");
-                if is_free && entry.metadata()?.len() == self.segment_bytes {
+                // Another thread may have taken the file by now.
+                if is_free && entry.metadata().is_ok_and(|file| file.len() == self.segment_bytes) {
                     free.push(entry.path());
                 }
             }
@@ -304,11 +362,20 @@ impl SegmentDir {
 
     /// Lists the segments, the oldest first.
     pub(crate) fn list(&self) -> Result<Vec<SegmentId>, NodeError> {
+        self.list_named(".seg")
+    }
+
+    /// Lists the kept segments, the oldest first.
+    pub(crate) fn list_kept(&self) -> Result<Vec<SegmentId>, NodeError> {
+        self.list_named(".kept")
+    }
+
+    fn list_named(&self, suffix: &str) -> Result<Vec<SegmentId>, NodeError> {
         let list = || {
             let mut ids = Vec::new();
             for entry in fs::read_dir(&self.path)? {
                 let name = entry?.file_name();
-                let digits = name.to_str().and_then(|name| name.strip_suffix(".seg"));
+                let digits = name.to_str().and_then(|name| name.strip_suffix(suffix));
                 let id = digits.and_then(|digits| u64::from_str_radix(digits, 16).ok());
                 ids.extend(id.map(SegmentId));
             }
@@ -320,6 +387,10 @@ impl SegmentDir {
 
     fn segment_path(&self, id: SegmentId) -> PathBuf {
         self.path.join(format!("{:016x}.seg", id.0))
+    }
+
+    fn kept_path(&self, id: SegmentId) -> PathBuf {
+        self.segment_path(id).with_extension("kept")
     }
 
     fn free_path(&self, id: SegmentId) -> PathBuf {
@@ -343,7 +414,7 @@ mod tests {
                 pauses.push(filled);
                 Ok(())
             };
-            let segment = segments.prepare_slowly(id, 0, note_pause).unwrap();
+            let segment = segments.prepare_slowly(id, Fill::Zeros, 0, note_pause).unwrap();
             assert_eq!(segment.file.metadata().unwrap().len(), 3 * PIECE);
             assert_eq!(pauses, expected);
             segments.recycle(id).unwrap();

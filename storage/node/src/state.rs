@@ -49,7 +49,7 @@ use crate::state::reading::BinaryRead;
 use crate::state::request::RequestError;
 use crate::state::scan::Scans;
 use crate::state::view::Views;
-use crate::state::writing::DelayedWrite;
+use crate::state::writing::{DelayedWrite, note_extents};
 
 pub use entry::{Put, PutRule};
 pub(crate) use entry::{PutAssembler, StateEntry};
@@ -334,9 +334,14 @@ impl<F: Clone> State<F> {
         helper: &mut dyn Helper<F>,
         may_prepare: bool,
     ) -> Result<(), NodeError> {
-        let (log, metrics) = (&mut self.log, &self.metrics);
+        let window = self.write_window();
+        let (log, metrics, flushes) = (&mut self.log, &self.metrics, self.writer.flushes());
         self.writer.begin_writes(disk, |ready, out| {
-            let write = log.next_write(ready, out)?;
+            let write = log.next_write_within(window, ready, out)?;
+            // Without flushes, the database needs the values themselves to make them durable.
+            if flushes {
+                note_extents(&mut self.unapplied, log.last_extents());
+            }
             add(&metrics.state_writes, 1);
             add(&metrics.state_write_bytes, write.len as u64);
             Some(write)
@@ -345,7 +350,10 @@ impl<F: Clone> State<F> {
             self.writer.prepare_segment(&self.log, helper)?;
         }
         while let Some(dropped) = self.log.drop_segment(SeqNum::MAX) {
-            self.writer.hand_back(dropped, helper)?;
+            self.writer.close_segment(dropped);
+            if !self.database.keep_segment(dropped) {
+                helper.recycle(LogKind::StateLog, dropped)?;
+            }
         }
 
         set(&self.metrics.state_batches, self.log.durable().number);

@@ -213,6 +213,12 @@ rules! {
     FurthestPartCounts,
     /// A merge of table files passes over a level that another merge is filling.
     MergePassesMerge,
+    /// A segment with large values is freed although a reader may still follow a pointer into it.
+    SegmentFreedUnderReader,
+    /// Such a segment is freed before the removal of its last pointer is durable.
+    SegmentFreedBeforeFlush,
+    /// A large value moves out of its segment although its key was written in the meantime.
+    MoveUndoesWrite,
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,

@@ -85,6 +85,7 @@ mod tests {
     use halfmoon_log::SegmentId;
 
     use super::*;
+    use crate::Fill;
 
     const FILLED: u64 = 100;
 
@@ -116,7 +117,7 @@ mod tests {
         let (mut queue, sender, _) = queue();
         pause_until(&mut queue, || {
             sender.send(Task::Recycle(LogKind::Log, SegmentId(1))).unwrap();
-            sender.send(Task::Prepare(LogKind::StateLog, SegmentId(2))).unwrap();
+            sender.send(Task::Prepare(LogKind::StateLog, SegmentId(2), Fill::Zeros)).unwrap();
             sender.send(Task::RecordAllState).unwrap();
         });
         assert_eq!(queue.arrived.len(), 2, "a dropped segment does not end the pause");
@@ -130,7 +131,7 @@ mod tests {
     fn the_next_segment_does_not_wait_until_many_old_ones_are_deleted() {
         let (mut queue, sender, _) = queue();
         (0..100).for_each(|id| sender.send(Task::Recycle(LogKind::Log, SegmentId(id))).unwrap());
-        sender.send(Task::Prepare(LogKind::Log, SegmentId(101))).unwrap();
+        sender.send(Task::Prepare(LogKind::Log, SegmentId(101), Fill::Zeros)).unwrap();
 
         assert!(matches!(queue.take(), Some(Task::Prepare(..))));
         for expected in 0..100 {

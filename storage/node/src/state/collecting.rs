@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::limits::STORED_SINCE_ROUND_MAX;
 use crate::state::State;
-use crate::state::entry::{Put, PutRule};
+use crate::state::entry::Put;
 
 /// What the state store notes for garbage collection.
 #[derive(Default)]
@@ -159,7 +159,7 @@ impl<F: Clone> State<F> {
             && let Some(expiry_ns) = expiry_ns(&put.value)
         {
             let key = key::note(Kind::ExpiryNote, expiry_ns, &put.key);
-            self.put(Put { rule: PutRule::of(&key), key, value: Arc::from([]), last_entry: 0 });
+            self.put(Put::new(key, Arc::from([])));
         }
 
         let mut copied = put.clone();

@@ -16,8 +16,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Base, is_at_least_as_new};
+use halfmoon_log::Extent;
 use halfmoon_wire::payload::KeptRoot;
 use halfmoon_wire::{InstanceId, ObjectKey, Reader, ValueId, WriteRank, Writer};
+
+use crate::limits::LARGE_LEAST_BYTES;
 
 /// Whether the value of this key never changes.
 pub(crate) fn is_immutable(key: &[u8]) -> bool {
@@ -52,6 +55,9 @@ pub struct Put {
     pub value: Arc<[u8]>,
     /// The number of the write's last entry in the state log; 0 until the write is in the state log.
     pub last_entry: u64,
+    /// Where the state log has a large value, durably. The database may leave it there. This is empty for
+    /// other values, and for writes from before the node's start.
+    pub extents: Vec<Extent>,
 }
 
 /// The length of a stored cell's head. The written value follows it.
@@ -239,6 +245,15 @@ impl PutAssembler {
 }
 
 impl Put {
+    /// A write that is not in the state log yet.
+    pub(crate) fn new(key: Arc<[u8]>, value: Arc<[u8]>) -> Self {
+        Self { rule: PutRule::of(&key), key, value, last_entry: 0, extents: Vec::new() }
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        self.value.len() >= LARGE_LEAST_BYTES
+    }
+
     /// Whether the write takes effect if the current value is `current`.
     #[must_use]
     pub fn beats(&self, current: &[u8]) -> bool {
@@ -258,7 +273,7 @@ impl Put {
             _ => return None,
         };
         let key: Arc<[u8]> = reader.bytes(write.len()).ok()?.into();
-        Some(Self { rule, key, value: reader.take_rest().into(), last_entry })
+        Some(Self { rule, last_entry, ..Self::new(key, reader.take_rest().into()) })
     }
 }
 
@@ -270,7 +285,7 @@ mod tests {
 
     fn put(byte: u8, len: usize, last_entry: u64) -> Put {
         let (key, value) = (Arc::new([byte; 9]), vec![byte; len].into());
-        Put { rule: PutRule::Always, key, value, last_entry }
+        Put { last_entry, ..Put::new(key, value) }
     }
 
     fn entries_of(put: &Put) -> Vec<Vec<u8>> {

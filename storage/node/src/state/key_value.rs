@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use halfmoon_fold::{Key, Task, TaskResult};
+use halfmoon_log::SegmentId;
 use halfmoon_wire::SeqNum;
 
 use crate::NodeError;
@@ -62,6 +63,12 @@ pub trait KeyValue {
     /// Makes everything durable that was passed in before. `last_entry` is the last entry of the state log
     /// among it.
     fn persist(&mut self, last_entry: u64);
+
+    /// Offers a segment that the state log has dropped. A database that leaves values in their
+    /// [extents](Put::extents) takes every segment, and recycles it later. Returns whether it has.
+    fn keep_segment(&mut self, _id: SegmentId) -> bool {
+        false
+    }
 
     /// Reads the value of a key.
     fn read(&mut self, id: u64, key: Arc<[u8]>);

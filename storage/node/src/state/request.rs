@@ -12,7 +12,7 @@ use halfmoon_wire::{Epoch, StateRequest, ValueSource};
 
 use crate::lanes::{Lanes, RequestId};
 use crate::limits::BINARY_MAX_BYTES;
-use crate::state::entry::{Put, PutRule, cell_head, piece_key};
+use crate::state::entry::{Put, cell_head, piece_key};
 
 /// A request of a peer for the state.
 #[derive(Clone, Copy, Debug)]
@@ -49,22 +49,22 @@ pub(super) fn parse_put(
     lanes: &Lanes,
     tombstone_round: u64,
 ) -> Result<Put, RequestError> {
-    let (rule, key, value) = match *request {
+    let (key, value) = match *request {
         StateRequest::PutCell { object, rank, value, .. } => {
             let head = cell_head(rank, value.is_some());
             let stored = match value {
                 Some(value) => take_value(&head, lane, value, lanes)?,
                 None => head.into(),
             };
-            (PutRule::IfNewer, key::cell(object), stored)
+            (key::cell(object), stored)
         }
         StateRequest::ForgetCell { object, rank } => {
             let tombstone = cell_head(rank, false);
             let note = key::tombstone_note(tombstone_round, &key::cell(object), &tombstone);
-            (PutRule::Always, note, Arc::from([]))
+            (note, Arc::from([]))
         }
         StateRequest::PutValue { object, id, value, .. } => {
-            (PutRule::Always, key::value(object, id), take_value(&[], lane, value, lanes)?)
+            (key::value(object, id), take_value(&[], lane, value, lanes)?)
         }
         StateRequest::PutBinary { hash, total, offset, bytes, .. } => {
             let end = offset.checked_add(bytes.len() as u64).ok_or(RequestError::BadPiece)?;
@@ -72,7 +72,7 @@ pub(super) fn parse_put(
                 return Err(RequestError::BadPiece);
             }
             let stored = [&total.to_le_bytes()[..], bytes].concat();
-            (PutRule::Always, piece_key(&hash, offset), Arc::from(stored))
+            (piece_key(&hash, offset), Arc::from(stored))
         }
         StateRequest::GetCell { .. }
         | StateRequest::GetRank { .. }
@@ -89,7 +89,7 @@ pub(super) fn parse_put(
         | StateRequest::Compare { .. }
         | StateRequest::View { .. } => unreachable!("this function is only called for writes"),
     };
-    Ok(Put { rule, key, value, last_entry: 0 })
+    Ok(Put::new(key, value))
 }
 
 /// Copies a value behind its head. Its bytes are in the message, or in the lane's staging region. The state

@@ -43,13 +43,22 @@ impl Page {
     /// # Errors
     /// The first error among the items.
     pub fn take<E>(items: impl IntoIterator<Item = Result<Pair, E>>) -> Result<Self, E> {
+        Self::read(items, |item| item.map(|(key, value)| Some((value.len(), (key, value)))))
+    }
+
+    /// Like [`Self::take`], but an item is read only if the page has room. `read` also returns the length
+    /// with which the value counts, or `None` if the item is gone.
+    pub(crate) fn read<I, E>(
+        items: impl IntoIterator<Item = I>,
+        mut read: impl FnMut(I) -> Result<Option<(usize, Pair)>, E>,
+    ) -> Result<Self, E> {
         let (mut page, mut bytes) = (Self::default(), 0);
         for item in items {
             if bytes >= SCAN_PAGE_BYTES || page.items.len() == SCAN_ITEMS_MAX {
                 return Ok(page);
             }
-            let (key, value) = item?;
-            bytes += key.len() + value.len();
+            let Some((value_len, (key, value))) = read(item)? else { continue };
+            bytes += key.len() + value_len;
             page.items.push((key, value));
         }
 

@@ -87,27 +87,15 @@ impl Selection {
                 }))
             }
             Self::Cells { from, end } => {
-                // The values count towards the size of the page, because they have to be read.
-                let pairs =
-                    keys_in(store, from.to_vec(), end.to_vec()).map(|key| read_pair(store, key?));
-                let mut page = Page::take(pairs.filter_map(Result::transpose))?;
+                let keys = keys_in(store, from.to_vec(), end.to_vec());
+                let mut page = Page::read(keys, |key| read_head(store, key?))?;
                 for (_, cell) in &mut page.items {
                     *cell = existence(parse_cell(cell).is_some_and(|(_, has_value)| has_value));
                 }
                 Ok(page)
             }
             Self::Outline { after } => {
-                // The values of cells count towards the size of the page, because they have to be read.
-                let pairs = outlined_keys(store, after, LAST_KEY).map(|key| {
-                    let key = key?;
-                    let is_cell = Kind::Cell.matches(&key);
-                    if is_cell { read_pair(store, key) } else { Ok(Some((key, Arc::from([])))) }
-                });
-                let mut page = Page::take(pairs.filter_map(Result::transpose))?;
-                for (_, value) in &mut page.items {
-                    *value = Arc::from(&value[..value.len().min(CELL_HEAD_BYTES)]);
-                }
-                Ok(page)
+                Page::read(outlined_keys(store, after, LAST_KEY), |key| read_head(store, key?))
             }
             Self::Missed { after, upto, outline } => {
                 let pairs = outlined_keys(store, after, upto).map(|key| {
@@ -136,12 +124,26 @@ fn read_if_missed<S: StoreContents>(
         return if known.is_some() { Ok(None) } else { read_pair(store, key) };
     }
 
-    Ok(read_pair(store, key)?.filter(|(key, cell)| match known {
-        Some(head) => !is_not_older(key, head, cell),
+    let is_missed = |cell: &[u8]| match known {
+        Some(head) => !is_not_older(&key, head, cell),
         // A member without the cell needs no tombstone. It may just have deleted it, and would keep it for
         // ever.
         None => parse_cell(cell).is_some_and(|(_, has_value)| has_value),
-    }))
+    };
+    if !store.cell_head(&key)?.is_some_and(|(head, _)| is_missed(head.as_ref())) {
+        return Ok(None);
+    }
+    Ok(read_pair(store, key.clone())?.filter(|(_, cell)| is_missed(cell)))
+}
+
+/// Reads what an outline has of an entry. All of a cell counts towards the size of the page, because a member
+/// may have to read it, and the pages of all members should end alike.
+fn read_head<S: StoreContents>(store: &S, key: Key) -> Result<Option<(usize, Pair)>, S::Error> {
+    if !Kind::Cell.matches(&key) {
+        return Ok(Some((0, (key, Arc::from([])))));
+    }
+    let head = store.cell_head(&key)?;
+    Ok(head.map(|(head, len)| (len, (key, head.as_ref()[..len.min(CELL_HEAD_BYTES)].into()))))
 }
 
 /// Reads the value of a key. `None` if it was deleted in the meantime.

@@ -1,6 +1,7 @@
 //! Runs the embedded database (fjall, an LSM tree) for the state store, on threads of its own. Several read
 //! short values, and one does the reads that may take long. In each part of the store, one writes, one has
-//! table files merged, one sends new files to the disk, and one passes over deleted keys.
+//! table files merged, one sends new files to the disk, and one passes over deleted keys. One more looks
+//! after the segments with large values.
 //!
 //! The writing thread does not flush each write, because the state log makes writes durable. A segment of
 //! that log is dropped only once a [`KeyValueEvent::Persisted`] says that the database has its entries
@@ -14,6 +15,7 @@ mod emptied;
 mod files;
 mod gaps;
 mod journals;
+mod large;
 mod levels;
 mod merge;
 mod merging;
@@ -35,9 +37,11 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use halfmoon_fold::{Partition, Task};
+use halfmoon_log::SegmentId;
 use halfmoon_transport::Wake;
 
 use crate::limits::STORE_READERS;
+use crate::segment_dir::SegmentDir;
 use crate::stagger::Stagger;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, StoreSize, Synced};
@@ -47,6 +51,7 @@ use buffers::Buffers;
 pub(crate) use contents::{AllPairs, LoggedWrites, damaged_files};
 use embedded::{Caches, Embedded, MergedBy};
 pub(crate) use files::{FileId, Finding, StoreFiles};
+use large::{Keeper, Pin};
 use merge::GarbageCounter;
 use merging::ClaimedRoom;
 use parts::{Parts, ReadTask};
@@ -64,11 +69,16 @@ pub(crate) struct Store {
     reads: Option<Sender<ReadTask>>,
     /// Tasks for the thread that reads long values, binaries and pages.
     long_reads: Option<Sender<ReadTask>>,
+    /// Segments for the thread that keeps them. `None` if the store keeps none.
+    dropped_segments: Option<Sender<SegmentId>>,
+    /// If this store was set aside, its hold on the segments that the new one looks after.
+    pin: Option<Pin>,
     cells_place: CellsPlace,
+    reports: Reports,
     events: Receiver<KeyValueEvent>,
     threads: Vec<JoinHandle<()>>,
     files: StoreFiles,
-    /// The size of each part.
+    /// The size of each part, and that of the kept segments.
     sizes: Vec<SizeGauge>,
     view: DatabaseView,
     /// `None` once the database is closed.
@@ -116,7 +126,10 @@ impl Store {
             writes: None,
             reads: None,
             long_reads: None,
+            dropped_segments: None,
+            pin: None,
             cells_place: parts.first().cells_place,
+            reports: reports.clone(),
             events,
             threads: Vec::new(),
             files: parts.files(),
@@ -127,6 +140,31 @@ impl Store {
         store.start_readers(&parts, &reports)?;
         store.start_writers(parts, &reports, setup.stagger)?;
         Ok(store)
+    }
+
+    /// Lets the store keep and free the dropped segments of the state log. Those of a store that was set
+    /// aside stay until that is dropped.
+    pub(crate) fn look_after_segments(
+        &mut self,
+        dir: SegmentDir,
+        set_aside: Option<&mut Self>,
+    ) -> Result<(), NodeError> {
+        let parts = self.parts.clone().filter(|parts| parts.first().merged_by == MergedBy::Node);
+        let Some((parts, writes)) = parts.zip(self.writes.clone()) else { return Ok(()) };
+        if let Some(Self { pin, parts: Some(old), .. }) = set_aside {
+            *pin = Some(parts.large().pin_upto(old.large().newest_used()));
+        }
+
+        let ((sender, dropped), size, reports) =
+            (channel(), SizeGauge::default(), self.reports.clone());
+        let keeper = Keeper::new(parts, dir, size.clone())?;
+        self.sizes.push(size);
+        self.dropped_segments = Some(sender);
+        self.spawn("store-segments", move || {
+            if let Err(error) = keeper.run(&dropped, &writes, &reports) {
+                reports.send(Err(error));
+            }
+        })
     }
 
     fn start_writers(
@@ -256,8 +294,9 @@ impl Store {
         self.writes = None;
         self.reads = None;
         self.long_reads = None;
+        self.dropped_segments = None;
         // Files and views keep the database open.
-        self.files = StoreFiles(Vec::new());
+        self.files = StoreFiles::default();
         for thread in self.threads.drain(..) {
             // If the thread panicked, there is nowhere left to report that.
             thread.join().ok();
@@ -332,6 +371,11 @@ impl KeyValue for Store {
 
     fn persist(&mut self, last_entry: u64) {
         self.send_write(WriteTask::Persist { last_entry });
+    }
+
+    fn keep_segment(&mut self, id: SegmentId) -> bool {
+        // If the thread has failed, the node stops. The log has the segment again after its next start.
+        self.dropped_segments.as_ref().map(|dropped| dropped.send(id)).is_some()
     }
 
     fn read(&mut self, id: u64, key: Arc<[u8]>) {

@@ -1,5 +1,6 @@
 //! Tests the state store with a database, a helper and a disk that the test controls.
 
+mod large;
 mod overlapping;
 
 use std::cell::RefCell;
@@ -13,7 +14,7 @@ use halfmoon_wire::{
 
 use super::*;
 use crate::disk::DiskDone;
-use crate::host::HelperEvent;
+use crate::host::{Fill, HelperEvent};
 use crate::lanes::RequestId;
 use crate::limits::OVERLAY_MAX_BYTES;
 use crate::state::entry::{cell_head, is_not_older};
@@ -47,13 +48,15 @@ impl Disk for FastDisk {
 #[derive(Default)]
 struct FastHelper {
     prepared: VecDeque<SegmentId>,
+    last_fill: Option<Fill>,
     recycled: Vec<SegmentId>,
     /// How much of the next segment should be ready, as the helper was told last.
     ready_bytes: Option<u64>,
 }
 
 impl Helper<()> for FastHelper {
-    fn prepare(&mut self, _: LogKind, id: SegmentId) -> Result<(), NodeError> {
+    fn prepare(&mut self, _: LogKind, id: SegmentId, fill: Fill) -> Result<(), NodeError> {
+        self.last_fill = Some(fill);
         self.prepared.push_back(id);
         Ok(())
     }
@@ -232,6 +235,7 @@ impl Fixture {
             key: Arc::new(self.put_count.to_le_bytes()),
             value: vec![7; VALUE_BYTES].into(),
             last_entry: 0,
+            extents: Vec::new(),
         });
         self.handle_events();
         assert_eq!(self.calls.borrow().last_applied, self.state.last_accepted());
@@ -240,7 +244,7 @@ impl Fixture {
     /// Writes a cell with this cursor. The disk and the database do nothing yet.
     fn put_cell(&mut self, key: &Arc<[u8]>, cursor: u64) {
         let (rule, key, value) = (PutRule::IfNewer, key.clone(), cell(cursor));
-        self.state.put(Put { rule, key, value, last_entry: 0 });
+        self.state.put(Put { rule, ..Put::new(key, value) });
     }
 
     /// Runs the helper, the disk and the database, as far as they do not wait for the test.
@@ -472,7 +476,7 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
     let result = key::result(halfmoon_wire::InstanceId(1));
     for key in [key::note(key::Kind::ExpiryNote, 1, &result), result] {
         let (rule, value) = (PutRule::of(&key), Arc::from([]));
-        fixture.state.put_copied(Put { rule, key, value, last_entry: 0 });
+        fixture.state.put_copied(Put { rule, ..Put::new(key, value) });
         stamps.push(fixture.state.stamp());
     }
     assert_eq!(std::collections::BTreeSet::from_iter(&stamps).len(), 5, "{stamps:?}");
@@ -482,7 +486,7 @@ fn the_stamp_differs_between_nodes_between_starts_and_after_a_copy() {
 fn bases_may_be_ahead_up_to_the_tail_of_a_welcome_or_up_to_a_copied_one() {
     let mut state = Fixture::new().state;
     let (key, value) = (key::base(OBJECT), crate::Base::of(SeqNum(7), None).encode().into());
-    state.put_copied(Put { rule: PutRule::of(&key), key, value, last_entry: 0 });
+    state.put_copied(Put::new(key, value));
     let ahead = [None, Some(SeqNum(5)), Some(SeqNum(9))].map(|tail| state.ahead_upto(tail));
     assert_eq!(ahead, [SeqNum::MAX, SeqNum(7), SeqNum(9)]);
 }

@@ -1,12 +1,17 @@
 //! The path of a write: into the state log and the overlay, and once it is durable, into the embedded
 //! database.
 
+use std::collections::VecDeque;
+
 use halfmoon_fold::key::{self, Kind};
+use halfmoon_log::Extent;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{Message, SeqNum, StateReply, StateRequest, broken};
 
 use crate::lanes::{Lanes, RequestId};
-use crate::limits::{APPLY_MAX, DELAYED_WRITES_MAX_BYTES, FRAGMENT_MAX_BYTES, OVERLAY_MAX_BYTES};
+use crate::limits::{
+    APPLY_MAX, DELAYED_WRITES_MAX_BYTES, FRAGMENT_MAX_BYTES, LARGE_WRITE_STEPS, OVERLAY_MAX_BYTES,
+};
 use crate::state::answer::{Pending, Wanted};
 use crate::state::entry::{Put, PutRule, is_not_older, split};
 use crate::state::request::{PeerRequest, RequestError, parse_put};
@@ -20,6 +25,16 @@ pub(super) struct DelayedWrite {
     pub(super) lane: LaneId,
     /// The message with the request.
     pub(super) message: Vec<u8>,
+}
+
+/// Tells the large writes among `puts` where these entries of the state log have their values.
+pub(super) fn note_extents(puts: &mut VecDeque<Put>, entries: &[(u64, Extent)]) {
+    for (entry, extent) in entries {
+        let owner = puts.partition_point(|put| put.last_entry < *entry);
+        if let Some(put) = puts.get_mut(owner).filter(|put| put.is_large()) {
+            put.extents.push(*extent);
+        }
+    }
 }
 
 impl<F: Clone> State<F> {
@@ -132,6 +147,17 @@ impl<F: Clone> State<F> {
             self.overlay.insert(put.key.clone(), new);
         }
         self.unapplied.push_back(put);
+    }
+
+    /// How many bytes of the state log may be on their way to the disk. A large value is written in steps, so
+    /// that flushes of the log get in between. That ends once another write waits with it.
+    pub(super) fn write_window(&self) -> usize {
+        let mut waiting =
+            self.unapplied.iter().rev().take_while(|put| put.last_entry > self.durable());
+        match (waiting.next(), waiting.next()) {
+            (Some(put), None) => (put.value.len() / LARGE_WRITE_STEPS).max(FRAGMENT_MAX_BYTES),
+            _ => usize::MAX,
+        }
     }
 
     /// Passes durable writes on to the database, one batch at a time.

@@ -6,7 +6,8 @@ use std::time::Duration;
 use halfmoon_fold::key::Kind;
 use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::limits::{
-    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, STORE_BUFFER_BYTES, STORE_GARBAGE_BYTES,
+    FOLD_AFTER_BYTES, FOLD_PIECE_BYTES, FOLD_SYNC_PIECES, LARGE_LEAST_BYTES, STORE_BUFFER_BYTES,
+    STORE_GARBAGE_BYTES,
 };
 use halfmoon_storage::{NodeError, RoleConfig, Snapshot, Unready};
 use halfmoon_wire::payload::{Body, Entry, Init, KeptRoot, Mode, Object, Point, Status, Stored};
@@ -401,10 +402,20 @@ fn bytes_in(dir: &Path) -> u64 {
 
 #[test]
 fn the_disk_space_of_deleted_values_is_freed() {
+    store_and_free(LARGE_LEAST_BYTES - 1, "node-1/store/part-1/keyspaces");
+}
+
+#[test]
+fn the_segments_of_deleted_large_values_are_freed() {
+    store_and_free(400_000, "node-1/state");
+}
+
+/// Stores values of this length, and waits until they have filled a directory, and have left it again.
+fn store_and_free(len: usize, directory: &str) {
     let dir = tempfile::tempdir().unwrap();
     let (mut node, mut sequencer, mut peer) = open_node(dir.path());
 
-    let (long, object) = (vec![7; 400_000], object(1));
+    let (long, object) = (vec![7; len], object(1));
     let count = 3 * STORE_BUFFER_BYTES / long.len() as u64;
     for id in 0..count {
         let (id, value) = (ValueId(id.into()), ValueSource::Inline(&long));
@@ -414,7 +425,7 @@ fn the_disk_space_of_deleted_values_is_freed() {
     }
 
     // No record ever names these values.
-    let values = dir.path().join("node-1/store/part-1/keyspaces");
+    let values = dir.path().join(directory);
     while bytes_in(&values) < STORE_BUFFER_BYTES {
         peer.request(&mut node, StateRequest::GetRank { object: object_key(&object) }, |_| ());
     }

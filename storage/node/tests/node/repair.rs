@@ -9,6 +9,7 @@ use halfmoon_meta::{FileStore, cluster};
 use halfmoon_storage::{Inspection, NodeError};
 use halfmoon_wire::*;
 use proptest::prelude::*;
+use tempfile::TempDir;
 
 use crate::support::*;
 
@@ -160,10 +161,13 @@ proptest! {
 /// With this many long values, the embedded database moves some of them from memory to its files.
 const MANY_VALUES: u16 = 60;
 
-/// Creates the directories of three members with the same values.
-fn create_members(dir: &Path, count: u16) {
+/// Creates the directories of three members with the same values. Without parts, a store has large values in
+/// its database.
+fn create_members(dir: &Path, count: u16, has_parts: bool) {
     for node in 1..=3 {
-        let mut node = Node::open(dir, node);
+        let mut config = config(dir, node);
+        config.state_parts = config.state_parts.filter(|_| has_parts);
+        let mut node = Node::try_open(config, dir).unwrap();
         let mut peer = engine(&mut node);
         for number in 0..count {
             put(&mut peer, &mut node, number, &long_value(number));
@@ -195,16 +199,34 @@ fn finish_copy(dir: &Path, one: &mut Node, [two, three]: [&mut Node; 2], count: 
 #[test]
 fn a_member_with_a_damaged_value_serves_its_other_values_until_it_can_copy_the_state() {
     let dir = tempfile::tempdir().unwrap();
-    let count = MANY_VALUES;
-    create_members(dir.path(), count);
+    create_members(dir.path(), MANY_VALUES, false);
     let file_len = |path: &PathBuf| fs::metadata(path).unwrap().len();
     let store = dir.path().join("node-1/store/keyspaces");
     let file = files(&store).into_iter().max_by_key(file_len).unwrap();
     // This offset is within one of the first values.
     damage(&file, LONG_BYTES as u64 * 2);
+    repair_one_value(&dir, file);
+}
+
+#[test]
+fn so_does_a_member_with_damage_in_a_kept_segment_and_it_frees_the_old_segments_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    create_members(dir.path(), MANY_VALUES, true);
+    let (_, journal) = journal(dir.path());
+    assert!(journal.len() < LONG_BYTES, "no large value is written a second time");
+
+    let kept = |id: u64| dir.path().join(format!("node-1/state/{id:016x}.kept"));
+    damage(&kept(1), LONG_BYTES as u64 / 2);
+    let mut one = repair_one_value(&dir, kept(1));
+    run_until(&mut [&mut one], &mut [], |_, _| !kept(1).exists() && !kept(2).exists());
+}
+
+/// Runs the members, of which the first one has damage in one value of this file. Returns that member.
+fn repair_one_value(dir: &TempDir, file: PathBuf) -> Node {
+    let count = MANY_VALUES;
     let damaged =
         Inspection::open(&dir.path().join("node-1")).unwrap().damaged_files(|_, _| {}).unwrap();
-    assert_eq!(damaged, [file]);
+    assert_eq!(damaged, std::slice::from_ref(&file));
 
     let mut one = Node::open(dir.path(), 1);
     let mut peer = engine(&mut one);
@@ -238,16 +260,21 @@ fn a_member_with_a_damaged_value_serves_its_other_values_until_it_can_copy_the_s
     let mut peer = engine(&mut one);
     assert_eq!(get(&mut peer, &mut one, 0).unwrap_err(), "this node still copies the state");
     drop(one);
+    assert!(
+        file.starts_with(dir.path().join("node-1/store")) || file.exists(),
+        "the old store needs it"
+    );
     let mut one = Node::open(dir.path(), 1);
     let _sequencer_one = Sequencer::open(2, &mut one);
     finish_copy(dir.path(), &mut one, [&mut two, &mut three], count);
+    one
 }
 
 #[test]
 fn a_member_whose_store_cannot_be_opened_accepts_writes_while_it_copies_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let count = 10;
-    create_members(dir.path(), count);
+    create_members(dir.path(), count, true);
     let store = dir.path().join("node-1/store/keyspaces");
     for file in files(&store) {
         File::options().write(true).open(file).unwrap().set_len(10).unwrap();

@@ -66,7 +66,7 @@ mod tests {
     use super::super::embedded::PartTask;
     use super::super::merge::GarbageCounter;
     use super::*;
-    use crate::{Put, PutRule};
+    use crate::Put;
 
     const VALUE_BYTES: u64 = 256 << 10;
 
@@ -84,7 +84,7 @@ mod tests {
             assert!(bytes < STORE_BUFFER_BYTES, "the database would write the buffer by itself");
             bytes += VALUE_BYTES;
             let key = format!("v{bytes}").into_bytes().into();
-            let put = Put { rule: PutRule::Always, key, value: value.clone(), last_entry: 0 };
+            let put = Put::new(key, value.clone());
             embedded.write(PartTask::Apply(vec![put]), &mut garbage).unwrap();
             assert!(embedded.unflushed_bytes >= VALUE_BYTES);
             buffers.empty_if_due(&mut embedded).unwrap();

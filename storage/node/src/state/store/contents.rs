@@ -12,7 +12,7 @@ use halfmoon_fold::{Key, Partition};
 use super::embedded::{Caches, winners};
 use super::parts::Parts;
 use crate::state::entry::Put;
-use crate::{NodeError, open_files};
+use crate::{NodeError, Pair, open_files};
 
 /// The writes in the state log. The database may lack them.
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ pub(crate) struct AllPairs {
     keyspaces: Vec<Peekable<Pairs>>,
     writes: BTreeMap<Key, Put>,
     /// The key that was taken last.
-    last_key: fjall::UserKey,
+    last_key: Key,
     parts: Parts,
 }
 
@@ -49,14 +49,14 @@ impl AllPairs {
         }
 
         let pairs = |keyspace: &Keyspace| -> Pairs {
-            // The sync notes and the bookmark sort before the state.
+            // The sync notes, the bookmark and the lists of pointers sort before the state.
             Box::new(keyspace.range([Kind::Base as u8]..).map(fjall::Guard::into_inner))
         };
         let writes = winners(logged.puts).into_values().map(|put| (put.key.clone(), put.clone()));
         Ok(Self {
-            keyspaces: parts.files().0.iter().map(|keyspace| pairs(keyspace).peekable()).collect(),
+            keyspaces: parts.keyspaces().map(|keyspace| pairs(keyspace).peekable()).collect(),
             writes: writes.collect(),
-            last_key: "".into(),
+            last_key: Key::default(),
             parts,
         })
     }
@@ -73,7 +73,7 @@ impl AllPairs {
     }
 
     /// Takes the next key in ascending order, with its value.
-    pub(crate) fn take(&mut self) -> Result<Option<KvPair>, NodeError> {
+    pub(crate) fn take(&mut self) -> Result<Option<Pair>, NodeError> {
         let later = (Bound::Excluded(&*self.last_key), Bound::Unbounded);
         let put = self.writes.range::<[u8], _>(later).next().map(|(_, put)| put);
 
@@ -90,8 +90,16 @@ impl AllPairs {
         let takes_effect = |put: &&Put| {
             stored.as_ref().is_none_or(|(key, value)| **key == *put.key && put.beats(value))
         };
-        let written = put.filter(takes_effect).map(|put| ((*put.key).into(), (*put.value).into()));
-        Ok(written.or(stored).inspect(|(key, _)| self.last_key = key.clone()))
+        let (key, value) = match (put.filter(takes_effect), stored) {
+            (Some(put), _) => (put.key.clone(), put.value.clone()),
+            (None, Some((key, stored))) => {
+                let value = self.parts.large().value(&key, &stored);
+                ((*key).into(), value.map_err(|error| self.parts.failed_read(error.into()))?)
+            }
+            (None, None) => return Ok(None),
+        };
+        self.last_key = key.clone();
+        Ok(Some((key, value)))
     }
 }
 
@@ -116,7 +124,6 @@ mod tests {
     use halfmoon_wire::{SeqNum, WriteRank};
 
     use super::*;
-    use crate::PutRule;
     use crate::state::entry::cell_head;
 
     #[test]
@@ -131,12 +138,12 @@ mod tests {
 
         let puts = [("v2", 1), ("c1", 4), ("c2", 2), ("c2", 1), ("c3", 6)].map(|(key, at)| {
             let key = Key::from(key.as_bytes());
-            Put { rule: PutRule::of(&key), key, value: value(at).into(), last_entry: 0 }
+            Put::new(key, value(at).into())
         });
         let logged = LoggedWrites { puts: &puts, trimmed: 0 };
         let mut contents = AllPairs::open(dir.path(), None, logged).unwrap();
         for (key, at) in [("b1", 5), ("c1", 5), ("c2", 2), ("c3", 6), ("v1", 5), ("v2", 1)] {
-            assert_eq!(contents.take().unwrap(), Some((key.into(), value(at).into())));
+            assert_eq!(contents.take().unwrap(), Some((key.as_bytes().into(), value(at).into())));
         }
         assert_eq!(contents.take().unwrap(), None);
         assert_eq!(

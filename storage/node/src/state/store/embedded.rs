@@ -13,11 +13,12 @@ use fjall::{
 };
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Outcome, Share, StoreContents, TaskResult, Writes};
-use halfmoon_wire::SeqNum;
+use halfmoon_wire::{SeqNum, broken};
 
 use super::files::StoreFiles;
 use super::gaps::{self, Gaps};
 use super::journals::{self, Journals};
+use super::large::{IndexChanges, LargeValues, Move};
 use super::merge::GarbageCounter;
 use super::overlap;
 use super::separate::CellsPlace;
@@ -37,6 +38,7 @@ use crate::state::selection::LAST_KEY;
 /// A task for the thread that writes to a part. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum PartTask {
     Apply(Vec<Put>),
+    Move(Vec<Move>),
     Run(Box<Share>),
     Persist(Synced),
 }
@@ -76,6 +78,7 @@ pub(super) struct Embedded {
     pub(super) cells_place: CellsPlace,
     /// The keyspace of everything else.
     pub(super) values: Keyspace,
+    pub(super) large: Arc<LargeValues>,
     pub(super) view: DatabaseView,
     pub(super) brake: Brake,
     pub(super) gaps: Arc<Gaps>,
@@ -165,6 +168,7 @@ impl Embedded {
             cells,
             cells_place,
             values,
+            large: LargeValues::new(path, merged_by),
             view: DatabaseView::default(),
             brake,
             gaps: Arc::new(Gaps::new(gaps::COST_LEAST)),
@@ -172,7 +176,7 @@ impl Embedded {
     }
 
     pub(super) fn files(&self) -> StoreFiles {
-        StoreFiles(vec![self.cells.clone(), self.values.clone()])
+        StoreFiles { keyspaces: vec![self.cells.clone(), self.values.clone()], large: None }
     }
 
     /// Makes all writes durable, together with a new sync note ([`SYNCED_KEY`]).
@@ -262,6 +266,10 @@ impl Embedded {
                 self.unflushed_bytes += self.apply(&puts, garbage).map_err(self.failed())?;
                 KeyValueEvent::Applied
             }
+            PartTask::Move(moves) => {
+                self.unflushed_bytes += self.take_in(&moves, garbage).map_err(self.failed())?;
+                KeyValueEvent::Applied
+            }
             PartTask::Run(share) => {
                 // A thread that carries a call may wait for this processor, even while another one is idle.
                 std::thread::yield_now();
@@ -292,11 +300,32 @@ impl Embedded {
     /// Writes those of the puts that take effect. Returns their bytes.
     fn apply(&self, puts: &[Put], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
         let winners: Vec<_> = winners(puts).into_values().collect();
-        let changes = self.read_each(&winners, |embedded, put| {
-            Ok(embedded.takes_effect(put)?.then_some((&*put.key, Some(&*put.value))))
-        })?;
-        let changes: Vec<_> = changes.into_iter().flatten().collect();
-        self.commit(&changes, garbage)
+        let puts = self
+            .read_each(&winners, |embedded, put| Ok(embedded.takes_effect(put)?.then_some(*put)))?;
+        self.write_puts(puts.into_iter().flatten(), garbage)
+    }
+
+    /// Writes large values in place of their pointers (K5 in `large.rs`). Returns their bytes.
+    fn take_in(&self, moves: &[Move], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+        let mut puts = Vec::new();
+        for Move { from, put } in moves {
+            let current = self.large.pointer(self.keyspace(&put.key), &put.key)?;
+            if current.as_ref() == Some(from) || broken!(MoveUndoesWrite) {
+                puts.push(put);
+            }
+        }
+        self.write_puts(puts.into_iter(), garbage)
+    }
+
+    fn write_puts<'a>(
+        &self,
+        puts: impl Iterator<Item = &'a Put>,
+        garbage: &mut GarbageCounter,
+    ) -> fjall::Result<u64> {
+        let encoded: Vec<_> = puts.map(|put| (put, self.large.encode(put))).collect();
+        let changes =
+            encoded.iter().map(|(put, stored)| (&*put.key, stored.as_deref().or(Some(&put.value))));
+        self.commit(&changes.collect::<Vec<_>>(), garbage)
     }
 
     fn takes_effect(&self, put: &Put) -> fjall::Result<bool> {
@@ -309,7 +338,11 @@ impl Embedded {
     }
 
     /// Writes changes in one batch. Returns their bytes.
-    fn commit(&self, changes: &[Change<'_>], garbage: &mut GarbageCounter) -> fjall::Result<u64> {
+    pub(super) fn commit(
+        &self,
+        changes: &[Change<'_>],
+        garbage: &mut GarbageCounter,
+    ) -> fjall::Result<u64> {
         garbage.count(self, changes)?;
         let (mut batch, mut bytes) = (self.database.batch(), 0);
         for (key, value) in changes.iter().copied() {
@@ -319,9 +352,32 @@ impl Embedded {
                 None => batch.remove(self.keyspace(key), key),
             }
         }
+
+        let (of_cells, of_values) = self.index_changes(changes)?;
+        let mut used = of_cells.write(&self.cells, &mut batch)?;
+        used.extend(of_values.write(&self.values, &mut batch)?);
         batch.commit()?;
+        self.large.note_changes(used);
         self.gaps.note_written(changes.iter().filter_map(|(key, value)| value.and(Some(*key))));
         Ok(bytes)
+    }
+
+    /// What changes do to the lists of pointers: that of the cells, and that of the stored values.
+    fn index_changes<'a>(
+        &self,
+        changes: &[Change<'a>],
+    ) -> fjall::Result<(IndexChanges<'a>, IndexChanges<'a>)> {
+        let changes: Vec<_> = changes.iter().filter(|(key, _)| self.large.may_point(key)).collect();
+        let old = self.read_each(&changes, |embedded, (key, _)| {
+            embedded.large.pointer(embedded.keyspace(key), key)
+        })?;
+
+        let (mut of_cells, mut of_values) = (IndexChanges::default(), IndexChanges::default());
+        for (change @ (key, _), old) in changes.into_iter().zip(old) {
+            let index = if Kind::Cell.matches(key) { &mut of_cells } else { &mut of_values };
+            index.replace(key, old, self.large.new_pointer(*change)?);
+        }
+        Ok((of_cells, of_values))
     }
 
     /// All contents in their order, as ranges of keyspaces: each with its first key, and its end.
@@ -332,7 +388,7 @@ impl Embedded {
         const CELLS: &[u8] = &[Kind::Cell as u8];
         const AFTER_CELLS: &[u8] = &[Kind::Cell as u8 + 1];
         [
-            (&self.values, &[], CELLS),
+            (&self.values, &[Kind::Base as u8], CELLS),
             (&self.cells, CELLS, AFTER_CELLS),
             (&self.values, AFTER_CELLS, LAST_KEY),
         ]
@@ -422,6 +478,7 @@ pub(super) fn open_keyspace(
     })
 }
 
+/// Tasks read only the heads of cells, and no stored values. So they need not follow pointers.
 impl StoreContents for Embedded {
     type Value = fjall::UserValue;
     type Error = fjall::Error;
@@ -432,11 +489,11 @@ impl StoreContents for Embedded {
 
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {
         // The keyspaces share their gaps, so a range must not reach into the keys of the other one.
-        let Some((keyspace, _, end)) = self.ranges().into_iter().find(|(.., end)| from < *end)
+        let Some((keyspace, start, end)) = self.ranges().into_iter().find(|(.., end)| from < *end)
         else {
             return Ok(Vec::new());
         };
-        self.gaps.scan((from, upto.min(end)), max, |from, upto| {
+        self.gaps.scan((from.max(start), upto.min(end)), max, |from, upto| {
             keyspace.range(from..upto).map(|pair| Ok(Arc::from(&*pair.key()?)))
         })
     }

@@ -63,7 +63,7 @@ impl GarbageCounter {
             if new.is_none() && Kind::NOTES.iter().any(|kind| kind.matches(key)) {
                 // A note has little more than its key. Its deletion has that key once more.
                 self.bytes += 2 * key.len() as u64;
-            } else if may_free_much(key, len) {
+            } else if may_free_much(key, len) || embedded.large.new_pointer((key, new))?.is_some() {
                 shortening.push((key, new));
             } else if len >= STORE_APART_BYTES as usize
                 && (Kind::Cell.matches(key) || Kind::Base.matches(key))

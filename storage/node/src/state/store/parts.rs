@@ -20,11 +20,13 @@ use halfmoon_wire::broken;
 
 use super::embedded::{Caches, Embedded, MergedBy, VerifiedBinaries, is_damage};
 use super::files::StoreFiles;
+use super::large::LargeValues;
 use super::overlap;
 use super::view::{DatabaseView, View};
 use crate::NodeError;
 use crate::data_dir::sync_dir;
 use crate::limits::STORE_LONG_READ_BYTES;
+use crate::state::entry::CELL_HEAD_BYTES;
 use crate::state::key_value::{KeyValueEvent, Synced};
 use crate::state::scan::Page;
 use crate::state::selection::Selection;
@@ -75,13 +77,32 @@ impl Parts {
             open_files: (caches.open_files / partition.parts()).max(OPEN_FILES_LEAST),
         };
 
+        let large = LargeValues::new(path, merged_by);
         let open = |part| {
             let opened = Embedded::open_with(&directory(path, part), caches, merged_by)?;
-            Ok(Embedded { store: path.to_owned(), view: view.clone(), ..opened })
+            Ok(Embedded {
+                store: path.to_owned(),
+                large: large.clone(),
+                view: view.clone(),
+                ..opened
+            })
         };
         let all = (0..partition.parts()).map(open).collect::<Result<_, NodeError>>()?;
         sync_dir(path).map_err(NodeError::directory("write", path))?;
-        Ok(Self { partition, all })
+
+        let parts = Self { partition, all };
+        for keyspace in parts.keyspaces() {
+            large.add_keyspace(keyspace).map_err(|error| parts.failed_read(error))?;
+        }
+        Ok(parts)
+    }
+
+    pub(super) fn large(&self) -> &Arc<LargeValues> {
+        &self.first().large
+    }
+
+    pub(super) fn keyspaces(&self) -> impl Iterator<Item = &Keyspace> {
+        self.all.iter().flat_map(|part| [&part.cells, &part.values])
     }
 
     /// The part that has the binaries and the bookmark.
@@ -96,7 +117,10 @@ impl Parts {
     }
 
     pub(super) fn files(&self) -> StoreFiles {
-        StoreFiles(self.all.iter().flat_map(|part| part.files().0).collect())
+        StoreFiles {
+            keyspaces: self.keyspaces().cloned().collect(),
+            large: Some(self.large().clone()),
+        }
     }
 
     /// The keyspace that has this key.
@@ -111,6 +135,9 @@ impl Parts {
         // registry are long bases, but they are seldom read.
         if Kind::Base.matches(key) || Kind::Result.matches(key) {
             return false;
+        }
+        if let Ok(Some(pointer)) = self.large().pointer(self.keyspace(key), key) {
+            return pointer.value_len() >= STORE_LONG_READ_BYTES as usize;
         }
         let size = self.keyspace(key).size_of(&**key);
         size.is_ok_and(|size| size.is_some_and(|size| size >= STORE_LONG_READ_BYTES))
@@ -128,15 +155,19 @@ impl Parts {
         | ReadTask::Selection { id, .. }
         | ReadTask::PageOfView { id, .. }) = task;
 
-        let result = self.try_read(task, verified);
-        result.or_else(|error| match is_damage(&error) {
-            true => {
-                let (path, what) = (self.first().store.clone(), error.to_string());
-                let damage = NodeError::StateDamaged { path, what };
-                Ok(KeyValueEvent::Unreadable { id, damage })
-            }
-            false => Err(NodeError::store(&self.first().store)(error)),
+        self.try_read(task, verified).or_else(|error| match is_damage(&error) {
+            true => Ok(KeyValueEvent::Unreadable { id, damage: self.failed_read(error) }),
+            false => Err(self.failed_read(error)),
         })
+    }
+
+    /// Converts the error of a read.
+    pub(super) fn failed_read(&self, error: fjall::Error) -> NodeError {
+        let path = &self.first().store;
+        match is_damage(&error) {
+            true => NodeError::StateDamaged { path: path.clone(), what: error.to_string() },
+            false => NodeError::store(path)(error),
+        }
     }
 
     fn try_read(
@@ -145,10 +176,7 @@ impl Parts {
         verified: &mut VerifiedBinaries,
     ) -> fjall::Result<KeyValueEvent> {
         Ok(match task {
-            ReadTask::Value { id, key } => {
-                let value = self.keyspace(&key).get(&*key)?.map(|value| Arc::from(&*value));
-                KeyValueEvent::Value { id, value }
-            }
+            ReadTask::Value { id, key } => KeyValueEvent::Value { id, value: self.get(&key)? },
             ReadTask::Binary { id, hash, offset } => {
                 let piece = self.first().read_binary(hash, offset, verified)?;
                 KeyValueEvent::Binary { id, piece }
@@ -167,13 +195,16 @@ impl Parts {
 
     /// Reads the first page after a key.
     fn read_page(&self, after: &[u8]) -> fjall::Result<Page> {
+        let pin = self.large().pin();
         let mut parts: Vec<_> = self.all.iter().map(|part| pairs_after(part, after)).collect();
         let mut heads = Heads::new(parts.len());
         let pairs =
             std::iter::from_fn(|| heads.next(|part| parts[part].next().transpose()).transpose());
-        Page::take(
-            pairs.map(|pair| pair.map(|(key, value)| (Arc::from(&*key), Arc::from(&*value)))),
-        )
+        Page::read(pairs, |pair| {
+            let (key, stored) = pair?;
+            let value = pin.values().value(&key, &stored)?;
+            Ok(Some((value.len(), (Arc::from(&*key), value))))
+        })
     }
 }
 
@@ -186,11 +217,19 @@ fn pairs_after(part: &Embedded, after: &[u8]) -> impl Iterator<Item = fjall::Res
 }
 
 impl StoreContents for Parts {
-    type Value = fjall::UserValue;
+    type Value = Arc<[u8]>;
     type Error = fjall::Error;
 
-    fn get(&self, key: &[u8]) -> fjall::Result<Option<fjall::UserValue>> {
-        self.keyspace(key).get(key)
+    fn get(&self, key: &[u8]) -> fjall::Result<Option<Arc<[u8]>>> {
+        let _pin = self.large().may_point(key).then(|| self.large().pin());
+        let Some(stored) = self.keyspace(key).get(key)? else { return Ok(None) };
+        Ok(Some(self.large().value(key, &stored)?))
+    }
+
+    fn cell_head(&self, key: &[u8]) -> fjall::Result<Option<(Arc<[u8]>, usize)>> {
+        let Some(stored) = self.keyspace(key).get(key)? else { return Ok(None) };
+        let len = self.large().value_len(key, &stored)?;
+        Ok(Some((stored[..len.min(CELL_HEAD_BYTES)].into(), len)))
     }
 
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {

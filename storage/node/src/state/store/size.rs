@@ -23,6 +23,11 @@ impl SizeGauge {
         self.unmerged_buffers.store(unmerged as u64, Ordering::Relaxed);
     }
 
+    /// Sets the size of files that belong to no part.
+    pub(super) fn set_bytes(&self, bytes: u64) {
+        self.bytes.store(bytes, Ordering::Relaxed);
+    }
+
     pub(super) fn read(&self) -> StoreSize {
         StoreSize {
             bytes: self.bytes.load(Ordering::Relaxed),

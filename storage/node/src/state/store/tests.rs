@@ -127,8 +127,7 @@ fn a_scan_of_the_database_leaps_over_a_gap_until_a_key_is_written_into_it() {
     // The gaps do not learn of the first key. So it shows whether its range is read.
     embedded.values.insert("v1", "value").unwrap();
     let key: Arc<[u8]> = Arc::from(*b"v2");
-    let put =
-        Put { rule: crate::PutRule::Always, key: key.clone(), value: key.clone(), last_entry: 0 };
+    let put = Put::new(key.clone(), key.clone());
     let mut garbage = GarbageCounter::new(sync_channel(1).0, Stagger::of(NodeId(1)));
     embedded.write(embedded::PartTask::Apply(vec![put]), &mut garbage).unwrap();
     assert_eq!(embedded.keys(b"v", b"w", 9).unwrap(), [key]);

@@ -13,6 +13,7 @@ use halfmoon_wire::limits::SCAN_PAGE_BYTES;
 use lsm_tree::{Guard as _, IterGuardImpl};
 
 use super::embedded::Embedded;
+use super::large::{LargeValues, Pin};
 use super::parts::Heads;
 use crate::state::scan::{Page, Pair};
 
@@ -30,7 +31,7 @@ pub(super) struct DatabaseView(Arc<Mutex<View>>);
 
 /// The handle of one view. It is empty if none is kept.
 #[derive(Clone, Default)]
-pub(super) struct View(Option<Arc<Mutex<Cursor>>>);
+pub(super) struct View(Option<Arc<(Mutex<Cursor>, Pin)>>);
 
 /// How far a view was read.
 #[derive(Default)]
@@ -54,7 +55,9 @@ struct Section {
 impl DatabaseView {
     /// Keeps the current contents as the view, in place of an earlier one.
     pub(super) fn keep(&self, parts: &[Embedded]) {
-        self.replace(View(Some(Arc::new(Mutex::new(Cursor::new(parts))))));
+        let large = &parts[0].large;
+        let pin = large.pin_upto(large.newest_used());
+        self.replace(View(Some(Arc::new((Mutex::new(Cursor::new(parts)), pin)))));
     }
 
     /// Drops the view. That may delete many files.
@@ -80,9 +83,9 @@ impl View {
     /// Reads the first page after a key. If the view does not have that any more, the page is empty, and is
     /// not the last one.
     pub(super) fn page(&self, after: &Arc<[u8]>) -> fjall::Result<Page> {
-        let Some(cursor) = &self.0 else { return Ok(Page::default()) };
+        let Some((cursor, pin)) = self.0.as_deref() else { return Ok(Page::default()) };
         let mut cursor = lock(cursor);
-        cursor.page(after).inspect_err(|_| *cursor = Cursor::default())
+        cursor.page(after, pin.values()).inspect_err(|_| *cursor = Cursor::default())
     }
 }
 
@@ -92,7 +95,7 @@ impl Cursor {
         Self { earliest: Some(Arc::from([])), read: VecDeque::new(), heads, unread }
     }
 
-    fn page(&mut self, after: &Arc<[u8]>) -> fjall::Result<Page> {
+    fn page(&mut self, after: &Arc<[u8]>, large: &LargeValues) -> fjall::Result<Page> {
         if self.earliest.as_ref().is_none_or(|earliest| after < earliest) {
             return Ok(Page::default());
         }
@@ -101,7 +104,7 @@ impl Cursor {
         let first = self.read.partition_point(|(key, _)| key <= after);
         Page::take((first..).map_while(|index| match self.read.get(index) {
             Some(pair) => Some(Ok(pair.clone())),
-            None => self.read_next(after).transpose(),
+            None => self.read_next(after, large).transpose(),
         }))
     }
 
@@ -125,12 +128,12 @@ impl Cursor {
     }
 
     /// Reads the next pair whose key is after this one.
-    fn read_next(&mut self, after: &[u8]) -> fjall::Result<Option<Pair>> {
+    fn read_next(&mut self, after: &[u8], large: &LargeValues) -> fjall::Result<Option<Pair>> {
         while let Some((key, value)) =
             self.heads.next(|part| next_after(&mut self.unread[part], after))?
         {
             if *key > *after {
-                self.read.push_back((Arc::from(&*key), Arc::from(&*value)));
+                self.read.push_back((Arc::from(&*key), large.value(&key, &value)?));
                 return Ok(self.read.back().cloned());
             }
         }

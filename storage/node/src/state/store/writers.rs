@@ -3,12 +3,13 @@
 
 use std::sync::mpsc::{Receiver, RecvError, Sender, SyncSender, channel};
 
-use halfmoon_fold::{DecodedSlice, Key, Slice, Task, TaskResult};
+use halfmoon_fold::{DecodedSlice, Key, Partition, Slice, Task, TaskResult};
 use halfmoon_wire::SeqNum;
 
 use super::Reports;
 use super::buffers::Buffers;
 use super::embedded::{Embedded, MergedBy, PartTask};
+use super::large::Move;
 use super::merge::{self, GarbageCounter};
 use super::parts::Parts;
 use super::{emptied, merging};
@@ -17,8 +18,12 @@ use crate::{KeyValueEvent, NodeError, Put, Synced};
 /// A task for the writing threads. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum WriteTask {
     Apply(Vec<Put>),
+    /// The sender gets a message when the values have moved.
+    Move(Vec<Move>, Sender<()>),
     RunTask(Task),
-    Persist { last_entry: u64 },
+    Persist {
+        last_entry: u64,
+    },
     SetBookmark(Vec<u8>),
     KeepView,
     DropView,
@@ -55,6 +60,19 @@ pub(super) struct Writers {
     pub(super) others: Vec<OtherWriter>,
     /// The position up to which the log is folded.
     pub(super) folded: SeqNum,
+}
+
+/// Divides items among the parts by their keys.
+fn divide<T: Clone>(
+    items: Vec<T>,
+    partition: Partition,
+    key: impl Fn(&T) -> &Key,
+) -> impl Iterator<Item = Vec<T>> {
+    let mut shares = vec![Vec::new(); partition.parts()];
+    for item in items {
+        shares[partition.part_of(key(&item))].push(item);
+    }
+    shares.into_iter()
 }
 
 impl PartWriter {
@@ -109,11 +127,13 @@ impl Writers {
         let (partition, first) = (self.parts.partition, self.parts.first());
         let shares = match task {
             WriteTask::Apply(puts) => {
-                let mut shares = vec![Vec::new(); partition.parts()];
-                for put in puts {
-                    shares[partition.part_of(&put.key)].push(put);
-                }
-                shares.into_iter().map(PartTask::Apply).collect()
+                divide(puts, partition, |put| &put.key).map(PartTask::Apply).collect()
+            }
+            WriteTask::Move(moves, done) => {
+                let shares = divide(moves, partition, |moved| &moved.put.key);
+                self.write_shares(shares.map(PartTask::Move).collect())?;
+                done.send(()).ok();
+                return Ok(None);
             }
             WriteTask::RunTask(task) => {
                 let shares = task.divide_with(partition, |slices| self.decode(slices));

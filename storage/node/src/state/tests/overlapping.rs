@@ -59,7 +59,7 @@ impl Model {
         self.writes.insert(id.token, cursor);
         let (rule, key, value) = (PutRule::IfNewer, key::cell(OBJECT), cell(cursor));
         let Fixture { state, lanes, .. } = &mut self.fixture;
-        let entry = state.put(Put { rule, key, value, last_entry: 0 });
+        let entry = state.put(Put { rule, ..Put::new(key, value) });
         state.resume_after(entry, Pending { id, wanted: Wanted::Durable }, lanes);
     }
 

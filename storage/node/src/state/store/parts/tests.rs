@@ -27,7 +27,7 @@ fn write_all(store: &mut Store, byte: u8) -> Vec<Pair> {
             contents.insert(key, vec![byte; usize::from(number) * 7].into());
         }
     }
-    let put = |(key, value)| Put { rule: PutRule::Always, key, value, last_entry: 0 };
+    let put = |(key, value)| Put { rule: PutRule::Always, ..Put::new(key, value) };
     store.apply(contents.clone().into_iter().map(put).collect());
     assert!(matches!(next_event(store), KeyValueEvent::Applied));
     contents.into_iter().collect()

@@ -1,0 +1,264 @@
+//! Runs random steps of the writer, the keeper and a view on real files, and compares the store with a map.
+//! Values and segments are tiny, so that many segments come and go.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Read as _;
+use std::sync::mpsc::sync_channel;
+
+use halfmoon_fold::{Key, Partition, StoreContents as _, key};
+use halfmoon_log::Extent;
+use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::{NodeId, ObjectKey, SeqNum, ValueId, WriteRank};
+use tempfile::TempDir;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::super::embedded::{Caches, Embedded, PartTask};
+use super::super::merge::GarbageCounter;
+use super::super::parts::{Parts, ReadTask};
+use super::super::size::SizeGauge;
+use super::*;
+use crate::limits::KEPT_GARBAGE_SEGMENTS;
+use crate::stagger::Stagger;
+use crate::state::entry::cell_head;
+use crate::{KeyValueEvent, Pair, Selection};
+
+const SEGMENT_BYTES: u32 = 4096;
+const PIECE_BYTES: usize = 300;
+
+struct Fixture {
+    parts: Parts,
+    keeper: Keeper,
+    segments: SegmentDir,
+    /// Where the next piece goes.
+    end: (SegmentId, u32),
+    expected: BTreeMap<Key, Arc<[u8]>>,
+    /// What the view should have.
+    view: Option<Vec<Pair>>,
+    /// The moves that the keeper has read, and that are not written yet.
+    moves: Vec<Move>,
+    writes: u64,
+    dir: TempDir,
+}
+
+fn open(dir: &Path) -> Parts {
+    Parts::open(&dir.join("store"), Partition::new(2), Caches::SMALL).unwrap()
+}
+
+fn garbage() -> GarbageCounter {
+    GarbageCounter::new(sync_channel(1).0, Stagger::of(NodeId(1)))
+}
+
+/// Even numbers are cells, and odd ones are stored values.
+fn key(number: u64) -> Key {
+    let object = ObjectKey { table: "t", key: &number.to_be_bytes() };
+    if number.is_multiple_of(2) { key::cell(object) } else { key::value(object, ValueId(1)) }
+}
+
+/// All contents, which fit on one page.
+fn contents(parts: &Parts) -> Vec<Pair> {
+    let event = parts.read(ReadTask::Page { id: 1, after: Key::default() }, &mut BTreeMap::new());
+    let Ok(KeyValueEvent::Page { page, .. }) = event else { panic!("{event:?}") };
+    page.items
+}
+
+/// Copies what a killed process would leave. Of a journal, only the beginning is in use.
+fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            copy_files(&from, &to);
+        } else {
+            io::copy(&mut File::open(from).unwrap().take(1 << 20), &mut File::create(to).unwrap())
+                .unwrap();
+        }
+    }
+}
+
+impl Fixture {
+    fn new() -> Self {
+        Self::in_dir(tempfile::tempdir().unwrap())
+    }
+
+    fn in_dir(dir: TempDir) -> Self {
+        let parts = open(dir.path());
+        let segments = SegmentDir::open(dir.path().join("state"), SEGMENT_BYTES.into()).unwrap();
+        let keeper = Keeper::new(parts.clone(), segments.clone(), SizeGauge::default()).unwrap();
+        let (end, expected) =
+            ((SegmentId(0), SEGMENT_BYTES), contents(&parts).into_iter().collect());
+        Self {
+            parts,
+            keeper,
+            segments,
+            end,
+            expected,
+            view: None,
+            moves: Vec::new(),
+            writes: 0,
+            dir,
+        }
+    }
+
+    /// The store may lose its last writes, but all that it still has must read back.
+    fn crash(&mut self) {
+        let dir = tempfile::tempdir().unwrap();
+        copy_files(self.dir.path(), dir.path());
+        *self = Self { end: self.end, writes: self.writes, ..Self::in_dir(dir) };
+    }
+
+    fn part(&self, key: &[u8]) -> Embedded {
+        self.parts.all[self.parts.partition.part_of(key)].clone()
+    }
+
+    fn append(&mut self, piece: &[u8]) -> Extent {
+        let len = u32::try_from(piece.len()).unwrap();
+        if self.end.1 + len > SEGMENT_BYTES {
+            self.end = (SegmentId(self.end.0.0 + 1), 0);
+            self.segments.prepare(self.end.0, 0).unwrap();
+        }
+        let (segment, offset) = self.end;
+        let file = File::options().write(true).open(self.segments.current_path(segment)).unwrap();
+        file.write_all_at(piece, offset.into()).unwrap();
+        self.end.1 += len + 5;
+        Extent { segment, offset, len }
+    }
+
+    /// Writes a value of this many pieces. With none, it goes into the database, and looks like a pointer.
+    fn write(&mut self, key: Key, pieces: usize) {
+        self.writes += 1;
+        let head =
+            cell_head(WriteRank { cursor: SeqNum(self.writes), ..WriteRank::default() }, true);
+        let mut value: Vec<_> =
+            head.into_iter().cycle().take(pieces.max(1) * PIECE_BYTES).collect();
+        let mut extents: Vec<_> =
+            value.chunks(PIECE_BYTES).map(|piece| self.append(piece)).collect();
+        if pieces == 0 {
+            value = pointer::encode(&value, &std::mem::take(&mut extents)).unwrap();
+        }
+
+        let put = Put { extents, ..Put::new(key.clone(), value.into()) };
+        if Kind::Cell.matches(&key) || !self.expected.contains_key(&key) {
+            self.expected.insert(key.clone(), put.value.clone());
+        }
+        self.part(&key).write(PartTask::Apply(vec![put]), &mut garbage()).unwrap();
+    }
+
+    fn delete(&mut self, key: &[u8]) {
+        self.expected.remove(key);
+        self.part(key).commit(&[(key, None)], &mut garbage()).unwrap();
+    }
+
+    /// Lets the state log drop all segments but the last one, and frees those that are not needed.
+    fn free(&self) {
+        let dropped = self.segments.list().unwrap().into_iter().filter(|id| *id < self.end.0);
+        dropped.for_each(|id| self.keeper.keep(id).unwrap());
+        self.keeper.free_unneeded().unwrap();
+    }
+
+    /// Writes the moves that were read, and reads the next ones. Returns whether there are any.
+    fn move_some(&mut self) -> bool {
+        for moved in std::mem::take(&mut self.moves) {
+            self.part(&moved.put.key).write(PartTask::Move(vec![moved]), &mut garbage()).unwrap();
+        }
+        self.moves = self.keeper.next_moves().unwrap();
+        !self.moves.is_empty()
+    }
+
+    fn check_and_drop_view(&mut self) {
+        let (Some(expected), view) = (self.view.take(), &self.parts.first().view) else { return };
+        assert!(view.current().page(&Key::default()).unwrap().items == expected);
+        view.drop_view();
+    }
+
+    fn check(&self) {
+        assert!(contents(&self.parts).into_iter().eq(self.expected.clone()));
+    }
+
+    fn kept(&self) -> u64 {
+        self.segments.list_kept().unwrap().len() as u64
+    }
+}
+
+fn run(seed: u64) {
+    let mut fixture = Fixture::new();
+    for step in 0..500_u64 {
+        let [kind, number, range, pieces, ..] =
+            xxh3_64_with_seed(&step.to_le_bytes(), seed).to_le_bytes();
+        // Low keys change often, so the others are left in segments that are mostly garbage.
+        let key = key((number % (1 + range % 24)).into());
+        match kind {
+            0..140 => fixture.write(key, usize::from(pieces % 5)),
+            140..190 => fixture.delete(&key),
+            190..215 => fixture.free(),
+            215..240 => drop(fixture.move_some()),
+            240..244 => {
+                fixture.parts.first().view.keep(&fixture.parts.all);
+                fixture.view = Some(fixture.expected.clone().into_iter().collect());
+            }
+            244..253 => fixture.check_and_drop_view(),
+            253.. => fixture.crash(),
+        }
+        if kind >= 190 {
+            fixture.check();
+        }
+    }
+
+    fixture.check_and_drop_view();
+    fixture.free();
+    while fixture.move_some() {}
+    fixture.free();
+    fixture.check();
+    assert_eq!(fixture.parts.files().damaged(|_| {}).count(), 0);
+    let bytes: usize = fixture.expected.values().map(|value| value.len()).sum();
+    assert!(fixture.kept() <= 2 * bytes as u64 / u64::from(SEGMENT_BYTES) + KEPT_GARBAGE_SEGMENTS);
+
+    fixture.expected.clone().keys().for_each(|key| fixture.delete(key));
+    fixture.free();
+    assert_eq!(fixture.kept(), 0);
+    assert!(fixture.parts.keyspaces().all(|keyspace| keyspace.is_empty().unwrap()));
+}
+
+#[test]
+fn values_read_back_and_garbage_is_freed_through_moves_views_and_crashes() {
+    (0..3).for_each(run);
+}
+
+#[test]
+fn the_random_steps_find_each_planted_bug() {
+    for bug in
+        [Broken::SegmentFreedUnderReader, Broken::SegmentFreedBeforeFlush, Broken::MoveUndoesWrite]
+    {
+        broken::set(Some(bug));
+        assert!(std::panic::catch_unwind(|| (0..3).for_each(run)).is_err(), "{bug:?}");
+    }
+}
+
+#[test]
+fn damage_in_a_segment_is_found_by_reads_and_checks_and_holds_up_no_other_segment() {
+    let damages: [fn(&Path) -> io::Result<()>; 3] = [
+        |path| File::options().write(true).open(path)?.write_all_at(b"x", 100),
+        |path| File::options().write(true).open(path)?.set_len(100),
+        |path| fs::remove_file(path),
+    ];
+    for damage in damages {
+        let mut fixture = Fixture::new();
+        for number in 0..8 {
+            fixture.write(key(number), 1);
+            fixture.end.1 = SEGMENT_BYTES;
+        }
+        fixture.free();
+        let path = fixture.segments.current_path(SegmentId(1));
+        damage(&path).unwrap();
+
+        let read = fixture.parts.read(ReadTask::Value { id: 1, key: key(0) }, &mut BTreeMap::new());
+        assert!(matches!(read, Ok(KeyValueEvent::Unreadable { .. })), "{read:?}");
+        assert!(fixture.parts.files().damaged(|_| {}).map(Result::unwrap).eq([path]));
+        assert!(fixture.keeper.next_moves().is_err() && fixture.move_some());
+
+        // An outline needs only the pointers.
+        let outline = Selection::Outline { after: Key::default() }.page(&fixture.parts).unwrap();
+        assert_eq!(outline.items.len(), 8);
+        assert_eq!(fixture.parts.cell_head(&key(0)).unwrap().unwrap().1, PIECE_BYTES);
+    }
+}
