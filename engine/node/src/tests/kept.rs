@@ -35,8 +35,10 @@ fn a_kept_root_outlasts_its_engine_whether_it_runs_or_waits_for_a_worker() {
     let mut engine = TestEngine::with_waits(slow(&gate));
     let requests = [unkeyed("f", b"in"), keyed("f", "second", b"in")];
     let ids = requests.each_ref().map(|request| request.id);
-    requests.into_iter().for_each(|request| drop(engine.invoke(request)));
+    // A call without a key may not begin once its client has gone.
+    let clients = requests.map(|request| engine.invoke(request));
     engine.until_at_gate(&gate, 1);
+    drop(clients);
     ids.into_iter().for_each(|id| assert_eq!(engine.keep(id), Invoked::Accepted));
     assert_eq!(engine.inner.unfinished_of_cluster(), 2);
 
@@ -70,8 +72,9 @@ fn a_root_is_not_said_to_go_on_while_the_log_does_not_take_it() {
 
     let request = unkeyed("f", b"in");
     let id = request.id;
-    drop(engine.invoke(request));
+    let client = engine.invoke(request);
     engine.until_at_gate(&gate, 1);
+    drop(client);
     engine.commit_up_to(engine.end_of_log());
     assert_eq!(engine.keep(id), Invoked::not_taken());
 

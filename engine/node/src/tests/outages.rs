@@ -106,8 +106,9 @@ fn a_root_whose_client_has_gone_holds_the_safe_point_while_its_init_is_under_way
 
     let function = function.timeout(Duration::from_secs(3));
     let mut engine = TestEngine::new(App::new().table("t").function_with(function));
-    drop(engine.invoke(unkeyed("f", b"")));
+    let client = engine.invoke(unkeyed("f", b""));
     engine.until_at_gate(&gate, 1);
+    drop(client);
 
     // The log goes on after the root's cursor. Then the storage nodes flush nothing more.
     (0..5).for_each(|_| engine.world.log.borrow_mut().move_safe_point(0));
