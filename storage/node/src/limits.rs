@@ -140,6 +140,8 @@ pub const LARGE_LEAST_BYTES: usize = 32 << 10;
 /// A large value that is alone in the state log goes to the disk in about this many steps, each of at least
 /// one entry. A flush of the log waits for one step at most.
 pub const LARGE_WRITE_STEPS: usize = 4;
+/// The most bytes of large values that are in the cache because they were written. The largest one fits.
+pub const CACHED_LARGE_WRITES_BYTES: usize = 17 << 20;
 /// Kept segments may have as much garbage as values, and as much more as fits into this many segments.
 pub const KEPT_GARBAGE_SEGMENTS: u64 = 2;
 /// How often a node looks for kept segments that it can free or empty.

@@ -3,11 +3,13 @@
 //! The cache may have millions of values, and belongs to the main thread. So no operation goes through all of
 //! them, as a single hash table would when it grows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use rustc_hash::FxHashMap;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::limits::CACHED_LARGE_WRITES_BYTES;
 
 /// Stored values by key, up to a number of bytes.
 pub(crate) struct Cache {
@@ -18,6 +20,9 @@ pub(crate) struct Cache {
     insertion_count: u64,
     bytes: usize,
     bytes_max: usize,
+    /// The number and the length of each recent [`Self::insert_briefly`].
+    brief: VecDeque<(u64, usize)>,
+    brief_bytes: usize,
 }
 
 struct CachedValue {
@@ -41,6 +46,8 @@ impl Cache {
             insertion_count: 0,
             bytes: 0,
             bytes_max,
+            brief: VecDeque::new(),
+            brief_bytes: 0,
         }
     }
 
@@ -51,11 +58,11 @@ impl Cache {
     /// Replaces the value of a key. A value that takes more than a quarter of the cache is not kept.
     pub(crate) fn insert(&mut self, key: Arc<[u8]>, value: Arc<[u8]>) {
         self.remove(&key);
+        self.insertion_count += 1;
         if value.len() > self.bytes_max / 4 {
             return;
         }
 
-        self.insertion_count += 1;
         let (insertion, table) = (self.insertion_count, self.table_of(&key));
         self.bytes += key.len() + value.len() + OVERHEAD_BYTES;
         self.insertions.insert(insertion, key.clone());
@@ -65,6 +72,24 @@ impl Cache {
             && let Some((_, oldest)) = self.insertions.pop_first()
         {
             self.remove(&oldest);
+        }
+    }
+
+    /// Like [`Self::insert`], for a large value that was written. Only the newest ones stay. So they do not
+    /// push out what is read, and their memory is soon used again.
+    pub(crate) fn insert_briefly(&mut self, key: Arc<[u8]>, value: Arc<[u8]>) {
+        let len = value.len();
+        self.insert(key, value);
+        self.brief.push_back((self.insertion_count, len));
+        self.brief_bytes += len;
+
+        while self.brief_bytes > CACHED_LARGE_WRITES_BYTES
+            && let Some((insertion, len)) = self.brief.pop_front()
+        {
+            self.brief_bytes -= len;
+            if let Some(oldest) = self.insertions.remove(&insertion) {
+                self.remove(&oldest);
+            }
         }
     }
 
@@ -98,6 +123,16 @@ mod tests {
             assert_eq!(cache.insertions.len(), cache.tables[0].len());
         }
         assert_eq!(cache.get(&key(49)).map(|value| value.len()), Some(99));
+    }
+
+    #[test]
+    fn large_writes_push_out_only_each_other() {
+        let mut cache = Cache::new(4 * CACHED_LARGE_WRITES_BYTES);
+        let large: Arc<[u8]> = vec![1; CACHED_LARGE_WRITES_BYTES / 2].into();
+        cache.insert_briefly(key(0), large.clone());
+        cache.insert(key(0), Arc::from([1]));
+        (1..20).for_each(|number| cache.insert_briefly(key(number), large.clone()));
+        assert!((0..20).filter(|number| cache.get(&key(*number)).is_some()).eq([0, 18, 19]));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use crate::limits::{
     APPLY_MAX, DELAYED_WRITES_MAX_BYTES, FRAGMENT_MAX_BYTES, LARGE_WRITE_STEPS, OVERLAY_MAX_BYTES,
 };
 use crate::state::answer::{Pending, Wanted};
+use crate::state::cache::Cache;
 use crate::state::entry::{Put, PutRule, is_not_older, split};
 use crate::state::request::{PeerRequest, RequestError, parse_put};
 use crate::state::{OverlayValue, SYNC_DIVISOR, State};
@@ -212,7 +213,8 @@ impl<F: Clone> State<F> {
         let is_worth_caching =
             !Kind::Base.matches(&put.key) && !Kind::TombstoneNote.matches(&put.key);
         if removed.is_newest && is_worth_caching {
-            self.cache.insert(put.key, removed.value);
+            let insert = if put.is_large() { Cache::insert_briefly } else { Cache::insert };
+            insert(&mut self.cache, put.key, removed.value);
         }
     }
 
