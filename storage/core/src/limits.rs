@@ -5,7 +5,7 @@
 pub const BLOCK_BYTES: usize = 4096;
 /// The longest body of one batch. More data becomes several batches.
 pub const BATCH_BODY_MAX_BYTES: usize = 1 << 20;
-/// Opaque entries share a batch only up to this length, so that a long series of them can be written in steps.
+/// Opaque entries share a batch only up to this length, so that a long series can be written in steps.
 pub const JOINED_ENTRIES_MAX_BYTES: usize = 384 << 10;
 /// The longest write. There is room for the first batch of a segment, with the longest history of epochs, and
 /// for one more batch of the greatest length.

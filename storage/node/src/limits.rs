@@ -146,6 +146,9 @@ pub const CACHED_LARGE_WRITES_BYTES: usize = 17 << 20;
 pub const KEPT_GARBAGE_SEGMENTS: u64 = 2;
 /// How often a node looks for kept segments that it can free or empty.
 pub const KEPT_LOOK_EVERY: Duration = Duration::from_millis(250);
+/// The most kept segments that are freed each time. A large deletion empties thousands, and neither flushes
+/// nor the end of the node should wait for all of them.
+pub const KEPT_FREED_MAX: usize = 8;
 /// Values move out of a kept segment in batches of about this size. Other writes wait for at most one.
 pub const KEPT_MOVED_BYTES: usize = 1 << 20;
 

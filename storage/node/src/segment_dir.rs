@@ -276,14 +276,15 @@ impl SegmentDir {
     }
 
     /// Removes a segment that is in the log or kept. Its file goes to the pool, or is deleted if the pool is
-    /// full.
+    /// full, or has files of another size.
     pub(crate) fn recycle(&self, id: SegmentId) -> Result<(), NodeError> {
         let path = self.current_path(id);
         // Otherwise, each later write to the file would have to remove its pages from the cache first.
         File::open(&path).map(|file| fadvise(file, 0, None, Advice::DontNeed)).ok();
-        let has_enough = self.free_files()?.len() >= POOL_MAX;
+        let has_other_size = fs::metadata(&path).is_ok_and(|file| file.len() != self.segment_bytes);
+        let is_useless = has_other_size || self.free_files()?.len() >= POOL_MAX;
         let result =
-            if has_enough { fs::remove_file(&path) } else { fs::rename(&path, self.free_path(id)) };
+            if is_useless { fs::remove_file(&path) } else { fs::rename(&path, self.free_path(id)) };
         result.and_then(|()| sync_dir(&self.path)).map_err(NodeError::directory("recycle", &path))
     }
 
@@ -401,6 +402,17 @@ impl SegmentDir {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_kept_segment_of_an_earlier_size_is_deleted_and_does_not_stay_in_the_pool() {
+        let (dir, id) = (tempfile::tempdir().unwrap(), SegmentId(1));
+        let [before, now] =
+            [4096, 8192].map(|size| SegmentDir::open(dir.path().to_owned(), size).unwrap());
+        before.prepare(id, 0).unwrap();
+        before.keep(id).unwrap();
+        now.recycle(id).unwrap();
+        assert!(now.list_kept().unwrap().is_empty() && before.free_files().unwrap().is_empty());
+    }
 
     #[test]
     fn a_new_file_is_filled_with_a_pause_between_its_pieces_and_a_free_one_without() {

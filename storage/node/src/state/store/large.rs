@@ -154,7 +154,7 @@ impl LargeValues {
         mut pause: impl FnMut(usize) -> bool,
     ) -> fjall::Result<Finding> {
         for key in index::keys_in(keyspace, segment)? {
-            let _pin = self.pin_upto(segment);
+            let pin = self.pin();
             let Some(pointer) = self.pointer(keyspace, &key)? else { continue };
             let mut bytes = 0;
             for run in pointer.runs().filter(|run| run[0].extent.segment == segment) {
@@ -165,6 +165,7 @@ impl LargeValues {
                     read => read?,
                 }
             }
+            drop(pin);
             if !pause(bytes) {
                 return Ok(Finding::Stopped);
             }

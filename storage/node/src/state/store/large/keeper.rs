@@ -16,7 +16,7 @@ use super::super::size::SizeGauge;
 use super::super::writers::WriteTask;
 use super::{LargeValues, Pointer, index};
 use crate::error::room;
-use crate::limits::{KEPT_LOOK_EVERY, KEPT_MOVED_BYTES, ROOM_LEAST_BYTES};
+use crate::limits::{KEPT_FREED_MAX, KEPT_LOOK_EVERY, KEPT_MOVED_BYTES, ROOM_LEAST_BYTES};
 use crate::segment_dir::{ReadFrom, SegmentDir};
 use crate::{KeyValueEvent, NodeError, Put};
 
@@ -63,16 +63,11 @@ impl Keeper {
         let mut pause = Duration::ZERO;
         loop {
             match dropped.recv_timeout(pause) {
-                Ok(first) => [first]
-                    .into_iter()
-                    .chain(dropped.try_iter())
-                    .try_for_each(|it| self.keep(it))?,
+                Ok(segment) => self.keep(segment)?,
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
-            if self.emptying.is_none() {
-                self.free_unneeded()?;
-            }
+            self.free_unneeded()?;
 
             pause = KEPT_LOOK_EVERY;
             match self.next_moves().map_err(|error| self.parts.failed_read(error)) {
@@ -105,7 +100,7 @@ impl Keeper {
                 part.database.persist(PersistMode::SyncData).map_err(part.failed())?;
             }
         }
-        for segment in unneeded {
+        for segment in unneeded.into_iter().take(KEPT_FREED_MAX) {
             self.dir.recycle(segment)?;
             self.large.ledger().note_freed(segment);
         }
@@ -151,10 +146,8 @@ impl Keeper {
                 self.large.pointer(self.parts.keyspace(&key), &key)?.filter(leads_here)
             {
                 bytes += from.value_len();
-                moves.push(Move {
-                    put: Put::new(key, self.large.follow(&from, ReadFrom::Disk)?),
-                    from,
-                });
+                let value = self.large.follow(&from, ReadFrom::Disk)?;
+                moves.push(Move { from, put: Put::new(key, value) });
             }
         }
         self.emptying = (!keys.is_empty()).then_some((segment, keys));

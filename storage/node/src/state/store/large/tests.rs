@@ -153,7 +153,9 @@ impl Fixture {
     fn free(&self) {
         let dropped = self.segments.list().unwrap().into_iter().filter(|id| *id < self.end.0);
         dropped.for_each(|id| self.keeper.keep(id).unwrap());
-        self.keeper.free_unneeded().unwrap();
+        while !self.parts.large().ledger().unneeded().is_empty() {
+            self.keeper.free_unneeded().unwrap();
+        }
     }
 
     /// Writes the moves that were read, and reads the next ones. Returns whether there are any.
