@@ -227,7 +227,7 @@ fn values_read_back_and_garbage_is_freed_through_moves_views_and_crashes() {
 }
 
 #[test]
-fn the_random_steps_find_each_planted_bug() {
+fn each_planted_bug_is_found() {
     for bug in
         [Broken::SegmentFreedUnderReader, Broken::SegmentFreedBeforeFlush, Broken::MoveUndoesWrite]
     {
