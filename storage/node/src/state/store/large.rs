@@ -32,7 +32,6 @@ use halfmoon_wire::crc32c;
 use super::embedded::{Change, MergedBy, is_unreadable};
 use super::files::Finding;
 use crate::Put;
-use crate::limits::LARGE_LEAST_BYTES;
 use crate::segment_dir::{ReadFrom, SegmentDir};
 pub(super) use index::IndexChanges;
 pub(super) use keeper::{Keeper, Move};
@@ -121,7 +120,7 @@ impl LargeValues {
         keyspace: &Keyspace,
         key: &[u8],
     ) -> fjall::Result<Option<Pointer>> {
-        let fits = |len| (pointer::LEAST_BYTES..LARGE_LEAST_BYTES).contains(&(len as usize));
+        let fits = |len| (pointer::LEAST_BYTES..=pointer::MAX_BYTES).contains(&(len as usize));
         if !(self.may_point(key) && self.has_pointers() && keyspace.size_of(key)?.is_some_and(fits))
         {
             return Ok(None);

@@ -12,6 +12,7 @@ use halfmoon_log::{Extent, SegmentId};
 use halfmoon_wire::limits::STORED_VALUE_MAX_BYTES;
 use halfmoon_wire::{Reader, Writer, crc32c};
 
+use crate::limits::FRAGMENT_MAX_BYTES;
 use crate::state::entry::CELL_HEAD_BYTES;
 
 const MARK: &[u8; 16] = b"\xffHM-pointer-v1\x00\xfe";
@@ -20,6 +21,10 @@ const PIECE_BYTES: usize = 8 + 4 + 4 + 4;
 
 /// The length of a pointer with one piece.
 pub(super) const LEAST_BYTES: usize = CELL_HEAD_BYTES + PIECE_BYTES + 4 + MARK.len();
+
+/// No pointer is longer: each piece but the last one fills more than half of an entry.
+pub(super) const MAX_BYTES: usize =
+    LEAST_BYTES + STORED_VALUE_MAX_BYTES / (FRAGMENT_MAX_BYTES / 2) * PIECE_BYTES;
 
 /// What the database has for a cell or a stored value.
 #[derive(PartialEq, Eq, Debug)]
