@@ -6,17 +6,13 @@ use std::path::PathBuf;
 
 use crate::run::{Output, cargo, succeeds, target, tee};
 
-/// The programs that checks run with optimizations, as cargo arguments. They are built together. If each
-/// were built alone, most packages would get different features each time, and would be rebuilt.
-const RELEASED: &[&str] = &[
+/// The packages that checks run with optimizations, as cargo arguments. Each build names all of them, and an
+/// example. Otherwise, most packages would get different features each time, and would be rebuilt.
+const OPTIMIZED: &[&str] = &[
     "--package=halfmoon-cli",
     "--package=halfmoon-sim",
     "--package=halfmoon-cost",
     "--package=halfmoon-programs",
-    "--bins",
-    "--example=programs",
-    "--example=orders",
-    "--example=large_values",
     "--example=relay",
 ];
 
@@ -73,13 +69,18 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 
 /// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
-    released_with(&[])
+    optimized(&["--bins", "--example=programs", "--example=orders", "--example=large_values"])
 }
 
-/// Like [`released`], with further arguments of cargo.
-pub(crate) fn released_with(arguments: &[&str]) -> anyhow::Result<PathBuf> {
+/// Builds the simulator with the profile `checks`, and returns its path. `options` are arguments of cargo.
+pub(crate) fn simulator(options: &[&str]) -> anyhow::Result<PathBuf> {
+    Ok(optimized(&[&["--bin=halfmoon-sim"], options].concat())?.join("halfmoon-sim"))
+}
+
+fn optimized(arguments: &[&str]) -> anyhow::Result<PathBuf> {
     let mut command = cargo();
-    command.args(["build", "--quiet", "--profile=checks"]).args(RELEASED).args(arguments);
-    anyhow::ensure!(succeeds(&mut command)?, "the programs do not build");
+    command.args(["build", "--quiet", "--profile=checks"]).args(OPTIMIZED).args(arguments);
+    // The command is not printed, because the standard output of `sim --json` has nothing but the JSON.
+    anyhow::ensure!(command.status()?.success(), "the programs do not build");
     Ok(target().join("checks"))
 }

@@ -3,15 +3,17 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use clap::builder::PossibleValuesParser;
+
 use crate::run::{self, Tally, cargo, succeeds};
-use crate::stages::{self, Suite};
-use crate::{build, test};
+use crate::stages::{self, Selection, Suite};
+use crate::{build, mongodb, test};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
 
-/// No long stage begins after this time. Only a slow machine gets there, and then ends within 90 minutes.
-const LONG_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
+/// After this time, only the stages begin that always run. So a slow machine ends within 90 minutes, too.
+const OPTIONAL_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
 
 /// The name of every test that plants bugs.
 const PLANTED: &str = "each_planted_bug_is_found";
@@ -21,9 +23,13 @@ pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
     #[arg(long)]
     no_skips: bool,
-    /// Also run `sim --mutants` and `mongodb`, make the portable wheels, and skip nothing for lack of time
+    /// Also run `sim --mutants` and `mongodb`, make the documentation and the portable wheels, and skip
+    /// nothing for lack of time
     #[arg(long)]
     all: bool,
+    /// Run only this stage of `--all`. May be repeated
+    #[arg(long, value_name = "STAGE", value_parser = PossibleValuesParser::new(stages::names()))]
+    only: Vec<String>,
     /// Leave out what `cargo xtask test` has just run. Its time counts towards the limit
     #[arg(long, value_name = "SECONDS")]
     after_test: Option<u64>,
@@ -32,13 +38,14 @@ pub(crate) struct Arguments {
 /// Runs everything, the quick checks first. Returns whether everything passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let first = if arguments.after_test.is_some() { Suite::AllTests } else { Suite::QuickTests };
-    let tally = if arguments.all {
-        stages::run(first..=Suite::CiAll, None)?
+    let selection = if arguments.all || !arguments.only.is_empty() {
+        Selection { names: arguments.only.clone(), ..Selection::of(first..=Suite::CiAll) }
     } else {
         let spent = Duration::from_secs(arguments.after_test.unwrap_or(0));
-        let deadline = Instant::now() + LONG_STAGES_BEGIN_WITHIN.saturating_sub(spent);
-        stages::run(first..=Suite::Ci, Some(deadline))?
+        let deadline = Instant::now() + OPTIONAL_STAGES_BEGIN_WITHIN.saturating_sub(spent);
+        Selection { deadline: Some(deadline), ..Selection::of(first..=Suite::Ci) }
     };
+    let tally = selection.run()?;
 
     tally.print_details();
     let skips_fail = arguments.no_skips && !tally.skipped.is_empty();
@@ -61,11 +68,11 @@ pub(crate) fn documentation() -> anyhow::Result<Tally> {
     lint("doc", &["--no-deps"])
 }
 
-/// Runs a command of cargo that must have no warning. Its messages are part of the result, so that they are
-/// not lost among those of the tests.
-pub(crate) fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
+/// Runs a command of cargo that must have no warning, on all that packages and wheels ship. Its messages are
+/// part of the result, so that they are not lost among those of the tests.
+fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
     let mut command = cargo();
-    command.args([name, "--workspace", "--quiet"]).args(options);
+    command.args([name, "--workspace", "--quiet", mongodb::FEATURE]).args(options);
     // Cargo locks its folder, and the builds of the tests must not wait for this one.
     command.env("CARGO_TARGET_DIR", run::target().join("lints")).env("RUSTDOCFLAGS", "-Dwarnings");
     run::announce(&command);

@@ -20,16 +20,6 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("prometheus", "prometheus"),
 ];
 
-/// Starts to build the hosts' base system in the background. The build takes minutes, and other checks can
-/// run meanwhile.
-pub(crate) fn prepare_in_background() {
-    if missing_requirement().is_none() {
-        // An error is ignored here: the run of the hosts prepares the system again, and reports the error
-        // then.
-        std::thread::spawn(|| base::prepare(&folder(), None).map(drop));
-    }
-}
-
 /// Checks the playbooks without hosts.
 pub(crate) fn lint() -> anyhow::Result<Tally> {
     if !has("ansible-lint") {

@@ -39,8 +39,7 @@ struct Arguments {
 enum Command {
     /// Run the quick tests, or with --all every test that this machine can run; name what is skipped, and why
     Test(test::Arguments),
-    /// Run everything that must pass before a change lands: format, lints, tidy, documentation, tests,
-    /// mutants
+    /// Run everything that must pass before a change lands: format, lints, tidy, tests, mutants
     Ci(ci::Arguments),
     /// Check what no compiler checks: dependencies, purity, unsafe code, limits, licences, texts
     Tidy,
@@ -62,7 +61,7 @@ enum Command {
     Monitoring(faults::Arguments),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
     Hosts(faults::Arguments),
-    /// Build, lint and test the feature `mongodb`: real shards, kills, and a million objects
+    /// Build and test the feature `mongodb`: real shards, kills, and a million objects
     Mongodb,
     /// Build, lint and test the Python SDK
     Python,

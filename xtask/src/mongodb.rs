@@ -1,21 +1,22 @@
-//! `cargo xtask mongodb`: lints and tests the feature `mongodb`, with real servers. The feature changes
-//! those of Tokio, so half of the tree is built again. No other check has it.
+//! `cargo xtask mongodb`: tests the feature `mongodb`, with real servers. The feature changes those of Tokio,
+//! so half of the tests are built again. The clusters are made of the command from the wheel, which has it.
 
 use crate::run::{Output, Tally, cargo, has, tee};
 use crate::test::cargo_tally;
-use crate::{build, ci};
+use crate::{build, python};
 
 /// The argument of cargo that turns the feature on.
 pub(crate) const FEATURE: &str = "--features=halfmoon-cli/mongodb";
 
 pub(crate) fn run() -> anyhow::Result<Tally> {
-    let mut tally = ci::lint("clippy", &[FEATURE, "--all-targets", "--", "-D", "warnings"])?;
     if !has("mongod") || !has("mongos") {
-        tally.add(Tally::skip("mongodb", "it needs `mongod` and `mongos`"));
-        return Ok(tally);
+        return Ok(Tally::skip("mongodb", "it needs `mongod` and `mongos`"));
+    }
+    if let Some(why) = python::why_unavailable() {
+        return Ok(Tally::skip("mongodb", why));
     }
 
-    let program = build::released_with(&[FEATURE])?.join("halfmoon");
+    let program = python::command_from_wheel()?;
     build::tests(&["--workspace", FEATURE])?;
     let mut command = cargo();
     command.args(["test", "--quiet", "--no-fail-fast", "--tests", "--workspace", FEATURE]);
@@ -24,7 +25,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     command.env(build::PROGRAM_UNDER_TEST, program);
 
     let (ok, lines) = tee(&mut command, Output::Stdout, |_| true)?;
-    tally.add(cargo_tally(&lines));
+    let mut tally = cargo_tally(&lines);
     if !ok && tally.failed.is_empty() {
         tally.add(Tally::failure("mongodb"));
     }

@@ -49,12 +49,28 @@ pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> 
     Ok(is_built)
 }
 
-/// Makes the wheels, as one of many checks.
+/// Makes the wheels and installs them, as one of many checks.
 pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
     Ok(match why_unavailable() {
         Some(why) => Tally::skip("wheels", why),
-        None => Tally::of("wheels", wheels(&Arguments { profile: "release".to_owned() })?),
+        None => Tally::judged("wheels", command_from_wheel().map(drop)),
     })
+}
+
+/// Makes the wheels, and installs them as a user does. Returns the command that they have brought.
+pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
+    let is_built = wheels(&Arguments { profile: "release".to_owned() })?;
+    anyhow::ensure!(is_built, "the wheel of the command does not build");
+
+    let environment = folder().join("installed");
+    let program = |name: &str| environment.join("bin").join(name);
+    must_run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&environment))?;
+    let mut pip = Command::new(program("pip"));
+    pip.args(["install", "--quiet", "--no-index", "halfmoon[dev]", "--find-links"]);
+    must_run(pip.arg(target().join("wheels")))?;
+    must_run(Command::new(program("python")).args(["-c", "import halfmoon._native"]))?;
+    must_run(Command::new(program("halfmoon")).arg("--version"))?;
+    Ok(program("halfmoon"))
 }
 
 /// Builds the SDK into a folder, which then has nothing else. Returns the path of the wheel.
@@ -87,9 +103,8 @@ fn only_entry(folder: &Path) -> anyhow::Result<PathBuf> {
 
 /// Lints and tests.
 pub(crate) fn run() -> anyhow::Result<Tally> {
-    let mut tally = Tally::default();
-    tally.stage("lints of Python", lint)?;
-    tally.stage("tests of Python", || test(&build::debug_program()?))?;
+    let mut tally = Tally::timed("lints of Python", lint)?;
+    tally.add(Tally::timed("tests of Python", || test(&build::debug_program()?))?);
     Ok(tally)
 }
 

@@ -59,17 +59,16 @@ impl Tally {
         self.times.extend(other.times);
     }
 
-    /// Runs a stage of checks, and adds its results and its time.
-    pub(crate) fn stage(
-        &mut self,
+    /// Runs a stage of checks. Returns its results, with its time.
+    pub(crate) fn timed(
         name: &'static str,
         checks: impl FnOnce() -> anyhow::Result<Self>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Self> {
         println!("== {name}");
         let began = Instant::now();
-        self.add(checks()?);
-        self.times.push((name, began.elapsed()));
-        Ok(())
+        let mut tally = checks()?;
+        tally.times.push((name, began.elapsed()));
+        Ok(tally)
     }
 
     /// Prints the time of each stage, then what was skipped, and then what failed.

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::Context as _;
 
 use crate::build;
-use crate::run::{Tally, announce, cargo};
+use crate::run::{Tally, announce};
 
 /// The number of seeds in `ci`.
 const CI_SEEDS: u64 = 300;
@@ -41,7 +41,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         return mutants();
     }
 
-    let mut command = simulator(&[]);
+    let mut command = Command::new(build::simulator(&[])?);
     if let Some(scenario) = &arguments.scenario {
         command.args(["--scenario", scenario]);
     }
@@ -66,7 +66,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
 
 /// Plants every bug that the simulator has to find. Returns whether each was found.
 pub(crate) fn mutants() -> anyhow::Result<bool> {
-    let mut command = simulator(&["--features", "mutants"]);
+    let mut command = Command::new(build::simulator(&["--features=halfmoon-sim/mutants"])?);
     command.arg("--mutants");
     announce(&command);
     succeeds(&mut command)
@@ -78,13 +78,6 @@ pub(crate) fn short() -> anyhow::Result<Tally> {
     command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
     announce(&command);
     Ok(Tally::of("sim", succeeds(&mut command)?))
-}
-
-fn simulator(features: &[&str]) -> Command {
-    let mut command = cargo();
-    command.args(["run", "--release", "--quiet", "--package", "halfmoon-sim"]);
-    command.args(features).arg("--");
-    command
 }
 
 /// Runs the simulator. Returns whether it succeeded.

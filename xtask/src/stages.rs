@@ -1,7 +1,6 @@
 //! What `cargo xtask test` and `cargo xtask ci` run, and in which order.
 
 use std::ops::RangeInclusive;
-use std::process::Command;
 use std::time::Instant;
 
 use self::Suite::{AllTests, Ci, CiAll, QuickTests};
@@ -29,140 +28,164 @@ pub(crate) enum Suite {
 /// The first suite that has a stage, the name of the stage, and its checks.
 struct Stage(Suite, &'static str, fn() -> anyhow::Result<Tally>);
 
-/// Two series of stages that run side by side.
+/// Two series of stages that run side by side. Stages that mostly wait have others beside them.
 type Pair = [&'static [Stage]; 2];
 
-const FIRST: &[Stage] = &[
-    Stage(Ci, "cargo fmt", ci::format),
-    Stage(Ci, "tidy", tidy::run),
-    Stage(QuickTests, "the build of the tests", || {
-        build::tests(&["--workspace"]).map(|()| Tally::default())
-    }),
-    Stage(QuickTests, "quick tests", test::quick),
-    Stage(QuickTests, "doctests", test::all_doctests),
+const FIRST: &[Pair] = &[
+    [&[Stage(Ci, "format", ci::format), Stage(Ci, "tidy", tidy::run)], &[]],
+    [
+        &[Stage(QuickTests, "the build of the tests", || {
+            build::tests(&["--workspace"]).map(|()| Tally::default())
+        })],
+        &[],
+    ],
+    [
+        &[Stage(QuickTests, "quick tests", test::quick)],
+        &[Stage(QuickTests, "doctests", test::all_doctests)],
+    ],
 ];
 
-const SECOND: &[Stage] = &[
-    Stage(AllTests, "the optimized build", || build::program().map(|_| Tally::default())),
-    Stage(AllTests, "slow tests", test::slow),
-];
+const SLOW: &[Pair] = &[[
+    &[
+        Stage(AllTests, "the optimized build", || build::program().map(|_| Tally::default())),
+        Stage(AllTests, "slow tests", test::slow),
+    ],
+    &[],
+]];
 
-/// The long stages come last. Those that mostly wait have others beside them.
+/// The long stages that run however late it is.
 const LONG: &[Pair] = &[
     [
         &[Stage(AllTests, "tests of Python", || python::test(&build::program()?))],
-        &[Stage(Ci, "halfmoon bench endless", ci::endless)],
+        &[Stage(AllTests, "chaos", || faults::layer("chaos"))],
     ],
     // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
     [&[Stage(AllTests, "power", || faults::layer("power"))], &[]],
+    // The emulated machine needs all processors.
+    [&[Stage(AllTests, "the demo over Soft-RoCE", || faults::layer("rdma-demo"))], &[]],
+];
+
+/// These only compute. They get the processors whenever [`SLOW`] and [`LONG`] wait.
+const IN_IDLE_TIME: &[Stage] = &[
+    Stage(Ci, "build and lints of Python", python::lint),
+    Stage(Ci, "clippy", ci::clippy),
+    Stage(Ci, "ansible-lint", hosts::lint),
+    Stage(Ci, "eslint and tsc", page::lint),
+    Stage(Ci, "bindings", bindings::check),
+    Stage(Ci, "sim", sim::short),
+    Stage(Ci, "cost", cost::run),
+];
+
+/// The only stages that may be left out for lack of time. The last ones are left out first.
+const IF_TIME_IS_LEFT: &[Pair] = &[
     [
+        &[Stage(AllTests, "hosts", || faults::layer("hosts"))],
         &[
-            Stage(AllTests, "chaos", || faults::layer("chaos")),
+            Stage(Ci, "bench endless", ci::endless),
             Stage(AllTests, "monitoring", || faults::layer("monitoring")),
         ],
-        &[Stage(AllTests, "hosts", || faults::layer("hosts"))],
     ],
-    // The emulated machine needs all processors.
-    [&[Stage(AllTests, "rdma", || faults::layer("rdma"))], &[]],
+    [&[Stage(AllTests, "the other tests over Soft-RoCE", || faults::layer("rdma-rest"))], &[]],
 ];
 
-/// These only compute. They get the processors whenever [`SECOND`] and [`LONG`] wait.
-const IN_IDLE_TIME: &[Stage] = &[
-    Stage(Ci, "in idle time: build and lints of Python", python::lint),
-    Stage(Ci, "in idle time: clippy", ci::clippy),
-    Stage(Ci, "in idle time: documentation", ci::documentation),
-    Stage(Ci, "in idle time: the pages of the site", site::check),
-    Stage(Ci, "in idle time: ansible-lint", hosts::lint),
-    Stage(Ci, "in idle time: eslint and tsc", page::lint),
-    Stage(Ci, "in idle time: bindings", bindings::check),
-    Stage(Ci, "in idle time: sim", sim::short),
-    Stage(Ci, "in idle time: cost", cost::run),
+const LAST: &[Pair] = &[
+    [
+        &[
+            Stage(CiAll, "sim --mutants", || Ok(Tally::of("sim --mutants", sim::mutants()?))),
+            Stage(CiAll, "rustdoc", ci::documentation),
+            Stage(CiAll, "the site", site::check),
+        ],
+        &[Stage(CiAll, "wheels", python::check_wheels)],
+    ],
+    // Its build replaces the programs that other stages run.
+    [&[Stage(CiAll, "mongodb", mongodb::run)], &[]],
 ];
 
-const LAST: Pair = [
-    &[Stage(CiAll, "sim --mutants", || Ok(Tally::of("sim --mutants", sim::mutants()?)))],
-    &[Stage(CiAll, "wheels", python::check_wheels)],
-];
+/// Which stages run.
+pub(crate) struct Selection {
+    /// The stages that these suites add.
+    pub(crate) suites: RangeInclusive<Suite>,
+    /// Only the stages with these names, unless there is none.
+    pub(crate) names: Vec<String>,
+    /// No stage of [`IF_TIME_IS_LEFT`] begins after this time.
+    pub(crate) deadline: Option<Instant>,
+}
 
-/// Its build replaces the programs that other stages run.
-const MONGODB: &[Stage] = &[Stage(CiAll, "mongodb", mongodb::run)];
-
-/// Runs the stages that these suites add. No long stage begins after `deadline`.
-pub(crate) fn run(
-    suites: RangeInclusive<Suite>,
-    deadline: Option<Instant>,
-) -> anyhow::Result<Tally> {
-    let always = Selection { suites: &suites, deadline: None };
-    let in_time = Selection { deadline, ..always };
-
-    let mut tally = always.series(FIRST)?;
-    if suites.contains(&AllTests) {
-        hosts::prepare_in_background();
+impl Selection {
+    /// All stages that these suites add.
+    pub(crate) fn of(suites: RangeInclusive<Suite>) -> Self {
+        Self { suites, names: Vec::new(), deadline: None }
     }
-    tally.add(side_by_side(
-        || {
-            let mut tally = always.series(SECOND)?;
-            // The order changes with the commit, so a slow machine does not always skip the same stages.
-            for pair in rotated(LONG, number_of_commit()) {
-                tally.add(in_time.pair(pair)?);
+
+    pub(crate) fn run(&self) -> anyhow::Result<Tally> {
+        self.run_with(&|Stage(_, name, checks)| Tally::timed(name, checks))
+    }
+
+    fn run_with(&self, run: &Run<'_>) -> anyhow::Result<Tally> {
+        let run_in_time = |stage: &Stage| match self.deadline {
+            Some(deadline) if Instant::now() >= deadline => {
+                Ok(Tally::skip(stage.1, "no time is left; `cargo xtask ci --all` has no limit"))
             }
-            Ok(tally)
-        },
-        || {
-            // On Linux, this holds only for this thread, and for the processes that it starts.
-            rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
-            always.series(IN_IDLE_TIME)
-        },
-    )?);
-    tally.add(always.pair(&LAST)?);
-    tally.add(always.series(MONGODB)?);
-    Ok(tally)
+            Some(_) | None => run(stage),
+        };
+
+        let mut tally = self.pairs(FIRST, run)?;
+        tally.add(side_by_side(
+            || self.pairs(SLOW.iter().chain(LONG), run),
+            || {
+                // On Linux, this holds only for this thread, and for the processes that it starts.
+                rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
+                self.series(IN_IDLE_TIME, run)
+            },
+        )?);
+        tally.add(self.pairs(IF_TIME_IS_LEFT, &run_in_time)?);
+        tally.add(self.pairs(LAST, run)?);
+        Ok(tally)
+    }
+
+    fn pairs<'a>(
+        &self,
+        pairs: impl IntoIterator<Item = &'a Pair>,
+        run: &Run<'_>,
+    ) -> anyhow::Result<Tally> {
+        let mut tally = Tally::default();
+        for [first, second] in pairs {
+            tally.add(side_by_side(|| self.series(first, run), || self.series(second, run))?);
+        }
+        Ok(tally)
+    }
+
+    fn series(&self, stages: &[Stage], run: &Run<'_>) -> anyhow::Result<Tally> {
+        let mut tally = Tally::default();
+        for stage in stages.iter().filter(|stage| self.has(stage)) {
+            tally.add(run(stage)?);
+        }
+        Ok(tally)
+    }
+
+    fn has(&self, Stage(suite, name, _): &Stage) -> bool {
+        let is_named = self.names.is_empty() || self.names.iter().any(|named| named == name);
+        self.suites.contains(suite) && is_named
+    }
+}
+
+/// Runs one stage.
+type Run<'a> = dyn Fn(&Stage) -> anyhow::Result<Tally> + Sync + 'a;
+
+/// The names of all stages.
+pub(crate) fn names() -> Vec<&'static str> {
+    let all = stages_of(&[FIRST, SLOW, LONG, IF_TIME_IS_LEFT, LAST]).chain(IN_IDLE_TIME);
+    all.map(|Stage(_, name, _)| *name).collect()
 }
 
 /// The names of the long stages that a suite adds.
 pub(crate) fn long_ones(suite: Suite) -> Vec<&'static str> {
-    let stages = LONG.iter().flatten().copied().flatten();
+    let stages = stages_of(&[LONG, IF_TIME_IS_LEFT]);
     stages.filter_map(|Stage(first, name, _)| (*first == suite).then_some(*name)).collect()
 }
 
-/// Which stages run.
-#[derive(Clone, Copy)]
-struct Selection<'a> {
-    suites: &'a RangeInclusive<Suite>,
-    deadline: Option<Instant>,
-}
-
-impl Selection<'_> {
-    fn pair(self, [first, second]: &Pair) -> anyhow::Result<Tally> {
-        side_by_side(|| self.series(first), || self.series(second))
-    }
-
-    fn series(self, stages: &[Stage]) -> anyhow::Result<Tally> {
-        let mut tally = Tally::default();
-        for Stage(suite, name, checks) in stages {
-            if !self.suites.contains(suite) {
-                continue;
-            }
-            if self.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                tally
-                    .add(Tally::skip(name, "no time is left; `cargo xtask ci --all` has no limit"));
-            } else {
-                tally.stage(name, checks)?;
-            }
-        }
-        Ok(tally)
-    }
-}
-
-fn rotated<T>(items: &[T], by: usize) -> impl Iterator<Item = &T> {
-    items.iter().cycle().skip(by % items.len()).take(items.len())
-}
-
-/// The first digits of the commit's hash. 0 outside of a repository.
-fn number_of_commit() -> usize {
-    let hash = Command::new("git").args(["rev-parse", "--short=7", "HEAD"]).output();
-    let hash = hash.map(|output| output.stdout).unwrap_or_default();
-    usize::from_str_radix(String::from_utf8_lossy(&hash).trim(), 16).unwrap_or(0)
+fn stages_of(lists: &[&'static [Pair]]) -> impl Iterator<Item = &'static Stage> {
+    lists.iter().copied().flatten().flatten().copied().flatten()
 }
 
 #[cfg(test)]
@@ -171,37 +194,58 @@ mod tests {
 
     use super::*;
 
-    /// Each stage fails, so that the tally names those that have run.
-    const STAGES: &[Stage] = &[
-        Stage(QuickTests, "quick", || Ok(Tally::failure("quick"))),
-        Stage(AllTests, "slow", || Ok(Tally::failure("slow"))),
-        Stage(Ci, "lint", || Ok(Tally::failure("lint"))),
-        Stage(CiAll, "wheels", || Ok(Tally::failure("wheels"))),
-    ];
+    /// The names of the stages that would run, and of those that would be left out.
+    fn dry_run(selection: &Selection) -> (Vec<String>, Vec<String>) {
+        let tally = selection.run_with(&|Stage(_, name, _)| Ok(Tally::failure(*name))).unwrap();
+        let left_out = tally.skipped.iter().filter_map(|line| line.split(':').next());
+        let left_out = left_out.map(str::to_owned).collect();
+        (tally.failed, left_out)
+    }
 
-    fn run(deadline: Instant) -> Tally {
-        Selection { suites: &(AllTests..=Ci), deadline: Some(deadline) }.series(STAGES).unwrap()
+    fn ci_until(deadline: Instant) -> (Vec<String>, Vec<String>) {
+        dry_run(&Selection { deadline: Some(deadline), ..Selection::of(QuickTests..=Ci) })
     }
 
     #[test]
-    fn the_stages_of_the_suites_run_and_no_others() {
-        let tally = run(Instant::now() + Duration::from_secs(3600));
-        assert_eq!(tally.failed, ["slow", "lint"]);
-        assert!(tally.skipped.is_empty());
+    fn no_deadline_skips_the_tests_of_faults() {
+        let (ran, left_out) = ci_until(Instant::now());
+        for name in [
+            "quick tests",
+            "slow tests",
+            "sim",
+            "power",
+            "chaos",
+            "tests of Python",
+            "the demo over Soft-RoCE",
+            "clippy",
+        ] {
+            assert!(ran.iter().any(|stage| stage == name), "{name} has not run");
+        }
+        let others = ["hosts", "bench endless", "monitoring", "the other tests over Soft-RoCE"];
+        assert_eq!(left_out, others);
     }
 
     #[test]
-    fn after_the_deadline_stages_are_named_as_skipped() {
-        let tally = run(Instant::now());
-        let names: Vec<_> =
-            tally.skipped.iter().filter_map(|line| line.split(':').next()).collect();
-        assert_eq!(names, ["slow", "lint"]);
-        assert!(tally.failed.is_empty());
+    fn before_the_deadline_nothing_is_left_out() {
+        let (ran, left_out) = ci_until(Instant::now() + Duration::from_secs(3600));
+        assert!(ran.iter().any(|stage| stage == "hosts") && left_out.is_empty());
+        assert!(!ran.iter().any(|stage| stage == "wheels"));
     }
 
     #[test]
-    fn each_order_has_all_stages() {
-        let order = |by| rotated(&['a', 'b', 'c'], by).collect::<String>();
-        assert_eq!([0, 1, 5].map(order), ["abc", "bca", "cab"]);
+    fn the_last_suite_runs_each_stage_once() {
+        let (mut ran, _) = dry_run(&Selection::of(QuickTests..=CiAll));
+        let mut all = names();
+        ran.sort();
+        all.sort_unstable();
+        all.dedup();
+        assert_eq!(ran, all);
+    }
+
+    #[test]
+    fn stages_can_be_named() {
+        let names = vec!["wheels".to_owned(), "sim".to_owned()];
+        let (ran, _) = dry_run(&Selection { names, ..Selection::of(QuickTests..=CiAll) });
+        assert_eq!(ran, ["sim", "wheels"]);
     }
 }

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 
 use crate::run::{Output, Tally, cargo, has, target, tee};
-use crate::stages::{self, Suite};
+use crate::stages::{self, Selection, Suite};
 use crate::{build, run};
 
 /// If a test finds that it cannot run here, it appends a line `name: why` to the file that this variable
@@ -47,10 +47,10 @@ impl Arguments {
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     if arguments.all {
-        return stages::run(Suite::QuickTests..=Suite::AllTests, None);
+        return Selection::of(Suite::QuickTests..=Suite::AllTests).run();
     }
     if arguments.filter.is_none() && arguments.package.is_none() {
-        let tally = stages::run(Suite::QuickTests..=Suite::QuickTests, None)?;
+        let tally = Selection::of(Suite::QuickTests..=Suite::QuickTests).run()?;
         println!("left out, and run by `cargo xtask test --all`:");
         for group in slow::SUMMARY {
             println!("  {group}");
@@ -59,11 +59,11 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
         return Ok(tally);
     }
 
-    let mut tally = Tally::default();
     let names = arguments.filter.as_deref();
-    tally.stage("unit and integration tests", || cargo_tests(arguments, names, None))?;
+    let mut tally =
+        Tally::timed("unit and integration tests", || cargo_tests(arguments, names, None))?;
     if arguments.filter.is_none() {
-        tally.stage("doctests", || doc_tests(arguments))?;
+        tally.add(Tally::timed("doctests", || doc_tests(arguments))?);
     }
     Ok(tally)
 }

@@ -5,6 +5,7 @@ mod floors;
 mod licence;
 mod packages;
 mod source;
+mod stand_ins;
 mod text;
 
 use std::fs;
@@ -44,6 +45,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     let metadata = run::metadata()?;
     let mut violations = packages::check(&metadata, &files)?;
     violations.extend(licence::check(&metadata)?);
+    violations.extend(stand_ins::check(&metadata)?);
     for file in &files {
         violations.extend(text::check(file));
         if file.path.ends_with(".rs") {

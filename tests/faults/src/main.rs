@@ -50,7 +50,8 @@ enum Command {
 enum Layer {
     Chaos,
     Power,
-    Rdma,
+    RdmaDemo,
+    RdmaRest,
     Monitoring,
     Hosts,
 }
@@ -85,7 +86,8 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
             let tally = match layer {
                 Layer::Chaos => chaos::short(bundle)?,
                 Layer::Power => power::run(&Program::default(), power::LOSSES, power::KILLS)?,
-                Layer::Rdma => rdma::run()?,
+                Layer::RdmaDemo => rdma::demo()?,
+                Layer::RdmaRest => rdma::all_but_demo()?,
                 Layer::Monitoring => monitoring::run(&Program::default())?,
                 Layer::Hosts => hosts::run_short()?,
             };

@@ -17,6 +17,7 @@ use anyhow::Context as _;
 
 use crate::run::{Tally, cargo, has, target};
 pub(crate) use cluster::program;
+use cluster::{Check, DEMO, LARGE_VALUES, REMOVAL};
 pub(crate) use image::Image;
 pub(crate) use machine::command_with_own_system;
 use machine::{Machine, Outcome};
@@ -83,11 +84,13 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
             Ok(Tally::of("the script", outcome.status == Some(0)))
         })?,
         None if arguments.two_machines => wire::run()?,
-        None if arguments.whole => with_machine("a cluster over Soft-RoCE", cluster::run)?,
+        None if arguments.whole => with_machine("a cluster over Soft-RoCE", |machine| {
+            cluster::run(machine, &[DEMO, REMOVAL, LARGE_VALUES])
+        })?,
         None if arguments.loss => with_machine("Soft-RoCE with losses", |machine| {
             run_tests(machine, &LOSSY, arguments.filter.as_deref().or(Some("conformance")))
         })?,
-        None if arguments.filter.is_none() => run()?,
+        None if arguments.filter.is_none() => tests_and(&[DEMO, REMOVAL, LARGE_VALUES])?,
         None => with_machine("RDMA over Soft-RoCE", |machine| {
             run_tests(machine, &LOSSLESS, arguments.filter.as_deref())
         })?,
@@ -97,12 +100,22 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-/// Runs every test that needs an adapter, and a whole cluster.
-pub(crate) fn run() -> anyhow::Result<Tally> {
+/// Runs the demo on a cluster over Soft-RoCE.
+pub(crate) fn demo() -> anyhow::Result<Tally> {
+    with_machine("the demo over Soft-RoCE", |machine| cluster::run(machine, &[DEMO]))
+}
+
+/// Runs what `cargo xtask rdma` runs besides [`demo`].
+pub(crate) fn all_but_demo() -> anyhow::Result<Tally> {
+    tests_and(&[REMOVAL, LARGE_VALUES])
+}
+
+/// Runs every test that needs an adapter, and these checks of a whole cluster.
+fn tests_and(checks: &[Check]) -> anyhow::Result<Tally> {
     println!("$ rdma");
     with_machine("RDMA over Soft-RoCE", |machine| {
         let mut tally = run_tests(machine, &LOSSLESS, None)?;
-        tally.add(cluster::run(machine)?);
+        tally.add(cluster::run(machine, checks)?);
         Ok(tally)
     })
 }

@@ -21,23 +21,42 @@ use crate::run::{Tally, target};
 const TIME_MAX: Duration = Duration::from_secs(600);
 
 /// The demo with one protocol, few kills, and as many requests as emulated processors can handle.
-const DEMO: &str =
+const DEMO_COMMAND: &str =
     "demo --transport rdma --quick --protocols halfmoon-read --segment-mib 4 --rate 20";
 
-/// The label of a line in the output of [`REMOVED`]. The line says how many bytes the nodes had written
+/// The label of a line in the output of [`REMOVAL`]. The line says how many bytes the nodes had written
 /// before the device was removed.
 const BEFORE_REMOVAL: &str = "before the removal";
 
-/// Runs all three checks.
-pub(super) fn run(machine: &Machine) -> anyhow::Result<Tally> {
+/// A script for a machine with a device, and the judge of the lines that it prints.
+pub(super) struct Check {
+    name: &'static str,
+    script: &'static str,
+    judge: fn(&[String]) -> Result<(), String>,
+}
+
+/// Runs the demo.
+pub(super) const DEMO: Check =
+    Check { name: "whole", script: include_str!("whole.sh"), judge: judge_demo };
+
+/// Runs the demo, and removes the device.
+pub(super) const REMOVAL: Check =
+    Check { name: "removed", script: include_str!("removed.sh"), judge: judge_removed };
+
+/// Runs a function that writes values of 1 MiB, and another one that reads them.
+pub(super) const LARGE_VALUES: Check =
+    Check { name: "values", script: include_str!("values.sh"), judge: judge_values };
+
+pub(super) fn run(machine: &Machine, checks: &[Check]) -> anyhow::Result<Tally> {
     let program = program()?;
     fs::copy(&program, machine.share().join("halfmoon"))?;
     let functions = stripped("examples/large_values")?;
     fs::copy(&functions, machine.share().join("large_values"))?;
 
-    let mut tally = check(machine, "whole", DEMO_SCRIPT, judge_demo)?;
-    tally.add(check(machine, "removed", REMOVED, judge_removed)?);
-    tally.add(check(machine, "values", VALUES, judge_values)?);
+    let mut tally = Tally::default();
+    for one in checks {
+        tally.add(check(machine, one)?);
+    }
     Ok(tally)
 }
 
@@ -46,7 +65,7 @@ pub(crate) fn program() -> anyhow::Result<PathBuf> {
     stripped("halfmoon")
 }
 
-/// Builds the programs with all optimizations, because emulated processors are slow. Returns a copy of
+/// Builds the programs with optimizations, because emulated processors are slow. Returns a copy of
 /// `program` without symbols, which are the largest part of the file.
 fn stripped(program: &str) -> anyhow::Result<PathBuf> {
     let built = build::released()?.join(program);
@@ -58,16 +77,10 @@ fn stripped(program: &str) -> anyhow::Result<PathBuf> {
     Ok(stripped)
 }
 
-/// Runs a script on a machine with a device, and passes the lines that it prints to `judge`.
-fn check(
-    machine: &Machine,
-    name: &str,
-    script: &str,
-    judge: fn(&[String]) -> Result<(), String>,
-) -> anyhow::Result<Tally> {
+fn check(machine: &Machine, Check { name, script, judge }: &Check) -> anyhow::Result<Tally> {
     println!("$ rdma: {name}");
     let file = machine.share().join(format!("{name}.sh"));
-    fs::write(&file, format!("{MAKE_DEVICE}\n{}", script.replace("DEMO", DEMO)))?;
+    fs::write(&file, format!("{MAKE_DEVICE}\n{}", script.replace("DEMO", DEMO_COMMAND)))?;
     let Outcome { status, lines } = machine.run(&file, &[], TIME_MAX)?;
     let verdict = match status {
         Some(0) => judge(&lines),
@@ -76,15 +89,6 @@ fn check(
     };
     Ok(Tally::judged(&format!("rdma, {name}"), verdict))
 }
-
-/// Runs the demo.
-const DEMO_SCRIPT: &str = include_str!("whole.sh");
-
-/// Runs the demo, and removes the device.
-const REMOVED: &str = include_str!("removed.sh");
-
-/// Runs a function that writes values of 1 MiB, and another one that reads them.
-const VALUES: &str = include_str!("values.sh");
 
 /// The bytes that nodes have written over each transport.
 pub(super) struct Traffic {
