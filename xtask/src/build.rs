@@ -13,7 +13,7 @@ const OPTIMIZED: &[&str] = &[
     "--package=halfmoon-sim",
     "--package=halfmoon-cost",
     "--package=halfmoon-programs",
-    "--example=relay",
+    "--example=programs",
 ];
 
 /// The variable that names the command which `tests/cluster` runs.
@@ -69,7 +69,7 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 
 /// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
-    optimized(&["--bins", "--example=programs", "--example=orders", "--example=large_values"])
+    optimized(&["--bins", "--example=relay", "--example=orders", "--example=large_values"])
 }
 
 /// Builds the simulator with the profile `checks`, and returns its path. `options` are arguments of cargo.
