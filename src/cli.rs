@@ -15,7 +15,7 @@ mod tokens;
 
 use std::path::PathBuf;
 
-pub(crate) use backup::{Backup, Restore, Wake};
+pub(crate) use backup::{Backup, Recover, Restore, Wake};
 pub(crate) use cert::{Cert, CertIssue, CertNew, CertRevoke, CertShow};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 pub(crate) use doctor::Doctor;
@@ -132,6 +132,12 @@ pub(crate) enum Command {
     /// each storage node, with --node, --data-dir and --meta, and then start the nodes. If the command is
     /// interrupted, run it again.
     Restore(Restore),
+    /// Bring a cluster back whose metadata store is lost, or most of whose storage nodes are lost or old.
+    ///
+    /// Start the storage nodes that are left. They report what they have, and the command says what may be
+    /// lost. If that is nothing, it rebuilds the metadata. Otherwise it changes nothing without
+    /// --accept-loss.
+    Recover(Recover),
     /// Let the calls and schedules of a cluster go on that was restored with --paused.
     #[command(subcommand)]
     Wake(Wake),

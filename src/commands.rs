@@ -16,6 +16,7 @@ mod node;
 mod protect;
 mod python;
 mod queues;
+mod recover;
 mod restore;
 mod secret;
 mod status;
@@ -77,6 +78,7 @@ pub(crate) fn run(cli: Cli, origins: &Origins) -> anyhow::Result<ExitCode> {
         Command::Config(options) => config::run(&options, &common, origins),
         Command::Backup(options) => backup::run(&options),
         Command::Restore(options) => restore::run(&options),
+        Command::Recover(options) => recover::run(&options),
         Command::Verify(options) => verify::run(&options),
         Command::Doctor(options) => doctor::run(&options),
         Command::Bench(bench) => bench.run(&common),

@@ -425,6 +425,7 @@ impl Command {
             | Self::Verify(_)
             | Self::Backup(_)
             | Self::Restore(_)
+            | Self::Recover(_)
             | Self::Wake(_)
             | Self::Bench(_)
             | Self::Doctor(_)

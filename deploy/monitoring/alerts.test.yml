@@ -254,6 +254,18 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonMetadataStoreAway",alertstate="firing",severity="critical",instance="q1",job="halfmoon"}', value: 1 }
 
+  - name: etcd answers, and has a problem
+    interval: 15s
+    input_series:
+      - { series: 'halfmoon_sequencer_metadata_problems{job="halfmoon",instance="q1"}', values: '0x20 1x100' }
+      - { series: 'halfmoon_sequencer_epoch{job="halfmoon",instance="q1"}', values: '3x400' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 5m45s }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 7m
+        exp_samples:
+          - { labels: 'ALERTS{alertname="HalfmoonMetadataProblem",alertstate="firing",severity="critical"}', value: 1 }
+
   - name: calls are refused, wait and are parked
     interval: 15s
     input_series:

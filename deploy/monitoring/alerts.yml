@@ -157,6 +157,14 @@ groups:
           summary: The metadata store (etcd) does not answer the sequencer at {{ $labels.instance }}.
           help: docs/operating/alerts.md#halfmoonmetadatastoreaway
 
+      - alert: HalfmoonMetadataProblem
+        expr: max by (cluster) (halfmoon_sequencer_metadata_problems) > 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The metadata store (etcd) has lost the cluster, takes no writes, or knows of an old disk.
+          help: docs/operating/alerts.md#halfmoonmetadataproblem
+
       - alert: HalfmoonCallsRefused
         expr: sum by (cluster, instance) (rate(halfmoon_requests_refused_total[5m])) > 0
         for: 5m

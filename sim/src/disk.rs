@@ -17,6 +17,7 @@
 mod database;
 mod device;
 mod helper;
+mod snapshot;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -42,6 +43,7 @@ use database::{DatabaseFiles, SimDatabase};
 use device::{Device, Effect, File, Op};
 pub use helper::Registry;
 use helper::{Chore, SimHelper};
+pub(crate) use snapshot::DiskSnapshot;
 
 /// How a disk behaves.
 #[derive(Clone, Debug)]
@@ -130,6 +132,8 @@ pub(crate) struct DriveState {
     free_files: Vec<(LogKind, usize)>,
     /// The ids of the logs, once they are recorded on the disk.
     recorded_ids: Option<LogIds>,
+    /// The id that the log keeps after the disk was emptied.
+    claimed_log: Option<LogId>,
     /// The ids of the logs that the current process uses.
     current_ids: LogIds,
     /// Whether a marker on the disk says that all of the state is here.
@@ -171,6 +175,7 @@ impl Drive {
             segments: BTreeMap::new(),
             free_files: Vec::new(),
             recorded_ids: None,
+            claimed_log: None,
             current_ids: LogIds { log: LogId(0), state_log: LogId(0) },
             has_all_state: false,
             has_lost_state: false,
@@ -229,7 +234,8 @@ impl Drive {
         inner.current_ids = match inner.recorded_ids {
             Some(ids) => ids,
             None => {
-                LogIds { log: LogId(inner.random.draw()), state_log: LogId(inner.random.draw()) }
+                let log = inner.claimed_log.unwrap_or(LogId(inner.random.draw()));
+                LogIds { log, state_log: LogId(inner.random.draw()) }
             }
         };
 

@@ -12,6 +12,9 @@ use crate::random::{Concern, Random};
 #[derive(Clone)]
 pub struct SimMeta(Arc<Mutex<Inner>>);
 
+/// The contents of a store at one moment.
+pub(crate) struct MetaSnapshot(BTreeMap<String, Entry>);
+
 struct Inner {
     entries: BTreeMap<String, Entry>,
     revision: u64,
@@ -40,6 +43,15 @@ impl SimMeta {
     #[must_use]
     pub fn failed(&self) -> u64 {
         self.inner().failed
+    }
+
+    pub(crate) fn snapshot(&self) -> MetaSnapshot {
+        MetaSnapshot(self.inner().entries.clone())
+    }
+
+    /// Lets the store go back to an earlier moment.
+    pub(crate) fn restore(&self, snapshot: MetaSnapshot) {
+        self.inner().entries = snapshot.0;
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner> {

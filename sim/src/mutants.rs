@@ -117,6 +117,16 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SlicesOutOfOrder,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
+    Rule::CommittedRecordsCut,
+    // `storage/meta/src/marks/model.rs`, `sequencer/node/tests/role/trust.rs` and
+    // `sequencer/core/src/folds.rs`. The simulator restores no snapshot that is too young for the disk mark.
+    Rule::ForkedDiskTrusted,
+    Rule::TwinNotAsked,
+    Rule::EarlierTwinStays,
+    Rule::EarlierTwinCounts,
+    Rule::UsedEpochBegun,
+    Rule::ShrunkLogTrusted,
+    Rule::UnmarkedFoldCounts,
     // `storage/node/tests/node/fold.rs`
     Rule::TombstoneDeletedDuringRefill,
     Rule::BaseNewerThanCursor,

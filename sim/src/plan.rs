@@ -133,6 +133,26 @@ const REPLACEMENTS_MAX: usize = 3;
 /// The numbers of members in a run in which members are added and removed.
 pub(crate) const SIZES: RangeInclusive<usize> = 3..=5;
 
+/// What comes back from snapshots in a run, besides its other faults.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Snapshots {
+    /// The disks of members, one at a time. Once, the copy may start beside its original instead.
+    OfDisks,
+    /// The metadata store.
+    OfMetadata,
+}
+
+/// The times of disk marks, in ns. They are short, because a run is short.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Marks {
+    /// The time between two looks of a storage node at its mark.
+    pub(crate) every_ns: u64,
+    /// How long a new process waits for a twin.
+    pub(crate) answer_within_ns: u64,
+    /// The time between two steps of a process that may not serve yet.
+    pub(crate) step_ns: u64,
+}
+
 /// The plan of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
@@ -179,6 +199,8 @@ pub struct Plan {
     pub replacements: usize,
     /// Whether most of those changes add or remove a member instead.
     pub resizes: bool,
+    /// What comes back from snapshots, if anything does.
+    pub snapshots: Option<Snapshots>,
     /// How often the active sequencer reads the metadata store, in ns.
     pub meta_poll_ns: u64,
     /// An engine's lease, in ms. In this time, the engine tells the sequencer three times how much of the log
@@ -304,10 +326,29 @@ impl Plan {
         // A single member cannot be replaced.
         let mut random = Random::new(seed, Concern::Plan, salt + 100);
         if !random.chance(350_000) || plan.members == 1 {
-            return plan;
+            return plan.with_snapshots(&mut random);
         }
         let plan = plan.with_replacements(&mut random);
         if random.chance(250_000) { plan.with_resizes() } else { plan }
+    }
+
+    /// Sometimes changes the plan, so that the run is longer, and disks or the metadata store go back in it.
+    fn with_snapshots(self, random: &mut Random) -> Self {
+        let snapshots = match random.below(10) {
+            0 | 1 if self.members > 1 => Snapshots::OfDisks,
+            2 => Snapshots::OfMetadata,
+            _ => return self,
+        };
+        let faults_ns = self.faults_ns * 3 / 2;
+        Self { snapshots: Some(snapshots), meta_poll_ns: 20 * MILLI, faults_ns, ..self }
+    }
+
+    pub(crate) fn marks(&self) -> Marks {
+        let every_ns = self.collect.fold_ns.max(10 * MILLI);
+        // Without a twin, nobody answers, and the wait would only delay each start after a loss of power.
+        let has_twin = self.snapshots == Some(Snapshots::OfDisks);
+        let answer_within_ns = if has_twin { every_ns * 5 / 2 } else { 0 };
+        Marks { every_ns, answer_within_ns, step_ns: (answer_within_ns / 10).max(100 * MICRO) }
     }
 
     /// Changes the plan, so that results expire while things fail, and clients often use their keys again.
@@ -505,6 +546,7 @@ impl Plan {
             jumps_ns: 20 * SECOND,
             replacements: 0,
             resizes: false,
+            snapshots: None,
             meta_poll_ns: SECOND,
             lease_ms: [60, 150, 600][random.index(3)],
             suspect_ms: [50, 100, 300][random.index(3)],

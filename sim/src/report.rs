@@ -61,6 +61,12 @@ impl Report {
         .ok();
         writeln!(
             text,
+            "from snapshots: disks {}, twins {}, metadata stores {}",
+            total.old_disks, total.twins, total.old_metadata
+        )
+        .ok();
+        writeln!(
+            text,
             "the log was trimmed {} times, {} of them while things failed: {} records; stored values \
              deleted {}, binaries deleted {}, keys used anew {}",
             total.log.trims,
@@ -114,6 +120,9 @@ impl Report {
             "evictions": total.log.evictions,
             "storage_nodes_replaced": total.replaced,
             "storage_nodes_added_or_removed": total.resized,
+            "old_disks": total.old_disks,
+            "twins": total.twins,
+            "old_metadata_stores": total.old_metadata,
             "trims": total.log.trims,
             "trims_in_trouble": total.trims_during_faults,
             "trimmed_records": total.log.trimmed,

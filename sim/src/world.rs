@@ -5,6 +5,7 @@ mod faults;
 mod links;
 mod members;
 mod phases;
+mod snapshots;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -28,6 +29,7 @@ use crate::time::{Clock, MILLI, SECOND};
 use crate::work::functions::FunctionWork;
 use crate::work::log::LogWork;
 use members::Members;
+use snapshots::Snapshot;
 
 /// The machines are in this many zones, one after another.
 const ZONES: usize = 3;
@@ -73,6 +75,12 @@ pub struct Counts {
     pub replaced: u64,
     /// Members that were added, or removed.
     pub resized: u64,
+    /// Disks that have come back from snapshots.
+    pub old_disks: u64,
+    /// Copies of disks that have started beside their originals.
+    pub twins: u64,
+    /// How many times the metadata store has come back from a snapshot.
+    pub old_metadata: u64,
     /// How many times the log was trimmed during the phase with faults.
     pub trims_during_faults: u64,
     /// Stored values that storage nodes have deleted.
@@ -117,6 +125,9 @@ impl Counts {
         self.epochs += other.epochs;
         self.replaced += other.replaced;
         self.resized += other.resized;
+        self.old_disks += other.old_disks;
+        self.twins += other.twins;
+        self.old_metadata += other.old_metadata;
         self.trims_during_faults += other.trims_during_faults;
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
@@ -138,6 +149,7 @@ pub(crate) struct World {
     /// All storage nodes: the initial members, and then the spares.
     storage: Vec<StorageHost>,
     members: Members,
+    snapshot: Snapshot,
     sequencers: Vec<SequencerHost>,
     engines: Vec<EngineHost>,
     /// When each machine may have its next turn.
@@ -177,6 +189,8 @@ enum Event {
     FaultStep(FaultStep),
     /// A member is replaced, added or removed, if that is possible now.
     Replace,
+    /// A snapshot is taken or restored, if that is possible now.
+    Snapshot,
 }
 
 /// A later step of a fault.
@@ -241,6 +255,7 @@ enum Traced {
     PowerOff = 2000,
     Fault = 3000,
     Replacement = 4000,
+    Snapshot = 5000,
 }
 
 impl World {
@@ -283,7 +298,12 @@ impl World {
         for (machine, node) in Members::storage_machines(&plan).zip(1..) {
             let drive = Drive::new(env.shared.clone(), machine, seed, plan.disk.clone());
             let identity = identity(machine, NodeId(node));
-            storage.push(StorageHost::new(env.clone(), identity, plan.collect, drive));
+            storage.push(StorageHost::new(
+                env.clone(),
+                identity,
+                (plan.collect, plan.marks()),
+                drive,
+            ));
         }
 
         for (machine, node) in plan.sequencer_machines().zip(11..) {
@@ -306,6 +326,7 @@ impl World {
             scheduled: 0,
             storage,
             members,
+            snapshot: Snapshot::None,
             sequencers,
             engines,
             paces: vec![Pace::default(); machines],
@@ -328,6 +349,7 @@ impl World {
         let first_fault = self.plan.settle_ns + self.chaos.below(2 * self.plan.every_ns);
         self.schedule(first_fault, Event::Fault);
         self.begin_replacing();
+        self.begin_snapshots();
 
         let (mut now, mut events_now) = (0, 0);
         while self.phase != Phase::Over && !self.env.judge.has_violation() {
@@ -407,6 +429,7 @@ impl World {
             }
             Event::FaultStep(step) => self.continue_fault(step),
             Event::Replace => self.replace(),
+            Event::Snapshot => self.continue_snapshot(),
         }
     }
 

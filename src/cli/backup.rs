@@ -73,6 +73,21 @@ pub(crate) struct Restore {
     pub(crate) json: bool,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Recover {
+    #[command(flatten)]
+    pub(crate) cluster: MetaTarget,
+
+    /// If too few sound members are left, found a new cluster on the one with the newest log.
+    #[arg(long)]
+    pub(crate) accept_loss: bool,
+
+    /// In that new cluster, leave unfinished calls, sleeping calls and schedules alone until `halfmoon wake
+    /// on`.
+    #[arg(long, requires = "accept_loss")]
+    pub(crate) paused: bool,
+}
+
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Wake {
     /// End the pause. Engines notice that within a second.

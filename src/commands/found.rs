@@ -2,7 +2,9 @@
 
 use std::process::ExitCode;
 
-use halfmoon_meta::{Authentication, ClusterError, ClusterInfo, Durability, MetaStore, cluster};
+use halfmoon_meta::{
+    Authentication, ClusterError, ClusterInfo, Durability, MetaStore, cluster, recover,
+};
 use halfmoon_wire::NodeId;
 use serde_json::json;
 
@@ -79,6 +81,12 @@ fn found_or_read(
 ) -> anyhow::Result<Founded> {
     let info = match cluster::read(store) {
         Err(ClusterError::NoCluster) => {
+            anyhow::ensure!(
+                recover::reports(store)?.is_empty(),
+                "storage nodes have the data of a cluster that this metadata store has lost; nothing was \
+                 changed. `halfmoon recover` brings that cluster back. A new one needs another store, or \
+                 another prefix in etcd"
+            );
             let Terms { durability, authentication } = terms;
             let id = cluster::random_id()?;
             match cluster::create_with(store, id, durability, authentication, members) {

@@ -41,6 +41,7 @@ mod sandbox;
 mod secrets;
 mod settings;
 mod sleepers;
+mod snapshots;
 mod sql;
 mod stops;
 mod stored;

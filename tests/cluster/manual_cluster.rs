@@ -4,10 +4,11 @@ use std::fs::File;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Instant;
 
-use rustix::process::{Signal, kill_process};
+use rustix::process::{PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::Value;
 
 use crate::support::{HALFMOON, Scratch, TIMEOUT, halfmoon, process, text};
+use crate::waiting::{holds_in_time, until_ended};
 
 /// Each setting that opens a port, with a loopback address of its own. So a test can tell from an address
 /// which setting has opened the port.
@@ -37,6 +38,18 @@ impl Node {
     /// The log of the node.
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    /// Waits for the end of the node. Returns its exit code.
+    pub fn until_exit(&mut self) -> Option<i32> {
+        until_ended(&pidfd_open(process(self.pid()), PidfdFlags::empty()).unwrap());
+        self.process.wait().unwrap().code()
+    }
+
+    /// Waits for a text in the node's log.
+    pub fn until_logged(&self, text: &str) {
+        let is_logged = holds_in_time(self.log.as_ref(), || self.log().contains(text));
+        assert!(is_logged, "{text:?} was never logged:\n{}", self.log());
     }
 
     /// Sends SIGTERM. Returns whether the node exited with code 0.
@@ -85,17 +98,26 @@ impl ManualCluster {
 
     /// The command that runs a node.
     pub fn run(&self, role: &str, number: &str, more: &[&str]) -> Command {
+        self.run_in(&format!("{role}-{number}"), (role, number), more)
+    }
+
+    fn run_in(&self, name: &str, (role, number): (&str, &str), more: &[&str]) -> Command {
         let mut command = Command::new(*HALFMOON);
         command.args(["run", "--role", role, "--node", number, "--segment-mib", "1"]);
-        command.args(["--data-dir", &self.path(&format!("{role}-{number}"))]);
+        command.args(["--data-dir", &self.path(name)]);
         command.args(["--meta", &self.path("meta")]).args(more).stdin(Stdio::null());
         command
     }
 
     /// Starts a node.
     pub fn node(&self, (role, number): (&'static str, &str), more: &[&str]) -> Node {
-        let log = self.path(&format!("{role}-{number}.log"));
-        let mut command = self.run(role, number, more);
+        self.node_in(&format!("{role}-{number}"), (role, number), more)
+    }
+
+    /// Starts a node on the directory with this name.
+    pub fn node_in(&self, name: &str, (role, number): (&'static str, &str), more: &[&str]) -> Node {
+        let log = self.path(&format!("{name}.log"));
+        let mut command = self.run_in(name, (role, number), more);
         let file = File::options().create(true).append(true).open(&log).unwrap();
         Node { process: command.stderr(file).spawn().unwrap(), role, log }
     }

@@ -32,9 +32,12 @@ pub(super) async fn status(
     }
 
     // The own status comes second, so that it is not out of date when the client gets it.
-    let of_peers = problems_of_peers(&context, &headers).await;
+    let (of_store, of_peers) = tokio::join!(
+        context.peers.problems_of_store(PEERS_WITHIN),
+        problems_of_peers(&context, &headers)
+    );
     let mut status = ask(&context, Command::Describe).await?;
-    for problem in of_peers.into_iter().chain(problems_of_cluster(&status)) {
+    for problem in of_store.into_iter().chain(of_peers).chain(problems_of_cluster(&status)) {
         if !status.problems.contains(&problem) {
             status.problems.push(problem);
         }

@@ -22,6 +22,7 @@ mod health;
 mod input;
 mod invocations;
 mod invoke;
+mod metadata;
 mod nodes;
 mod objects;
 mod page;

@@ -26,6 +26,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 
+use super::metadata::Metadata;
+
 /// Marks a request as coming from an engine. The header names the sender's cluster, because the receiver's
 /// address may by now belong to another cluster.
 const CLUSTER: HeaderName = HeaderName::from_static("halfmoon-cluster");
@@ -47,6 +49,7 @@ pub struct Peers {
 #[derive(Clone)]
 struct PeerClient {
     meta: Arc<dyn MetaStore>,
+    metadata: Arc<Metadata>,
     cluster: HeaderValue,
     own_number: NodeId,
     /// A semaphore with one permit for each further request that may begin now.
@@ -101,10 +104,12 @@ impl Peers {
     /// Finds the engines in `meta`, except this one, which has the number `own_number`.
     #[must_use]
     pub fn new(meta: Arc<dyn MetaStore>, cluster: u128, own_number: NodeId) -> Self {
+        let metadata = Metadata::new(Arc::clone(&meta), cluster);
         let cluster = HeaderValue::from_str(&format!("{cluster:032x}"))
             .expect("hexadecimal digits are allowed in a header");
         let free_requests = Arc::new(Semaphore::new(REQUESTS_MAX));
-        let client = PeerClient { meta, cluster, own_number, free_requests, certificates: None };
+        let client =
+            PeerClient { meta, metadata, cluster, own_number, free_requests, certificates: None };
         Self { client: Some(Arc::new(client)) }
     }
 
@@ -132,6 +137,12 @@ impl Peers {
                 Err(PeerError::NoAnswer("this engine is of another cluster".to_owned()))
             }
         }
+    }
+
+    /// Lists the problems that the metadata store has or shows, after `within` at the latest.
+    pub(super) async fn problems_of_store(&self, within: Duration) -> Vec<String> {
+        let Some(client) = &self.client else { return Vec::new() };
+        client.metadata.problems(within).await
     }
 
     /// Lists all other engines.

@@ -39,6 +39,14 @@ impl Commit {
         &self.flushed
     }
 
+    /// How far a member has flushed the log, once that includes the opening record. From then on, the member
+    /// cuts nothing in this epoch.
+    #[must_use]
+    pub fn flushed_by(&self, node: NodeId) -> Option<SeqNum> {
+        let member = self.flushed.iter().find(|member| member.node == node)?;
+        (member.reached >= self.opening).then_some(member.reached)
+    }
+
     /// Notes a watermark: up to `watermark`, the node has flushed the log of this epoch. The caller drops
     /// watermarks of older epochs, because they say nothing about this log.
     ///

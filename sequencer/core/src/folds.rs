@@ -10,13 +10,15 @@ pub struct Folds {
     /// How far each member has folded the log. The position is 0 for a member that is copying the state, or
     /// has not reported yet.
     members: Vec<MemberProgress>,
+    /// How far members have folded the log according to their disk marks. Earlier releases keep no marks.
+    marked: Vec<MemberProgress>,
 }
 
 impl Folds {
     /// Starts without any report.
     #[must_use]
     pub fn new(members: &[NodeId]) -> Self {
-        Self { members: MemberProgress::at_start(members) }
+        Self { members: MemberProgress::at_start(members), marked: Vec::new() }
     }
 
     /// Notes that the state store of a node has everything up to `folded`. A node that has lost some of the
@@ -33,6 +35,21 @@ impl Folds {
         self.members.iter().map(|member| member.reached).min().unwrap_or_default()
     }
 
+    /// Notes the folded positions in the disk marks. Those of nodes that are not members have no effect.
+    pub fn note_marks(&mut self, marks: impl Iterator<Item = (NodeId, SeqNum)>) {
+        let is_member = |node: NodeId| self.members.iter().any(|member| member.node == node);
+        let marks = marks.filter(|(node, _)| is_member(*node));
+        self.marked = marks.map(|(node, reached)| MemberProgress { node, reached }).collect();
+    }
+
+    /// The position up to which every member has folded the log, and cannot go back unnoticed. Tombstones and
+    /// results may be deleted because of it.
+    #[must_use]
+    pub fn by_all_for_good(&self) -> SeqNum {
+        let marked = self.marked.iter().filter(|_| !broken!(UnmarkedFoldCounts));
+        marked.map(|member| member.reached).fold(self.by_all(), SeqNum::min)
+    }
+
     /// The position up to which a quorum has folded the log. The log may be trimmed up to there.
     #[must_use]
     pub fn by_quorum(&self) -> SeqNum {
@@ -45,7 +62,31 @@ impl Folds {
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_wire::broken::{self, Broken};
+
     use super::*;
+
+    #[test]
+    fn a_fold_counts_for_deletions_only_as_far_as_the_disk_marks_cover_it() {
+        let members = [1, 2, 3].map(NodeId);
+        let mut folds = Folds::new(&members);
+        members.iter().for_each(|node| folds.note_folded(*node, SeqNum(50)));
+        assert_eq!(folds.by_all_for_good(), SeqNum(50), "earlier releases keep no marks");
+
+        let marks = [(1, 60), (2, 30), (9, 10)].map(|(node, seq)| (NodeId(node), SeqNum(seq)));
+        folds.note_marks(marks.into_iter());
+        assert_eq!(folds.by_all_for_good(), SeqNum(30));
+        assert_eq!(folds.by_quorum(), SeqNum(50), "the log is trimmed without the metadata store");
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::set(Some(Broken::UnmarkedFoldCounts));
+        let test = a_fold_counts_for_deletions_only_as_far_as_the_disk_marks_cover_it;
+        let passed = std::panic::catch_unwind(test).is_ok();
+        broken::set(None);
+        assert!(!passed);
+    }
 
     #[test]
     fn what_two_of_three_have_folded_is_folded_by_a_quorum() {

@@ -238,7 +238,7 @@ impl OpenEpoch {
     }
 
     fn progress(&self) -> Progress {
-        Progress { committed: self.commit.committed(), folded_by_all: self.folds.by_all() }
+        Progress { committed: self.commit.committed(), folded_by_all: self.folds.by_all_for_good() }
     }
 
     /// Does what is due at this time: evictions and safe points.

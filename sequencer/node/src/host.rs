@@ -4,7 +4,7 @@
 use std::num::NonZeroUsize;
 
 use halfmoon_order::{EngineStatus, ReadProgress, RecoveryError};
-use halfmoon_wire::{Epoch, NodeId, SeqNum, Versions};
+use halfmoon_wire::{Epoch, Incarnation, NodeId, SeqNum, Versions};
 
 /// The settings of a sequencer.
 #[derive(Clone, Debug)]
@@ -96,6 +96,8 @@ pub enum Request {
     Publish,
     /// Mark the latest member set as committed, because the opening record of this epoch is committed.
     MarkMembersCommitted(Epoch),
+    /// Record that this process of a storage node has an old disk. If that fails, the role asks again.
+    ReportOldDisk(NodeId, Incarnation),
 }
 
 /// Why an epoch of this sequencer ends.
@@ -106,7 +108,7 @@ pub enum RoleError {
     Deposed {
         /// This sequencer's epoch.
         own: Epoch,
-        /// The higher epoch, which a storage node has promised.
+        /// The epoch that a storage node has promised to another sequencer.
         promised: Epoch,
     },
     /// The epoch cannot be opened.

@@ -1,6 +1,8 @@
-//! Metrics of the members of the log, as the active sequencer sees them.
+//! Metrics of the members of the log, as the active sequencer sees them, and of the problems that the
+//! metadata store has or shows.
 
 use std::fmt::Write as _;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError, TryLockError};
 
 use halfmoon_transport::metrics::describe;
@@ -19,13 +21,16 @@ pub struct Member {
 
 /// The members that the sequencer's main thread has noted last, for other threads to read.
 #[derive(Default, Debug)]
-pub struct MembersGauge(Mutex<Vec<Member>>);
+pub struct MembersGauge {
+    members: Mutex<Vec<Member>>,
+    problems: AtomicUsize,
+}
 
 impl MembersGauge {
     /// Notes the members. If another thread is reading them at the moment, this does nothing, because the
     /// main thread must not wait.
     pub(crate) fn note(&self, members: impl Iterator<Item = Member>) {
-        let mut known = match self.0.try_lock() {
+        let mut known = match self.members.try_lock() {
             Ok(known) => known,
             Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
             Err(TryLockError::WouldBlock) => return,
@@ -34,10 +39,14 @@ impl MembersGauge {
         known.extend(members);
     }
 
+    pub(crate) fn note_problems(&self, count: usize) {
+        self.problems.store(count, Ordering::Relaxed);
+    }
+
     /// The members in the text format of Prometheus. Only the active sequencer has any.
     #[must_use]
     pub fn to_prometheus(&self) -> String {
-        let members = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut text = String::new();
         let mut print = |name: &str, help: &str, value: fn(&Member) -> u64| {
             describe(&mut text, name, "gauge", help);
@@ -56,6 +65,12 @@ impl MembersGauge {
             "The last position that is durable on this member, as it has told the active sequencer.",
             |member| member.durable.0,
         );
+
+        let name = "halfmoon_sequencer_metadata_problems";
+        let help =
+            "Problems that the metadata store has or shows, such as a lost cluster or an old disk.";
+        describe(&mut text, name, "gauge", help);
+        writeln!(text, "{name} {}", self.problems.load(Ordering::Relaxed)).ok();
         text
     }
 }
@@ -75,7 +90,7 @@ mod tests {
 
         let metrics = || -> Vec<String> {
             let text = gauge.to_prometheus();
-            text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+            text.lines().filter(|line| line.contains("{node=")).map(str::to_owned).collect()
         };
 
         gauge.note([member(1, 7, true), member(4, 5, false)].into_iter());

@@ -8,8 +8,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use halfmoon_meta::marks::{self, Mark};
 use halfmoon_meta::{
-    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, nodes, versions,
+    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, health, nodes, versions,
 };
 use halfmoon_reactor::Waker;
 use halfmoon_wire::{Epoch, Incarnation, NodeId, Role, Versions};
@@ -19,6 +20,9 @@ use crate::host::{ActiveSequencer, ClusterView, NewEpoch, Request};
 /// The time between two rounds. In each round, the thread checks whether another sequencer has taken an
 /// epoch, and tries failed requests again.
 const ROUND_EVERY: Duration = Duration::from_secs(1);
+
+/// How often the thread looks for problems of the store. Each look writes to it.
+const PROBLEMS_EVERY: Duration = Duration::from_secs(10);
 
 /// A version becomes active once all nodes have spoken it for this long. Before that, a node that is down for
 /// a moment may come back with an older release.
@@ -43,6 +47,10 @@ pub(crate) enum Notice {
     Deposed { by: Epoch },
     /// The lane version that is active from now on.
     NewVersion(u16),
+    /// The disk marks of the storage nodes.
+    Marks(Vec<(NodeId, Mark)>),
+    /// How many problems the store has or shows.
+    Problems(usize),
 }
 
 /// The handle of the thread. Dropping it withdraws this node's address and ends the thread.
@@ -57,6 +65,7 @@ pub(crate) struct MetaThread {
 pub(crate) struct MetaWorker {
     store: Arc<dyn MetaStore>,
     waker: Waker,
+    cluster: u128,
     node: NodeId,
     /// The address that this node publishes.
     address: SocketAddr,
@@ -70,6 +79,8 @@ pub(crate) struct MetaWorker {
     own_epoch: Option<OwnEpoch>,
     /// The last known addresses of storage nodes.
     storage_addresses: BTreeMap<NodeId, SocketAddr>,
+    /// When the problems of the store were last listed, and what they were.
+    problems: (Instant, Vec<String>),
 }
 
 /// A version that waits to become the active one.
@@ -124,13 +135,14 @@ impl MetaWorker {
     pub(crate) fn new(
         store: Arc<dyn MetaStore>,
         waker: Waker,
-        node: NodeId,
+        (cluster, node): (u128, NodeId),
         address: SocketAddr,
         versions: Versions,
     ) -> Self {
         Self {
             store,
             waker,
+            cluster,
             node,
             address,
             versions,
@@ -138,6 +150,7 @@ impl MetaWorker {
             published: None,
             own_epoch: None,
             storage_addresses: BTreeMap::new(),
+            problems: (Instant::now(), Vec::new()),
         }
     }
 
@@ -154,6 +167,8 @@ impl MetaWorker {
                 unfinished.retain(|request| !self.carry_out(*request));
                 self.publish_once();
                 self.check_cluster(notices);
+                self.send_marks(notices);
+                self.look_for_problems(notices);
             }
 
             match requests.recv_timeout(next_round.saturating_duration_since(Instant::now())) {
@@ -168,7 +183,12 @@ impl MetaWorker {
                 Ok(Request::TakeEpoch { after }) => {
                     unfinished.clear();
                     let notice = self.take_epoch(after);
+                    self.send_marks(notices);
                     self.send(notices, notice);
+                }
+                Ok(Request::ReportOldDisk(node, incarnation)) => {
+                    let reported = marks::report_old(&*self.store, self.cluster, node, incarnation);
+                    reported.unwrap_or_else(|error| error.log("an old disk is not reported yet"));
                 }
                 Ok(request @ (Request::Publish | Request::MarkMembersCommitted(_))) => {
                     unfinished.push(request);
@@ -192,12 +212,43 @@ impl MetaWorker {
         }
     }
 
+    fn send_marks(&self, notices: &Sender<Notice>) {
+        match marks::list(&*self.store, self.cluster) {
+            Ok(marks) => self.send(notices, Notice::Marks(marks)),
+            Err(error) => error.log("the disk marks of the storage nodes are not known"),
+        }
+    }
+
+    /// Logs each new problem of the store, and counts all of them, if that is due.
+    fn look_for_problems(&mut self, notices: &Sender<Notice>) {
+        if self.problems.0.elapsed() < PROBLEMS_EVERY {
+            return;
+        }
+        self.problems.0 = Instant::now();
+        // A store that does not answer has a metric of its own.
+        let Ok(problems) = health::problems(&*self.store, self.cluster) else { return };
+        for problem in problems.iter().filter(|problem| !self.problems.1.contains(problem)) {
+            tracing::warn!("{problem}");
+        }
+        self.send(notices, Notice::Problems(problems.len()));
+        self.problems.1 = problems;
+    }
+
+    /// Reads the record of this sequencer's cluster. A store that has lost it may have got another one.
+    fn read_cluster(&self) -> Result<ClusterInfo, ClusterError> {
+        let info = cluster::read(&*self.store)?;
+        let found = info.id();
+        if found == self.cluster { Ok(info) } else { Err(ClusterError::Exists { found }) }
+    }
+
     /// Looks up the address of a storage node. If the store fails, the last known address is used.
     fn find_storage_node(&mut self, node: NodeId) -> Notice {
         match nodes::find(&*self.store, Role::Storage, node) {
             Ok(Some(entry)) => {
                 self.storage_addresses.insert(node, entry.address);
             }
+            // A store that has lost the cluster knows no addresses.
+            Ok(None) if self.read_cluster().is_err() => {}
             Ok(None) => {
                 self.storage_addresses.remove(&node);
             }
@@ -210,7 +261,7 @@ impl MetaWorker {
     }
 
     fn read_view(&self) -> Notice {
-        match view(&*self.store) {
+        match self.read_cluster().and_then(|info| view(&*self.store, &info)) {
             Ok(view) => Notice::View(view),
             Err(error) => {
                 error.log("the active sequencer is not known");
@@ -221,7 +272,7 @@ impl MetaWorker {
 
     fn take_epoch(&mut self, after: Epoch) -> Notice {
         self.publish_once();
-        let chosen = if after == Epoch(0) { self.choose_first_version() } else { Ok(()) };
+        let chosen = self.read_cluster().and_then(|info| self.choose_first_version(&info));
         match chosen.and_then(|()| cluster::take_epoch(&*self.store, self.node, after)) {
             Ok(info) => self.note_epoch(&info),
             Err(error @ ClusterError::EpochTaken { .. }) => {
@@ -236,9 +287,8 @@ impl MetaWorker {
     }
 
     /// Gives a new cluster its first version, unless it has one.
-    fn choose_first_version(&self) -> Result<(), ClusterError> {
+    fn choose_first_version(&self, info: &ClusterInfo) -> Result<(), ClusterError> {
         let newest = self.versions.newest();
-        let info = cluster::read(&*self.store)?;
         if !info.awaits_first_version() || info.lane_version >= newest {
             return Ok(());
         }
@@ -255,12 +305,15 @@ impl MetaWorker {
         Notice::EpochTaken(NewEpoch { epoch, member_sets, version: info.lane_version })
     }
 
-    /// Publishes the address of this node, unless that was done.
+    /// Publishes the address of this node, unless the store has it.
     fn publish_once(&mut self) {
-        if self.published.is_some() {
+        let published = self.read_cluster().and_then(|info| match &self.published {
+            Some(entry) => versions::keep_published(&*self.store, entry, self.versions),
+            None => self.publish(info.epoch()),
+        });
+        if let Err(ClusterError::NoCluster | ClusterError::Exists { .. }) = published {
             return;
         }
-        let published = cluster::read(&*self.store).and_then(|info| self.publish(info.epoch()));
         if let Err(error) = published {
             error.log("the sequencer's address is not published");
         }
@@ -288,7 +341,8 @@ impl MetaWorker {
             }
             Request::FindStorageNode(_)
             | Request::FindActiveSequencer
-            | Request::TakeEpoch { .. } => Ok(()),
+            | Request::TakeEpoch { .. }
+            | Request::ReportOldDisk(..) => Ok(()),
         };
 
         match result {
@@ -309,8 +363,10 @@ impl MetaWorker {
     /// come into effect with a new epoch, which the active sequencer takes.
     fn check_cluster(&mut self, notices: &Sender<Notice>) {
         let Some(own) = self.own_epoch else { return };
-        let info = match cluster::read(&*self.store) {
+        let info = match self.read_cluster() {
             Ok(info) => info,
+            // This is among the problems that are logged once.
+            Err(ClusterError::NoCluster | ClusterError::Exists { .. }) => return,
             Err(error) => {
                 return error.log("it is not known whether another sequencer has taken over");
             }
@@ -328,6 +384,7 @@ impl MetaWorker {
             match cluster::take_epoch(&*self.store, self.node, own.epoch) {
                 Ok(info) => {
                     let notice = self.note_epoch(&info);
+                    self.send_marks(notices);
                     self.send(notices, notice);
                 }
                 // If another sequencer has taken the epoch, the next check finds that out.
@@ -375,8 +432,7 @@ impl MetaWorker {
 }
 
 /// Reads which sequencer is active, and where.
-fn view(store: &dyn MetaStore) -> Result<ClusterView, ClusterError> {
-    let info = cluster::read(store)?;
+fn view(store: &dyn MetaStore, info: &ClusterInfo) -> Result<ClusterView, ClusterError> {
     let active = match &info.holder {
         None => None,
         Some(holder) => {
@@ -405,7 +461,8 @@ mod tests {
         let reactor = Reactor::shared(Options::default()).unwrap();
         let waker = reactor.borrow().waker();
         let address: SocketAddr = "127.0.0.1:7".parse().unwrap();
-        let mut worker = MetaWorker::new(store.clone(), waker, NodeId(10), address, Versions::OURS);
+        let mut worker =
+            MetaWorker::new(store.clone(), waker, (7, NodeId(10)), address, Versions::OURS);
         let mut find = |node| {
             let Notice::StorageAddress { address, .. } = worker.find_storage_node(node) else {
                 unreachable!("this request has no other answer")
@@ -437,7 +494,8 @@ mod tests {
         cluster::create(&*store, 7, Durability::Flush, &[NodeId(1)]).unwrap();
         let reactor = Reactor::shared(Options::default()).unwrap();
         let (waker, address) = (reactor.borrow().waker(), "127.0.0.1:7".parse().unwrap());
-        let mut worker = MetaWorker::new(store.clone(), waker, NodeId(10), address, Versions::OURS);
+        let mut worker =
+            MetaWorker::new(store.clone(), waker, (7, NodeId(10)), address, Versions::OURS);
         let (old, new) = (Versions::up_to(0), Versions::OURS);
         let publish = |role, node, incarnation, versions| {
             let entry = NodeEntry::new(role, NodeId(node), Incarnation(incarnation), address);

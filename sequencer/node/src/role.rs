@@ -3,10 +3,12 @@
 mod failover;
 mod heartbeats;
 mod messages;
+mod trust;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use halfmoon_meta::marks::Mark;
 use halfmoon_order::{LearnError, Recovered, Recovery, RecoveryError};
 use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
@@ -68,6 +70,10 @@ struct Core {
     pending_read: Option<PendingRead>,
     /// How long a storage node may take to send records in this takeover, in ns.
     read_timeout_ns: u64,
+    /// The storage nodes that had not promised the epoch before this sequencer asked them.
+    unpromised: Vec<NodeId>,
+    /// The disk marks of the storage nodes, as they were read last.
+    marks: Vec<(NodeId, Mark)>,
     storage_lanes: StorageLanes,
     peers: Peers,
     stream: StreamMessages,
@@ -148,6 +154,8 @@ impl<T: Transport> Role<T> {
             backoff: TakeoverBackoff::default(),
             pending_read: None,
             read_timeout_ns: READ_TIMEOUT_NS,
+            unpromised: Vec::new(),
+            marks: Vec::new(),
             storage_lanes: StorageLanes::new(),
             options,
             peers: Peers::new(),
@@ -213,6 +221,12 @@ impl<T: Transport> Role<T> {
     /// another sequencer was faster.
     pub fn note_view(&mut self, now: Now, view: ClusterView) {
         self.core.note_view(now, view);
+    }
+
+    /// Passes in the disk marks of the storage nodes. The host reads them now and then, and after it has
+    /// taken an epoch.
+    pub fn note_marks(&mut self, now: Now, marks: Vec<(NodeId, Mark)>) {
+        self.core.note_marks(now, marks);
     }
 
     /// Notes that the metadata store has failed to answer [`Request::FindActiveSequencer`] or
@@ -382,7 +396,7 @@ impl Core {
         self.storage_lanes.note_up(node, lane);
         if let Some(heartbeats) = &mut self.heartbeats {
             heartbeats.note_answer(node);
-            self.peers.tell(lane, &Message::Seal { epoch: self.epoch });
+            self.seal(lane);
         } else if matches!(&self.stage, Stage::Standby(standby) if standby.has_suspicion()) {
             self.ask_for_contact(lane);
         }
@@ -416,9 +430,12 @@ impl Core {
         true
     }
 
-    /// Whether the sender of `hello` is out of date: a later incarnation of the same node is connected.
+    /// Whether the sender of `hello` is out of date: a later incarnation of the same node is connected, or
+    /// has the node's disk mark.
     fn is_earlier_incarnation(&self, hello: &Hello) -> bool {
-        let is_earlier = self.peers.has_later_incarnation(hello);
+        let is_earlier = self.peers.has_later_incarnation(hello)
+            || hello.role == WireRole::Storage
+                && self.is_earlier_twin(hello.node, hello.incarnation);
         if is_earlier {
             tracing::info!(
                 node = hello.node.0,
@@ -556,6 +573,7 @@ impl Core {
             heartbeats.note_open(&self.members);
         }
         self.stage = Stage::Open(Box::new(open));
+        self.apply_marks();
         self.requests.push_back(Request::Publish);
     }
 

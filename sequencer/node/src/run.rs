@@ -151,7 +151,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
 
     let store = Arc::clone(&config.meta);
     let waker = reactor.borrow().waker();
-    let worker = MetaWorker::new(store, waker, config.node, published, config.versions);
+    let worker = MetaWorker::new(store, waker, (cluster, config.node), published, config.versions);
     let meta_thread = MetaThread::start(worker).map_err(RunError::Thread)?;
     let _replacer = Replacer::start(&config, cluster).map_err(RunError::Thread)?;
     tracing::info!(address = %published, "sequencer started");
@@ -161,7 +161,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     while !stop.load(Ordering::Relaxed) {
         let now = clock.now();
         while let Some(notice) = meta_thread.next_notice() {
-            pass_notice(&mut role, now, notice);
+            pass_notice(&mut role, &config.members, now, notice);
         }
 
         let turn = match role.turn(now) {
@@ -226,7 +226,7 @@ fn sleep_after(turn: Turn, now: Now) -> Duration {
 }
 
 /// Passes a result of the metadata thread to the role.
-fn pass_notice(role: &mut Role<Wire>, now: Now, notice: Notice) {
+fn pass_notice(role: &mut Role<Wire>, gauge: &MembersGauge, now: Now, notice: Notice) {
     match notice {
         Notice::StorageAddress { node, address } => {
             role.note_storage_address(now, node, address.as_deref());
@@ -236,6 +236,8 @@ fn pass_notice(role: &mut Role<Wire>, now: Now, notice: Notice) {
             tracing::info!(epoch = new.epoch.0, "this sequencer has taken the epoch");
             role.begin_epoch(new);
         }
+        Notice::Marks(marks) => role.note_marks(now, marks),
+        Notice::Problems(count) => gauge.note_problems(count),
         Notice::StoreFailed => role.note_store_failure(now),
         Notice::NewVersion(version) => role.use_version(version),
         Notice::Deposed { by: epoch } => {

@@ -20,7 +20,7 @@ use crate::time::MICRO;
 const OPERATION_NS: RangeInclusive<u64> = 2 * MICRO..=300 * MICRO;
 
 /// The files of the database.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct DatabaseFiles {
     partition: Partition,
     /// What survives a crash for sure.
@@ -50,6 +50,7 @@ struct Part<'a> {
 }
 
 /// A group of writes that is applied atomically in each part.
+#[derive(Clone)]
 enum Change {
     /// Writes that other nodes have sent.
     Puts(Vec<Put>),

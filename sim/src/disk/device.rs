@@ -17,7 +17,7 @@ const SECTOR: usize = 512;
 type Block = Box<[u8]>;
 
 /// A file: its blocks by number. A block that was never written is zero.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct File {
     blocks: BTreeMap<u64, Block>,
     /// The earlier contents of blocks that are written and not durable yet.

@@ -107,6 +107,8 @@ pub(crate) struct EngineHost {
     clock: Clock,
     collect: Collect,
     work: Rc<dyn Work>,
+    /// The last incarnation, which the engine has noted on its disk.
+    incarnation: Incarnation,
     running: Option<Running>,
 }
 
@@ -119,7 +121,8 @@ impl EngineHost {
         work: Rc<dyn Work>,
     ) -> Self {
         let Identity { machine, node, host, clock } = identity;
-        Self { env, machine, number, node, host, clock, collect, work, running: None }
+        let incarnation = Incarnation(0);
+        Self { env, machine, number, node, host, clock, collect, work, incarnation, running: None }
     }
 
     /// The position up to which the engine has applied the log. `None`: the engine is down.
@@ -137,7 +140,9 @@ impl EngineHost {
     /// Starts a process. Returns `None` if that has failed.
     fn begin(&mut self) -> Option<Running> {
         let env = &self.env;
-        let incarnation = nodes::next_incarnation(&env.meta, self.node).ok()?;
+        let incarnation =
+            nodes::next_incarnation_after(&env.meta, self.node, self.incarnation).ok()?;
+        self.incarnation = incarnation;
         let mut options = Options::new(CLUSTER, WireRole::Engine, self.node, incarnation);
         options.seed ^= env.seed;
         options.limits.trimmed_entries = self.collect.trimmed_entries;

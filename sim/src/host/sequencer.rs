@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use halfmoon_meta::{ClusterError, ClusterInfo, MemberSet, NodeEntry, cluster, nodes};
+use halfmoon_meta::{ClusterError, ClusterInfo, MemberSet, NodeEntry, cluster, marks, nodes};
 use halfmoon_sequencer::{
     ActiveSequencer, ClusterView, NewEpoch, Now, Options, Request, Role, RoleError,
 };
@@ -54,6 +54,8 @@ struct Process {
     calls: VecDeque<Call>,
     /// When the helper next polls the metadata store.
     next_poll_at: u64,
+    /// When it next reads the disk marks. A run is too short to do that with the polls.
+    next_marks_at: u64,
 }
 
 /// A call of the metadata store.
@@ -148,6 +150,7 @@ impl SequencerHost {
     /// Makes this sequencer take an epoch if it is a standby, even if it suspects no other sequencer. Returns
     /// whether it has taken one.
     pub(crate) fn take_over(&mut self) -> bool {
+        let clocks = self.clocks();
         let Some(process) = &mut self.process else { return false };
         if process.role.status().standby.is_none() {
             return false;
@@ -156,6 +159,7 @@ impl SequencerHost {
         let Ok(info) = cluster::next_epoch(&self.env.meta, self.node) else { return false };
         process.helper.unfinished.clear();
         process.helper.taken = Some(TakenEpoch::of(&info));
+        process.read_marks(clocks);
         process.role.begin_epoch(new_epoch(&info));
         self.epochs += 1;
         true
@@ -199,7 +203,7 @@ impl SequencerHost {
 
         helper.publish_once();
         let next_poll_at = env.now() + self.plan.meta_poll_ns;
-        Some(Process { role, helper, calls: VecDeque::new(), next_poll_at })
+        Some(Process { role, helper, calls: VecDeque::new(), next_poll_at, next_marks_at: 0 })
     }
 
     /// Completes the calls of the metadata store that are due. Now and then, polls the store for changes.
@@ -218,6 +222,10 @@ impl SequencerHost {
             self.epochs += u64::from(begins_epoch);
         }
 
+        if now >= process.next_marks_at && !is_cut_off {
+            process.next_marks_at = now + self.plan.marks().every_ns;
+            process.read_marks(clocks);
+        }
         if now < process.next_poll_at || is_cut_off {
             return;
         }
@@ -231,6 +239,7 @@ impl SequencerHost {
             }
             Some(StoreNews::Version(version)) => process.role.use_version(version),
             Some(StoreNews::Members(taken)) => {
+                process.read_marks(clocks);
                 process.role.begin_epoch(taken);
                 self.epochs += 1;
             }
@@ -256,7 +265,8 @@ impl Process {
                 match cluster::take_epoch(&helper.meta, helper.node, after) {
                     Ok(info) => {
                         helper.taken = Some(TakenEpoch::of(&info));
-                        role.begin_epoch(new_epoch(&info));
+                        self.read_marks(clocks);
+                        self.role.begin_epoch(new_epoch(&info));
                         return true;
                     }
                     Err(ClusterError::EpochTaken { .. }) => self.answer_with_view(clocks),
@@ -267,9 +277,18 @@ impl Process {
                 helper.unfinished.push(request);
                 helper.retry();
             }
+            Request::ReportOldDisk(node, incarnation) => {
+                marks::report_old(&helper.meta, CLUSTER, node, incarnation).ok();
+            }
         }
 
         false
+    }
+
+    fn read_marks(&mut self, clocks: Now) {
+        if let Ok(marks) = marks::list(&self.helper.meta, CLUSTER) {
+            self.role.note_marks(clocks, marks);
+        }
     }
 
     /// Tells the role what the metadata store says of the cluster.
@@ -290,6 +309,7 @@ impl Process {
             Request::Publish | Request::MarkMembersCommitted(_) => {
                 self.helper.unfinished.push(request)
             }
+            Request::ReportOldDisk(..) => {}
         }
     }
 }
@@ -301,11 +321,11 @@ impl TakenEpoch {
 }
 
 impl MetaHelper {
-    /// Publishes the address of this node, unless that was done.
+    /// Publishes the address of this node, unless the store has it.
     fn publish_once(&mut self) {
-        if self.published.is_none()
-            && let Ok(info) = cluster::read(&self.meta)
-        {
+        if let Some(entry) = &self.published {
+            nodes::publish(&self.meta, entry).ok();
+        } else if let Ok(info) = cluster::read(&self.meta) {
             self.publish(info.epoch()).ok();
         }
     }
@@ -339,7 +359,8 @@ impl MetaHelper {
             }
             Request::FindStorageNode(_)
             | Request::FindActiveSequencer
-            | Request::TakeEpoch { .. } => Ok(()),
+            | Request::TakeEpoch { .. }
+            | Request::ReportOldDisk(..) => Ok(()),
         };
         // If this node or its members were superseded, the request has no point any more.
         matches!(result, Ok(()) | Err(NodeSuperseded { .. } | MembersSuperseded { .. }))

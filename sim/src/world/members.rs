@@ -13,7 +13,7 @@ use super::{Event, FaultStep, Traced, World};
 use crate::disk::{Crash, DiskProfile};
 use crate::host::Machine;
 use crate::host::storage::StorageHost;
-use crate::plan::{Plan, SIZES};
+use crate::plan::{Plan, SIZES, Snapshots};
 use crate::random::{Concern, Random, RareDelay};
 use crate::time::MILLI;
 
@@ -112,6 +112,8 @@ impl Members {
     fn all_spares(plan: &Plan) -> Range<usize> {
         // There is one spare more than the plan has replacements, because a lost member is replaced as well.
         let count = if plan.replacements > 0 { plan.replacements + 1 } else { 0 };
+        // A twin needs a machine, too.
+        let count = count + usize::from(plan.snapshots == Some(Snapshots::OfDisks));
         let first = plan.engine_machines().end;
         first..first + count
     }
@@ -121,6 +123,16 @@ impl World {
     /// The machine of the member in this place.
     pub(super) fn member(&self, place: usize) -> usize {
         self.members.machines[place]
+    }
+
+    /// Notes that the member in this place runs on another machine from now on.
+    pub(super) fn move_member(&mut self, place: usize, machine: usize) {
+        self.members.machines[place] = machine;
+    }
+
+    /// Takes a machine that was not used yet.
+    pub(super) fn take_spare(&mut self) -> Option<usize> {
+        self.members.spares.pop()
     }
 
     /// The number of members now.

@@ -63,7 +63,8 @@ impl World {
 
     /// Cuts the power everywhere once everything has ended. Reports a violation if that takes too long.
     fn advance_calm(&mut self, until: u64) {
-        if self.work.running() == 0 && self.are_replacements_done() && self.is_collected() {
+        let are_members_settled = self.are_replacements_done() && !self.has_twins();
+        if self.work.running() == 0 && are_members_settled && self.is_collected() {
             self.judge_stores();
             return self.power_off_everything();
         }

@@ -114,6 +114,18 @@ pub enum StreamError {
         /// The last position that is the same in both.
         agreed: SeqNum,
     },
+    /// The sequencer's log lacks records that this node knows to be committed.
+    #[error(
+        "the log of epoch {epoch} differs after position {agreed}, but {committed} is committed"
+    )]
+    Committed {
+        /// The sequencer's epoch.
+        epoch: Epoch,
+        /// The last position that is the same in both.
+        agreed: SeqNum,
+        /// The last position that this node knows to be committed.
+        committed: SeqNum,
+    },
     /// A record is longer than a batch in this node's segments.
     #[error("a record of {len} bytes does not fit this node's segments")]
     Long {

@@ -18,6 +18,8 @@
 //!   knows to be committed, and asks for all others again. No commit depends on the records that it cuts: the
 //!   record at the start of the log is committed, and this node lacks it. So a quorum without this node has
 //!   flushed that record and all before it, and each later recovery finds it there.
+//! - K1. A node never cuts records that it knows to be committed. A welcome without them shows that other
+//!   members have lost data. The node refuses it, and keeps what may be the last copy.
 //!
 //! The shell (the code that does the I/O) passes in messages and completed writes, and carries out the
 //! [`Effect`]s in order.
@@ -53,6 +55,8 @@ pub struct Replica {
     /// log, by which the log tells whether that change is durable yet.
     last_promise: Ticket,
     followed: Option<FollowedEpoch>,
+    /// A sequencer has told this process that its log is committed up to here.
+    committed: SeqNum,
     /// The seals that wait for their answers.
     seals: Vec<Seal>,
     effects: VecDeque<Effect>,
@@ -107,6 +111,7 @@ impl Replica {
             log,
             last_promise: Ticket(0),
             followed: None,
+            committed: SeqNum::ZERO,
             seals: Vec::new(),
             effects: VecDeque::new(),
         }
@@ -161,6 +166,13 @@ impl Replica {
         self.last_promise = self.log.promise(epoch);
     }
 
+    /// Notes that the log of an epoch is committed up to this position.
+    pub fn note_committed(&mut self, epoch: Epoch, committed: SeqNum) {
+        if self.epoch() == Some(epoch) {
+            self.committed = self.committed.max(committed.min(self.log.accepted().end));
+        }
+    }
+
     /// Forgets the seal of a sender that is gone.
     pub fn forget_seal(&mut self, asker: u64) {
         self.seals.retain(|seal| seal.asker != asker);
@@ -198,6 +210,11 @@ impl Replica {
         let is_far_behind = agreed == SeqNum::ZERO && accepted.trimmed < start;
         if agreed < accepted.trimmed && !is_far_behind {
             return Err(StreamError::Trimmed { epoch, agreed });
+        }
+        let committed = self.committed.max(folded.unwrap_or_default()).min(accepted.end);
+        let confirmed = if is_far_behind { tail } else { agreed };
+        if confirmed < committed && !broken!(CommittedRecordsCut) {
+            return Err(StreamError::Committed { epoch, agreed, committed });
         }
 
         // The position up to which the log is kept. `None`: it begins again. A node that copies the state has

@@ -670,6 +670,35 @@ fn a_node_that_keeps_records_of_forgotten_epochs_is_found_out() {
 }
 
 #[test]
+fn a_node_keeps_records_that_it_knows_to_be_committed_and_refuses_a_log_without_them() {
+    // The node knows that from the sequencer, or because it has folded them.
+    for (told, folded) in [(5, 0), (0, 5)] {
+        let mut node = Node::following(1);
+        node.stream(1, 1, &records(1..=6, 1));
+        node.complete_writes();
+        node.replica.note_committed(Epoch(1), SeqNum(told));
+        let (folded, tail) = (Some(folded), 9);
+
+        let refused =
+            node.try_welcome(Welcome { history: &[(1, 1), (3, 5)], tail, folded, ..WELCOME });
+        assert!(matches!(refused, Err(StreamError::Committed { .. })), "{refused:?}");
+        assert_eq!(node.replica.log().accepted().end, SeqNum(6));
+
+        node.welcome(Welcome { history: &[(1, 1), (3, 6)], tail, folded, ..WELCOME });
+        assert_eq!(node.replica.log().accepted().end, SeqNum(5), "the rest may be cut");
+    }
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    broken::set(Some(broken::Broken::CommittedRecordsCut));
+    let test = a_node_keeps_records_that_it_knows_to_be_committed_and_refuses_a_log_without_them;
+    let has_passed = std::panic::catch_unwind(test).is_ok();
+    broken::set(None);
+    assert!(!has_passed);
+}
+
+#[test]
 fn a_node_whose_epochs_the_sequencer_has_forgotten_fetches_all_that_it_has_not_folded() {
     let mut node = Node::following(2);
     node.stream(2, 1, &records(1..=20, 2));

@@ -15,9 +15,12 @@ use serde::{Deserialize, Serialize};
 use crate::typed::{self, Change};
 use crate::{ClusterError, MetaError, MetaStore, versions};
 
+mod copies;
 mod members;
 
+pub(crate) use copies::{catch_up, put};
 use members::Refills;
+pub(crate) use members::rejoin;
 pub use members::{
     add_member, mark_committed, mark_copied, mark_lost, mark_refilled, propose_members,
     refill_sources, remove_member, replace_member,
@@ -393,10 +396,15 @@ pub fn require_authentication(store: &dyn MetaStore) -> Result<ClusterInfo, Clus
 /// # Errors
 /// [`ClusterError::NoCluster`] if the store holds none.
 pub fn read(store: &dyn MetaStore) -> Result<ClusterInfo, ClusterError> {
-    typed::read::<ClusterInfo>(store, KEY)?
-        .ok_or(ClusterError::NoCluster)?
-        .check()
-        .map_err(ClusterError::from)
+    find(store)?.ok_or(ClusterError::NoCluster)
+}
+
+/// Reads the record of the cluster, if the store holds one.
+///
+/// # Errors
+/// Errors of the store.
+pub fn find(store: &dyn MetaStore) -> Result<Option<ClusterInfo>, ClusterError> {
+    Ok(typed::read(store, KEY)?.map(ClusterInfo::check).transpose()?)
 }
 
 /// Takes the next epoch for the sequencer `node`, and returns the record as of that instant. The record's

@@ -269,6 +269,14 @@ pub enum ClusterError {
         /// The caller's incarnation.
         own: u64,
     },
+    /// Another process of a storage node has changed the node's disk mark.
+    #[error(
+        "another process of storage node {node} has run while this one started; start it again"
+    )]
+    MarkChanged {
+        /// The node.
+        node: u32,
+    },
     /// Other processes kept changing the same key.
     #[error("gave up on {key} after {attempts} attempts: others keep changing it")]
     Contended {

@@ -16,8 +16,13 @@
 //! | [`backups`] | `backup` | when the newest backup began |
 //! | [`cluster`] | `cluster` | [`ClusterInfo`]: identity, durability, members, last epoch |
 //! | [`disks`] | `disks/<node>` | the directory that a storage node has served from |
+//! | [`health`] | `probe` | written to see whether the store takes writes |
+//! | [`marks`] | `marks/<cluster>/<node>` | how far the directory of a storage node has got |
+//! | [`nodes`] | `incarnation-floor` | a number that later incarnations of all nodes exceed |
 //! | [`nodes`] | `incarnations/<node>` | the last incarnation that was given out for the node |
 //! | [`nodes`] | `nodes/<role>-<node>` | [`NodeEntry`]: where the node listens |
+//! | [`recover`] | `reports/<cluster>/<node>`, `roll-call` | what a storage node has, and the request for that |
+//! | [`recover`] | `recovered` | the cluster in whose place this one goes on |
 //! | [`restored`] | `restored` | the backup that the cluster comes from, and which storage nodes have it |
 //! | [`versions`] | `versions/<role>-<node>` | the release that the node runs, and the versions that it speaks |
 
@@ -33,9 +38,12 @@ pub mod disks;
 mod error;
 mod etcd;
 mod file;
+pub mod health;
 pub mod machine;
+pub mod marks;
 pub mod nodes;
 pub mod pause;
+pub mod recover;
 pub mod restored;
 mod store;
 mod typed;

@@ -15,6 +15,9 @@ const ENTRIES: &str = "nodes/";
 /// The prefix of the keys of [`Counter`]. The number of the node follows.
 const INCARNATIONS: &str = "incarnations/";
 
+/// The key of a number that all later incarnations exceed. Only a store that has lost its counters has it.
+const FLOOR: &str = "incarnation-floor";
+
 /// The transport of a node's lanes, its connections to other nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -103,9 +106,21 @@ struct Counter {
 /// # Errors
 /// Errors of the store.
 pub fn next_incarnation(store: &dyn MetaStore, node: NodeId) -> Result<Incarnation, ClusterError> {
-    let key = counter_key(node);
-    typed::change(store, &key, |current: Option<Counter>| {
-        let incarnation = current.map_or(0, |counter| counter.incarnation).saturating_add(1);
+    next_incarnation_after(store, node, Incarnation(0))
+}
+
+/// Like [`next_incarnation`], for a node that remembers its `last` one. The store may have gone back since.
+///
+/// # Errors
+/// Errors of the store.
+pub fn next_incarnation_after(
+    store: &dyn MetaStore,
+    node: NodeId,
+    last: Incarnation,
+) -> Result<Incarnation, ClusterError> {
+    let floor = last.0.max(typed::read(store, FLOOR)?.unwrap_or(0));
+    typed::change(store, &counter_key(node), |current: Option<Counter>| {
+        let incarnation = current.map_or(0, |it| it.incarnation).max(floor).saturating_add(1);
         let next = Counter { incarnation, pid: std::process::id() };
         Ok(Change::Write(next, Incarnation(incarnation)))
     })
@@ -136,6 +151,11 @@ pub(crate) fn raise_incarnation(
         Some(counter) if counter.incarnation >= last.0 => Ok(Change::Keep(())),
         Some(_) | None => Ok(Change::Write(Counter { incarnation: last.0, pid: 0 }, ())),
     })
+}
+
+/// Makes sure that later incarnations of all nodes are higher than `last`.
+pub(crate) fn raise_all_incarnations(store: &dyn MetaStore, last: u64) -> Result<(), ClusterError> {
+    typed::put(store, FLOOR, &last.max(typed::read(store, FLOOR)?.unwrap_or(0)))
 }
 
 /// Publishes where a node listens, in place of the entry of an earlier incarnation.

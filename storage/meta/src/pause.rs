@@ -25,6 +25,11 @@ pub fn begin(store: &dyn MetaStore) -> Result<(), ClusterError> {
     })
 }
 
+/// Pauses a cluster that takes the place of another one in this store.
+pub(crate) fn begin_anew(store: &dyn MetaStore) -> Result<(), ClusterError> {
+    typed::put(store, KEY, &true)
+}
+
 /// Ends the pause. Returns whether there was one.
 ///
 /// # Errors

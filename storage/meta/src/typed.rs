@@ -61,6 +61,29 @@ pub(crate) fn read<T: DeserializeOwned>(
     store.get(key)?.map(|entry| decode(key, &entry)).transpose()
 }
 
+/// Writes a value, in the place of any other.
+pub(crate) fn put<T>(store: &dyn MetaStore, key: &str, value: &T) -> Result<(), ClusterError>
+where
+    T: Serialize + DeserializeOwned + Clone + PartialEq,
+{
+    change(store, key, |found: Option<T>| {
+        let is_there = found.as_ref() == Some(value);
+        Ok(if is_there { Change::Keep(()) } else { Change::Write(value.clone(), ()) })
+    })
+}
+
+/// Deletes the keys that begin with `prefix`. One that is written meanwhile stays.
+pub(crate) fn delete_all(store: &dyn MetaStore, prefix: &str) -> Result<(), ClusterError> {
+    for (key, entry) in store.list(prefix)? {
+        match store.delete(&key, entry.revision) {
+            Ok(()) | Err(CasError::Conflict { .. }) => {}
+            Err(CasError::Failed(error)) => return Err(error.into()),
+            Err(CasError::Unknown { source }) => return Err(ClusterError::Unknown(source)),
+        }
+    }
+    Ok(())
+}
+
 fn encode<T: Serialize>(key: &str, value: &T) -> Result<Vec<u8>, MetaError> {
     serde_json::to_vec(value)
         .map_err(|error| MetaError::Corrupt { place: format!("key {key}"), why: error.to_string() })

@@ -86,6 +86,24 @@ pub fn publish(
     })
 }
 
+/// Publishes the note and the entry of a running node again, if the store has gone back to a time before
+/// them.
+///
+/// # Errors
+/// Errors of the store.
+pub fn keep_published(
+    store: &dyn MetaStore,
+    entry: &NodeEntry,
+    versions: Versions,
+) -> Result<(), ClusterError> {
+    let found = nodes::find(store, entry.role(), entry.node())?;
+    if found.is_some_and(|found| found.incarnation() >= entry.incarnation()) {
+        return Ok(());
+    }
+    publish(store, entry, versions)?;
+    nodes::publish(store, entry)
+}
+
 /// Deletes the note of a node whose entry is gone.
 pub(crate) fn withdraw(store: &dyn MetaStore, entry: &NodeEntry) -> Result<(), ClusterError> {
     let key = key(entry.role(), entry.node());

@@ -3,14 +3,24 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use halfmoon_fold::Partition;
 use halfmoon_log::LogId;
+use halfmoon_meta::marks::History;
 use halfmoon_wire::NodeId;
+use xxhash_rust::xxh3::xxh3_64;
 
-use crate::{NodeError, RoleConfig};
+use crate::state::clear;
+use crate::{NodeError, RoleConfig, repair};
+
+/// The file with the directory's [`History`]. Releases before 0.6.0 neither write nor read it.
+const HISTORY: &str = "history";
+
+/// The folders of the log and of the state log.
+const LOGS: [&str; 2] = ["log", "state"];
 
 /// The format of releases 0.2.0 to 0.4.0. Release 0.1.0 has format 1, and would not notice that some of the
 /// log is folded. The higher number makes that release refuse the directory.
@@ -118,15 +128,92 @@ impl DataDir {
 
     /// Writes an identity to the file with this name, durably.
     pub(crate) fn write_identity(&self, name: &str, identity: &Identity) -> Result<(), NodeError> {
-        let (path, new_path) = (self.path(name), self.path("identity.new"));
+        self.write(name, "identity.new", identity.to_text().as_bytes())
+    }
+
+    /// Writes the history, durably.
+    pub(crate) fn set_history(&self, history: &History) -> Result<(), NodeError> {
+        self.write(HISTORY, "history.new", &history.to_bytes())
+    }
+
+    fn write(&self, name: &str, new_name: &str, bytes: &[u8]) -> Result<(), NodeError> {
+        let (path, new_path) = (self.path(name), self.path(new_name));
         let write = || {
             let mut file = File::create(&new_path)?;
-            file.write_all(identity.to_text().as_bytes())?;
+            file.write_all(bytes)?;
             file.sync_all()?;
             fs::rename(&new_path, &path)?;
             sync_dir(&self.root)
         };
         write().map_err(NodeError::directory("write", &path))
+    }
+
+    /// A number for this directory in this boot of this machine. A copy has another one. Only the process
+    /// with the lock runs in this place.
+    pub(crate) fn place(&self) -> Result<u64, NodeError> {
+        let path = self.path("lock");
+        let lock = fs::metadata(&path).map_err(NodeError::directory("read", &path))?;
+        // If the system hides its boot, each start is in a new place, and waits for a twin.
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .unwrap_or_else(|_| format!("{:?}", halfmoon_meta::cluster::random_id()));
+        Ok(xxh3_64(format!("{boot} {} {}", lock.dev(), lock.ino()).as_bytes()))
+    }
+
+    /// Flushes all that is written to both logs. Only `memory-quorum` needs that.
+    pub(crate) fn flush_logs(&self) -> Result<(), NodeError> {
+        for path in LOGS.map(|name| self.path(name)) {
+            let flush = || {
+                for entry in fs::read_dir(&path)? {
+                    match File::open(entry?.path()) {
+                        // The segment was dropped meanwhile.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                        file => file?.sync_data()?,
+                    }
+                }
+                Ok(())
+            };
+            flush().map_err(NodeError::directory("flush", &path))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the identity, both logs and the state store. Their folders stay, because they may be links to
+    /// other disks.
+    pub(crate) fn empty(&self) -> Result<(), NodeError> {
+        let empty = || {
+            if self.path("identity").exists() {
+                fs::remove_file(self.path("identity"))?;
+            }
+            sync_dir(&self.root)?;
+            for folder in LOGS.map(|name| self.path(name)).iter().filter(|it| it.exists()) {
+                for entry in fs::read_dir(folder)? {
+                    let entry = entry?;
+                    if !entry.file_type()?.is_dir() {
+                        fs::remove_file(entry.path())?;
+                    } else if entry.file_name() != "lost+found" {
+                        // Free files go, too. The new log has the old name, and would know their batches.
+                        fs::remove_dir_all(entry.path())?;
+                    }
+                }
+                sync_dir(folder)?;
+            }
+            clear(&self.path("store"))
+        };
+        empty().map_err(NodeError::directory("empty", &self.root))?;
+        repair::remove_old_store(self)
+    }
+}
+
+/// Reads the history of a directory of this cluster. Without one, the directory is behind any mark.
+pub(crate) fn read_history(root: &Path, cluster: u128) -> Result<History, NodeError> {
+    let path = root.join(HISTORY);
+    match fs::read(&path) {
+        Ok(bytes) => Ok(History::parse(&bytes, cluster).unwrap_or_else(|| {
+            tracing::warn!(path = %path.display(), "this file is damaged, and is passed over");
+            History::default()
+        })),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(History::default()),
+        Err(source) => Err(NodeError::directory("read", &path)(source)),
     }
 }
 

@@ -57,7 +57,8 @@ pub enum NodeError {
         path: PathBuf,
     },
     /// The directory belongs to another node or cluster.
-    #[error("{} belongs to {found}, and this is {expected}; start the node with its own directory",
+    #[error("{} belongs to {found}, and this is {expected}; start the node with its own directory. If the \
+         metadata store has lost that cluster, run `halfmoon recover`",
         path.display())]
     Identity {
         /// The identity file.
@@ -86,6 +87,57 @@ pub enum NodeError {
          is not needed. To add a node, start it under a new number with an empty data directory"
     )]
     NoLongerMember {
+        /// The node.
+        node: NodeId,
+    },
+    /// The directory is older than other nodes have seen it.
+    #[error(
+        "{} is older than the cluster has seen it, as after the restore of a snapshot. The node rebuilds \
+         it once the other members run. If they are lost or old, too, run `halfmoon recover`",
+        path.display()
+    )]
+    OldDisk {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// Another process runs with this node's number, on a copy of the directory.
+    #[error(
+        "storage node {node} also runs at {address}, on a copy of this directory. That one goes on, and \
+         this one ends; do not start it again"
+    )]
+    Twin {
+        /// The node.
+        node: NodeId,
+        /// The address of the other process.
+        address: String,
+    },
+    /// The log of the cluster lacks records that this node knows to be committed.
+    #[error(
+        "{0}: other members have lost acknowledged records, and this node may have their last copy. It keeps \
+         them, and ends. Do not delete its directory; `halfmoon recover` can go on from it"
+    )]
+    Ahead(halfmoon_log::StreamError),
+    /// The metadata store has no cluster, but the directory belongs to one.
+    #[error(
+        "the metadata store holds no cluster, but {} has the data of one. If the store was lost, run \
+         `halfmoon recover`, and not `halfmoon found`",
+        path.display()
+    )]
+    StoreEmpty {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// The metadata store has got another cluster while the node ran.
+    #[error(
+        "the metadata store has another cluster now, as after `halfmoon recover`; start the node again"
+    )]
+    Recovered,
+    /// A new cluster goes on from the directory of another node.
+    #[error(
+        "`halfmoon recover` has gone on without storage node {node}, so its data cannot come back. To add a \
+         node, start it under a new number with an empty data directory"
+    )]
+    LeftOut {
         /// The node.
         node: NodeId,
     },

@@ -8,6 +8,7 @@
 
 #![forbid(unsafe_code)]
 
+mod admission;
 mod config;
 mod contact;
 mod copy;
@@ -23,10 +24,12 @@ mod lanes;
 pub mod limits;
 mod locks;
 mod log_writer;
+mod marker;
 mod metrics;
 mod open_files;
 mod pace;
 mod patience;
+mod read_back;
 mod reads;
 mod refill;
 mod repair;
@@ -42,6 +45,7 @@ mod stagger;
 mod state;
 mod views;
 
+pub use admission::meet_store;
 pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready, parts_of_machine};
 pub use copy::PageError;
 pub use disk::{Disk, DiskDone, ReactorDisk};
@@ -53,6 +57,7 @@ pub use host::{
 };
 pub use inspect::{Inspection, StateItem, StateReader};
 pub use metrics::{Metrics, Snapshot};
+pub use read_back::progress;
 pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration};
 pub use role::Role;
 pub use run::{run, run_with};

@@ -297,3 +297,13 @@ pub const SWEEP_VALUES: usize = 256;
 /// number. If there are more, the wait begins again. That is rare: the wait lasts a few seconds, and only
 /// large values count.
 pub const STORED_SINCE_ROUND_MAX: usize = 1 << 18;
+
+/// The time between two looks at the node's disk mark. A snapshot that lacks only later writes is not known
+/// to be old by the mark. Each look of a busy node is a write to the metadata store.
+pub const DISK_MARK_EVERY: Duration = Duration::from_secs(2);
+
+/// How long a new process waits for a twin to answer. The twin looks at its mark twice in that time.
+pub const TWIN_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+
+/// How often a process that may not serve yet asks the metadata store again.
+pub const ADMISSION_STEP_EVERY: Duration = Duration::from_millis(200);

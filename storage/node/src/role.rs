@@ -18,28 +18,29 @@ use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
 use halfmoon_log::limits::{SEGMENT_MAX_BYTES, SEGMENT_MIN_BYTES};
-use halfmoon_log::{Effect, Replica, WatermarkRule};
-use halfmoon_meta::{ClusterInfo, MetaStore, cluster, disks};
+use halfmoon_log::{Effect, Replica, StreamError, WatermarkRule};
+use halfmoon_meta::recover::Holdings;
+use halfmoon_meta::{ClusterInfo, MetaStore, cluster};
 use halfmoon_transport::{
     Access, Carrier, Endpoint, HeapMemory, LaneId, PeerLane, Traffic, Transport, Wake,
 };
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
 use crate::contact::Contact;
-use crate::data_dir::{DataDir, Identity};
+use crate::data_dir::DataDir;
 use crate::disk::{Disk, DiskDone};
 use crate::fetch::{Fetch, FetchStep};
 use crate::helper::{HelperThread, HelperWork};
-use crate::host::{Helper, HelperEvent, LogKind, NodeParts, PutReader};
+use crate::host::{Helper, HelperEvent, LogKind, NodeParts};
 use crate::lanes::Lanes;
 use crate::limits::{MARK_AFTER, MESSAGE_HEAD_BYTES, REPORT_EVERY, STAGINGS_MAX};
 use crate::log_writer::{LogWriter, TOKEN_SHIFT};
 use crate::metrics::{Metrics, add, set};
 use crate::pace::FlushTimes;
+use crate::read_back::{ReadBack, progress};
 use crate::reads::{READ_KIND, Reads};
 use crate::refill::Refill;
 use crate::reserve::Reserve;
-use crate::segment_dir::{EmptyLog, SegmentDir};
 use crate::stagger::Stagger;
 use crate::state::{State, StateParts, StoreFiles, StoreSetup};
 use crate::{Durability, NodeError, RoleConfig, Unready, repair};
@@ -78,6 +79,8 @@ struct Core<D: Disk> {
     /// The last watermark, with its epoch, if the sequencer has not been told yet.
     unreported: Option<(Epoch, SeqNum)>,
     last_report: Option<Report>,
+    /// Why a welcome was refused: its log lacks records that this node knows to be committed.
+    lost_records: Option<StreamError>,
     /// The members of the current epoch.
     members: Vec<NodeId>,
     /// The fetch of records that the sequencer can no longer send.
@@ -120,12 +123,13 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
         meta: Arc<dyn MetaStore>,
         wake: Arc<dyn Wake>,
     ) -> Result<Self, NodeError> {
-        let stop = AtomicBool::new(false);
-        Self::open_with(config, endpoint, disk, meta, wake, Arc::default(), &stop)
+        check_settings(&config)?;
+        let (directory, stop) = (DataDir::open(&config.data_dir)?, AtomicBool::new(false));
+        let read_back = ReadBack::open(&config, directory, &*meta, &stop)?;
+        Self::open_with(config, endpoint, disk, meta, wake, Arc::default(), read_back)
     }
 
-    /// Like [`Self::open`], with metrics that outlive this role. This waits for the writes of earlier
-    /// processes. It fails if `stop` is set in the meantime.
+    /// Like [`Self::open`], with logs that are read back, and with metrics that outlive this role.
     pub(crate) fn open_with(
         config: RoleConfig,
         endpoint: Endpoint<T>,
@@ -133,32 +137,10 @@ impl<T: Transport, D: Disk<File = Arc<File>>> Role<T, D> {
         meta: Arc<dyn MetaStore>,
         wake: Arc<dyn Wake>,
         metrics: Arc<Metrics>,
-        stop: &AtomicBool,
+        read_back: ReadBack,
     ) -> Result<Self, NodeError> {
-        check_settings(&config)?;
-        let directory = DataDir::open(&config.data_dir)?;
-        let known_identity = directory.identity(config.node, config.cluster)?;
-        let is_new = known_identity.is_none();
-        if is_new && disks::find(&*meta, config.node)?.is_some() {
-            return Err(NodeError::DiskLost { path: config.data_dir, node: config.node });
-        }
-        let mut identity = match known_identity {
-            Some(identity) => identity,
-            None => Identity::generate(&config)?,
-        };
-
-        // Read both logs back.
-        let empty_log = if is_new { EmptyLog::IsNew } else { EmptyLog::IsDamaged };
-        let log_dir = SegmentDir::open(directory.path("log"), config.segment_bytes)?;
-        log_dir.wait_for_writes(stop)?;
-        let log = log_dir.recover(config.log(identity.log), empty_log, |_| {})?;
-
-        let state_dir = SegmentDir::open(directory.path("state"), config.state_segment_bytes)?;
-        state_dir.wait_for_writes(stop)?;
-        let state_config = config.state_log(identity.state);
-        let mut puts = PutReader::default();
-        let state_log = state_dir.recover(state_config, empty_log, |batch| puts.take(batch))?;
-        let puts = puts.finish()?;
+        let ReadBack { directory, mut identity, is_new, log_dir, log, state_dir, state_log, puts } =
+            read_back;
 
         // Open the embedded database, or begin a new one.
         let logs = repair::Logs {
@@ -257,6 +239,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             sequencer: None,
             unreported: None,
             last_report: None,
+            lost_records: None,
             members: Vec::new(),
             fetch: None,
             waiting_for_staging: VecDeque::new(),
@@ -363,6 +346,22 @@ impl<T: Transport, D: Disk> Role<T, D> {
     #[must_use]
     pub fn log_id(&self) -> u64 {
         self.core.replica.log().config().id.0
+    }
+
+    /// What the directory has flushed.
+    #[must_use]
+    pub fn holdings(&self) -> Holdings {
+        let Core { replica, state, .. } = &self.core;
+        let has_all_state = state.has_all_state();
+        let folded = if has_all_state { state.durably_folded() } else { SeqNum::ZERO };
+        let progress = progress(replica.log(), state.log(), folded);
+        Holdings { log: self.log_id(), has_all_state, is_old: false, progress }
+    }
+
+    /// Checks that no sequencer lacks records which this node knows to be committed. Otherwise the host ends
+    /// the node, whose state would not fit the log of the others.
+    pub fn check_log(&mut self) -> Result<(), NodeError> {
+        self.core.lost_records.take().map_or(Ok(()), |error| Err(NodeError::Ahead(error)))
     }
 
     /// Whether the first batches of both logs since this start are on disk. From then on the node can serve.

@@ -1,13 +1,15 @@
 //! Runs a storage node on the calling thread, with a reactor and a transport of its own.
 //!
-//! After two kinds of errors, the node restarts its [`Role`] instead of exiting. If its disk is full, and
+//! After three kinds of errors, the node restarts its [`Role`] instead of exiting. If its disk is full, and
 //! garbage collection makes no room, the node waits for room, and reads its logs back. If part of the state
-//! does not read back, the node begins a new store, and copies the state from its peers.
+//! does not read back, the node begins a new store, and copies the state from its peers. If a peer finds the
+//! directory old, the node rebuilds all of it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use halfmoon_meta::marks::{Keeper, Standing};
 use halfmoon_meta::{NodeEntry, cluster, disks, nodes, versions};
 use halfmoon_rdma::{Wire, wire};
 use halfmoon_reactor::{Backend, Options, Reactor, SharedReactor};
@@ -15,16 +17,18 @@ use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{Endpoint, EndpointOptions, TrafficGauge};
 use halfmoon_wire::{Hello, Role as RoleKind};
 
+use crate::admission::{self, Admitted};
 use crate::disk::ReactorDisk;
 use crate::error::room;
 use crate::limits::{
     RESTART_LEAST, ROOM_CHECK_EVERY, ROOM_LOG_AFTER, ROOM_RETRY_MAX, ROOM_RETRY_MIN, SLEEP_MAX,
     STOP_TIMEOUT,
 };
+use crate::marker::{Marker, MarkerWork};
 use crate::metrics::set;
 use crate::reserve::Reserve;
 use crate::scrub::Scrubber;
-use crate::{Config, Metrics, NodeError, Role, RoleConfig, spare};
+use crate::{Config, Durability, Metrics, NodeError, Role, RoleConfig, spare};
 
 /// Runs a storage node until it fails, or until `stop` is set, which is noticed within [`SLEEP_MAX`]. The
 /// node publishes its address once it serves. A node that is not a member and has never stored anything
@@ -53,7 +57,7 @@ pub fn run_with(
         let Err(error) = serve(&config, stop, &mut started, &mut status) else { return Ok(()) };
         config.traffic.pause();
 
-        if error.is_state_lost() {
+        if error.is_state_lost() || matches!(error, NodeError::OldDisk { .. }) {
             tracing::debug!(node = %config.role.node, %error, "the node restarts");
             // Without this pause, a disk that keeps losing data would cause restarts in a busy loop.
             std::thread::sleep(RESTART_LEAST.saturating_sub(began.elapsed()));
@@ -74,7 +78,7 @@ pub fn run_with(
     }
 }
 
-/// Reports when the disk is full, and when the node serves again.
+/// Reports when the disk is full or old, and when the node serves again.
 struct StatusReports<'a> {
     config: &'a Config,
     /// When the disk was full last.
@@ -86,6 +90,7 @@ struct StatusReports<'a> {
 enum Status {
     Serves,
     WaitsForRoom,
+    WaitsForMembers,
 }
 
 impl StatusReports<'_> {
@@ -98,6 +103,13 @@ impl StatusReports<'_> {
             tracing::error!(node = %self.config.role.node, "{error}");
         }
         if self.last_reported.replace(Status::WaitsForRoom) != Some(Status::WaitsForRoom) {
+            (self.config.on_wait)(Some(error));
+        }
+    }
+
+    fn report_old_disk(&mut self, error: &NodeError) {
+        if self.last_reported.replace(Status::WaitsForMembers) != Some(Status::WaitsForMembers) {
+            tracing::warn!(node = %self.config.role.node, "{error}");
             (self.config.on_wait)(Some(error));
         }
     }
@@ -133,48 +145,15 @@ fn serve(
     status: &mut StatusReports<'_>,
 ) -> Result<(), NodeError> {
     let reactor = Reactor::shared(reactor_options(config))?;
-    let (meta, metrics) = (&*config.meta, &config.metrics);
-    let (node, cluster) = (config.role.node, config.role.cluster);
+    let (node, metrics) = (config.role.node, &config.metrics);
     let backend = reactor.borrow().backend();
     tracing::info!(%node, backend = backend.describe(), "storage node is starting");
     set(&metrics.io_uring, u64::from(backend == Backend::Uring));
 
-    let incarnation = nodes::next_incarnation(meta, node)?;
-    let hello = Hello { cluster, role: RoleKind::Storage, node, incarnation };
-    let options =
-        EndpointOptions { versions: config.versions, ..EndpointOptions::new(hello.to_bytes()) };
-    let endpoint = Endpoint::new(wire(reactor.clone(), config.transport), options);
-
-    // Read the directory back.
-    let wake = Arc::new(reactor.borrow().waker());
-    let mut role = Role::open_with(
-        config.role.clone(),
-        endpoint,
-        ReactorDisk::new(reactor.clone()),
-        config.meta.clone(),
-        wake,
-        metrics.clone(),
-        stop,
-    )?;
-    while !role.has_begun() {
-        role.turn(Instant::now())?;
-        reactor.borrow_mut().wait(SLEEP_MAX)?;
-    }
-
-    // The node has not answered any request yet. From here on it belongs to this directory, and to no other.
-    disks::claim(meta, node, role.log_id())?;
-    // The cluster's entry in the metadata store is read only after the claim. A node that has claimed a disk
-    // is never added as a new member again. So the entry will not tell it later to copy the state.
-    role.learn(&cluster::read(meta)?);
-    role.turn(Instant::now())?;
+    let Some(Serving { mut role, marker, entry }) = start(config, &reactor, stop, status)? else {
+        return Ok(());
+    };
     let mut unready = role.unready();
-    (config.on_unready)(unready);
-
-    let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
-    let entry = NodeEntry::new(RoleKind::Storage, node, incarnation, address);
-    versions::publish(meta, &entry, config.versions)?;
-    nodes::publish(meta, &entry)?;
-    tracing::info!(%node, %address, "storage node serves");
     status.report_serving();
     if let Some(started) = started.take() {
         started(metrics.clone());
@@ -185,6 +164,11 @@ fn serve(
     let _pinned = halfmoon_reactor::pinning::pin();
     while !stop.load(Ordering::Relaxed) {
         turn(&mut role, &reactor, &config.traffic)?;
+        marker.note(role.holdings())?;
+        if let Err(error) = role.check_log() {
+            marker.end(Standing::Ahead, role.holdings());
+            return Err(error);
+        }
         if role.unready() != unready {
             unready = role.unready();
             (config.on_unready)(unready);
@@ -203,15 +187,85 @@ fn serve(
     drop(scrubber);
     let deadline = Instant::now() + STOP_TIMEOUT;
     finish(&mut role, &reactor, &config.traffic, deadline)?;
+    marker.end(Standing::Stopped, role.holdings());
     // A failure here does no harm. The address then stays published, and a peer that dials it finds no
     // process.
-    if let Err(error) = nodes::withdraw(meta, &entry) {
+    if let Err(error) = nodes::withdraw(&*config.meta, &entry) {
         tracing::warn!(%error, "the address stays published");
     }
 
     role.close(deadline);
     tracing::info!(%node, "storage node has stopped");
     Ok(())
+}
+
+/// A node that has published its address.
+struct Serving {
+    role: Role<Wire, ReactorDisk>,
+    marker: Marker,
+    entry: NodeEntry,
+}
+
+/// Reads the directory back, and publishes the node. `None` if `stop` is set while the node may not serve
+/// yet.
+fn start(
+    config: &Config,
+    reactor: &SharedReactor,
+    stop: &AtomicBool,
+    status: &mut StatusReports<'_>,
+) -> Result<Option<Serving>, NodeError> {
+    let (meta, node, cluster) = (&*config.meta, config.role.node, config.role.cluster);
+    let incarnation = nodes::next_incarnation(meta, node)?;
+    let admitted = admission::wait(config, incarnation, stop, |why| status.report_old_disk(why))?;
+    let Some(Admitted { read_back, mut history, admission }) = admitted else { return Ok(None) };
+    let directory = read_back.directory.clone();
+
+    let hello = Hello { cluster, role: RoleKind::Storage, node, incarnation };
+    let options =
+        EndpointOptions { versions: config.versions, ..EndpointOptions::new(hello.to_bytes()) };
+    let endpoint = Endpoint::new(wire(reactor.clone(), config.transport), options);
+    let wake = Arc::new(reactor.borrow().waker());
+    let mut role = Role::open_with(
+        config.role.clone(),
+        endpoint,
+        ReactorDisk::new(reactor.clone()),
+        config.meta.clone(),
+        wake,
+        config.metrics.clone(),
+        read_back,
+    )?;
+    while !role.has_begun() {
+        role.turn(Instant::now())?;
+        reactor.borrow_mut().wait(SLEEP_MAX)?;
+    }
+
+    // The node has not answered any request yet. From here on it belongs to this directory, and to no other.
+    disks::claim(meta, node, role.log_id())?;
+    if history.note(&admission) {
+        history.record.get_or_insert(cluster::read(meta)?);
+        directory.set_history(&history)?;
+    }
+    if config.role.durability == Durability::MemoryQuorum {
+        directory.flush_logs()?;
+    }
+    let mut keeper = Keeper::begin(meta, &admission, &history, role.holdings().progress)?;
+    // The cluster's entry in the metadata store is read only after the claim. A node that has claimed a disk
+    // is never added as a new member again. So the entry will not tell it later to copy the state.
+    role.learn(&cluster::read(meta)?);
+    role.turn(Instant::now())?;
+    (config.on_unready)(role.unready());
+
+    let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
+    let entry = NodeEntry::new(RoleKind::Storage, node, incarnation, address);
+    versions::publish(meta, &entry, config.versions)?;
+    nodes::publish(meta, &entry)?;
+    tracing::info!(%node, %address, "storage node serves");
+
+    keeper.set_address(address.to_string());
+    let work =
+        MarkerWork { config: config.clone(), directory, history, keeper, entry: entry.clone() };
+    let marker = Marker::start(work, role.holdings())?;
+    Ok(Some(Serving { role, marker, entry }))
 }
 
 pub(crate) fn reactor_options(config: &Config) -> Options {

@@ -294,6 +294,11 @@ impl<F: Clone> State<F> {
         }
     }
 
+    /// The state log.
+    pub(crate) const fn log(&self) -> &Log {
+        &self.log
+    }
+
     /// The last durable entry of the state log.
     pub(crate) fn durable(&self) -> u64 {
         self.log.durable().end.0

@@ -185,6 +185,24 @@ rules! {
     LateCellTaken,
     /// The tombstone of a cell is deleted once a quorum has it, and not every member.
     TombstoneOnQuorum,
+    /// A storage node serves from a directory that is behind its disk mark.
+    OldDiskTrusted,
+    /// A directory counts as new enough if its logs are long enough, although a copy of it has served since.
+    ForkedDiskTrusted,
+    /// A storage node starts without asking whether its last process still runs elsewhere.
+    TwinNotAsked,
+    /// A storage node goes on although a later process with its number has the disk mark.
+    EarlierTwinStays,
+    /// A sequencer goes on counting a storage node although a later process has the disk mark.
+    EarlierTwinCounts,
+    /// A sequencer welcomes a storage node that has less of the log than it has reported before.
+    ShrunkLogTrusted,
+    /// Tombstones are deleted because of a fold that the disk mark of a member does not cover.
+    UnmarkedFoldCounts,
+    /// A storage node cuts records that it knows to be committed, if a sequencer's log lacks them.
+    CommittedRecordsCut,
+    /// A sequencer counts a promise that another sequencer with the same epoch has got.
+    UsedEpochBegun,
     /// Storage nodes do not keep the result of a root when its records are trimmed.
     ResultForgotten,
     /// A storage node deletes an expired result before every member has folded the end of its root.

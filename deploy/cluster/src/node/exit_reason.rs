@@ -65,14 +65,17 @@ fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
     matches!(
         cause.downcast_ref(),
         Some(
-            NodeError::Corrupt { .. }
+            NodeError::Ahead(_)
+                | NodeError::Corrupt { .. }
                 | NodeError::Damaged { .. }
                 | NodeError::Identity { .. }
                 | NodeError::IdentityDamaged { .. }
                 | NodeError::LaterFormat { .. }
+                | NodeError::LeftOut { .. }
                 | NodeError::NoLongerMember { .. }
                 | NodeError::StateLog { .. }
                 | NodeError::StoreBehind { .. }
+                | NodeError::Twin { .. }
         )
     )
 }

@@ -68,6 +68,9 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     if !wait_for_store(&*meta, &stop)? {
         return Ok(());
     }
+    if options.role == RoleName::Storage {
+        meet_store(options, &meta, &stop)?;
+    }
 
     options.settings.rdma.choose();
     let checked_health = Arc::clone(&health);
@@ -138,7 +141,7 @@ fn check_before_start(
 /// leader. Returns `false` if the node was asked to end first.
 fn wait_for_store(meta: &dyn MetaStore, stop: &AtomicBool) -> anyhow::Result<bool> {
     while !stop.load(Ordering::Acquire) {
-        let Err(error) = cluster::read(meta) else { return Ok(true) };
+        let Err(error) = cluster::find(meta) else { return Ok(true) };
         if matches!(error, ClusterError::Store(MetaError::ShuttingDown)) {
             return Ok(false);
         }
@@ -150,6 +153,17 @@ fn wait_for_store(meta: &dyn MetaStore, stop: &AtomicBool) -> anyhow::Result<boo
         std::thread::sleep(CHECK_EVERY);
     }
     Ok(false)
+}
+
+/// Lets a storage node compare its directory with the metadata store, which may have lost the cluster.
+fn meet_store(options: &Run, meta: &Arc<dyn MetaStore>, stop: &AtomicBool) -> anyhow::Result<()> {
+    let role = halfmoon_storage::RoleConfig::new(options.data_dir.clone(), NodeId(options.node), 0);
+    let mut config = halfmoon_storage::Config::new(role, Arc::clone(meta), String::new());
+    options.settings.set_up_storage(&mut config, !options.one_machine);
+    match halfmoon_storage::meet_store(&config.role, &**meta, stop).map_err(anyhow::Error::from) {
+        Err(error) if is_store_away(&error) => Ok(()),
+        result => result,
+    }
 }
 
 /// Whether the error is [`MetaError::ShuttingDown`]. The text is compared because a transparent error hides

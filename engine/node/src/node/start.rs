@@ -1,6 +1,6 @@
 //! The start of an engine: its lanes, its workers and its gateway.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::Read as _;
 use std::net::SocketAddr;
 use std::rc::Rc;
@@ -59,12 +59,27 @@ pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
     Ok(sandbox)
 }
 
+/// Takes the next incarnation, and notes it in the engine's directory. A metadata store that has gone back
+/// would give one out again, and the sequencer would take new appends for duplicates.
+fn next_incarnation(config: &Config) -> Result<Incarnation, ClusterError> {
+    let path = config.data_dir.join("incarnation");
+    let last = fs::read_to_string(&path).ok().and_then(|text| text.trim().parse().ok());
+    let last = Incarnation(last.unwrap_or(0));
+    let incarnation = nodes::next_incarnation_after(&*config.meta, config.node, last)?;
+
+    let written = fs::write(&path, format!("{}\n", incarnation.0));
+    if let Err(error) = written.and_then(|()| File::open(&path)?.sync_all()) {
+        tracing::warn!(%error, path = %path.display(), "the engine cannot note its incarnation");
+    }
+    Ok(incarnation)
+}
+
 impl Node {
     pub(super) fn start(config: Config, sandbox: Arc<Sandbox>) -> Result<Self, RunError> {
         let reactor = Reactor::shared(config.reactor)?;
         let (waker, cluster) = (reactor.borrow().waker(), cluster::read(&*config.meta)?);
-        let incarnation = nodes::next_incarnation(&*config.meta, config.node)?;
         let binaries = Binaries::open(&config.data_dir)?.with_runtimes(config.runtimes.clone());
+        let incarnation = next_incarnation(&config)?;
         let metrics = Arc::new(Metrics::of(config.traffic.clone(), config.more_metrics.clone()));
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
 

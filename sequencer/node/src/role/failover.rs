@@ -41,11 +41,12 @@ impl Core {
         for lane in self.storage_lanes.set_nodes(&recovery.nodes()) {
             self.close_lane(lane);
         }
-        for lane in self.storage_lanes.unsealed_lanes() {
-            self.peers.tell(lane, &Message::Seal { epoch });
-        }
 
         self.stage = Stage::Recovering(Box::new(recovery));
+        self.unpromised.clear();
+        for lane in self.storage_lanes.unsealed_lanes() {
+            self.seal(lane);
+        }
         self.heartbeats = Some(heartbeats);
         (self.opens_at_ns, self.pending_read, self.read_timeout_ns) = (None, None, READ_TIMEOUT_NS);
     }

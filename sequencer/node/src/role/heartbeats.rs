@@ -15,7 +15,7 @@ const HEARTBEAT_NS: u64 = 20_000_000;
 
 /// A probe is a [`Message::Confirm`] with this token, which storage nodes of every release answer. Requests
 /// for the tail have higher tokens.
-const PROBE_TOKEN: u64 = 0;
+pub(super) const PROBE_TOKEN: u64 = 0;
 
 /// The heartbeats and probes of one epoch.
 #[derive(Debug)]

@@ -126,9 +126,14 @@ impl Core {
         message: &Message<'_>,
     ) -> Result<(), Violation> {
         let own = self.epoch;
-        if let (Message::Confirmed { .. }, Some(heartbeats)) = (message, &mut self.heartbeats) {
+        if let (Message::Confirmed { epoch, .. }, Some(heartbeats)) =
+            (message, &mut self.heartbeats)
+        {
             heartbeats.note_answer(node);
+            self.note_confirmed(node, *epoch);
         }
+        let is_doubtful =
+            matches!(message, Message::Sealed { .. }) && self.may_have_promised_another(node);
 
         match (message, &mut self.stage) {
             (&Message::Contact { epoch, silence_ns }, Stage::Standby(standby)) => {
@@ -136,7 +141,7 @@ impl Core {
             }
             (message, Stage::Standby(_)) => self.learn_from_storage(now, message)?,
 
-            (Message::Sealed { promised, .. }, _) if *promised > own => {
+            (Message::Sealed { promised, .. }, _) if *promised > own || is_doubtful => {
                 self.failure = Some(RoleError::Deposed { own, promised: *promised });
             }
             (Message::Sealed { promised, history, end }, Stage::Recovering(recovery)) => {
@@ -144,7 +149,9 @@ impl Core {
                 let log = SealedLog { history: history.clone(), end: *end };
                 recovery.note_sealed(node, *promised, log)?;
             }
-            (Message::Sealed { .. }, Stage::Open(_)) => self.welcome_storage_node(lane),
+            (Message::Sealed { end, .. }, Stage::Open(_)) => {
+                self.welcome_storage_node(now, lane, *end)
+            }
 
             (Message::LogChunk { token, records, .. }, Stage::Recovering(recovery)) => {
                 recovery.add_records(node, *token, records)?;
@@ -177,8 +184,11 @@ impl Core {
     }
 
     /// Welcomes a storage node that was sealed after the epoch had opened. It also gets what it may have
-    /// missed: the progress of the log, and the last request to confirm the epoch.
-    fn welcome_storage_node(&mut self, lane: LaneId) {
+    /// missed: the progress of the log, and the last request to confirm the epoch. Its own log ends at `end`.
+    fn welcome_storage_node(&mut self, now: Now, lane: LaneId, end: SeqNum) {
+        if self.refuse_shrunk_log(now, lane, end) {
+            return;
+        }
         let Stage::Open(open) = &mut self.stage else { return };
         self.storage_lanes.note_sealed(lane);
         open.repeat_progress();

@@ -49,6 +49,8 @@ pub struct Store {
     pub waiting: Vec<NodeId>,
     /// All requests for the next epoch, in order.
     pub epoch_requests: Vec<EpochRequest>,
+    /// The storage nodes whose disks were reported as old.
+    pub old_disks: Vec<NodeId>,
 }
 
 /// The request of a sequencer to take the next epoch.
@@ -87,6 +89,7 @@ impl Cluster {
             is_slow: false,
             waiting: vec![],
             epoch_requests: vec![],
+            old_disks: vec![],
         };
 
         let first = Process { role, address, is_paused: false };
@@ -163,6 +166,7 @@ impl Cluster {
                     self.role(node).note_view(now, view);
                 }
             }
+            Request::ReportOldDisk(storage, _) => self.store.old_disks.push(storage),
             Request::Publish | Request::MarkMembersCommitted(_) => {}
         }
     }

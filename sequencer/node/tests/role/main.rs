@@ -7,6 +7,7 @@ mod cluster;
 mod failover;
 mod members;
 mod peers;
+mod trust;
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -269,7 +269,7 @@ impl Storage {
                 Message::Durable { epoch: *epoch, seq: self.end() }.to_bytes()
             }
             Message::Confirm { epoch, token }
-                if self.confirms_epoch && epoch.0 == self.promised =>
+                if self.confirms_epoch && epoch.0 >= self.promised =>
             {
                 Message::Confirmed { epoch: *epoch, token: *token }.to_bytes()
             }

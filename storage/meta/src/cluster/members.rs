@@ -182,6 +182,17 @@ pub fn mark_lost(store: &dyn MetaStore, node: NodeId) -> Result<(), ClusterError
     update(store, |info| info.note_lost(node))
 }
 
+/// Proposes the same members anew, with `node` as one that has to copy the state. That equals its replacement
+/// by a new node, so the same rules apply. Returns the version of the set.
+pub(crate) fn rejoin(store: &dyn MetaStore, node: NodeId) -> Result<u64, ClusterError> {
+    update(store, |info| {
+        info.check_change(&info.members.nodes)?;
+        info.note_lost(node)?;
+        info.push_set(info.members.nodes.clone());
+        Ok(info.members.version)
+    })
+}
+
 /// Records that a quorum of member set `version` has committed the opening record of `epoch`, and drops the
 /// earlier sets. No recovery asks those any more. If this is already recorded, nothing changes.
 ///
@@ -237,10 +248,14 @@ impl ClusterInfo {
             refills.nodes.retain(|id| nodes.contains(id));
         }
 
+        self.push_set(nodes);
+        Ok(())
+    }
+
+    fn push_set(&mut self, nodes: Vec<u32>) {
         let version = self.members.version.saturating_add(1);
         let set = MemberSet { version, nodes, committed_in: None };
         self.older.push(std::mem::replace(&mut self.members, set));
-        Ok(())
     }
 
     /// Checks that the log and the state stay complete if these nodes become the members.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use halfmoon_log::{LogState, StreamOutcome, WelcomeInfo};
+use halfmoon_log::{LogState, StreamError, StreamOutcome, WelcomeInfo};
 use halfmoon_transport::{Event, LaneId, RegionId};
 use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::{
@@ -183,6 +183,7 @@ impl<D: Disk> Core<D> {
     fn handle_progress(&mut self, lane: LaneId, epoch: Epoch, committed: SeqNum, folded: SeqNum) {
         // A sequencer of an earlier release sends no heartbeats, but its commits show that it works.
         self.contact.hear(lane, epoch);
+        self.replica.note_committed(epoch, committed);
         if self.replica.epoch() == Some(epoch) {
             self.collecting.note_progress(committed, folded);
         }
@@ -193,6 +194,9 @@ impl<D: Disk> Core<D> {
         let (epoch, tail) = (info.epoch, info.tail);
         if let Err(error) = self.replica.welcome(info) {
             self.lanes.close(lane, &error);
+            if matches!(error, StreamError::Committed { .. } | StreamError::Trimmed { .. }) {
+                self.lost_records = Some(error);
+            }
         } else if self.replica.epoch() == Some(epoch) {
             self.enter_epoch(lane, epoch, tail, members);
         }
