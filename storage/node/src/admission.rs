@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use halfmoon_meta::marks::{Admission, Entrant, History, Process, Progress, Step};
 use halfmoon_meta::recover::{self, Holdings, Presence};
-use halfmoon_meta::{MetaStore, cluster};
+use halfmoon_meta::{ClusterError, MetaStore, cluster, disks};
 use halfmoon_wire::{Epoch, Incarnation};
 
 use crate::data_dir::{DataDir, Identity, read_history};
@@ -74,6 +74,7 @@ pub(crate) fn wait(
     let (node, cluster) = (role.node, role.cluster);
     check_settings(role)?;
     let directory = DataDir::open(&role.data_dir)?;
+    check_claim(&directory, role, meta)?;
     let mut history = read_history(&role.data_dir, cluster)?;
 
     let address = config.advertise.map_or_else(|| config.listen.clone(), |it| it.to_string());
@@ -114,6 +115,20 @@ pub(crate) fn wait(
         }
     }
     Ok(None)
+}
+
+/// Refuses a directory that is no copy of the one from which the node has served. It is behind the mark, too,
+/// but must not be emptied.
+fn check_claim(
+    directory: &DataDir,
+    role: &RoleConfig,
+    meta: &dyn MetaStore,
+) -> Result<(), NodeError> {
+    let own = directory.identity(role.node, role.cluster)?.map(|identity| identity.log.0);
+    if own.zip(disks::find(meta, role.node)?).is_some_and(|(own, claimed)| own != claimed) {
+        return Err(ClusterError::DiskReplaced { node: role.node.0 }.into());
+    }
+    Ok(())
 }
 
 fn holdings(found: &ReadBack, is_old: bool) -> Holdings {

@@ -55,8 +55,6 @@ impl ReadBack {
         meta: &dyn MetaStore,
         stop: &AtomicBool,
     ) -> Result<Self, NodeError> {
-        // The directory of another node is refused, and not emptied.
-        directory.identity(config.node, config.cluster)?;
         let mut identity = Identity::generate(config)?;
         identity.has_lost_state = true;
         // The name of the log is the node's claim to the directory, so it stays.
