@@ -18,10 +18,12 @@ const OTHERS: u32 = 0o077;
 
 /// The names of files and directories that Halfmoon creates in the directory of a node or of a cluster. Files
 /// with other names are left unchanged.
-const NAMES: [&str; 15] = [
+const NAMES: [&str; 17] = [
     "binaries",
     "down.json",
+    "history",
     "identity",
+    "incarnation",
     "lanes.new",
     "lanes.prom",
     "lock",

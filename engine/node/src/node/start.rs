@@ -1,8 +1,9 @@
 //! The start of an engine: its lanes, its workers and its gateway.
 
 use std::fs::{self, File};
-use std::io::Read as _;
+use std::io::{Read as _, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -67,8 +68,14 @@ fn next_incarnation(config: &Config) -> Result<Incarnation, ClusterError> {
     let last = Incarnation(last.unwrap_or(0));
     let incarnation = nodes::next_incarnation_after(&*config.meta, config.node, last)?;
 
-    let written = fs::write(&path, format!("{}\n", incarnation.0));
-    if let Err(error) = written.and_then(|()| File::open(&path)?.sync_all()) {
+    let write = || {
+        let mut options = File::options();
+        // The numbers grow, so the new one covers the old one. A crash then never leaves the file empty.
+        let mut file = options.create(true).truncate(false).write(true).mode(0o600).open(&path)?;
+        file.write_all(format!("{}\n", incarnation.0).as_bytes())?;
+        file.sync_all()
+    };
+    if let Err(error) = write() {
         tracing::warn!(%error, path = %path.display(), "the engine cannot note its incarnation");
     }
     Ok(incarnation)
