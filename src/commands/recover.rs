@@ -90,7 +90,9 @@ fn describe(findings: &Findings) {
         ));
     }
     for node in findings.missing() {
-        print(&format!("storage node {node} has not reported, and is left out with its data"));
+        print(&format!(
+            "storage node {node} has not reported; if the cluster goes on without it, its data is given up"
+        ));
     }
 }
 
