@@ -87,9 +87,11 @@ impl Entrant {
             return Ok(step);
         }
 
-        // The last process knows a later one by its higher incarnation.
+        // The last process knows a later one by its higher incarnation. A store that has gone back may have
+        // given its incarnation out again.
         let own = self.process.incarnation.0;
-        let is_own = mark.incarnation == own && mark.address == self.process.address;
+        let is_waiting = matches!(mark.standing, Standing::Old { .. });
+        let is_own = is_waiting && mark.incarnation == own && mark.address == self.process.address;
         if mark.incarnation >= own && !is_own {
             nodes::raise_incarnation(store, self.process.node, Incarnation(mark.incarnation))?;
             return Err(ClusterError::MarkChanged { node: self.process.node.0 });

@@ -245,3 +245,13 @@ fn each_planted_bug_is_found() {
         assert!(found.as_ref().is_err_and(|why| why.starts_with(finding)), "{bug:?}: {found:?}");
     }
 }
+
+#[test]
+fn a_process_does_not_serve_with_the_incarnation_of_the_last_one() {
+    let World { store, machines: [Machine { directory, place, .. }, _], .. } = World::new();
+    let (incarnation, address) = (halfmoon_wire::Incarnation(1), "0".to_owned());
+    let process = Process { cluster: 1, node: NODE, incarnation, address, flushes: true, place };
+    let mut entrant = Entrant::new(process, ANSWER_WITHIN);
+    let step = entrant.step(&store, &directory.history, &directory.progress(), Instant::now());
+    assert!(matches!(step, Err(crate::ClusterError::MarkChanged { .. })), "{step:?}");
+}
