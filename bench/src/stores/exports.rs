@@ -198,7 +198,7 @@ impl Store {
     async fn floor(&self) -> anyhow::Result<i64> {
         match self {
             Self::Postgres(_, client) => Ok(client
-                .query_typed_one("select floor from halfmoon.tables", &[])
+                .query_typed_one("select min(floor) from halfmoon.tables", &[])
                 .await?
                 .try_get(0)?),
             #[cfg(feature = "mongodb")]
@@ -211,7 +211,8 @@ impl Store {
             let trigger = format!(
                 "create function delay() returns trigger language plpgsql as \
                  $$ begin perform pg_sleep({delay_ms} / 1000.0); return null; end $$; \
-                 create trigger delay after update of exports on halfmoon.tables execute function delay()"
+                 create trigger delay after update of exports on halfmoon.tables \
+                 for each row when (new.cluster <> '') execute function delay()"
             );
             client.batch_execute(&trigger).await?;
         }

@@ -1,6 +1,7 @@
 //! The stores of [external tables](halfmoon_roots::stores): PostgreSQL or MongoDB, as the address says.
 //! Requests run on the thread of the connections, so the engine's main thread never waits for a database.
 
+mod anchor;
 #[cfg(any(test, feature = "mongodb"))]
 mod gates;
 mod gets;

@@ -1,5 +1,5 @@
 //! `halfmoon-read` for *external* tables, whose objects move from the cluster to a store outside. The engine
-//! exports them, and `stores.rs` in `engine/roots` has the rules, E1 to E13.
+//! exports them, and `stores.rs` in `engine/roots` has the rules, E1 to E15.
 //!
 //! In such a table, a record without a value *evicts* its object: from there on, the store has the value. So
 //! storage nodes free its room as after any deletion. A real deletion is a write of [`DELETION`], and so

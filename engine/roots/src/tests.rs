@@ -221,6 +221,12 @@ fn each_planted_bug_of_external_tables_is_found() {
         (Broken::OlderStoreAdopted, stores::a_store_that_lacks_evicted_objects_is_not_adopted),
         (Broken::CallOutlivesAdoption, stores::a_call_from_before_an_adoption_is_parked),
         (Broken::GoneBackUnnoticed, stores::a_store_that_has_gone_back_is_refused),
+        (Broken::HeaderVouchesAlone, stores::a_table_waits_for_the_end_of_a_restore),
+        (Broken::AnyAnswerLifts, stores::the_answer_of_one_shard_does_not_end_a_refusal),
+        (
+            Broken::CachedRowOutlivesRefusal,
+            stores::a_row_from_a_shard_that_has_gone_back_leaves_the_cache,
+        ),
         (Broken::CellsUncounted, stores::a_store_that_has_gone_back_is_refused),
         (Broken::OvertakenExportNoted, stores::no_failover_between_exports_hides_a_loss),
         (Broken::ExportsCounted, stores::no_failover_between_exports_hides_a_loss),

@@ -195,6 +195,10 @@ rules! {
     EarlierTwinStays,
     /// A sequencer goes on counting a storage node although a later process has the disk mark.
     EarlierTwinCounts,
+    /// An engine goes on using a storage node although a later process has the disk mark.
+    EarlierTwinUsed,
+    /// A sequencer goes on although another one with its number has answered.
+    SequencerTwinStays,
     /// A sequencer welcomes a storage node that has less of the log than it has reported before.
     ShrunkLogTrusted,
     /// Tombstones are deleted because of a fold that the disk mark of a member does not cover.
@@ -468,6 +472,12 @@ rules! {
     OvertakenExportNoted,
     /// A store counts its exports, so two copies of it can have the same number with different rows.
     ExportsCounted,
+    /// A store answers for a table whose rows are still being restored.
+    HeaderVouchesAlone,
+    /// Any answer of a store ends the refusal of a table, even if it has come from one shard.
+    AnyAnswerLifts,
+    /// An engine keeps the rows that it has read before it noticed that their store has gone back.
+    CachedRowOutlivesRefusal,
     /// An engine begins an export while that of another engine is under way.
     ExportInterrupts,
     /// A put only reads its gate, so it does not conflict with a transfer or a prune.

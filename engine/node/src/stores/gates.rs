@@ -10,8 +10,8 @@
 //!   receipt. A last transaction raises the number in all gates, only if it finds all receipts. Otherwise, a
 //!   failover could lose rows that are then evicted (E12). Rows without the number do no harm (E1).
 //! - D5. A commit waits for the disks of a majority. A conflict is tried again, and is no outage.
-//! - D6. A read takes rows and any one gate from one snapshot (E6). That may be stale. If it has the noted
-//!   number, it has all evicted rows. Only the latest gate refuses a read.
+//! - D6. A read takes rows and the gates of their shards from one snapshot (E6). That may be stale. If it has
+//!   the noted number, it has all evicted rows. Only the latest gates refuse a read. A look reads all (E15).
 //! - D7. A table has no cells, because a stale snapshot may lack their puts.
 
 #[cfg(test)]
@@ -25,7 +25,7 @@ use halfmoon_wire::{SeqNum, broken};
 
 /// The number of gates of a table. It is part of the format.
 pub(super) const GATES: u8 = 8;
-const ALL: Range<u8> = 0..GATES;
+pub(super) const ALL: Range<u8> = 0..GATES;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Gate {
@@ -52,7 +52,8 @@ pub(super) trait Documents {
     type Transaction: Transaction;
 
     async fn begin(&self) -> Tried<Self::Transaction>;
-    /// Any gate. Without a snapshot, it has all commits that were answered.
+    /// The oldest of the gates that a read depends on. Without a snapshot, it has all commits that were
+    /// answered.
     async fn gate(&self, at: Option<Self::Snapshot>) -> Tried<Option<Gate>>;
 }
 
@@ -114,7 +115,7 @@ pub(super) async fn write<D: Documents>(table: &D, request: &Request) -> Tried<A
             header.floor = header.floor.max(*floor);
             answer.has_more = txn.prune(*below).await?;
         }
-        Action::Create | Action::Look | Action::Get(_) | Action::Keys(_) => {}
+        Action::Create | Action::Salvage | Action::Look | Action::Get(_) | Action::Keys(_) => {}
     }
 
     // No receipt stays, because the next owner may use its number again.
@@ -152,21 +153,24 @@ async fn put_part<D: Documents>(
     txn.commit().await.map(|()| header)
 }
 
+pub(super) fn oldest(gates: &[Gate]) -> Option<Gate> {
+    gates.iter().copied().min_by_key(|gate| (gate.header.owner.era, gate.header.exports))
+}
+
 /// The header, if the gates allow the request. There should be `expected` of them.
 fn admit(request: &Request, gates: &[Gate], expected: usize) -> Tried<Header> {
     // Gates differ, or some are missing, only if a shard has gone back. Then the whole table has.
-    let oldest = gates.iter().map(|gate| gate.header).min_by_key(|it| (it.owner.era, it.exports));
+    let oldest = oldest(gates).map(|gate| gate.header);
     let header = match oldest {
         Some(header) if gates.len() == expected => header,
-        _ if request.action == Action::Create => {
+        _ if matches!(request.action, Action::Create | Action::Salvage) => {
             let owner = oldest.map_or(request.owner, |header| header.owner);
             Header { owner, floor: SeqNum::ZERO, exports: 0 }
         }
         _ => return Err(Failure::Final(StoreError::Missing)),
     };
 
-    let is_open = matches!(request.action, Action::Look | Action::Create);
-    Err(Failure::Final(if header.owner != request.owner && !is_open {
+    Err(Failure::Final(if header.owner != request.owner && !request.action.is_open() {
         StoreError::Foreign // E9
     } else if header.exports < request.exports_min {
         StoreError::GoneBack // E12

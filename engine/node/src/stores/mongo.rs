@@ -1,6 +1,7 @@
 //! One MongoDB as a store: a replica set, or shards behind routers. [`gates`] has the rules, D1 to D7.
 
 mod address;
+mod checksum;
 mod commands;
 mod format;
 mod reads;
@@ -8,6 +9,7 @@ mod setup;
 mod shards;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 mod writes;
 
 use std::hash::{BuildHasher as _, RandomState};
@@ -17,12 +19,13 @@ use std::time::{Duration, Instant};
 
 use halfmoon_roots::stores::contract::{Action, Answer, Request, StoreError};
 use mongodb::Database;
-use mongodb::bson::Timestamp;
+use mongodb::bson::{Bson, Timestamp};
 use mongodb::options::ConnectionString;
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::{sleep, timeout};
 
 use self::shards::Shards;
+use self::upkeep::Upkeep;
 use self::writes::Writes;
 use super::DAMAGED;
 use super::gates::{self, Documents, Failure, Gate, Tried};
@@ -39,6 +42,7 @@ pub(super) struct Mongo {
     address: ConnectionString,
     database: OnceCell<Database>,
     shards: Shards,
+    upkeep: Upkeep,
     /// The number of the gate that has last answered a read.
     good_gate: AtomicU8,
     /// Held by the read that looks for a better gate.
@@ -51,15 +55,20 @@ struct Table {
     mongo: Arc<Mongo>,
     database: Database,
     name: String,
+    /// The id of the collection that the gates are [tied](upkeep) to, as it was last read.
+    tie: Option<Bson>,
+    /// The gates that a read depends on. If there are none, any gate will do.
+    gates: Vec<u8>,
 }
 
 impl Mongo {
     pub(super) fn new(address: &[u8], sandbox: &halfmoon_sandbox::Options) -> Result<Self, String> {
-        let (database, shards, good_gate, gate_search) = Default::default();
+        let (database, shards, upkeep, good_gate, gate_search) = Default::default();
         Ok(Self {
             address: address::parse(address, sandbox)?,
             database,
             shards,
+            upkeep,
             good_gate,
             gate_search,
         })
@@ -83,7 +92,8 @@ impl Mongo {
         let database =
             self.database.get_or_try_init(|| address::connect(self.address.clone())).await;
         let database = database.map_err(StoreError::Unavailable)?.clone();
-        Ok(Table { mongo: Arc::clone(self), database, name: name.to_owned() })
+        let (tie, gates) = (self.upkeep.tie(name), gates::ALL.collect());
+        Ok(Table { mongo: Arc::clone(self), database, name: name.to_owned(), tie, gates })
     }
 }
 
@@ -93,17 +103,22 @@ impl Table {
         match &request.action {
             Action::Look => {
                 self.refresh_ranges();
-                retried(|| gates::header(self, request, None)).await.map(Answer::of)
+                let header = self
+                    .retried(|table| async move { gates::header(&table, request, None).await })
+                    .await?;
+                let checked = self.retried(|table| async move { table.check_rows().await }).await;
+                let warning = self.keep_up_if_due(checked == Err(StoreError::GoneBack));
+                checked.map(|()| Answer { warning, ..Answer::of(header) })
             }
             Action::Get(key) => self.get(request, key).await,
             Action::Keys(range) => {
-                let way = self.mongo.shards.way(&self.name, &range.start, &range.end);
-                way.enter().await?.leave(retried(|| self.list(request, range)).await)
+                let (way, table) = self.way(&range.start, &range.end);
+                let place = way.enter().await?;
+                place.leave(
+                    table.retried(|table| async move { table.list(request, range).await }).await,
+                )
             }
-            Action::Create => {
-                retried(|| self.set_up()).await?;
-                self.write(request).await
-            }
+            Action::Create | Action::Salvage => self.create(request).await,
             Action::Transfer(_) | Action::Put { .. } | Action::Prune { .. } => {
                 self.write(request).await
             }
@@ -111,7 +126,7 @@ impl Table {
     }
 
     async fn get(&self, request: &Request, key: &[u8]) -> Result<Answer, StoreError> {
-        let way = self.mongo.shards.way(&self.name, key, key);
+        let (way, table) = self.way(key, key);
         let mut party = match way.gets.join(request, key).await? {
             Joined::Answered(answer) => return Ok(answer),
             Joined::Leading(party) => party,
@@ -120,8 +135,10 @@ impl Table {
         // A value that is left out of a shared answer comes with the second request.
         for _ in 0..2 {
             let place = way.enter().await.inspect_err(|error| party.fail(error))?;
-            let keys = party.close(key);
-            let answers = place.leave(retried(|| self.find_rows(request, &keys)).await);
+            let keys = &party.close(key);
+            let answers = place.leave(
+                table.retried(|table| async move { table.find_rows(request, keys).await }).await,
+            );
             if let Some(answer) = party.answer(answers)? {
                 return Ok(answer);
             }
@@ -130,11 +147,32 @@ impl Table {
     }
 
     async fn write(&self, request: &Request) -> Result<Answer, StoreError> {
-        retried(|| {
-            let (table, request) = (self.clone(), request.clone());
+        self.retried(|table| {
+            let request = request.clone();
             commands::to_the_end(async move { gates::write(&table, &request).await })
         })
         .await
+    }
+
+    /// Tries something until it succeeds, fails for good, or has had its time (D5). Each try gets the table
+    /// with its latest tie.
+    async fn retried<T, F: Future<Output = Tried<T>>>(
+        &self,
+        once: impl Fn(Self) -> F,
+    ) -> Result<T, StoreError> {
+        let began = Instant::now();
+        loop {
+            let tie = self.mongo.upkeep.tie(&self.name);
+            match Box::pin(once(Self { tie, ..self.clone() })).await {
+                Ok(done) => return Ok(done),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Passing(why)) if began.elapsed() >= TRIES_WITHIN => {
+                    return Err(StoreError::Hindered(why));
+                }
+                Err(Failure::Passing(why)) => tracing::debug!(why, "a store is asked again"),
+            }
+            sleep(Duration::from_millis(RandomState::new().hash_one(began) % PAUSE_MAX_MS)).await;
+        }
     }
 }
 
@@ -148,22 +186,6 @@ impl Documents for Table {
     }
 
     async fn gate(&self, at: Option<Timestamp>) -> Tried<Option<Gate>> {
-        self.any_gate(at).await
-    }
-}
-
-/// Tries something until it succeeds, fails for good, or has had its time (D5).
-async fn retried<T, F: Future<Output = Tried<T>>>(once: impl Fn() -> F) -> Result<T, StoreError> {
-    let began = Instant::now();
-    loop {
-        match Box::pin(once()).await {
-            Ok(done) => return Ok(done),
-            Err(Failure::Final(error)) => return Err(error),
-            Err(Failure::Passing(why)) if began.elapsed() >= TRIES_WITHIN => {
-                return Err(StoreError::Hindered(why));
-            }
-            Err(Failure::Passing(why)) => tracing::debug!(why, "a store is asked again"),
-        }
-        sleep(Duration::from_millis(RandomState::new().hash_one(began) % PAUSE_MAX_MS)).await;
+        if self.gates.is_empty() { self.any_gate(at).await } else { self.oldest_gate(at).await }
     }
 }

@@ -59,7 +59,7 @@ impl Postgres {
             Action::Get(key) => self.get(request, key).await,
             Action::Look | Action::Keys(_) => self.send(request).await,
             // The check needs the schema, which this request may make.
-            Action::Create => {
+            Action::Create | Action::Salvage => {
                 let answer = self.send(request).await?;
                 self.check_isolation().await.map(|()| answer)
             }

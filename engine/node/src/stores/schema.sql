@@ -3,7 +3,7 @@
 --
 -- Read the objects from the view `halfmoon.objects`. Only engines may write.
 --
--- The rules, E1 to E13, are in engine/roots/src/base/stores.rs. The functions that write need the isolation level
+-- The rules, E1 to E15, are in engine/roots/src/base/stores.rs. The functions that write need the isolation level
 -- `read committed`: each of their statements has to see what was committed before it.
 
 do $$

@@ -14,6 +14,7 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{Client, Error};
 
 use super::DAMAGED;
+use super::anchor;
 use super::gets::{Answers, SHARED_VALUE_MAX_BYTES};
 
 pub(super) const SCHEMA: &str = include_str!("schema.sql");
@@ -35,7 +36,7 @@ pub(super) const BEGIN: &str = "begin isolation level read committed; set local 
 
 type Argument<'a> = (&'a (dyn ToSql + Sync), Type);
 
-/// The result of a function. `None`: it was not called, because the table lacks an export.
+/// The result of a function. `None`: it was not called, because the table lacks an export or rows.
 type Found = Option<tokio_postgres::Row>;
 
 /// The calls of functions for one request.
@@ -47,6 +48,7 @@ struct Calls<'a> {
     era: i64,
     exports_min: i64,
     is_prune: bool,
+    moves_anchor: bool,
     /// The number of the export, if the request is one.
     export: Option<i64>,
 }
@@ -58,10 +60,13 @@ pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answ
     let export = if let Action::Put { export, .. } = action { export.map(bigint) } else { None };
     let (era, exports_min) = (owner.era.into(), bigint(*exports_min));
     let is_prune = matches!(action, Action::Prune { .. });
-    let calls = Calls { client, table, cluster, era, exports_min, is_prune, export };
+    let creates = matches!(action, Action::Create | Action::Salvage);
+    // The puts of cells would all wait for that one row.
+    let moves_anchor = creates || is_prune || export.is_some();
+    let calls = Calls { client, table, cluster, era, exports_min, is_prune, moves_anchor, export };
 
     let mut found = calls.of_action(action).await;
-    if *action == Action::Create && found.as_ref().is_err_and(lacks_schema) {
+    if creates && found.as_ref().is_err_and(lacks_schema) {
         client.batch_execute(&format!("{BEGIN}; {SCHEMA} commit")).await.map_err(|error| {
             StoreError::Unavailable(format!(
                 "cannot create the schema halfmoon: {}; `halfmoon sql schema` prints it for an \
@@ -87,7 +92,8 @@ pub(super) async fn get_many(
         "select cluster, era, floor, exports, rank, {is_long} as is_long, \
          case when not {is_long} then value end as value \
          from unnest($4) with ordinality as asked (key, place), halfmoon.get_row($1, $2, $3, key) \
-         where {HAS_EXPORT} $5 order by place"
+         where {HAS_EXPORT} $5 and {} order by place",
+        anchor::is_whole()
     );
     let arguments: [Argument<'_>; 5] = [
         (table, Type::TEXT),
@@ -114,6 +120,10 @@ impl Calls<'_> {
         match action {
             Action::Look => self.call("header", &[]).await,
             Action::Create => self.commit("create_table", &[]).await,
+            Action::Salvage => {
+                self.client.execute_typed(&anchor::give_up(), &[(&self.table, Type::TEXT)]).await?;
+                self.commit("create_table", &[]).await
+            }
             Action::Transfer(Owner { cluster, era }) => {
                 let (cluster, era) = (hex(*cluster), i64::from(*era));
                 self.commit("transfer_table", &[(&cluster, Type::TEXT), (&era, Type::INT8)]).await
@@ -147,15 +157,23 @@ impl Calls<'_> {
     }
 
     /// Calls a function in a transaction of its own. The driver sends each statement when it is first polled.
-    /// So all three are on their way at once, and in order.
+    /// So all are on their way at once, and in order.
     async fn commit(&self, function: &str, arguments: &[Argument<'_>]) -> Result<Found, Error> {
-        let (begun, found, committed) = tokio::join!(
+        let move_anchor = async {
+            if self.moves_anchor {
+                self.client.execute_typed(&anchor::moved(), &[(&self.table, Type::TEXT)]).await?;
+            }
+            Ok(())
+        };
+        let (begun, found, moved, committed) = tokio::join!(
             biased;
             self.client.batch_execute(BEGIN),
             self.call(function, arguments),
+            move_anchor,
             self.client.batch_execute("commit"),
         );
-        begun.and(committed).and(found)
+        // The anchor cannot move while a restore is under way. The request is refused then anyway.
+        begun.and(committed).and(found)?.map(|found| moved.map(|()| found)).transpose()
     }
 
     /// Calls a function with the table, the owner, and further arguments.
@@ -167,9 +185,10 @@ impl Calls<'_> {
         let mut statement = format!("select * from halfmoon.{function}({})", places.join(", "));
 
         // What follows is no part of the functions, so the schemas of earlier releases stay as they are.
+        statement += &format!(" where {}", anchor::is_whole());
         if self.exports_min > 0 {
             all.push((&self.exports_min, Type::INT8));
-            statement += &format!(" where {HAS_EXPORT} ${}", all.len());
+            statement += &format!(" and {HAS_EXPORT} ${}", all.len());
         }
         if self.is_prune {
             statement = format!("select *, {HAS_MORE} as has_more from ({statement}) pruned");
@@ -234,7 +253,8 @@ fn damaged() -> StoreError {
 }
 
 fn lacks_schema(error: &Error) -> bool {
-    let missing = [SqlState::UNDEFINED_SCHEMA, SqlState::UNDEFINED_FUNCTION];
+    let missing =
+        [SqlState::UNDEFINED_SCHEMA, SqlState::UNDEFINED_FUNCTION, SqlState::UNDEFINED_TABLE];
     error.code().is_some_and(|code| missing.contains(code))
 }
 

@@ -136,6 +136,44 @@ fn a_put_survives_a_crash_and_the_view_decodes_what_it_can() {
 }
 
 #[test]
+fn a_table_is_refused_until_a_restore_has_brought_all_its_rows_back() {
+    let Some(server) = Server::start() else { return };
+    let address = server.address();
+    let lose_rows = async || drop(server.sql("truncate halfmoon.rows"));
+    RUNTIME.block_on(conformance::restore(&store(), address.as_bytes(), lose_rows));
+
+    let prune = Action::Prune { floor: SeqNum(1), below: Rank::at(1, SeqNum(1)) };
+    ask(&address, Action::Create).unwrap();
+    server.sql("create table earlier as table halfmoon.rows");
+    ask(&address, put(b"k", 1, Some(b"v"))).unwrap();
+    ask(&address, prune.clone()).unwrap();
+
+    let key = "alter table halfmoon.rows add primary key (table_id, key)";
+    let only = |rows| format!("truncate halfmoon.rows; insert into halfmoon.rows table {rows}");
+    for (step, is_whole) in [
+        ("alter table halfmoon.rows drop constraint rows_pkey", false),
+        (key, true),
+        (&format!("create table dump as table halfmoon.rows; {}", only("earlier")), false),
+        (&only("dump"), true),
+        ("vacuum full", true),
+        ("cluster halfmoon.rows using rows_pkey", true),
+        ("reindex table concurrently halfmoon.rows", true),
+    ] {
+        server.sql(step);
+        for action in [prune.clone(), Action::Look, Action::Get(b"k".into())] {
+            let refusal = ask(&address, action).err();
+            assert_eq!(refusal, (!is_whole).then_some(StoreError::GoneBack), "{step}");
+        }
+    }
+
+    // A table of an earlier release has no anchor at first.
+    server.sql("delete from halfmoon.tables where name = 'a/t anchor'");
+    ask(&address, prune).unwrap();
+    server.sql("truncate halfmoon.rows");
+    assert_eq!(ask(&address, Action::Look), Err(StoreError::GoneBack));
+}
+
+#[test]
 fn what_is_wrong_with_an_address_is_named_without_its_password() {
     let Some(server) = Server::start() else { return };
     server.sql("create role ada login password 'sesame'");
@@ -200,7 +238,7 @@ fn a_server_with_another_isolation_is_refused() {
         assert!(error.contains("does not give the isolation `read committed`"), "{error}");
     }
     ask(&server.address(), Action::Create).unwrap();
-    assert_eq!(server.sql("select count(*) from halfmoon.rows"), "0");
+    assert_eq!(server.sql("select count(*) from halfmoon.rows where table_id = 0"), "0");
 
     // A user with one connection cannot check, and has no two transactions at once.
     server.sql("create role ada login password 'sesame' connection limit 1 in role postgres");

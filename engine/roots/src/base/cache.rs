@@ -90,7 +90,7 @@ impl Cache {
         }
     }
 
-    /// Removes all rows, because another cluster may have written them (C6).
+    /// Removes all rows, because another cluster may have written them (C6), or their store has gone back.
     pub(crate) fn forget_rows(&self) {
         for part in self.parts.iter().filter(|_| !broken!(CachedRowOutlivesAdoption)) {
             part.borrow_mut().retain(|key, _| !matches!(key, Key::Row(_)));

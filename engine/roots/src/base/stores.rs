@@ -25,6 +25,10 @@
 //!   number in every request, so a store that has gone back is refused. Puts of cells are followed by an
 //!   export without rows.
 //! - E13. A put that no try has sent is not made, and never will be. So its root can be suspended.
+//! - E14. A restore brings the header back before the rows. So a store ties the two together, and refuses a
+//!   table until it has all rows again.
+//! - E15. A read may check only one shard. So only a look ends a refusal, and only one that has begun after
+//!   it. A refusal also removes the cached rows, because some may have been read too late.
 
 mod backlog;
 #[cfg(any(test, feature = "testing"))]
@@ -114,7 +118,7 @@ impl Stores {
 pub(crate) fn problems(base: &Base) -> Vec<String> {
     let registry = base.registry.borrow();
     let mut tables = BTreeMap::<_, Vec<_>>::new();
-    for claim in registry.externals().iter().filter(|it| registry.declared(&it.table).is_some()) {
+    for claim in registry.externals().iter().filter(|it| registry.has_table(&it.table)) {
         let backlog = base.stores.backlog.problem(&claim.table, base.now_ns());
         for problem in base.stores.problem(claim).into_iter().chain(backlog) {
             tables.entry((claim.store.clone(), problem)).or_default().push(claim.table.clone());
@@ -166,6 +170,7 @@ impl<'a> External<'a> {
     /// Sends a request in any case, and notes what its answer says about the table.
     pub(crate) async fn probe(&self, action: Action, ticket: Ticket) -> Result<Answer, StoreError> {
         let (Claim { table, owner, .. }, stores) = (&*self.claim, &self.base.stores);
+        let is_check = action == Action::Look && stores.refused.borrow().contains_key(table); // E15
         let request = Request { ticket, ..self.checked_request(*owner, action).await? };
         let answer = match stores.link(&self.claim).send(self.base, request).await {
             Ok(answer) if answer.header.owner != *owner => Err(StoreError::Foreign),
@@ -174,13 +179,17 @@ impl<'a> External<'a> {
 
         let mut refused = stores.refused.borrow_mut();
         match &answer {
-            Ok(_) => drop(refused.remove(table)),
+            Ok(_) if is_check || broken!(AnyAnswerLifts) => drop(refused.remove(table)),
             Err(error @ (StoreError::Missing | StoreError::Foreign | StoreError::GoneBack)) => {
                 if refused.insert(table.clone(), (*owner, error.clone())).is_none() {
                     tracing::error!(table, %error, "an external table cannot be used");
+                    if !broken!(CachedRowOutlivesRefusal) {
+                        self.base.cache.forget_rows();
+                    }
                 }
             }
-            Err(StoreError::Late | StoreError::Unavailable(_) | StoreError::Hindered(_)) => {}
+            Ok(_)
+            | Err(StoreError::Late | StoreError::Unavailable(_) | StoreError::Hindered(_)) => {}
         }
         answer
     }

@@ -49,6 +49,10 @@ struct Database {
     holds_lists: Rc<Cell<bool>>,
     /// A key whose shard is away.
     hindered: RefCell<Option<Vec<u8>>>,
+    /// A shard that has gone back. It has the rows, and gets do not notice it.
+    old_shard: RefCell<Option<Memory>>,
+    /// Whether the answers to gets wait.
+    holds_gets: Rc<Cell<bool>>,
     refuses_cells: Cell<bool>,
     /// All requests that engines have made.
     requests: RefCell<Vec<Request>>,
@@ -64,7 +68,11 @@ enum Connections {
 
 impl Database {
     fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
-        self.memory.borrow().carry_out(request)
+        match (&*self.old_shard.borrow(), &request.action) {
+            (Some(old), Action::Get(_)) => old.carry_out(Request { exports_min: 0, ..request }),
+            (Some(old), _) => old.carry_out(request),
+            (None, _) => self.memory.borrow().carry_out(request),
+        }
     }
 }
 
@@ -80,7 +88,16 @@ impl Store for Database {
         }
 
         let is_put = matches!(request.action, Action::Put { .. });
-        let is_list = matches!(request.action, Action::Keys(_));
+        let is_held = match request.action {
+            Action::Keys(_) => Rc::clone(&self.holds_lists),
+            Action::Get(_) => Rc::clone(&self.holds_gets),
+            Action::Look
+            | Action::Create
+            | Action::Salvage
+            | Action::Transfer(_)
+            | Action::Put { .. }
+            | Action::Prune { .. } => Rc::default(),
+        };
         let away = Err(StoreError::Unavailable("it is away".to_owned()));
         let mut answer = Some(match self.connections.get() {
             Connections::Hanging if is_put => return Box::pin(std::future::pending()),
@@ -94,10 +111,9 @@ impl Store for Database {
             }
         });
 
-        let holds_lists = Rc::clone(&self.holds_lists);
         Box::pin(std::future::poll_fn(move |context| {
             context.waker().wake_by_ref();
-            let answer = answer.take_if(|_| !(is_list && holds_lists.get()));
+            let answer = answer.take_if(|_| !is_held.get());
             answer.map_or(std::task::Poll::Pending, std::task::Poll::Ready)
         }))
     }
@@ -284,6 +300,10 @@ pub(super) fn the_store_in_memory_conforms() {
     World::new().run(async {
         conformance::run(&Memory::default(), b"").await;
         conformance::prune_many(&Memory::default(), b"", 30).await;
+
+        let database = Database::default();
+        let lose_rows = async || drop(database.memory.replace_with(|it| it.clone().without_rows()));
+        conformance::restore(&database, b"", lose_rows).await;
     });
 }
 
@@ -517,6 +537,84 @@ pub(super) fn a_store_that_has_gone_back_is_refused() {
     }
 }
 
+#[test]
+pub(super) fn a_table_waits_for_the_end_of_a_restore() {
+    let mut cluster = Cluster::new();
+    cluster.store("1");
+    let dump = cluster.database.memory.replace_with(|it| it.clone().without_rows());
+    for table in [LOG, CELLS] {
+        let engine = Rc::clone(&cluster.engine.inner);
+        let read = async move { External::of(&engine.base, table).unwrap().get_cell(b"a").await };
+        assert!(cluster.engine.world.run(read).is_err(), "the row is taken for absent");
+        assert!(matches!(cluster.adopt(table), Err(NotDone::Refused(_))));
+    }
+
+    cluster.database.memory.replace(dump);
+    for table in [LOG, CELLS] {
+        cluster.until_problem(table, false);
+        assert_eq!(cluster.objects(table), ["a=1"]);
+    }
+}
+
+#[test]
+pub(super) fn the_answer_of_one_shard_does_not_end_a_refusal() {
+    let mut cluster = Cluster::new();
+    cluster.store("1");
+    let old = cluster.database.memory.borrow().clone();
+    cluster.store("2");
+
+    cluster.database.old_shard.replace(Some(old));
+    cluster.database.holds_gets.set(true);
+    let engine = Rc::clone(&cluster.engine.inner);
+    let is_refused = cluster.engine.world.start(async move {
+        let table = External::of(&engine.base, LOG).unwrap();
+        table.get_cell(b"a").await.is_ok() && table.check_owner().is_err()
+    });
+    cluster.until_problem(LOG, true);
+    cluster.database.holds_gets.set(false);
+    cluster.engine.until("the answer", |_| is_refused.borrow().is_some());
+    assert_eq!(is_refused.take(), Some(true));
+}
+
+#[test]
+pub(super) fn a_row_from_a_shard_that_has_gone_back_leaves_the_cache() {
+    let mut cluster = Cluster::new();
+    cluster.store("1");
+    let old = cluster.database.memory.borrow().clone();
+    cluster.store("2");
+
+    cluster.database.old_shard.replace(Some(old));
+    assert_eq!(
+        cluster.read_row("a").unwrap().0,
+        "1",
+        "the engine has not looked at all shards yet"
+    );
+    cluster.until_problem(LOG, true);
+    cluster.database.old_shard.take();
+    cluster.until_problem(LOG, false);
+    assert_eq!(cluster.read_row("a").unwrap().0, "2");
+}
+
+#[test]
+fn the_store_of_a_removed_table_gets_its_deletions_and_may_then_go() {
+    let mut cluster = Cluster::new();
+    cluster.engine.world.set_version(LINEAGES);
+    cluster.store("1");
+    cluster.deploy(br#"{"functions":[{"name":"write"}]}"#).unwrap();
+    for table in [LOG, CELLS] {
+        cluster.data(|reply| DataCommand::Drop(table.to_owned(), None, reply)).unwrap();
+    }
+    cluster.tend(LOG);
+    assert_eq!(cluster.as_first(LOG, Action::Get(b"a".into())), None);
+
+    cluster.database.is_away.set(true);
+    let mut cluster = cluster.started_again(FIRST.cluster);
+    cluster.until_problem(LOG, true);
+    cluster.engine.pass(600);
+    assert_eq!(cluster.engine.ask(Command::Describe).problems, [""; 0]);
+    assert_eq!(cluster.engine.inner.base.metrics.export_age_seconds.load(Ordering::Relaxed), 0);
+}
+
 /// Two exports have three steps each: they begin, the store takes the put, and the answer arrives. A standby
 /// that has neither takes over at some time. This tries all orders of these seven events.
 #[test]
@@ -564,10 +662,13 @@ fn an_operator_can_accept_that_a_store_has_gone_back() {
     cluster.store("1");
     let standby = cluster.database.memory.borrow().clone();
 
-    // The second time, the store also lacks the first adoption. The third time, it lacks the tables.
-    for (era, earlier, a) in
-        [(2, &standby, Some("a=1")), (3, &standby, Some("a=1")), (4, &Memory::default(), None)]
-    {
+    // The second time, the store also lacks the first adoption. Then it lacks the tables, and then their rows.
+    for (era, earlier, a) in [
+        (2, &standby, Some("a=1")),
+        (3, &standby, Some("a=1")),
+        (4, &Memory::default(), None),
+        (5, &standby.clone().without_rows(), None),
+    ] {
         for table in [LOG, CELLS] {
             cluster.put(table, "a", "lost");
         }

@@ -37,7 +37,12 @@ pub(super) fn parse(
     }
 
     let parsed = ConnectionString::parse(text).ok().filter(|it| it.default_database.is_some());
-    let mut parsed = parsed.ok_or(MALFORMED)?;
+    let mut parsed = parsed.ok_or_else(|| why_not(text))?;
+    // The driver refuses this option only when it connects.
+    #[expect(deprecated, reason = "so that the error names it")]
+    if parsed.socket_timeout.is_some() {
+        return Err(wrong_option("socketTimeoutMS"));
+    }
     if !hosts(&parsed).iter().all(|host| matches!(host, ServerAddress::Tcp { .. })) {
         return Err(NO_UNIX_SOCKET.to_owned());
     }
@@ -49,8 +54,29 @@ pub(super) fn parse(
         for file in [&mut tls.ca_file_path, &mut tls.cert_key_file_path].into_iter().flatten() {
             *file = readable(sandbox, file)?.into();
         }
+        // The driver would trust only the authorities that are built into it.
+        tls.ca_file_path = tls.ca_file_path.take().or_else(|| openssl_probe::probe().cert_file);
     }
     Ok(parsed)
+}
+
+/// Says why the driver has refused an address. This names an option, but not its value.
+fn why_not(address: &str) -> String {
+    let (start, options) = address.split_once('?').unwrap_or((address, ""));
+    let parses = |options: &str| ConnectionString::parse(format!("{start}?{options}")).is_ok();
+    // An option may need those before it.
+    let ends = options.match_indices('&').map(|(at, _)| at).chain([options.len()]);
+    let wrong = ends.zip(options.split('&')).find(|(end, _)| !parses(&options[..*end]));
+    match wrong.and_then(|(_, option)| option.split_once('=')).filter(|_| parses("appName=a")) {
+        Some((name, _)) => wrong_option(name),
+        None => MALFORMED.to_owned(),
+    }
+}
+
+fn wrong_option(name: &str) -> String {
+    format!(
+        "the address has a wrong option: Halfmoon does not take `{name}`, or not with this value"
+    )
 }
 
 /// The hosts, for people.

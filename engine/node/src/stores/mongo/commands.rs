@@ -2,7 +2,7 @@
 //! limit, without which a router waits long for a shard that is away.
 
 use halfmoon_roots::stores::contract::StoreError;
-use mongodb::bson::{Bson, Document, Timestamp};
+use mongodb::bson::{Bson, Document, Timestamp, doc};
 use mongodb::error::{Error, ErrorKind};
 use mongodb::{ClientSession, Database};
 
@@ -15,6 +15,12 @@ pub(super) const COMMAND_WITHIN_MS: u16 = 4000;
 pub(super) const BATCH_DOCUMENTS: i32 = 1 << 16;
 /// The code of the error that a user lacks a right.
 const UNAUTHORIZED: i32 = 13;
+/// The code of the error that a collection has another id than the command names, or none.
+const OTHER_COLLECTION: i32 = 361;
+/// The words of the error that a collection lacks the index that the command names.
+const NO_SUCH_INDEX: &str = "hint provided does not correspond to an existing index";
+/// How long a server may work on a command that reads a whole table, in ms.
+pub(super) const SCAN_WITHIN_MS: i32 = 24 * 3_600_000;
 
 /// The answer to a `find`.
 pub(super) struct Found {
@@ -41,7 +47,7 @@ pub(super) async fn run_in(
     session: Option<&mut ClientSession>,
     mut command: Document,
 ) -> Tried<Document> {
-    command.insert("maxTimeMS", i32::from(COMMAND_WITHIN_MS));
+    command.entry("maxTimeMS").or_insert(i32::from(COMMAND_WITHIN_MS).into());
     let reply = match session {
         Some(session) => database.run_command(command).session(session).await?,
         None => database.run_command(command).await?,
@@ -81,6 +87,11 @@ impl From<Error> for Failure {
                 "the user lacks a right. It needs the role readWrite, and with shards also \
                  enableSharding, and read on the database config",
             ),
+            ErrorKind::Command(error)
+                if error.code == OTHER_COLLECTION || error.message.contains(NO_SUCH_INDEX) =>
+            {
+                Self::Final(StoreError::GoneBack) // E14
+            }
             // A server has answered, or one connection is lost. So the database as a whole is not away.
             ErrorKind::Command(_)
             | ErrorKind::Write(_)
@@ -98,4 +109,10 @@ pub(super) fn unusable(why: &str) -> Failure {
 
 pub(super) fn damaged() -> Failure {
     Failure::Final(StoreError::Hindered(DAMAGED.to_owned()))
+}
+
+/// Makes a command wait for the disks of a majority.
+pub(super) fn durable(mut command: Document) -> Document {
+    command.insert("writeConcern", doc! { "w": "majority", "j": true });
+    command
 }

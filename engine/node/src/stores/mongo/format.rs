@@ -1,7 +1,5 @@
 //! Rows and gates as documents. `docs/design/stores.md` describes them.
 
-use std::ops::Range;
-
 use halfmoon_registry::Owner;
 use halfmoon_roots::stores::contract::{Header, Rank, Row};
 use halfmoon_wire::SeqNum;
@@ -13,6 +11,8 @@ use crate::stores::gates::Gate;
 
 /// The collection with the gates of all tables.
 pub(super) const GATES: &str = "halfmoon.gates";
+/// The index that has all that a listing needs.
+pub(super) const KEYS_INDEX: &str = "keys";
 /// The most bytes of a value in one document, which has at most 16 MiB in all. A second one has the *rest*.
 pub(super) const PIECE_MAX_BYTES: usize = 15 << 20;
 const _: () = assert!(VALUE_MAX_BYTES <= 2 * PIECE_MAX_BYTES);
@@ -48,7 +48,8 @@ pub(super) fn binary(bytes: impl Into<Vec<u8>>) -> Binary {
 
 /// The documents of a row, each with the bytes that it has of the value.
 pub(super) fn documents(Row { key, rank, value }: &Row) -> Vec<(Document, usize)> {
-    let mut row = doc! { "_id": id(key), "rank": binary(rank.to_bytes()) };
+    let weight = i32::try_from(rank.write.cursor.0 % (1 << 24)).unwrap_or_default() + 1;
+    let mut row = doc! { "_id": id(key), "rank": binary(rank.to_bytes()), "weight": weight };
     let Some(value) = value else {
         row.insert("tombstone", binary(rank.to_bytes()));
         return vec![(row, 0)];
@@ -63,12 +64,17 @@ pub(super) fn documents(Row { key, rank, value }: &Row) -> Vec<(Document, usize)
     vec![(row, first.len()), (doc! { "_id": id_of_rest(key), "rest": binary(rest) }, rest.len())]
 }
 
+/// What a document adds to the [checksum](super::checksum) of its table.
+pub(super) fn weight(document: &Document) -> i64 {
+    document.get_i32("weight").map_or(1, i64::from)
+}
+
 /// Selects one gate. Its number says which shard has it.
 pub(super) fn one_gate(table: &str, number: u8) -> Document {
     doc! { "_id": format!("{table} {number}"), "gate": i32::from(number) }
 }
 
-pub(super) fn some_gates(table: &str, numbers: Range<u8>) -> Document {
+pub(super) fn some_gates(table: &str, numbers: impl Iterator<Item = u8>) -> Document {
     doc! { "$or": numbers.map(|number| one_gate(table, number)).collect::<Vec<_>>() }
 }
 

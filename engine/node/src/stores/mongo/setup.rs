@@ -1,29 +1,73 @@
 //! Checks a server, and makes the collections of a table. Each step may be repeated.
 
-use mongodb::bson::{Bson, Document, doc};
+use std::time::Duration;
 
-use super::commands::{self, Found, unusable};
+use halfmoon_roots::stores::contract::{Action, Answer, Request, StoreError};
+use mongodb::bson::{Bson, Document, doc};
+use tokio::time::timeout;
+
+use super::commands::{self, Found, durable, unusable};
 use super::{Table, format};
-use crate::stores::gates::Tried;
+use crate::stores::gates::{self, Tried};
+
+/// How long a request that has made a table waits for its tie.
+const TIE_WITHIN: Duration = Duration::from_secs(2);
 
 /// The version of the protocol of MongoDB 8.0.
 const WIRE_VERSION_MIN: i32 = 25;
 
 impl Table {
-    pub(super) async fn set_up(&self) -> Tried<()> {
-        let (rows, has_shards) = (format::rows(&self.name), self.check_server().await?);
+    /// Carries out [`Action::Create`] or [`Action::Salvage`].
+    pub(super) async fn create(&self, request: &Request) -> Result<Answer, StoreError> {
+        let has_shards = self.retried(|table| async move { table.check_server().await }).await?;
+        let look = &Request::new(&self.name, request.owner, Action::Look);
+        let found = self.retried(|table| async move {
+            gates::header(&table, look, None).await?;
+            table.check_rows().await
+        });
+        match found.await {
+            found @ (Ok(()) | Err(StoreError::Missing | StoreError::GoneBack))
+                if request.action == Action::Salvage =>
+            {
+                self.salvage(found.is_ok()).await?;
+            }
+            Ok(()) | Err(StoreError::Missing) => {}
+            Err(error) => return Err(error),
+        }
+
+        self.retried(|table| async move { table.set_up(has_shards).await }).await?;
+        let answer = self.write(request).await?;
+        if let Some(upkeep) = self.keep_up() {
+            timeout(TIE_WITHIN, upkeep).await.ok();
+        }
+        Ok(answer)
+    }
+
+    async fn set_up(&self, has_shards: bool) -> Tried<()> {
         if has_shards {
-            // A hash spreads the gates over the shards at once.
-            self.shard(format::GATES, doc! { "gate": "hashed" }).await?;
-            self.shard(&rows, doc! { "_id": 1 }).await?; // D1
-            self.read_ranges().await?;
+            self.shard_all().await?;
         } else {
             commands::run(&self.database, durable(doc! { "create": format::GATES })).await?;
         }
+        self.read_ranges().await?;
 
-        let index = doc! { "name": "tombstone", "key": { "tombstone": 1 }, "sparse": true };
-        let create = durable(doc! { "createIndexes": rows, "indexes": [index] });
-        commands::run(&self.database, create).await.map(drop)
+        let create =
+            doc! { "createIndexes": format::rows(&self.name), "indexes": [tombstone_index()] };
+        commands::run(&self.database, durable(create)).await.map(drop)
+    }
+
+    /// Shards the gates and the rows, unless that is done. They may come from a replica set, or from a dump.
+    pub(super) async fn shard_all(&self) -> Tried<()> {
+        // A hash spreads the gates over the shards at once.
+        let by_hash = doc! { "gate": "hashed" };
+        if self.sharded_id(format::GATES).await?.is_none() {
+            // MongoDB makes this index only for an empty collection.
+            let index = doc! { "name": "gate_hashed", "key": &by_hash };
+            let create = doc! { "createIndexes": format::GATES, "indexes": [index] };
+            commands::run(&self.database, durable(create)).await?;
+        }
+        self.shard(format::GATES, by_hash).await?;
+        self.shard(&format::rows(&self.name), doc! { "_id": 1 }).await // D1
     }
 
     /// Checks that the server can be a store. Returns whether it is a router.
@@ -60,7 +104,6 @@ impl Table {
     }
 }
 
-fn durable(mut command: Document) -> Document {
-    command.insert("writeConcern", doc! { "w": "majority", "j": true });
-    command
+pub(super) fn tombstone_index() -> Document {
+    doc! { "name": "tombstone", "key": { "tombstone": 1 }, "sparse": true }
 }

@@ -3,6 +3,8 @@
 #[expect(dead_code, reason = "`tests/cluster` uses the rest")]
 mod servers;
 
+mod restores;
+
 use std::fs;
 use std::path::Path;
 
@@ -81,6 +83,14 @@ impl Asked {
 #[expect(clippy::unwrap_in_result, reason = "only the errors of the write are tested")]
 fn write_with(bug: Option<Broken>, address: &str, action: Action) -> Tried<Answer> {
     let mongo = Arc::new(Mongo::new(address.as_bytes(), &Default::default()).unwrap());
+    // The get finds the tie.
+    RUNTIME
+        .block_on(Arc::clone(&mongo).carry_out(&Request::new(
+            "a/t",
+            OWNER,
+            Action::Get(Vec::new()),
+        )))
+        .ok();
     let table = RUNTIME.block_on(mongo.table("a/t")).unwrap();
     broken::set(bug);
     let answer = RUNTIME.block_on(gates::write(&table, &Request::new("a/t", OWNER, action)));
@@ -153,6 +163,9 @@ fn what_is_wrong_with_an_address_is_named_without_its_password() {
         ("mongodb://ada:sesame%@127.0.0.1/shop", "not of the form"),
         ("mongodb://ada:1,sesame/shop?appName=@127.0.0.1/shop", "not of the form"),
         ("mongodb://127.0.0.1/shop?password=sesame", "wrong option"),
+        ("mongodb://ada:sesame@127.0.0.1/shop?w=1&timeoutMS=9&tls=true", "`timeoutMS`"),
+        ("mongodb://ada:sesame@127.0.0.1/shop?socketTimeoutMS=9", "`socketTimeoutMS`"),
+        ("mongodb://ada:sesame@127.0.0.1/shop?compressors=zlib", "`compressors`"),
         ("mongodb+srv://ada:sesame@127.0.0.1/shop", "list the hosts"),
         ("mongodb://ada:sesame@%2Fnone.sock/shop", "Unix socket"),
         ("mongodb://ada:sesame@127.0.0.1/shop?authMechanism=PLAIN", "SCRAM"),
@@ -243,7 +256,9 @@ fn shards_conform_and_one_that_is_away_hinders_only_its_own_keys() {
         for answer in waiting.into_iter().map(|get| RUNTIME.block_on(get)) {
             assert!(matches!(answer, Err(StoreError::Hindered(_))), "{answer:?}");
         }
-        asked.ask(Action::Look).unwrap();
+        let named = format!("the shard {} does not answer", sharded.shards[shard].name);
+        let is_named = || asked.ask(Action::Look).is_err_and(|it| it.to_string().contains(&named));
+        assert!(server::becomes_true(is_named), "{:?}", asked.ask(Action::Look));
         assert_eq!(asked.ask(Action::Keys(kept.into()..vec![kept[0], 0])).unwrap().keys, [kept]);
 
         sharded.shards[shard].members[0].restart();

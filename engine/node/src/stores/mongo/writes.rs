@@ -17,11 +17,14 @@ use crate::stores::gates::{Gate, Transaction, Tried};
 /// The most tombstones that one prune deletes. Their keys fit into one answer.
 const PRUNED_MAX: u16 = 2048;
 /// A document takes at most this many bytes besides its key and its value.
-const OVERHEAD_BYTES: usize = 128;
+const OVERHEAD_BYTES: usize = 144;
 
 pub(super) struct Writes {
     table: Table,
     session: ClientSession,
+    /// A gate that the transaction has touched, and what it has to add to the checksum there.
+    own_gate: u8,
+    weight: i64,
 }
 
 impl Writes {
@@ -36,7 +39,7 @@ impl Writes {
         let begin = session.start_transaction().read_concern(ReadConcern::snapshot());
         let within = Duration::from_millis(COMMAND_WITHIN_MS.into());
         begin.write_concern(durable).max_commit_time(within).await?;
-        Ok(Self { table, session })
+        Ok(Self { table, session, own_gate: 0, weight: 0 })
     }
 
     async fn run(&mut self, command: Document) -> Tried<Document> {
@@ -61,6 +64,7 @@ impl Writes {
         let mut commands: Vec<(Vec<Document>, usize)> = Vec::new();
         for row in rows {
             for (document, value_bytes) in format::documents(row) {
+                self.weight += format::weight(&document);
                 let bytes = OVERHEAD_BYTES + 2 * row.key.len() + value_bytes;
                 match commands.last_mut() {
                     Some((documents, sum)) if *sum + bytes <= format::PIECE_MAX_BYTES => {
@@ -79,7 +83,7 @@ impl Writes {
     }
 
     /// Makes the same update to each of these gates.
-    async fn update_gates(&mut self, numbers: Range<u8>, update: Document) -> Tried<()> {
+    pub(super) async fn update_gates(&mut self, numbers: Range<u8>, update: Document) -> Tried<()> {
         let mut updates = vec![update; numbers.len()];
         for (update, number) in updates.iter_mut().zip(numbers) {
             update.insert("q", format::one_gate(&self.table.name, number));
@@ -96,14 +100,16 @@ impl Writes {
 impl Transaction for Writes {
     async fn touch_gates(&mut self, numbers: Range<u8>) -> Tried<()> {
         // An update that leaves a document as it is would conflict with nothing.
-        self.update_gates(numbers, doc! { "u": { "$inc": { "changes": 1_i64 } } }).await
+        self.own_gate = numbers.start;
+        self.update_gates(numbers, doc! { "u": { "$inc": { "changes": 1_i64, "weighed": 1_i64 } } })
+            .await
     }
 
     async fn gates(&mut self, numbers: Range<u8>) -> Tried<Vec<Gate>> {
         let filter = format::some_gates(&self.table.name, numbers);
         let mut found = self.find(doc! { "find": format::GATES, "filter": filter }).await?;
         found.sort_by_key(|gate| gate.get_i32("gate").ok());
-        found.iter().map(|gate| format::parse_gate(gate).ok_or_else(damaged)).collect()
+        self.table.parse_gates(&found)
     }
 
     async fn set_gates(&mut self, numbers: Range<u8>, gate: Gate) -> Tried<()> {
@@ -116,15 +122,16 @@ impl Transaction for Writes {
     async fn put(&mut self, rows: &[Row]) -> Tried<()> {
         let mut new: BTreeMap<_, _> = rows.iter().map(|row| (format::id(&row.key), row)).collect();
         let filter = doc! { "_id": { "$in": new.keys().collect::<Vec<_>>() } };
-        let fields = doc! { "rank": 1, "has_rest": 1 };
+        let fields = doc! { "rank": 1, "has_rest": 1, "weight": 1 };
         let find = doc! { "find": self.rows(), "filter": filter, "projection": fields };
 
         let mut outranked = Vec::new();
-        for old in self.find(find).await? {
+        for old in self.find(self.table.tied(find)).await? {
             let id = old.get_str("_id").map_err(|_| damaged())?;
             let (row, rank) = new.get(id).zip(format::parse_rank(&old)).ok_or_else(damaged)?;
             if rank < row.rank {
                 let rest = old.contains_key("has_rest").then(|| format::id_of_rest(&row.key));
+                self.weight -= format::weight(&old) + i64::from(rest.is_some());
                 outranked.extend(rest.into_iter().chain([id.to_owned()]).map(Bson::String));
             } else {
                 new.remove(id);
@@ -136,19 +143,25 @@ impl Transaction for Writes {
     }
 
     async fn prune(&mut self, below: Rank) -> Tried<bool> {
-        let find = doc! {
+        let mut find = doc! {
             "find": self.rows(),
             "filter": { "tombstone": { "$lt": format::binary(below.to_bytes()) } },
-            "projection": { "_id": 1 },
+            "projection": { "weight": 1 },
             "limit": i32::from(PRUNED_MAX),
         };
+        find.extend(self.table.tie.clone().map(|id| ("collectionUUID".to_owned(), id)));
         let found = self.find(find).await?;
+        self.weight -= found.iter().map(format::weight).sum::<i64>();
         let ids: Vec<Bson> = found.into_iter().filter_map(|mut row| row.remove("_id")).collect();
         let has_more = ids.len() >= PRUNED_MAX.into();
         self.delete(ids).await.map(|()| has_more)
     }
 
     async fn commit(mut self) -> Tried<()> {
+        if self.weight != 0 {
+            let update = doc! { "u": { "$inc": { "weight": self.weight } } };
+            self.update_gates(self.own_gate..self.own_gate + 1, update).await?;
+        }
         Ok(self.session.commit_transaction().await?)
     }
 }

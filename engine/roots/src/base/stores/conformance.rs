@@ -43,6 +43,32 @@ pub async fn run(store: &dyn Store, address: &[u8]) {
     each_of_many_gets_at_once_finds_its_own_row(table("a/gets").await).await;
 }
 
+/// Checks that a table is not used while its rows are being restored (E14). `lose_rows` leaves the table
+/// `a/restored` as a restore does that has only brought the header back.
+///
+/// # Panics
+/// If the store breaks a rule.
+pub async fn restore(store: &dyn Store, address: &[u8], lose_rows: impl AsyncFnOnce()) {
+    let table = Table { store, address, name: "a/restored", owner: FIRST };
+    let export = |number| {
+        let rows = vec![row(b"k", number, Some(b"v"))];
+        Action::Put { rows, as_of: SeqNum(9), export: Some(number) }
+    };
+    table.done(Action::Create).await;
+    table.done(export(1)).await;
+    table.done(Action::Prune { floor: SeqNum(9), below: Rank::at(1, SeqNum(9)) }).await;
+
+    lose_rows().await;
+    let (get, keys) = (Action::Get(b"k".to_vec()), Action::Keys(scan::range(&[], None)));
+    for action in [get.clone(), keys, export(2), Action::Create, Action::Look, get] {
+        assert_eq!(table.send(action.clone()).await, Err(StoreError::GoneBack), "{action:?}");
+    }
+
+    let header = Table { owner: SECOND, ..table }.done(Action::Salvage).await.header;
+    assert_eq!(header, Header { owner: FIRST, floor: SeqNum::ZERO, exports: 0 });
+    assert_eq!(table.get(b"k").await, None);
+}
+
 /// Checks that prunes go on until no tombstone is left. `count` is more than one prune deletes.
 ///
 /// # Panics
@@ -96,6 +122,11 @@ async fn a_table_with_too_few_exports_is_left_alone(table: Table<'_>) {
     ] {
         assert_eq!(send(action, 2).await, Err(StoreError::GoneBack));
     }
+    assert_eq!(
+        send(Action::Salvage, 0).await,
+        Ok(header),
+        "a table with all its rows stays as it is"
+    );
     assert_eq!((send(Action::Look, 1).await, table.get(b"k").await), (Ok(header), None));
     for (number, highest) in [(7, 7), (7, 7), (4, 7), (8, 8)] {
         let header = send(export(Vec::new(), number), 1).await;

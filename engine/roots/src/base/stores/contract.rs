@@ -10,6 +10,7 @@
 //! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
 //!   takes effect (E9).
 //! - A request that expects a later export than the table has changes nothing (E12).
+//! - A table that may lack some of its rows is not read, because a restore brings the header back first (E14).
 //! - After [`StoreError::Unavailable`], or without an answer, a request may take effect at any later time.
 //!   But it is sent to the database only after its [`Ticket`] is punched (E13).
 
@@ -44,7 +45,7 @@ pub type Answering = Pin<Box<dyn Future<Output = Result<Answer, StoreError>>>>;
 pub struct Request {
     /// The table's full name.
     pub table: String,
-    /// Who asks. Only [`Action::Look`] and [`Action::Create`] work for others than the table's owner.
+    /// Who asks. Only [open](Action::is_open) actions work for others than the table's owner.
     pub owner: Owner,
     /// What the store has to do.
     pub action: Action,
@@ -68,10 +69,13 @@ enum Fate {
 /// What a request asks for.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Only answer with the header.
+    /// Only answer with the header. No other action checks more of the table (E15).
     Look,
     /// Make the table, with the request's owner, unless it exists.
     Create,
+    /// Like [`Self::Create`]. A table that lacks rows goes on with those that it has. Its floor and its
+    /// exports begin at 0 again.
+    Salvage,
     /// Give the table to this owner. If the era changes, the floor begins at 0 again.
     Transfer(Owner),
     /// Answer with the row of this key, if there is one. The row and the header are of one moment.
@@ -138,6 +142,8 @@ pub struct Answer {
     pub keys: Vec<Vec<u8>>,
     /// Whether [`Action::Prune`] may have left tombstones for the next one.
     pub has_more: bool,
+    /// What [`Action::Look`] has found to be wrong, although the table works.
+    pub warning: Option<String>,
 }
 
 /// Why a request has no answer.
@@ -149,10 +155,10 @@ pub enum StoreError {
     /// The table has another owner. Nothing was changed.
     #[error("another cluster owns the table; `halfmoon table adopt` takes it over")]
     Foreign,
-    /// The table lacks the export that the request expects. Nothing was changed.
+    /// The table lacks the export that the request expects, or some rows. Nothing was changed.
     #[error(
-        "the database has gone back, and lacks writes; has a standby taken over, or was it restored? \
-         Bring back its later state, or go on with `halfmoon table adopt --accept-loss`"
+        "the database has gone back, and lacks writes; has a standby taken over, or is it being restored? \
+         Bring back all of its later state, or go on with `halfmoon table adopt --accept-loss`"
     )]
     GoneBack,
     /// The put is dated below the floor. Nothing was changed.
@@ -172,6 +178,14 @@ impl Request {
     #[must_use]
     pub fn new(table: &str, owner: Owner, action: Action) -> Self {
         Self { table: table.to_owned(), owner, action, exports_min: 0, ticket: Ticket::default() }
+    }
+}
+
+impl Action {
+    /// Whether anybody may ask for this.
+    #[must_use]
+    pub const fn is_open(&self) -> bool {
+        matches!(self, Self::Look | Self::Create | Self::Salvage)
     }
 }
 
@@ -225,6 +239,6 @@ impl Answer {
     /// An answer that has only the header.
     #[must_use]
     pub const fn of(header: Header) -> Self {
-        Self { header, row: None, keys: Vec::new(), has_more: false }
+        Self { header, row: None, keys: Vec::new(), has_more: false, warning: None }
     }
 }

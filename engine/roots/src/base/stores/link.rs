@@ -125,7 +125,11 @@ impl Link {
     /// that it is back.
     fn note(&self, action: &Action, answer: &Result<Answer, StoreError>, now_ns: u64) {
         let (namespace, store) = (&self.namespace, &self.secret);
-        if let Err(error @ StoreError::Hindered(_)) = answer
+        let hindrance = match answer {
+            Ok(answer) => answer.warning.clone().map(StoreError::Hindered),
+            Err(error) => matches!(error, StoreError::Hindered(_)).then(|| error.clone()),
+        };
+        if let Some(error) = hindrance
             && self.hindrance.replace(Some((now_ns, error.clone()))).is_none()
         {
             tracing::warn!(namespace, store, %error, "a store does not serve all requests");

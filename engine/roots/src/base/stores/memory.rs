@@ -20,6 +20,7 @@ pub struct Memory(RefCell<BTreeMap<String, Table>>);
 struct Table {
     header: Header,
     rows: BTreeMap<Vec<u8>, Row>,
+    lacks_rows: bool,
 }
 
 impl Store for Memory {
@@ -29,21 +30,34 @@ impl Store for Memory {
 }
 
 impl Memory {
+    /// The database while it is being restored: the headers are back, and the rows are not.
+    #[must_use]
+    pub fn without_rows(self) -> Self {
+        for table in self.0.borrow_mut().values_mut() {
+            (table.rows, table.lacks_rows) = (BTreeMap::new(), true);
+        }
+        self
+    }
+
     /// Carries out a request at once.
     pub fn carry_out(&self, request: Request) -> Result<Answer, StoreError> {
         let Request { table, owner, action, exports_min, .. } = request;
         let mut tables = self.0.borrow_mut();
-        if action == Action::Create {
+        if matches!(action, Action::Create | Action::Salvage) {
             let header = Header { owner, floor: SeqNum::ZERO, exports: 0 };
-            tables.entry(table.clone()).or_insert(Table { header, rows: BTreeMap::new() });
+            let empty = Table { header, rows: BTreeMap::new(), lacks_rows: false };
+            tables.entry(table.clone()).or_insert(empty);
         }
 
         let table = tables.get_mut(&table).ok_or(StoreError::Missing)?;
-        let is_open = matches!(action, Action::Look | Action::Create) || broken!(OwnerUnchecked);
+        if action == Action::Salvage && std::mem::take(&mut table.lacks_rows) {
+            (table.header.floor, table.header.exports) = (SeqNum::ZERO, 0);
+        }
+        let is_open = action.is_open() || broken!(OwnerUnchecked);
         if table.header.owner != owner && !is_open {
             return Err(StoreError::Foreign);
         }
-        if table.header.exports < exports_min {
+        if table.header.exports < exports_min || table.lacks_rows && !broken!(HeaderVouchesAlone) {
             return Err(StoreError::GoneBack);
         }
         table.carry_out(action)
@@ -52,9 +66,9 @@ impl Memory {
 
 impl Table {
     fn carry_out(&mut self, action: Action) -> Result<Answer, StoreError> {
-        let (Self { header, rows }, mut row, mut keys) = (self, None, Vec::new());
+        let (Self { header, rows, .. }, mut row, mut keys) = (self, None, Vec::new());
         match action {
-            Action::Look | Action::Create => {}
+            Action::Look | Action::Create | Action::Salvage => {}
             Action::Transfer(owner) if owner.era == header.owner.era => header.owner = owner,
             Action::Transfer(owner) => (header.owner, header.floor) = (owner, SeqNum::ZERO),
             Action::Get(key) => row = rows.get(&key).cloned(),

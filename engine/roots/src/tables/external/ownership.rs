@@ -94,7 +94,7 @@ pub(crate) async fn adopt(
 
     let adoption = Adoption { table: External { base, claim }, link };
     let known = adoption.table.claim.owner;
-    let look = if accepts_loss { Action::Create } else { Action::Look };
+    let look = if accepts_loss { Action::Salvage } else { Action::Look };
     let mut header = match adoption.send(known, look).await {
         Ok(header) => header,
         Err(StoreError::Unavailable(why) | StoreError::Hindered(why)) => {

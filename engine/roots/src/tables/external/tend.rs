@@ -24,6 +24,9 @@ const UNLOGGED_TOMBSTONE_NS: u64 = 3_600_000_000_000;
 const TABLES_AT_ONCE: usize = 4;
 /// The most prunes of a table in a row. They delete millions of tombstones.
 const PRUNES_MAX: usize = 1024;
+/// A table that is removed is tended in one of this many rounds. Its deletions have to reach the store, and
+/// earlier calls may still use it. But its store may also be gone for good, so nothing is reported.
+const REMOVED_EVERY_ROUNDS: u64 = 16;
 
 /// What this engine has last done for a table.
 #[derive(Default)]
@@ -61,7 +64,7 @@ async fn tend_store(base: Rc<Base>, first: Rc<Claim>) {
     let (link, stores) = (base.stores.link(&first), &base.stores);
     let mut tended = BTreeMap::<String, Rc<Tended>>::new();
     let places = Rc::new(Semaphore::new(TABLES_AT_ONCE));
-    loop {
+    for round in 0_u64.. {
         // The pauses differ, so that one engine is the first to export.
         let every_ns = stores.parts.tend_every_ns;
         base.executor.sleep(every_ns / 2 + base.random.draw() as u64 % every_ns).await;
@@ -74,11 +77,14 @@ async fn tend_store(base: Rc<Base>, first: Rc<Claim>) {
         let mut claims = base.registry.borrow().externals();
         claims.retain(|claim| claim.namespace() == first.namespace() && claim.store == first.store);
         claims.retain(|claim| claim.owner.cluster == stores.parts.cluster);
-        for (index, claim) in claims.into_iter().enumerate() {
+        let mut has_asked = false;
+        for claim in claims {
             let tended = tended.entry(claim.table.clone()).or_default();
             let table = External { base: &base, claim };
+            let is_removed = !base.registry.borrow().has_table(&table.claim.table);
+            let is_due = !is_removed || round.is_multiple_of(REMOVED_EVERY_ROUNDS);
             // One table is enough to ask whether the store is back.
-            if index == 0 || link.outage().is_none() {
+            if is_due && (!std::mem::replace(&mut has_asked, true) || link.outage().is_none()) {
                 table.report(Box::pin(table.tend(&link, tended, &places)).await);
             }
             table.note_backlog(tended.floor.get());
@@ -176,7 +182,9 @@ impl External<'_> {
 
     fn note_backlog(&self, floor: SeqNum) {
         let (base, table) = (self.base, &self.claim.table);
-        let is_exported = base.registry.borrow().declared(table).is_some_and(|it| it.is_exported());
+        let registry = base.registry.borrow();
+        let is_exported = registry.has_table(table)
+            && registry.declared(table).is_some_and(|it| it.is_exported());
         let waits_at = (is_exported && floor < base.log.start()).then_some(floor);
         base.stores.backlog.note(table, waits_at, base.now_ns());
     }

@@ -21,7 +21,7 @@ impl Cluster {
     }
 
     /// Reads a row as a function does. Also returns whether the store was asked.
-    fn read_row(&mut self, key: &str) -> Result<(String, bool), String> {
+    pub(super) fn read_row(&mut self, key: &str) -> Result<(String, bool), String> {
         let base = &self.engine.inner.base;
         let (ops, cursor) = (base.ops(), base.log.applied());
         let object = halfmoon_protocol::Object { table: LOG.into(), key: key.into() };
