@@ -82,9 +82,8 @@ pub(crate) struct Recover {
     #[arg(long)]
     pub(crate) accept_loss: bool,
 
-    /// In that new cluster, leave unfinished calls, sleeping calls and schedules alone until `halfmoon wake
-    /// on`.
-    #[arg(long, requires = "accept_loss")]
+    /// Leave unfinished calls, sleeping calls and schedules alone until `halfmoon wake on`.
+    #[arg(long)]
     pub(crate) paused: bool,
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail, ensure};
 use halfmoon_meta::recover::{self, Findings, Holdings, Report};
-use halfmoon_meta::{MetaStore, cluster};
+use halfmoon_meta::{MetaStore, cluster, pause};
 
 use crate::cli::Recover;
 use crate::commands::node::open_metadata;
@@ -42,6 +42,9 @@ pub(crate) fn run(options: &Recover) -> anyhow::Result<ExitCode> {
     } else if present == Some(findings.record.id()) {
         print("the metadata store has the cluster, and its members can go on; nothing was changed");
     } else {
+        if options.paused {
+            pause::begin(&*store)?;
+        }
         findings.rebuild(&*store, now_ms)?;
         print(
             "the metadata is rebuilt, and nothing is lost; next: restart the sequencers and the \

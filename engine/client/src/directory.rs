@@ -1,13 +1,14 @@
 //! Directories: where a client looks up the addresses of sequencers and storage nodes. The client looks them
-//! up in the background when a lane is missing. While all lanes are up, no append waits for a look-up.
+//! up in the background when a lane is missing, and every few seconds. While all lanes are up, no append waits
+//! for a look-up.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 
-use halfmoon_meta::{ClusterError, MetaStore, cluster, nodes};
+use halfmoon_meta::{ClusterError, MetaStore, cluster, marks, nodes};
 use halfmoon_transport::Wake;
-use halfmoon_wire::{NodeId, Role};
+use halfmoon_wire::{Incarnation, NodeId, Role};
 
 /// The known nodes that an engine talks to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -16,6 +17,8 @@ pub struct Addresses {
     pub sequencers: Vec<(NodeId, String)>,
     /// The members of the log, with their addresses as far as they have published them.
     pub storage: Vec<(NodeId, Option<String>)>,
+    /// The processes that have the disk marks of storage nodes. An earlier twin must not be used.
+    pub marked: Vec<(NodeId, Incarnation)>,
     /// The lane version that all nodes speak ([`halfmoon_wire::version`]); 0 if it is not known.
     pub version: u16,
 }
@@ -123,5 +126,7 @@ pub fn look_up(store: &dyn MetaStore) -> Result<Addresses, ClusterError> {
     };
     let members = info.members.nodes().into_iter();
     let storage = members.map(|node| (node, address_of(node))).collect();
-    Ok(Addresses { sequencers, storage, version: info.lane_version })
+    let marks = marks::list(store, info.id())?.into_iter();
+    let marked = marks.map(|(node, mark)| (node, Incarnation(mark.incarnation))).collect();
+    Ok(Addresses { sequencers, storage, marked, version: info.lane_version })
 }

@@ -42,6 +42,8 @@ pub struct Options {
     pub ring_bytes: usize,
     /// The lane versions that this node speaks.
     pub versions: Versions,
+    /// The longest time between two look-ups, in ns. They show whether a storage node has a later twin.
+    pub look_up_every_ns: u64,
 }
 
 /// A client of the log and of the state store. It owns the endpoint and the lanes. Its handles are used on
@@ -96,7 +98,18 @@ impl Options {
         let limits = Limits::default();
         let seed = incarnation.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0);
         let (ring_bytes, versions) = (DEFAULT_RING_BYTES, Versions::OURS);
-        Self { cluster, role, node, incarnation, seed, limits, ring_bytes, versions }
+        let look_up_every_ns = 2_000_000_000;
+        Self {
+            cluster,
+            role,
+            node,
+            incarnation,
+            seed,
+            limits,
+            ring_bytes,
+            versions,
+            look_up_every_ns,
+        }
     }
 }
 
@@ -107,13 +120,14 @@ impl<T: Transport, D: Directory> Driver<T, D> {
     /// `ring_bytes` is not a valid size for a ring.
     #[must_use]
     pub fn new(transport: T, directory: D, options: &Options, now_ns: u64) -> Self {
-        let Options { cluster, role, node, incarnation, seed, limits, ring_bytes, versions } =
-            *options;
+        let Options {
+            cluster, role, node, incarnation, seed, limits, ring_bytes, versions, ..
+        } = *options;
         let hello = Hello { cluster, role, node, incarnation }.to_bytes();
         assert!(hello.len() <= MAX_HELLO_BYTES);
         let endpoint = Endpoint::new(transport, EndpointOptions { hello, ring_bytes, versions });
         let core = Core::new((node, incarnation), limits, seed, now_ns);
-        Self { endpoint, session: Session::new(core, directory, cluster, role) }
+        Self { endpoint, session: Session::new(core, directory, options) }
     }
 
     /// The executor whose tasks each turn runs.

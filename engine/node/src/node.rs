@@ -75,9 +75,10 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
         }
 
         let outcome = node.serve(&stop);
+        let successor = node.successor.clone();
         node.end(match &outcome {
             Ok(()) => "the engine is stopping",
-            Err(RunError::Evicted | RunError::Behind | RunError::Replaced(_)) => {
+            Err(RunError::Evicted | RunError::Behind | RunError::Replaced { .. }) => {
                 "this engine was evicted"
             }
             Err(_) => "the engine stops after an error",
@@ -88,6 +89,9 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
                 if !stop.load(Ordering::Relaxed) =>
             {
                 tracing::warn!(%error, "the engine starts a new incarnation");
+            }
+            Err(RunError::Replaced { node, .. }) => {
+                return Err(RunError::Replaced { node, address: successor.wait_for_address() });
             }
             outcome => return outcome,
         }
@@ -158,15 +162,11 @@ impl Node {
 
     /// Returns an error if this engine has lost its place in the cluster, or its view of the log.
     fn check_membership(&self) -> Result<(), RunError> {
-        let own_number = self.config.node;
-        let log = self.engine.log();
+        let (node, log) = (self.config.node, self.engine.log());
         if log.is_evicted() {
-            let is_replaced = self.engine.heir() == Some(own_number);
-            return Err(if is_replaced {
-                RunError::Replaced(own_number)
-            } else {
-                RunError::Evicted
-            });
+            let is_replaced = self.engine.heir() == Some(node);
+            let replaced = RunError::Replaced { node, address: None };
+            return Err(if is_replaced { replaced } else { RunError::Evicted });
         }
         if log.is_broken() {
             return Err(RunError::Broken);
@@ -176,8 +176,8 @@ impl Node {
         }
 
         let now_ns = self.engine.executor().now_ns();
-        if !self.engine.lease().is_fresh(now_ns) && self.successor.has_found_one() {
-            return Err(RunError::Replaced(own_number));
+        if !self.engine.lease().is_fresh(now_ns) && self.successor.found().is_some() {
+            return Err(RunError::Replaced { node, address: None });
         }
         Ok(())
     }

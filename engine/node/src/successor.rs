@@ -5,23 +5,26 @@
 //! store, where the later one has published itself.
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::SocketAddr;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use halfmoon_meta::{MetaStore, nodes};
 use halfmoon_wire::{Incarnation, NodeId, Role};
 
 /// The pause between two reads of the metadata store.
 const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How long an engine that is replaced waits for the address of its successor. That one first reads the log.
+const ADDRESS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A handle to a thread that checks the metadata store for a *successor*: a later incarnation with this
-/// engine's number. The thread checks only when it is asked to, and ends when the handle is dropped.
+/// engine's number. The thread checks only when it is asked to, and ends when the last handle is dropped.
+#[derive(Clone)]
 pub(crate) struct SuccessorWatch {
     questions: SyncSender<()>,
-    has_found_one: Arc<AtomicBool>,
+    found: Arc<OnceLock<SocketAddr>>,
 }
 
 impl SuccessorWatch {
@@ -33,14 +36,15 @@ impl SuccessorWatch {
     ) -> io::Result<Self> {
         // At most one question waits. A second one would get the same answer.
         let (questions, received_questions) = sync_channel(1);
-        let has_found_one = Arc::new(AtomicBool::new(false));
-        let shared_flag = Arc::clone(&has_found_one);
+        let found = Arc::new(OnceLock::new());
+        let shared = Arc::clone(&found);
 
         let look = move || {
             while let Ok(()) = received_questions.recv() {
                 match nodes::find(&*meta, Role::Engine, node) {
                     Ok(Some(entry)) if entry.incarnation() > own => {
-                        return shared_flag.store(true, Ordering::Release);
+                        shared.get_or_init(|| entry.address);
+                        return;
                     }
                     Ok(_) => {}
                     Err(error) => tracing::debug!(%error, "cannot look for another engine"),
@@ -50,13 +54,22 @@ impl SuccessorWatch {
         };
 
         thread::Builder::new().name("successor".to_owned()).spawn(look)?;
-        Ok(Self { questions, has_found_one })
+        Ok(Self { questions, found })
     }
 
-    /// Whether the thread has found a later engine so far. Also asks it to look again. Never blocks.
-    pub(crate) fn has_found_one(&self) -> bool {
+    /// The address of a later engine, if the thread has found one. Also asks it to look again. Never blocks.
+    pub(crate) fn found(&self) -> Option<SocketAddr> {
         self.questions.try_send(()).ok();
-        self.has_found_one.load(Ordering::Acquire)
+        self.found.get().copied()
+    }
+
+    /// Gives a successor some time to publish its address.
+    pub(crate) fn wait_for_address(&self) -> Option<SocketAddr> {
+        let deadline = Instant::now() + ADDRESS_WITHIN;
+        while self.found().is_none() && Instant::now() < deadline {
+            thread::sleep(POLL_EVERY / 10);
+        }
+        self.found()
     }
 }
 
@@ -75,7 +88,7 @@ mod tests {
         let successor_of =
             |number| SuccessorWatch::new(meta.clone(), node, Incarnation(number)).unwrap();
         let wait_for = |successor: &SuccessorWatch| {
-            while !successor.has_found_one() {
+            while successor.found() != Some(address) {
                 thread::yield_now();
             }
         };
@@ -83,7 +96,7 @@ mod tests {
         nodes::publish(&*meta, &entry(3)).unwrap();
         let (after_2, after_3) = (successor_of(2), successor_of(3));
         wait_for(&after_2);
-        assert!(!after_3.has_found_one());
+        assert_eq!(after_3.found(), None);
 
         nodes::publish(&*meta, &entry(4)).unwrap();
         wait_for(&after_3);

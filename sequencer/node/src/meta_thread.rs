@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::marks::{self, Mark};
 use halfmoon_meta::{
-    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, cluster, health, nodes, versions,
+    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, Publisher, cluster, health, nodes,
+    versions,
 };
 use halfmoon_reactor::Waker;
 use halfmoon_wire::{Epoch, Incarnation, NodeId, Role, Versions};
@@ -51,6 +52,8 @@ pub(crate) enum Notice {
     Marks(Vec<(NodeId, Mark)>),
     /// How many problems the store has or shows.
     Problems(usize),
+    /// This process has to end, because another one has its number.
+    Twin(ClusterError),
 }
 
 /// The handle of the thread. Dropping it withdraws this node's address and ends the thread.
@@ -73,8 +76,9 @@ pub(crate) struct MetaWorker {
     versions: Versions,
     /// A version that is newer than the active one, and that all nodes speak.
     next_version: Option<NextVersion>,
-    /// The entry that was published last.
-    published: Option<NodeEntry>,
+    /// The entry that this sequencer keeps in the store, once it has read the epoch.
+    entry: Option<NodeEntry>,
+    publisher: Publisher,
     /// The last epoch that this sequencer has taken. `None` once that epoch is over.
     own_epoch: Option<OwnEpoch>,
     /// The last known addresses of storage nodes.
@@ -147,7 +151,8 @@ impl MetaWorker {
             address,
             versions,
             next_version: None,
-            published: None,
+            entry: None,
+            publisher: Publisher::default(),
             own_epoch: None,
             storage_addresses: BTreeMap::new(),
             problems: (Instant::now(), Vec::new()),
@@ -156,7 +161,7 @@ impl MetaWorker {
 
     fn run(mut self, requests: &Receiver<Request>, notices: &Sender<Notice>) {
         // Other nodes have to find this sequencer once it takes over. So its address is published beforehand.
-        self.publish_once();
+        self.keep_published(notices);
 
         // Requests that are tried again: at most one `Publish` and one `MarkMembersCommitted`.
         let mut unfinished: Vec<Request> = Vec::new();
@@ -165,7 +170,7 @@ impl MetaWorker {
             if next_round <= Instant::now() {
                 next_round = Instant::now() + ROUND_EVERY;
                 unfinished.retain(|request| !self.carry_out(*request));
-                self.publish_once();
+                self.keep_published(notices);
                 self.check_cluster(notices);
                 self.send_marks(notices);
                 self.look_for_problems(notices);
@@ -182,6 +187,7 @@ impl MetaWorker {
                 }
                 Ok(Request::TakeEpoch { after }) => {
                     unfinished.clear();
+                    self.keep_published(notices);
                     let notice = self.take_epoch(after);
                     self.send_marks(notices);
                     self.send(notices, notice);
@@ -199,7 +205,7 @@ impl MetaWorker {
             }
         }
 
-        if let Some(entry) = &self.published
+        if let Some(entry) = &self.entry
             && let Err(error) = nodes::withdraw(&*self.store, entry)
         {
             tracing::warn!(%error, "the sequencer's address stays published");
@@ -271,7 +277,6 @@ impl MetaWorker {
     }
 
     fn take_epoch(&mut self, after: Epoch) -> Notice {
-        self.publish_once();
         let chosen = self.read_cluster().and_then(|info| self.choose_first_version(&info));
         match chosen.and_then(|()| cluster::take_epoch(&*self.store, self.node, after)) {
             Ok(info) => self.note_epoch(&info),
@@ -306,26 +311,21 @@ impl MetaWorker {
     }
 
     /// Publishes the address of this node, unless the store has it.
-    fn publish_once(&mut self) {
-        let published = self.read_cluster().and_then(|info| match &self.published {
-            Some(entry) => versions::keep_published(&*self.store, entry, self.versions),
-            None => self.publish(info.epoch()),
+    fn keep_published(&mut self, notices: &Sender<Notice>) {
+        let published = self.read_cluster().and_then(|info| {
+            let epoch = self.entry.as_ref().map_or(info.epoch(), |it| Epoch(it.incarnation().0));
+            self.publish(epoch)
         });
-        if let Err(ClusterError::NoCluster | ClusterError::Exists { .. }) = published {
-            return;
-        }
-        if let Err(error) = published {
-            error.log("the sequencer's address is not published");
+        match published {
+            Ok(()) | Err(ClusterError::NoCluster | ClusterError::Exists { .. }) => {}
+            Err(twin @ ClusterError::Twin { .. }) => self.send(notices, Notice::Twin(twin)),
+            Err(error) => error.log("the sequencer's address is not published"),
         }
     }
 
     fn publish(&mut self, epoch: Epoch) -> Result<(), ClusterError> {
-        let incarnation = Incarnation(epoch.0);
-        let entry = NodeEntry::new(Role::Sequencer, self.node, incarnation, self.address);
-        versions::publish(&*self.store, &entry, self.versions)?;
-        nodes::publish(&*self.store, &entry)?;
-        self.published = Some(entry);
-        Ok(())
+        let entry = NodeEntry::new(Role::Sequencer, self.node, Incarnation(epoch.0), self.address);
+        self.publisher.publish(&*self.store, self.entry.insert(entry), self.versions)
     }
 
     /// Carries out a `Publish` or a `MarkMembersCommitted` for this sequencer's epoch. Returns whether the
@@ -348,10 +348,8 @@ impl MetaWorker {
         match result {
             Ok(()) => true,
             // Another sequencer has taken over. This one learns that from the promises of storage nodes, or
-            // from the next check of the epoch.
-            Err(ClusterError::NodeSuperseded { .. } | ClusterError::MembersSuperseded { .. }) => {
-                true
-            }
+            // from the next check of the epoch. The next round reports a twin.
+            Err(ClusterError::Twin { .. } | ClusterError::MembersSuperseded { .. }) => true,
             Err(error) => {
                 error.log(&format!("{request:?} is tried again"));
                 false

@@ -84,6 +84,9 @@ pub enum RunError {
     /// The metadata store does not say which cluster this is.
     #[error("the sequencer has no cluster: {0}")]
     Meta(#[from] ClusterError),
+    /// Another process has this sequencer's number.
+    #[error(transparent)]
+    Twin(ClusterError),
     /// The reactor cannot be created, or has failed.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
@@ -161,7 +164,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
     while !stop.load(Ordering::Relaxed) {
         let now = clock.now();
         while let Some(notice) = meta_thread.next_notice() {
-            pass_notice(&mut role, &config.members, now, notice);
+            pass_notice(&mut role, &config.members, now, notice)?;
         }
 
         let turn = match role.turn(now) {
@@ -226,7 +229,12 @@ fn sleep_after(turn: Turn, now: Now) -> Duration {
 }
 
 /// Passes a result of the metadata thread to the role.
-fn pass_notice(role: &mut Role<Wire>, gauge: &MembersGauge, now: Now, notice: Notice) {
+fn pass_notice(
+    role: &mut Role<Wire>,
+    gauge: &MembersGauge,
+    now: Now,
+    notice: Notice,
+) -> Result<(), RunError> {
     match notice {
         Notice::StorageAddress { node, address } => {
             role.note_storage_address(now, node, address.as_deref());
@@ -238,6 +246,7 @@ fn pass_notice(role: &mut Role<Wire>, gauge: &MembersGauge, now: Now, notice: No
         }
         Notice::Marks(marks) => role.note_marks(now, marks),
         Notice::Problems(count) => gauge.note_problems(count),
+        Notice::Twin(error) => return Err(RunError::Twin(error)),
         Notice::StoreFailed => role.note_store_failure(now),
         Notice::NewVersion(version) => role.use_version(version),
         Notice::Deposed { by: epoch } => {
@@ -250,6 +259,7 @@ fn pass_notice(role: &mut Role<Wire>, gauge: &MembersGauge, now: Now, notice: No
             }
         }
     }
+    Ok(())
 }
 
 /// The clocks of the machine.

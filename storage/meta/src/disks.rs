@@ -55,6 +55,11 @@ pub fn list(store: &dyn MetaStore) -> Result<Vec<NodeId>, ClusterError> {
     Ok(nodes)
 }
 
+/// Forgets all directories. Only a new cluster may do that, because it counts on none of them.
+pub(crate) fn forget_all(store: &dyn MetaStore) -> Result<(), ClusterError> {
+    typed::delete_all(store, PREFIX)
+}
+
 fn key(node: NodeId) -> String {
     format!("{PREFIX}{node}")
 }

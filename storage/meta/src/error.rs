@@ -269,6 +269,16 @@ pub enum ClusterError {
         /// The caller's incarnation.
         own: u64,
     },
+    /// Another process of a sequencer runs.
+    #[error(
+        "sequencer {node} also runs at {address}; every node of a cluster needs a number of its own"
+    )]
+    Twin {
+        /// The number of the node.
+        node: u32,
+        /// The address of the other process.
+        address: std::net::SocketAddr,
+    },
     /// Another process of a storage node has changed the node's disk mark.
     #[error(
         "another process of storage node {node} has run while this one started; start it again"

@@ -43,6 +43,7 @@ pub mod machine;
 pub mod marks;
 pub mod nodes;
 pub mod pause;
+mod publisher;
 pub mod recover;
 pub mod restored;
 mod store;
@@ -55,6 +56,7 @@ pub use error::{CasError, ClusterError, MetaError};
 pub use etcd::{Access, EtcdStore, printable_address};
 pub use file::FileStore;
 pub use nodes::{NodeEntry, TransportKind};
+pub use publisher::Publisher;
 pub use store::{
     ENTRIES_MAX, Entry, Expected, KEY_MAX_BYTES, MetaStore, Revision, VALUE_MAX_BYTES,
 };

@@ -229,7 +229,7 @@ fn counter_key(node: NodeId) -> String {
     format!("{INCARNATIONS}{node}")
 }
 
-fn entry_key(role: Role, node: NodeId) -> String {
+pub(crate) fn entry_key(role: Role, node: NodeId) -> String {
     format!("{ENTRIES}{}-{node}", role_name::of(role))
 }
 

@@ -15,6 +15,14 @@ pub fn is_paused(store: &dyn MetaStore) -> Result<bool, MetaError> {
     Ok(typed::read(store, KEY)?.unwrap_or(false))
 }
 
+/// Whether a pause has been ended. A store that has lost its data does not end one.
+///
+/// # Errors
+/// If the store cannot be read.
+pub fn has_ended(store: &dyn MetaStore) -> Result<bool, MetaError> {
+    Ok(typed::read(store, KEY)? == Some(false))
+}
+
 /// Pauses a cluster whose engines have not started yet. A pause that has ended does not begin again.
 ///
 /// # Errors

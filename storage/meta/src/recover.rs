@@ -257,6 +257,7 @@ impl Findings {
         let cluster = begun.map_or_else(cluster::random_id, |begun| Ok(begun.cluster))?;
 
         nodes::raise_all_incarnations(store, now_ms)?;
+        disks::forget_all(store)?;
         disks::claim(store, node, log)?;
         if is_paused {
             pause::begin_anew(store)?;
@@ -326,6 +327,7 @@ mod tests {
     fn two_of_three_reports_rebuild_an_empty_store_and_the_third_directory_is_old() {
         let (record, (_b, empty)) = (cluster::read(&store_after(3).1).unwrap(), new_store());
         assert_eq!(look(&empty, &record, 1, 9), Presence::Absent);
+        assert!(!pause::has_ended(&empty).unwrap());
         assert!(!findings(&empty).are_complete());
         look(&empty, &record, 3, 8);
         assert!(findings(&empty).are_complete());
@@ -348,9 +350,15 @@ mod tests {
         look(&store, &record, 3, 7);
 
         let findings = findings(&store);
+        disks::claim(&store, NodeId(1), 1).unwrap();
         let new = findings.go_on_from(&store, findings.survivor().unwrap(), true, 1000).unwrap();
         assert_eq!((new.members.nodes(), new.epoch()), (vec![NodeId(2)], Epoch(3)));
         assert!(pause::is_paused(&store).unwrap());
+        assert_eq!(
+            disks::list(&store).unwrap(),
+            [NodeId(2)],
+            "node 1 may join with an empty directory"
+        );
         let successor = Successor { earlier: CLUSTER, cluster: new.id(), log: 2 };
         assert_eq!(look(&store, &record, 1, 8), Presence::Ended(successor));
     }

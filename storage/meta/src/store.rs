@@ -18,8 +18,7 @@ pub const ENTRIES_MAX: usize = 4096;
 /// The revision at which a value was written. Revisions grow with every change of the store. No revision is
 /// used twice, not even for a key that was deleted and created again.
 ///
-/// Callers may only compare revisions for equality. The file store counts changes; etcd calls the same number
-/// `mod_revision`.
+/// The file store counts changes; etcd calls the same number `mod_revision`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Revision(pub u64);
 

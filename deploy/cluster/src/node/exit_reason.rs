@@ -13,8 +13,8 @@ pub(crate) enum ExitReason {
     Failed,
     /// The disk was full. A restart helps once there is room.
     Full,
-    /// The node's directory cannot be used. A restart does not help before the directory is repaired or
-    /// replaced.
+    /// The node's directory cannot be used, or a twin runs. A restart does not help before a person has mended
+    /// that.
     Unusable,
 }
 
@@ -32,7 +32,7 @@ impl ExitReason {
     pub(crate) fn of(error: &anyhow::Error) -> Self {
         if error.chain().any(is_full) {
             Self::Full
-        } else if error.chain().any(is_unusable) {
+        } else if error.chain().any(|cause| is_unusable(cause) || has_twin(cause)) {
             Self::Unusable
         } else {
             Self::Failed
@@ -78,6 +78,13 @@ fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
                 | NodeError::Twin { .. }
         )
     )
+}
+
+/// Whether a sequencer or an engine has ended because of a twin. After a restart, the two would take turns.
+fn has_twin(cause: &(dyn Error + 'static)) -> bool {
+    let of_engine = cause.downcast_ref();
+    matches!(cause.downcast_ref(), Some(halfmoon_sequencer::RunError::Twin(_)))
+        || matches!(of_engine, Some(halfmoon_engine::RunError::Replaced { address: Some(_), .. }))
 }
 
 #[cfg(test)]

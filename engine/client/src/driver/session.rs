@@ -16,6 +16,7 @@ use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
 use crate::core::{Core, Ended, Item, Outbox, bump};
 use crate::directory::{Addresses, Directory};
+use crate::driver::Options;
 use crate::requests::Peer;
 use crate::value::NewValue;
 use followers::Followers;
@@ -44,6 +45,9 @@ pub(super) struct Session<D> {
     cluster: u128,
     role: Role,
     addresses: Addresses,
+    /// The longest time between two look-ups, and when the next one is due, in ns.
+    look_up_every_ns: u64,
+    next_look_up_ns: u64,
     sequencers: Sequencers,
     storage: Vec<StorageLink>,
     source: source::Source,
@@ -99,9 +103,12 @@ impl<D> Session<D> {
 }
 
 impl<D: Directory> Session<D> {
-    pub(super) fn new(core: Rc<Core>, mut directory: D, cluster: u128, role: Role) -> Self {
+    pub(super) fn new(core: Rc<Core>, mut directory: D, options: &Options) -> Self {
+        let Options { cluster, role, look_up_every_ns, .. } = *options;
         directory.ask();
         Self {
+            look_up_every_ns,
+            next_look_up_ns: core.executor.now_ns().saturating_add(look_up_every_ns),
             core,
             directory,
             cluster,
@@ -146,7 +153,9 @@ impl<D: Directory> Session<D> {
             endpoint.close(lane);
         }
 
-        if self.core.needs_look_up.take() {
+        let now_ns = self.core.executor.now_ns();
+        if self.core.needs_look_up.take() || now_ns >= self.next_look_up_ns {
+            self.next_look_up_ns = now_ns.saturating_add(self.look_up_every_ns);
             self.directory.ask();
         }
         if let Some(addresses) = self.directory.poll() {

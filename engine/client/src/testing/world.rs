@@ -176,7 +176,7 @@ impl World {
         });
         let storage = storage.collect();
         let version = directory.addresses.version;
-        directory.addresses = Addresses { sequencers, storage, version };
+        directory.addresses = Addresses { sequencers, storage, marked: Vec::new(), version };
     }
 
     /// Sets the active lane version. The client learns it at its next look-up.

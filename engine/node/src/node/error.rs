@@ -1,5 +1,7 @@
 //! Why an engine ends.
 
+use std::net::SocketAddr;
+
 use halfmoon_gateway::GatewayError;
 use halfmoon_meta::ClusterError;
 use halfmoon_reactor::ReactorError;
@@ -47,10 +49,16 @@ pub enum RunError {
     Evicted,
     /// Another process runs under this engine's number.
     #[error(
-        "another engine was started as number {0} and has taken the place of this one; every engine of \
-         a cluster needs a number of its own"
+        "another engine was started as number {node} and has taken the place of this one{}; every engine \
+         of a cluster needs a number of its own",
+        .address.map(|address| format!(", at {address}")).unwrap_or_default()
     )]
-    Replaced(NodeId),
+    Replaced {
+        /// The number.
+        node: NodeId,
+        /// The address of the other process, if it has published one.
+        address: Option<SocketAddr>,
+    },
     /// The log lacks what this engine has seen of it, or breaks its own rules. So what the engine has in
     /// memory is useless. Start the engine again.
     #[error("the log is not the one that this engine has seen before; start it again")]

@@ -22,9 +22,9 @@ impl PauseWatch {
         let (keeps_running, dropped) = channel();
         let watch = move || {
             while dropped.recv_timeout(POLL_EVERY) == Err(RecvTimeoutError::Timeout) {
-                match pause::is_paused(&*meta) {
-                    Ok(true) => {}
-                    Ok(false) => return,
+                match pause::has_ended(&*meta) {
+                    Ok(true) => return,
+                    Ok(false) => {}
                     Err(error) => {
                         tracing::debug!(%error, "cannot ask whether the cluster is paused")
                     }

@@ -99,7 +99,14 @@ impl Node {
         if was_killed {
             self.trouble = None;
         }
-        self.note_down(ExitReason::from_status(status), why, directory);
+        let exit_reason = match ExitReason::from_status(status) {
+            // Such a node has met a twin. The supervisor's own node takes its number back.
+            ExitReason::Unusable if self.kind != Kind::Storage => ExitReason::Failed,
+            exit_reason @ (ExitReason::Failed | ExitReason::Full | ExitReason::Unusable) => {
+                exit_reason
+            }
+        };
+        self.note_down(exit_reason, why, directory);
     }
 
     /// Handles a failure to start the node's process.

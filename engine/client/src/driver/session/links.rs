@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use halfmoon_transport::{
     Access, DownReason, Endpoint, HeapMemory, LaneId, Memory, RegionId, Transport,
 };
-use halfmoon_wire::{Epoch, Hello, Message, NodeId, Role, SeqNum};
+use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, SeqNum, broken};
 
 use super::Session;
 use crate::core::{Backoff, Core, Member};
@@ -32,6 +32,8 @@ enum LinkState {
 pub(super) struct StorageLink {
     pub(super) node: NodeId,
     pub(super) link: Link,
+    /// The incarnation that has last answered.
+    incarnation: Incarnation,
     /// The place in this client's memory where the node writes its watermarks; `None` until the node was
     /// told.
     watermarks: Option<WatermarkPlace>,
@@ -145,7 +147,7 @@ impl Link {
 
 impl StorageLink {
     fn new(node: NodeId) -> Self {
-        Self { node, link: Link::default(), watermarks: None }
+        Self { node, link: Link::default(), incarnation: Incarnation(0), watermarks: None }
     }
 
     /// The watermark that the node has written since the last call, with its epoch.
@@ -189,6 +191,19 @@ impl<D: Directory> Session<D> {
         }
 
         self.addresses = addresses;
+        self.leave_earlier_twins();
+    }
+
+    /// Closes the lanes to storage nodes whose disk marks belong to later processes. Such a node goes on if it
+    /// cannot reach the metadata store.
+    fn leave_earlier_twins(&mut self) {
+        let is_earlier = |storage: &&StorageLink| {
+            let mut marked = self.addresses.marked.iter();
+            marked.any(|(node, later)| *node == storage.node && *later > storage.incarnation)
+                && !broken!(EarlierTwinUsed)
+        };
+        let earlier = self.storage.iter().filter(is_earlier);
+        self.to_close.extend(earlier.filter_map(|storage| storage.link.lane_up()));
     }
 
     /// Sets the nodes that hold the log and the state.
@@ -296,9 +311,12 @@ impl<D: Directory> Session<D> {
             if let Some(storage) = self.storage.iter_mut().find(|storage| storage.node == node) {
                 storage.link.set_up(lane);
                 storage.link.forget_failures();
+                storage.incarnation =
+                    Hello::parse(hello).map_or(Incarnation(0), |it| it.incarnation);
                 storage.watermarks = None;
             }
             self.core.lane_up(Peer::Storage(node));
+            self.leave_earlier_twins();
         } else if role == Role::Engine {
             self.source.note_up(lane);
         } else {
