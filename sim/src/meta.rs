@@ -13,6 +13,7 @@ use crate::random::{Concern, Random};
 pub struct SimMeta(Arc<Mutex<Inner>>);
 
 /// The contents of a store at one moment.
+#[derive(Default)]
 pub(crate) struct MetaSnapshot(BTreeMap<String, Entry>);
 
 struct Inner {
@@ -21,6 +22,8 @@ struct Inner {
     random: Random,
     /// How many calls in a million fail, or have an unknown outcome.
     trouble: u64,
+    /// Whether it takes no writes.
+    is_full: bool,
     /// The number of calls that have failed, or had an unknown outcome.
     failed: u64,
 }
@@ -30,13 +33,17 @@ impl SimMeta {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let random = Random::new(seed, Concern::Meta, 0);
-        let (entries, revision, trouble, failed) = (BTreeMap::new(), 0, 0, 0);
-        Self(Arc::new(Mutex::new(Inner { entries, revision, random, trouble, failed })))
+        let (entries, revision, trouble, is_full, failed) = Default::default();
+        Self(Arc::new(Mutex::new(Inner { entries, revision, random, trouble, is_full, failed })))
     }
 
     /// Sets how many calls in a million fail, or have an unknown outcome, from now on.
     pub fn set_trouble(&self, per_million: u64) {
         self.inner().trouble = per_million;
+    }
+
+    pub(crate) fn set_full(&self, is_full: bool) {
+        self.inner().is_full = is_full;
     }
 
     /// The number of calls that failed, or whose outcome was unknown.
@@ -75,6 +82,10 @@ impl Inner {
         expected: Expected,
         value: Option<&[u8]>,
     ) -> Result<Revision, CasError> {
+        // A full etcd does not say that it has changed nothing.
+        if self.is_full {
+            return Err(CasError::Unknown { source: busy() });
+        }
         let has_trouble = self.has_trouble();
         if has_trouble && self.random.chance(500_000) {
             return Err(CasError::Failed(busy()));

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
-use halfmoon_sim::plan::{Plan, Scenario};
+use halfmoon_sim::plan::{Plan, Scenario, Snapshots, Story};
 use halfmoon_sim::run;
 use halfmoon_wire::broken::Broken as Rule;
 
@@ -22,6 +22,21 @@ const FIRST_OF_FUNCTIONS: Rule = Rule::ResultForgotten;
 
 /// The seeds of the other scenarios come this many times later.
 const UNLIKELY_DELAY: u64 = 8;
+
+/// The bugs that one story shows best. Its seeds come first.
+const IN_STORIES: &[(Rule, Story)] = &[
+    (Rule::TwinNotAsked, Story::Clone),
+    (Rule::EarlierTwinStays, Story::FrozenClone),
+    (Rule::EarlierTwinCounts, Story::FrozenClone),
+    (Rule::EarlierTwinUsed, Story::FrozenClone),
+    (Rule::ForkedDiskTrusted, Story::Fork),
+    (Rule::ShrunkLogTrusted, Story::YoungDisk),
+    (Rule::UnmarkedFoldCounts, Story::YoungDisk),
+    (Rule::DeletionForgotten, Story::YoungDisk),
+    (Rule::OldDiskTrusted, Story::MostDisks),
+    (Rule::CommittedRecordsCut, Story::MostDisksAndMetadata),
+    (Rule::UsedEpochBegun, Story::EpochTwice),
+];
 
 /// The exit code of a run that could not begin, for example because its rule is unknown. `clap` uses the same
 /// code for wrong arguments.
@@ -117,16 +132,6 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SlicesOutOfOrder,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
-    Rule::CommittedRecordsCut,
-    // `storage/meta/src/marks/model.rs`, `sequencer/node/tests/role/trust.rs` and
-    // `sequencer/core/src/folds.rs`. The simulator restores no snapshot that is too young for the disk mark.
-    Rule::ForkedDiskTrusted,
-    Rule::TwinNotAsked,
-    Rule::EarlierTwinStays,
-    Rule::EarlierTwinCounts,
-    Rule::UsedEpochBegun,
-    Rule::ShrunkLogTrusted,
-    Rule::UnmarkedFoldCounts,
     // `storage/node/tests/node/fold.rs`
     Rule::TombstoneDeletedDuringRefill,
     Rule::BaseNewerThanCursor,
@@ -187,6 +192,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::RestoredBaseExported,
     Rule::OlderStoreAdopted,
     Rule::CallOutlivesAdoption,
+    Rule::AnyAnswerLifts,
+    Rule::CachedRowOutlivesRefusal,
     // `engine/roots/src/tests/stores.rs`, which tries each order of two exports and a failover.
     Rule::OvertakenExportNoted,
     Rule::ExportsCounted,
@@ -358,8 +365,7 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     halfmoon_wire::broken::set(rule);
     halfmoon_protocol::broken::set(protocol);
     let seeds = first..first.saturating_add(seeds.unwrap_or(SEEDS_MAX));
-    let needs_functions = rule.is_none_or(|rule| rule >= FIRST_OF_FUNCTIONS);
-    for seed in likeliest_first(seeds, needs_functions) {
+    for seed in likeliest_first(seeds, rule) {
         println!("seed {seed}");
         if let Some(violation) = run(seed).violation {
             println!("found by seed {seed}: {violation}");
@@ -372,11 +378,20 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
 
 /// Puts seeds into the order in which they find a bug soonest. A run with functions takes six times as long
 /// as one with the log alone.
-fn likeliest_first(seeds: Range<u64>, needs_functions: bool) -> Vec<u64> {
+fn likeliest_first(seeds: Range<u64>, rule: Option<Rule>) -> Vec<u64> {
+    let needs_functions = rule.is_none_or(|rule| rule >= FIRST_OF_FUNCTIONS);
     let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
+    let story = IN_STORIES.iter().find(|(of, _)| Some(*of) == rule).map(|(_, story)| *story);
+
     let mut ordered: Vec<u64> = seeds.clone().collect();
     ordered.sort_by_cached_key(|seed| {
-        let delay = if Plan::of(*seed).scenario == likely { 1 } else { UNLIKELY_DELAY };
+        let plan = Plan::of(*seed);
+        let delay = match plan.snapshots {
+            Some(Snapshots::Story(told)) if Some(told) == story => 0,
+            Some(Snapshots::Story(_)) => UNLIKELY_DELAY,
+            _ if plan.scenario == likely => 1,
+            _ => UNLIKELY_DELAY,
+        };
         (seed - seeds.start) * delay
     });
     ordered

@@ -91,14 +91,20 @@ pub enum Fault {
     DiskFull,
     /// Calls of the metadata store fail for a while.
     MetaFails,
-    /// A sequencer cannot reach the metadata store for a while.
+    /// A sequencer or a member cannot reach the metadata store for a while.
     MetaUnreachable,
+    /// The metadata store takes no writes for a while.
+    MetaFull,
+    /// A second process of an engine starts beside the first.
+    EngineTwin,
+    /// A second process of a sequencer starts beside the first.
+    SequencerTwin,
     /// The wall clock of a sequencer jumps.
     ClockJumps,
 }
 
 /// All faults, each with its usual weight. A fault with a higher weight is more likely.
-pub const FAULTS: [(Fault, u64); 22] = [
+pub const FAULTS: [(Fault, u64); 25] = [
     (Fault::KillStorage, 10),
     (Fault::PowerOffStorage, 10),
     (Fault::PowerOffAllStorage, 4),
@@ -120,6 +126,9 @@ pub const FAULTS: [(Fault, u64); 22] = [
     (Fault::DiskFull, 4),
     (Fault::MetaFails, 3),
     (Fault::MetaUnreachable, 3),
+    (Fault::MetaFull, 2),
+    (Fault::EngineTwin, 2),
+    (Fault::SequencerTwin, 2),
     (Fault::ClockJumps, 2),
 ];
 
@@ -140,6 +149,46 @@ pub enum Snapshots {
     OfDisks,
     /// The metadata store.
     OfMetadata,
+    /// The metadata store, from before the cluster was founded. So it is empty, and has to be rebuilt.
+    OfNoMetadata,
+    /// What this story says. Nothing else fails.
+    Story(Story),
+}
+
+/// A trouble with snapshots whose outcome is promised only if nothing else fails. `world/stories.rs` has the
+/// steps of each.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Story {
+    /// The copy of a member starts while the original runs.
+    Clone,
+    /// The copy starts while the original is frozen. That one then goes on, without the metadata store.
+    FrozenClone,
+    /// The copy serves for a moment, and then the original returns with longer logs.
+    Fork,
+    /// A disk goes back, but not behind its mark.
+    YoungDisk,
+    /// Most disks go back, and later the newer ones return.
+    MostDisks,
+    /// Most disks go back together with the metadata store.
+    MostDisksAndMetadata,
+    /// The metadata store goes back, and gives an epoch out a second time.
+    EpochTwice,
+}
+
+/// The chance, in millionths, that a run is a story.
+const STORY_CHANCE: u64 = 120_000;
+
+impl Story {
+    /// All stories.
+    pub const ALL: [Self; 7] = [
+        Self::Clone,
+        Self::FrozenClone,
+        Self::Fork,
+        Self::YoungDisk,
+        Self::MostDisks,
+        Self::MostDisksAndMetadata,
+        Self::EpochTwice,
+    ];
 }
 
 /// The times of disk marks, in ns. They are short, because a run is short.
@@ -151,6 +200,8 @@ pub(crate) struct Marks {
     pub(crate) answer_within_ns: u64,
     /// The time between two steps of a process that may not serve yet.
     pub(crate) step_ns: u64,
+    /// The time between two looks of an engine at the marks.
+    pub(crate) look_up_ns: u64,
 }
 
 /// The plan of a run.
@@ -283,6 +334,11 @@ impl Plan {
             return plan.with_slow_evictions();
         }
 
+        let mut stories = Random::new(seed, Concern::Plan, 902);
+        if stories.chance(STORY_CHANCE) {
+            return plan.with_story(Story::ALL[stories.index(Story::ALL.len())]);
+        }
+
         let reuses_keys = random.chance(250_000) && scenario == Scenario::Functions;
         let plan = if reuses_keys { plan.with_expiring_keys(&mut random) } else { plan };
         let plan = match random.below(100) {
@@ -306,6 +362,10 @@ impl Plan {
         // If a result expired, a repeated request would begin a new call, which needs the removed secret.
         if self.collect.keep_results_ns < 60 * SECOND {
             self.features.retain(|feature| *feature != Secrets);
+        }
+        // Some features have a single client.
+        if !self.features.is_empty() {
+            self.faults.retain(|(fault, _)| *fault != Fault::EngineTwin);
         }
         // Half of all faults are then jumps. They are short, since sleepers wait for a clock that is back.
         if self.features.contains(&RareSchedule) && !self.has_one_cut {
@@ -337,18 +397,41 @@ impl Plan {
         let snapshots = match random.below(10) {
             0 | 1 if self.members > 1 => Snapshots::OfDisks,
             2 => Snapshots::OfMetadata,
+            3 => Snapshots::OfNoMetadata,
             _ => return self,
         };
         let faults_ns = self.faults_ns * 3 / 2;
         Self { snapshots: Some(snapshots), meta_poll_ns: 20 * MILLI, faults_ns, ..self }
     }
 
+    /// Changes the plan, so that only this story happens. The phase with faults ends with the story.
+    #[must_use]
+    pub fn with_story(self, story: Story) -> Self {
+        Self {
+            snapshots: Some(Snapshots::Story(story)),
+            faults: Vec::new(),
+            members: 3,
+            sequencers: 3,
+            think_ns: self.think_ns.max(MILLI),
+            faults_ns: 5 * SECOND,
+            meta_poll_ns: 20 * MILLI,
+            suspect_ms: 300,
+            ..self
+        }
+    }
+
+    /// Whether a storage node may get a twin.
+    pub(crate) const fn has_storage_twin(&self) -> bool {
+        matches!(self.snapshots, Some(Snapshots::OfDisks | Snapshots::Story(_)))
+    }
+
     pub(crate) fn marks(&self) -> Marks {
         let every_ns = self.collect.fold_ns.max(10 * MILLI);
         // Without a twin, nobody answers, and the wait would only delay each start after a loss of power.
-        let has_twin = self.snapshots == Some(Snapshots::OfDisks);
-        let answer_within_ns = if has_twin { every_ns * 5 / 2 } else { 0 };
-        Marks { every_ns, answer_within_ns, step_ns: (answer_within_ns / 10).max(100 * MICRO) }
+        let (answer_within_ns, look_up_ns) =
+            if self.has_storage_twin() { (every_ns * 5 / 2, every_ns) } else { (0, 2 * SECOND) };
+        let step_ns = (answer_within_ns / 10).max(100 * MICRO);
+        Marks { every_ns, answer_within_ns, step_ns, look_up_ns }
     }
 
     /// Changes the plan, so that results expire while things fail, and clients often use their keys again.

@@ -61,8 +61,8 @@ impl Report {
         .ok();
         writeln!(
             text,
-            "from snapshots: disks {}, twins {}, metadata stores {}",
-            total.old_disks, total.twins, total.old_metadata
+            "from snapshots: disks {}, twins {}, metadata stores {}, empty ones {}; stories {}",
+            total.old_disks, total.twins, total.old_metadata, total.rebuilt_metadata, total.stories
         )
         .ok();
         writeln!(
@@ -123,6 +123,8 @@ impl Report {
             "old_disks": total.old_disks,
             "twins": total.twins,
             "old_metadata_stores": total.old_metadata,
+            "empty_metadata_stores": total.rebuilt_metadata,
+            "stories": total.stories,
             "trims": total.log.trims,
             "trims_in_trouble": total.trims_during_faults,
             "trimmed_records": total.log.trimmed,

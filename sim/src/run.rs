@@ -24,6 +24,7 @@ pub fn run_plan(seed: u64, plan: Plan) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::plan::Story;
     use crate::time::MILLI;
     use crate::world::Counts;
 
@@ -66,6 +67,14 @@ mod tests {
             assert_eq!(outcome.counts.resized > 0, resizes, "kind {index}, seed {seed}");
             assert_eq!(outcome.violation, None, "kind {index}, seed {seed}");
             assert!(outcome.counts.instances > 0, "kind {index}, seed {seed}");
+        }
+    }
+
+    #[test]
+    fn each_story_is_told_to_its_end() {
+        for story in Story::ALL {
+            let outcome = run_plan(1, Plan::of_scenario(Scenario::Log, 1).with_story(story));
+            assert_eq!((outcome.violation, outcome.counts.stories), (None, 1), "{story:?}");
         }
     }
 

@@ -3,8 +3,9 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
-use halfmoon_wire::{NodeId, SeqNum};
+use halfmoon_wire::{Epoch, NodeId, SeqNum};
 
 thread_local! {
     /// The time of the run on this thread, for its log lines.
@@ -25,6 +26,8 @@ pub struct Shared {
     now: Cell<u64>,
     wakes: RefCell<Vec<Wake>>,
     folded: RefCell<BTreeMap<NodeId, SeqNum>>,
+    /// The address of the sequencer that has opened each epoch.
+    openers: RefCell<BTreeMap<Epoch, SocketAddr>>,
 }
 
 /// A machine that wants to be woken.
@@ -71,6 +74,11 @@ impl Shared {
         let mut folded = self.folded.borrow_mut();
         let known = folded.entry(node).or_default();
         *known = upto.max(*known);
+    }
+
+    /// Notes that the sequencer at this address has opened an epoch. Returns the one that was the first.
+    pub fn note_opened(&self, epoch: Epoch, address: SocketAddr) -> SocketAddr {
+        *self.openers.borrow_mut().entry(epoch).or_insert(address)
     }
 
     /// The position up to which enough storage nodes for a quorum have folded the log. The log may begin

@@ -6,6 +6,7 @@ mod links;
 mod members;
 mod phases;
 mod snapshots;
+mod stories;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -81,6 +82,10 @@ pub struct Counts {
     pub twins: u64,
     /// How many times the metadata store has come back from a snapshot.
     pub old_metadata: u64,
+    /// How many times the metadata store was empty, and was rebuilt.
+    pub rebuilt_metadata: u64,
+    /// Stories that were told to their end.
+    pub stories: u64,
     /// How many times the log was trimmed during the phase with faults.
     pub trims_during_faults: u64,
     /// Stored values that storage nodes have deleted.
@@ -128,6 +133,8 @@ impl Counts {
         self.old_disks += other.old_disks;
         self.twins += other.twins;
         self.old_metadata += other.old_metadata;
+        self.rebuilt_metadata += other.rebuilt_metadata;
+        self.stories += other.stories;
         self.trims_during_faults += other.trims_during_faults;
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
@@ -313,8 +320,7 @@ impl World {
 
         for (number, node) in (0..plan.engines).zip(21..) {
             let identity = identity(plan.engine_machines().start + number, NodeId(node));
-            let (collect, work) = (plan.collect, work.clone());
-            engines.push(EngineHost::new(env.clone(), identity, number, collect, work));
+            engines.push(EngineHost::new(env.clone(), identity, number, &plan, work.clone()));
         }
 
         let machines = storage.len() + sequencers.len() + engines.len();

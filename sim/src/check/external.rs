@@ -1,5 +1,5 @@
 //! Compares the store of external tables with the log. A client would notice a broken rule only if it read
-//! the right object at the right moment. `engine/roots/src/base/stores.rs` has the rules, E1 to E13.
+//! the right object at the right moment. `engine/roots/src/base/stores.rs` has the rules, E1 to E15.
 
 use std::collections::BTreeMap;
 

@@ -5,6 +5,7 @@
 //!   the node has folded.
 //! - If a base names a large value, that value is on a quorum. A node that has folded a later write of the
 //!   object counts for that: it has deleted the value, and answers with its later base.
+//! - The base of a deleted object stays until the disk marks of all members cover the deletion.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use crate::disk::Drive;
 
 const FOLDED: &str = "the base of an object is the last write that is folded";
 const VALUE_ON_QUORUM: &str = "a large value that a base names is on a quorum";
+const DELETION_KEPT: &str = "a deletion is kept until the disk marks of all members cover it";
 
 /// The bases in an embedded database, by their keys there.
 type Bases = BTreeMap<Key, Arc<[u8]>>;
@@ -74,6 +76,26 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
         let count = stores.iter().filter(counts).count();
         if count <= members.len() / 2 {
             judge.report(now_ns, VALUE_ON_QUORUM, format!("{value:?} is on {count} members"));
+        }
+    }
+}
+
+/// Checks that a member remembers the deletions after `marked`, where the disk mark of some member ends.
+pub(crate) fn judge_deletions(
+    history: &History,
+    (drive, marked): (&Drive, SeqNum),
+    judge: &Judge,
+    now_ns: u64,
+) {
+    let mut found = BTreeSet::new();
+    let folded = drive.visit_stored(|key, _| found.extend([key.clone()]));
+    for (key, value) in expected_bases(history, folded) {
+        if !found.contains(&key) && Base::parse(&value).is_ok_and(|base| base.seq > marked) {
+            judge.report(
+                now_ns,
+                DELETION_KEPT,
+                format!("{key:?} is gone; a mark ends at {marked}"),
+            );
         }
     }
 }

@@ -3,11 +3,13 @@
 use std::collections::BTreeMap;
 
 use halfmoon_log::{LogId, SegmentId};
-use halfmoon_storage::LogKind;
+use halfmoon_meta::recover::Holdings;
+use halfmoon_storage::{LogKind, NodeParts};
+use halfmoon_wire::SeqNum;
 
 use super::database::DatabaseFiles;
 use super::device::File;
-use super::{Crash, Drive, LogIds};
+use super::{Crash, Drive, LogIds, SimDisk};
 
 /// What a disk has had at one moment.
 #[derive(Default)]
@@ -37,6 +39,14 @@ impl Drive {
             database: inner.database.clone(),
             aside: inner.aside.clone(),
         }
+    }
+
+    /// What a node reports that has read these parts back.
+    pub(crate) fn holdings(&self, parts: &NodeParts<SimDisk>) -> Holdings {
+        let (log, state_log) = (&parts.log.log, &parts.state_log.log);
+        let progress = halfmoon_storage::progress(log, state_log, SeqNum::ZERO);
+        let has_all_state = self.0.borrow().has_all_state;
+        Holdings { log: log.config().id.0, has_all_state, is_old: false, progress }
     }
 
     /// Replaces the contents of a disk whose node is down. They are as if power had failed at the snapshot.

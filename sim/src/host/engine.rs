@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use halfmoon_client::{Addresses, Directory, Driver, Executor, Log, Options, State, look_up};
-use halfmoon_meta::nodes;
+use halfmoon_meta::{cluster, nodes};
 use halfmoon_roots::{Engine, Scratch};
 use halfmoon_wire::{Incarnation, NodeId, Role as WireRole, SeqNum};
 
@@ -13,7 +13,7 @@ use super::{CLUSTER, Env, Identity, Machine, TurnResult, listen_at};
 use crate::check::log::History;
 use crate::disk::Crash;
 use crate::net::{Host, SimTransport};
-use crate::plan::Collect;
+use crate::plan::{Collect, Plan};
 use crate::random::{Concern, Random};
 use crate::time::{Clock, MICRO, MILLI, SECOND};
 
@@ -106,10 +106,13 @@ pub(crate) struct EngineHost {
     host: Host,
     clock: Clock,
     collect: Collect,
+    look_up_every_ns: u64,
     work: Rc<dyn Work>,
     /// The last incarnation, which the engine has noted on its disk.
     incarnation: Incarnation,
     running: Option<Running>,
+    /// An earlier process that still runs, and when it finds the later one in the metadata store.
+    twin: Option<(Running, u64)>,
 }
 
 impl EngineHost {
@@ -117,12 +120,34 @@ impl EngineHost {
         env: Env,
         identity: Identity,
         number: usize,
-        collect: Collect,
+        plan: &Plan,
         work: Rc<dyn Work>,
     ) -> Self {
         let Identity { machine, node, host, clock } = identity;
-        let incarnation = Incarnation(0);
-        Self { env, machine, number, node, host, clock, collect, work, incarnation, running: None }
+        Self {
+            env,
+            machine,
+            number,
+            node,
+            host,
+            clock,
+            collect: plan.collect,
+            look_up_every_ns: plan.marks().look_up_ns,
+            work,
+            incarnation: Incarnation(0),
+            running: None,
+            twin: None,
+        }
+    }
+
+    /// Starts a second process. The first one ends when it is evicted, and at `noticed_at` at the latest.
+    pub(crate) fn start_twin(&mut self, noticed_at: u64) {
+        if self.running.is_some()
+            && self.twin.is_none()
+            && let Some(later) = self.begin()
+        {
+            self.twin = self.running.replace(later).map(|earlier| (earlier, noticed_at));
+        }
     }
 
     /// The position up to which the engine has applied the log. `None`: the engine is down.
@@ -140,11 +165,13 @@ impl EngineHost {
     /// Starts a process. Returns `None` if that has failed.
     fn begin(&mut self) -> Option<Running> {
         let env = &self.env;
+        cluster::read(&env.meta).ok()?;
         let incarnation =
             nodes::next_incarnation_after(&env.meta, self.node, self.incarnation).ok()?;
         self.incarnation = incarnation;
         let mut options = Options::new(CLUSTER, WireRole::Engine, self.node, incarnation);
         options.seed ^= env.seed;
+        options.look_up_every_ns = self.look_up_every_ns;
         options.limits.trimmed_entries = self.collect.trimmed_entries;
         let directory = SimDirectory::new(env.clone(), self.machine, incarnation);
         let transport = env.transport(self.machine, self.host);
@@ -165,6 +192,36 @@ impl EngineHost {
         let functions = Rc::clone(&self.work).begin(&process, Scratch::new(memory, region));
         Some(Running { process, driver, functions })
     }
+
+    /// Runs one turn of a process. Returns the time of the next one. `None`: the process ends.
+    fn turn_of(&self, Running { process, driver, functions }: &mut Running) -> Option<u64> {
+        let now = self.env.now();
+        if let Some(engine) = functions {
+            engine.before_turn();
+        }
+
+        let pace = driver.turn(self.clock.local_time(now));
+        if let Some(engine) = functions {
+            engine.after_turn();
+        }
+
+        if process.log.is_broken() {
+            self.env.judge.report(now, ONE_LOG, format_args!("engine {}", process.node));
+        }
+
+        // An engine that was evicted, or that lags behind a trimmed log, has to start again.
+        if process.log.is_evicted() || process.log.is_behind() {
+            return None;
+        }
+
+        if pace.busy || process.executor.has_ready() {
+            return Some(now);
+        }
+
+        let latest = now + SLEEP_MAX_NS;
+        let wake_at = pace.wake_at_ns.map_or(latest, |at| self.clock.true_time(at));
+        Some(wake_at.clamp(now + 1, latest))
+    }
 }
 
 impl Machine for EngineHost {
@@ -184,39 +241,25 @@ impl Machine for EngineHost {
     }
 
     fn turn(&mut self) -> TurnResult {
-        let now = self.env.now();
-        let Some(running) = &mut self.running else { return TurnResult::Died };
-        let Running { process, driver, functions } = running;
-        if let Some(engine) = functions {
-            engine.before_turn();
+        let mut next_at = u64::MAX;
+        if let Some((mut earlier, noticed_at)) = self.twin.take()
+            && self.env.now() < noticed_at
+            && let Some(at) = self.turn_of(&mut earlier)
+        {
+            (next_at, self.twin) = (at.min(noticed_at), Some((earlier, noticed_at)));
         }
 
-        let pace = driver.turn(self.clock.local_time(now));
-        if let Some(engine) = functions {
-            engine.after_turn();
-        }
-
-        if process.log.is_broken() {
-            self.env.judge.report(now, ONE_LOG, format_args!("engine {}", process.node));
-        }
-
-        // An engine that was evicted, or that lags behind a trimmed log, has to start again.
-        if process.log.is_evicted() || process.log.is_behind() {
-            self.running = None;
+        let Some(mut running) = self.running.take() else { return TurnResult::Died };
+        let Some(at) = self.turn_of(&mut running) else {
+            self.twin = None;
             return TurnResult::Died;
-        }
-
-        if pace.busy || process.executor.has_ready() {
-            return TurnResult::SleepUntil(now);
-        }
-
-        let latest = now + SLEEP_MAX_NS;
-        let wake_at = pace.wake_at_ns.map_or(latest, |at| self.clock.true_time(at));
-        TurnResult::SleepUntil(wake_at.clamp(now + 1, latest))
+        };
+        self.running = Some(running);
+        TurnResult::SleepUntil(at.min(next_at))
     }
 
     fn crash(&mut self, _: Crash) {
-        self.running = None;
+        (self.running, self.twin) = (None, None);
     }
 }
 
@@ -231,7 +274,7 @@ pub(crate) struct SimDirectory {
 
 impl SimDirectory {
     fn new(env: Env, machine: usize, incarnation: Incarnation) -> Self {
-        let salt = (machine as u64) << 32 | incarnation.0;
+        let salt = ((machine as u64) << 32) + incarnation.0;
         let random = Random::new(env.seed, Concern::Meta, salt);
         Self { env, machine, random, answer_at: None }
     }

@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use halfmoon_meta::{ClusterError, ClusterInfo, MemberSet, NodeEntry, cluster, marks, nodes};
+use halfmoon_meta::{
+    ClusterError, ClusterInfo, MemberSet, NodeEntry, Publisher, cluster, marks, nodes,
+};
 use halfmoon_sequencer::{
     ActiveSequencer, ClusterView, NewEpoch, Now, Options, Request, Role, RoleError,
 };
@@ -28,6 +30,9 @@ const CALL_NS: RangeInclusive<u64> = 100 * MICRO..=3 * MILLI;
 /// sequencer raises it to the smallest size that a window can have.
 const WINDOW_BYTES: usize = halfmoon_wire::limits::RECORD_MAX_BYTES + (64 << 10);
 
+const OPENED_ONCE: &str = "no two sequencers open the same epoch";
+const ONE_TWIN_ENDS: &str = "a sequencer ends as a twin only if the other one runs";
+
 /// The machine of a sequencer.
 pub(crate) struct SequencerHost {
     env: Env,
@@ -42,6 +47,8 @@ pub(crate) struct SequencerHost {
     /// Until this time, the metadata store cannot be reached from here.
     cut_off_until: u64,
     process: Option<Process>,
+    /// A second process with the same number.
+    twin: Option<Process>,
     /// The number of epochs that this sequencer has begun.
     epochs: u64,
 }
@@ -69,8 +76,11 @@ struct MetaHelper {
     meta: SimMeta,
     node: NodeId,
     address: SocketAddr,
-    /// What the metadata store says of this node, once that is published.
-    published: Option<NodeEntry>,
+    /// The epoch in the entry of this node, once it has read one.
+    published: Option<Epoch>,
+    publisher: Publisher,
+    /// Whether a twin has answered.
+    has_twin: bool,
     /// The last epoch that this node has taken. `None` once it is known to be over.
     taken: Option<TakenEpoch>,
     /// Requests that have failed, and are tried again.
@@ -110,6 +120,7 @@ impl SequencerHost {
             wall_ahead_ns: SECOND,
             cut_off_until: 0,
             process: None,
+            twin: None,
             epochs: 0,
         }
     }
@@ -125,6 +136,17 @@ impl SequencerHost {
     /// Whether this sequencer believes that it is the active one.
     pub(crate) fn is_active(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.role.status().is_open)
+    }
+
+    /// Starts a second process beside the first.
+    pub(crate) fn start_twin(&mut self) {
+        if self.process.is_some() && self.twin.is_none() {
+            self.twin = self.begin();
+        }
+    }
+
+    pub(crate) const fn has_twin(&self) -> bool {
+        self.twin.is_some()
     }
 
     /// The number of epochs that this sequencer has begun.
@@ -174,6 +196,7 @@ impl SequencerHost {
     /// Starts a process. Returns `None` if the metadata store has failed.
     fn begin(&self) -> Option<Process> {
         let env = &self.env;
+        cluster::read(&env.meta).ok()?;
         let is_other_sequencer =
             |entry: &NodeEntry| entry.role() == WireRole::Sequencer && entry.node() != self.node;
         let options = Options {
@@ -197,13 +220,60 @@ impl SequencerHost {
             node: self.node,
             address,
             published: None,
+            publisher: Publisher::default(),
+            has_twin: false,
             taken: None,
             unfinished: Vec::new(),
         };
 
-        helper.publish_once();
+        helper.keep_published();
         let next_poll_at = env.now() + self.plan.meta_poll_ns;
         Some(Process { role, helper, calls: VecDeque::new(), next_poll_at, next_marks_at: 0 })
+    }
+
+    /// Runs one turn of `self.process`. Returns the time of the next one. `None`: the process has ended.
+    fn turn_of_process(&mut self) -> Option<u64> {
+        self.use_meta();
+        let (now, clocks) = (self.env.now(), self.clocks());
+        if self.process.take_if(|process| process.helper.has_twin).is_some() && self.twin.is_none()
+        {
+            self.env.judge.report(now, ONE_TWIN_ENDS, format!("sequencer {}", self.node));
+        }
+        let process = self.process.as_mut()?;
+        let turn = match process.role.turn(clocks) {
+            Ok(turn) => turn,
+            Err(RoleError::Deposed { .. }) => {
+                process.role.stand_by();
+                return Some(now);
+            }
+            Err(RoleError::Recovery(_)) => {
+                self.process = None;
+                return None;
+            }
+        };
+
+        // Calls are carried out one after another, so none ends before the one that was made before it.
+        while let Some(request) = process.role.next_request() {
+            if request == Request::Publish {
+                let (epoch, address) = (process.role.status().epoch, process.helper.address);
+                if self.env.shared.note_opened(epoch, address) != address {
+                    self.env.judge.report(now, OPENED_ONCE, format!("epoch {epoch}"));
+                }
+            }
+            let last_ends_at = process.calls.back().map_or(0, |call| call.ends_at);
+            let took_ns = self.random.within(CALL_NS) + 2 * self.plan.net.between_zones_ns;
+            let ends_at = (now + took_ns).max(last_ends_at);
+            process.calls.push_back(Call { ends_at, request });
+        }
+
+        if turn.more {
+            return Some(now);
+        }
+
+        let latest = now + SLEEP_MAX_NS;
+        let deadline = turn.deadline_ns.map_or(latest, |at| self.clock.true_time(at));
+        let next_call_ends_at = process.calls.front().map_or(latest, |call| call.ends_at);
+        Some(deadline.clamp(now + 1, latest).min(next_call_ends_at))
     }
 
     /// Completes the calls of the metadata store that are due. Now and then, polls the store for changes.
@@ -232,7 +302,7 @@ impl SequencerHost {
 
         process.next_poll_at = now + self.plan.meta_poll_ns;
         process.helper.retry();
-        process.helper.publish_once();
+        process.helper.keep_published();
         match process.helper.read_news() {
             Some(StoreNews::Successor(epoch)) => {
                 process.role.note_taken_epoch(epoch);
@@ -261,7 +331,7 @@ impl Process {
             Request::FindActiveSequencer => self.answer_with_view(clocks),
             Request::TakeEpoch { after } => {
                 helper.unfinished.clear();
-                helper.publish_once();
+                helper.keep_published();
                 match cluster::take_epoch(&helper.meta, helper.node, after) {
                     Ok(info) => {
                         helper.taken = Some(TakenEpoch::of(&info));
@@ -322,20 +392,19 @@ impl TakenEpoch {
 
 impl MetaHelper {
     /// Publishes the address of this node, unless the store has it.
-    fn publish_once(&mut self) {
-        if let Some(entry) = &self.published {
-            nodes::publish(&self.meta, entry).ok();
-        } else if let Ok(info) = cluster::read(&self.meta) {
-            self.publish(info.epoch()).ok();
+    fn keep_published(&mut self) {
+        if let Ok(info) = cluster::read(&self.meta) {
+            self.publish(self.published.unwrap_or(info.epoch())).ok();
         }
     }
 
     fn publish(&mut self, epoch: Epoch) -> Result<(), ClusterError> {
-        let incarnation = Incarnation(epoch.0);
-        let entry = NodeEntry::new(WireRole::Sequencer, self.node, incarnation, self.address);
-        nodes::publish(&self.meta, &entry)?;
-        self.published = Some(entry);
-        Ok(())
+        self.published = Some(epoch);
+        let entry =
+            NodeEntry::new(WireRole::Sequencer, self.node, Incarnation(epoch.0), self.address);
+        let published = self.publisher.publish(&self.meta, &entry, Versions::OURS);
+        self.has_twin |= matches!(published, Err(ClusterError::Twin { .. }));
+        published
     }
 
     /// Repeats the requests that are unfinished.
@@ -349,7 +418,7 @@ impl MetaHelper {
 
     /// Carries out a request. Returns whether the request is finished.
     fn carry_out(&mut self, request: Request) -> bool {
-        use ClusterError::{MembersSuperseded, NodeSuperseded};
+        use ClusterError::{MembersSuperseded, Twin};
         let Some(TakenEpoch { epoch, members_version }) = self.taken else { return true };
         let result = match request {
             Request::Publish => self.publish(epoch),
@@ -362,8 +431,8 @@ impl MetaHelper {
             | Request::TakeEpoch { .. }
             | Request::ReportOldDisk(..) => Ok(()),
         };
-        // If this node or its members were superseded, the request has no point any more.
-        matches!(result, Ok(()) | Err(NodeSuperseded { .. } | MembersSuperseded { .. }))
+        // If this node has to end, or its members were superseded, the request has no point any more.
+        matches!(result, Ok(()) | Err(Twin { .. } | MembersSuperseded { .. }))
     }
 
     /// Looks for a successor and for proposed members. Proposed members come into effect with a new epoch,
@@ -425,40 +494,18 @@ impl Machine for SequencerHost {
     }
 
     fn turn(&mut self) -> TurnResult {
-        self.use_meta();
-        let (now, clocks) = (self.env.now(), self.clocks());
-        let Some(process) = &mut self.process else { return TurnResult::Died };
-        let turn = match process.role.turn(clocks) {
-            Ok(turn) => turn,
-            Err(RoleError::Deposed { .. }) => {
-                process.role.stand_by();
-                return TurnResult::SleepUntil(now);
+        let mut next_at = self.turn_of_process();
+        if self.twin.is_some() {
+            std::mem::swap(&mut self.process, &mut self.twin);
+            next_at = next_at.into_iter().chain(self.turn_of_process()).min();
+            if self.twin.is_some() {
+                std::mem::swap(&mut self.process, &mut self.twin);
             }
-            Err(RoleError::Recovery(_)) => {
-                self.process = None;
-                return TurnResult::Died;
-            }
-        };
-
-        // Calls are carried out one after another, so none ends before the one that was made before it.
-        while let Some(request) = process.role.next_request() {
-            let last_ends_at = process.calls.back().map_or(0, |call| call.ends_at);
-            let took_ns = self.random.within(CALL_NS) + 2 * self.plan.net.between_zones_ns;
-            let ends_at = (now + took_ns).max(last_ends_at);
-            process.calls.push_back(Call { ends_at, request });
         }
-
-        if turn.more {
-            return TurnResult::SleepUntil(now);
-        }
-
-        let latest = now + SLEEP_MAX_NS;
-        let deadline = turn.deadline_ns.map_or(latest, |at| self.clock.true_time(at));
-        let next_call_ends_at = process.calls.front().map_or(latest, |call| call.ends_at);
-        TurnResult::SleepUntil(deadline.clamp(now + 1, latest).min(next_call_ends_at))
+        next_at.map_or(TurnResult::Died, TurnResult::SleepUntil)
     }
 
     fn crash(&mut self, _: Crash) {
-        self.process = None;
+        (self.process, self.twin) = (None, None);
     }
 }

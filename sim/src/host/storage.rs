@@ -11,7 +11,8 @@ use halfmoon_log::LogId;
 use halfmoon_meta::marks::{
     self, Admission, Entrant, History, Keeper, Progress, Standing, Step, Verdict,
 };
-use halfmoon_meta::{ClusterError, NodeEntry, cluster, disks, nodes, recover};
+use halfmoon_meta::recover::{self, Presence};
+use halfmoon_meta::{ClusterError, NodeEntry, cluster, disks, nodes};
 use halfmoon_storage::{Metrics, NodeError, NodeParts, Role, RoleConfig};
 use halfmoon_transport::{Endpoint, EndpointOptions};
 use halfmoon_wire::{Epoch, Hello, Incarnation, NodeId, Role as WireRole, SeqNum};
@@ -62,8 +63,23 @@ pub(crate) struct StorageHost {
     looked_at: Progress,
     /// Counts of what earlier processes have deleted.
     deleted: DeletedCounts,
-    /// Whether the machine is lost, with its disk, or has left the node to a twin.
-    is_lost: bool,
+    /// Until this time, the metadata store cannot be reached from here.
+    cut_off_until: u64,
+    /// Whether an old disk was emptied here.
+    is_rebuilt: bool,
+    fate: Fate,
+}
+
+/// Whether a machine goes on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fate {
+    GoesOn,
+    /// It goes on, but the other members have lost committed records.
+    MayBeAhead,
+    /// It has ended because of that.
+    Ahead,
+    /// It is lost, with its disk, or has left the node to a twin.
+    Lost,
 }
 
 /// The metadata store, as the helper of a node uses it.
@@ -96,7 +112,7 @@ pub(crate) struct Directory {
     node: NodeId,
     disk: DiskSnapshot,
     history: History,
-    progress: Progress,
+    pub(crate) progress: Progress,
 }
 
 /// A process that has not begun to write.
@@ -143,7 +159,9 @@ impl StorageHost {
             process: None,
             looked_at: Progress::default(),
             deleted: DeletedCounts::default(),
-            is_lost: false,
+            cut_off_until: 0,
+            is_rebuilt: false,
+            fate: Fate::GoesOn,
         }
     }
 
@@ -157,6 +175,33 @@ impl StorageHost {
             history: self.history.clone(),
             progress: holdings.progress,
         })
+    }
+
+    /// Cuts the power, and copies the directory.
+    pub(crate) fn switch_off(&mut self) -> Directory {
+        self.crash(Crash::Power);
+        let (disk, history) = (self.drive.snapshot(), self.history.clone());
+        Directory { node: self.node, disk, history, progress: self.looked_at }
+    }
+
+    /// How far the disk has got, if the node is up.
+    pub(crate) fn progress(&self) -> Option<Progress> {
+        self.process.as_ref().map(|process| process.role.holdings().progress)
+    }
+
+    /// How far the log is folded according to the node's last mark.
+    pub(crate) const fn marked(&self) -> SeqNum {
+        SeqNum(self.looked_at.folded)
+    }
+
+    /// Whether the directory has a copy of the cluster's record.
+    pub(crate) const fn has_record(&self) -> bool {
+        self.history.record.is_some()
+    }
+
+    /// Cuts the machine off from the metadata store until this time.
+    pub(crate) const fn cut_off_from_meta(&mut self, until: u64) {
+        self.cut_off_until = until;
     }
 
     /// Whether the node has written since this copy, and has looked at its mark after that. Until then, the
@@ -206,18 +251,33 @@ impl StorageHost {
     /// Destroys the machine and its disk. The node never starts again.
     pub(crate) fn lose(&mut self) {
         self.crash(Crash::Power);
-        self.is_lost = true;
+        self.fate = Fate::Lost;
     }
 
     /// Whether the machine is lost, with its disk.
     pub(crate) const fn is_lost(&self) -> bool {
-        self.is_lost
+        matches!(self.fate, Fate::Lost)
+    }
+
+    /// Allows the node to end because it has committed records that the others lack.
+    pub(crate) const fn expect_to_be_ahead(&mut self) {
+        self.fate = Fate::MayBeAhead;
+    }
+
+    /// Whether it has ended for that reason.
+    pub(crate) const fn is_ahead(&self) -> bool {
+        matches!(self.fate, Fate::Ahead)
+    }
+
+    /// Whether the node has emptied an old disk.
+    pub(crate) const fn is_rebuilt(&self) -> bool {
+        self.is_rebuilt
     }
 
     /// Whether the node's process may start. A node that was replaced, and from which no other node needs
     /// anything, does not start.
     pub(crate) fn may_start(&self) -> bool {
-        if self.is_lost {
+        if self.is_lost() {
             return false;
         }
         match cluster::read(&self.env.meta) {
@@ -247,8 +307,15 @@ impl StorageHost {
     /// Starts a process. Returns `None` if that has failed.
     fn enter(&self) -> Option<Entering> {
         let (node, place) = (self.node, self.place);
-        recover::compare(&self.env.meta, CLUSTER, &mut self.history.record.clone(), Epoch(0))
-            .ok()?;
+        let mut record = self.history.record.clone();
+        if recover::compare(&self.env.meta, CLUSTER, &mut record, Epoch(0)).ok()?
+            == Presence::Absent
+        {
+            let holdings = self.drive.holdings(&self.read_back()?);
+            self.drive.crash(Crash::Process);
+            recover::watch(&self.env.meta, (CLUSTER, node), &mut record, holdings).ok();
+            return None;
+        }
         let incarnation = nodes::next_incarnation(&self.env.meta, node).ok()?;
         let address = listen_at(self.host);
         let process =
@@ -281,6 +348,7 @@ impl StorageHost {
                 Ok(Step::Empty(admission)) => {
                     tracing::info!(node = %self.node, "the old disk is emptied");
                     self.drive.empty(LogId(disks::find(meta, self.node).ok()??));
+                    self.is_rebuilt = true;
                     (admission, None)
                 }
                 Ok(Step::WaitForTwin | Step::WaitForMembers) => {
@@ -288,7 +356,7 @@ impl StorageHost {
                     return Some(());
                 }
                 Ok(Step::LeaveToTwin(_)) => {
-                    self.is_lost = true;
+                    self.fate = Fate::Lost;
                     return None;
                 }
                 Ok(Step::Leave) | Err(_) => return None,
@@ -303,10 +371,14 @@ impl StorageHost {
     /// process ends.
     fn use_meta(&mut self) -> Option<()> {
         let (meta, now, process) = (&self.env.meta, self.env.now(), self.process.as_mut()?);
-        if !process.is_published && process.role.has_begun() {
+        if now < self.cut_off_until && now >= process.next_look_at {
+            process.next_look_at = now + self.marks.every_ns;
+        }
+        if !process.is_published && process.role.has_begun() && now >= process.next_look_at {
             match process.publish(meta, &mut self.history) {
-                Err(ClusterError::MarkChanged { .. }) => return None,
-                published => process.is_published = published.is_ok(),
+                Ok(()) => process.is_published = true,
+                Err(ClusterError::MarkChanged { .. } | ClusterError::NoCluster) => return None,
+                Err(_) => process.next_look_at = now + MILLI,
             }
         }
 
@@ -321,7 +393,7 @@ impl StorageHost {
                 nodes::publish(meta, &process.entry).ok();
             }
             Ok(Verdict::LeaveToTwin(_)) => {
-                self.is_lost = true;
+                self.fate = Fate::Lost;
                 return None;
             }
             Ok(Verdict::Old) => return None,
@@ -352,15 +424,18 @@ impl StorageHost {
             }
         });
         let more = more.ok()?;
-        process.role.check_log().inspect_err(|error| report(KEEPS_RECORDS, error)).ok()?;
+        if let Err(error) = process.role.check_log() {
+            match self.fate {
+                Fate::MayBeAhead => self.fate = Fate::Ahead,
+                Fate::GoesOn | Fate::Ahead | Fate::Lost => report(KEEPS_RECORDS, &error),
+            }
+            return None;
+        }
 
         let folded = process.metrics.folded.load(Ordering::Relaxed);
         env.shared.note_folded(node, SeqNum(folded));
-        if more || !process.is_published && process.role.has_begun() {
-            return Some(now);
-        }
-        let look_at = if process.is_published { process.next_look_at } else { u64::MAX };
-        Some(look_at.min(now + SLEEP_MAX_NS))
+        let look_at = if process.role.has_begun() { process.next_look_at } else { u64::MAX };
+        Some(if more { now } else { look_at.clamp(now, now + SLEEP_MAX_NS) })
     }
 
     /// Makes the role of a process that may serve. Returns `None` if that has failed.

@@ -45,6 +45,11 @@ impl Net {
         }
     }
 
+    /// Whether one host has a lane to the other.
+    pub(crate) fn has_lane(&self, from: Host, to: Host) -> bool {
+        !self.0.borrow().lanes_between(from, to).is_empty()
+    }
+
     /// Changes how the network behaves from now on.
     pub fn set_profile(&self, profile: NetProfile) {
         self.0.borrow_mut().profile = profile;

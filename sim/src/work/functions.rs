@@ -302,7 +302,7 @@ impl FunctionWork {
         engine: &Rc<Engine>,
         number: usize,
     ) -> Client {
-        let salt = (process.number as u64) << 48 | (number as u64) << 32 | process.incarnation.0;
+        let salt = ((process.number as u64) << 48 | (number as u64) << 32) + process.incarnation.0;
         let random = Random::new(self.seed, Concern::Workload, salt);
         let (work, engine, counted) =
             (Rc::clone(self), Rc::clone(engine), Some(Rc::clone(&self.clients)));
@@ -621,7 +621,7 @@ impl Work for FunctionWork {
             }
         });
 
-        let salt = (process.number as u64) << 48 | process.incarnation.0;
+        let salt = ((process.number as u64) << 48) + process.incarnation.0;
         let mut random = Random::new(self.seed, Concern::Workers, salt);
         let mut seed = [0; 32];
         seed[..8].copy_from_slice(&random.draw().to_le_bytes());

@@ -150,7 +150,7 @@ impl Work for LogWork {
         let horizons = Horizons::default();
         for (client, kind) in kinds.into_iter().enumerate() {
             let salt =
-                (process.number as u64) << 48 | (client as u64) << 32 | process.incarnation.0;
+                ((process.number as u64) << 48 | (client as u64) << 32) + process.incarnation.0;
             let random = Random::new(self.seed, Concern::Workload, salt);
             let (running, horizons) = (RunningClient::new(Rc::clone(&self)), horizons.clone());
             let own_process = process.clone();

@@ -74,11 +74,14 @@ impl World {
                 self.env.meta.set_trouble(META_TROUBLE_CHANCE);
                 self.end_later(FaultStep::HealMeta);
             }
-            Fault::MetaUnreachable => {
-                let until = self.env.now() + self.duration();
-                let index = self.chaos.index(self.plan.sequencers);
-                self.sequencers[index].cut_off_from_meta(until);
+            Fault::MetaUnreachable => self.cut_off_from_meta(),
+            Fault::MetaFull => {
+                self.env.meta.set_full(true);
+                self.expect_problem("the metadata store");
+                self.end_later(FaultStep::HealMeta);
             }
+            Fault::EngineTwin => self.start_engine_twin(),
+            Fault::SequencerTwin => self.start_sequencer_twin(),
             Fault::ClockJumps => {
                 let index = self.chaos.index(self.plan.sequencers);
                 let ahead = self.chaos.below(self.plan.jumps_ns);
@@ -141,13 +144,41 @@ impl World {
             FaultStep::HealDisk(index) => {
                 self.storage[index].drive().set_profile(self.plan.disk.clone());
             }
-            FaultStep::HealMeta => self.env.meta.set_trouble(0),
+            FaultStep::HealMeta => self.heal_meta(),
         }
+    }
+
+    pub(super) fn heal_meta(&self) {
+        self.env.meta.set_trouble(0);
+        self.env.meta.set_full(false);
+    }
+
+    fn cut_off_from_meta(&mut self) {
+        let until = self.env.now() + self.duration();
+        let (place, index) =
+            (self.chaos.index(self.size()), self.chaos.index(self.plan.sequencers));
+        match self.storage_index(self.member(place)).filter(|_| self.chaos.chance(500_000)) {
+            Some(member) => self.storage[member].cut_off_from_meta(until),
+            None => self.sequencers[index].cut_off_from_meta(until),
+        }
+    }
+
+    fn start_engine_twin(&mut self) {
+        let (index, now) = (self.chaos.index(self.plan.engines), self.env.now());
+        let noticed_at = now + self.duration();
+        self.engines[index].start_twin(noticed_at);
+        self.wake(self.plan.engine_machines().start + index, now);
+    }
+
+    fn start_sequencer_twin(&mut self) {
+        let index = self.chaos.index(self.plan.sequencers);
+        self.sequencers[index].start_twin();
+        self.wake(self.plan.sequencer_machines().start + index, self.env.now());
     }
 
     /// Kills the process of a machine, or cuts its power, unless the machine is down. The process starts
     /// again after a while.
-    fn kill(&mut self, machine: usize, crash: Crash) {
+    pub(super) fn kill(&mut self, machine: usize, crash: Crash) {
         if self.machine(machine).is_up() {
             self.machine(machine).crash(crash);
             self.restart_later(machine);
@@ -284,7 +315,7 @@ impl World {
     }
 
     /// Cuts a machine off from all others, in both directions, until the whole network is healed.
-    fn cut_off(&mut self, machine: usize) {
+    pub(super) fn cut_off(&mut self, machine: usize) {
         let host = self.machine(machine).host();
         for other in (0..self.paces.len()).filter(|other| *other != machine) {
             let other = self.machine(other).host();

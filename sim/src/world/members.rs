@@ -13,7 +13,7 @@ use super::{Event, FaultStep, Traced, World};
 use crate::disk::{Crash, DiskProfile};
 use crate::host::Machine;
 use crate::host::storage::StorageHost;
-use crate::plan::{Plan, SIZES, Snapshots};
+use crate::plan::{Plan, SIZES};
 use crate::random::{Concern, Random, RareDelay};
 use crate::time::MILLI;
 
@@ -113,7 +113,7 @@ impl Members {
         // There is one spare more than the plan has replacements, because a lost member is replaced as well.
         let count = if plan.replacements > 0 { plan.replacements + 1 } else { 0 };
         // A twin needs a machine, too.
-        let count = count + usize::from(plan.snapshots == Some(Snapshots::OfDisks));
+        let count = count + usize::from(plan.has_storage_twin());
         let first = plan.engine_machines().end;
         first..first + count
     }

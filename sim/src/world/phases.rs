@@ -43,6 +43,7 @@ impl World {
         self.phase = Phase::Calm { until: now + self.plan.calm_ns };
         self.counts.trims_during_faults = self.work.history().borrow().counts().trims;
         self.judge_cut();
+        self.judge_story();
         self.work.stop();
         self.heal_all();
         // In such runs, roots sleep while sequencers change. They would wait for seconds for a late clock.
@@ -63,7 +64,7 @@ impl World {
 
     /// Cuts the power everywhere once everything has ended. Reports a violation if that takes too long.
     fn advance_calm(&mut self, until: u64) {
-        let are_members_settled = self.are_replacements_done() && !self.has_twins();
+        let are_members_settled = self.are_replacements_done() && self.are_snapshots_done();
         if self.work.running() == 0 && are_members_settled && self.is_collected() {
             self.judge_stores();
             return self.power_off_everything();
@@ -139,8 +140,9 @@ impl World {
     /// Ends everything that a fault has done to the network, the metadata store and the disks.
     fn heal_all(&mut self) {
         self.env.net.heal_all();
-        self.env.meta.set_trouble(0);
-        for storage in &self.storage {
+        self.heal_meta();
+        for storage in &mut self.storage {
+            storage.cut_off_from_meta(0);
             storage.drive().set_profile(DiskProfile { fails: 0, ..self.plan.disk.clone() });
         }
         for sequencer in &mut self.sequencers {

@@ -15,7 +15,7 @@ use crate::work::second_store::{self, ADOPTED, CELLS, EXPORTED, Put, Trouble};
 /// How long the client gives a call to do what it must not do, in ns.
 const WATCH_NS: u64 = 30 * MILLI;
 
-const GONE_BACK: &str = "a store that has gone back is not read (E12)";
+const GONE_BACK: &str = "a store that has gone back, or lacks rows, is not read (E12, E14)";
 const UNSENT: &str = "a put that was never sent does not keep its call (E13)";
 const GUARDED: &str = "nothing that a call from before an adoption starts uses the table (E11)";
 
@@ -31,7 +31,7 @@ impl Client {
         }
     }
 
-    /// Writes an object, and reads it while a standby answers that lacks it.
+    /// Writes an object, and reads it while a standby answers that lacks it, or while the rows are restored.
     async fn fail_over(&mut self, table: u8, key: InstanceId) -> Option<()> {
         let (table, standby) = (second_store::table(table), self.work.database.second.copy());
         let object = Object { key: key.0.to_le_bytes().to_vec(), value: Some(Vec::new()) };
@@ -40,7 +40,13 @@ impl Client {
         // The loss of the latest writes cannot be noticed. If this one is never noted, the read shows it.
         self.wait_until(|work| work.database.second.is_ahead_of(&standby, &table)).await;
         self.engine.log().catch_up().await.ok()?;
-        self.work.database.second.set(Trouble::Standby(standby));
+        let is_restored = self.random.chance(500_000);
+        let second = &self.work.database.second;
+        second.set(Trouble::Standby(if is_restored {
+            second.copy().without_rows()
+        } else {
+            standby
+        }));
         if self.get(table.clone(), key).await?.is_none() {
             self.work.report(GONE_BACK, format!("{table} has lost {key}"));
         }
