@@ -97,6 +97,13 @@ const LAST: &[Pair] = &[
         ],
         &[Stage(CiAll, "wheels", python::check_wheels)],
     ],
+    [
+        &[
+            Stage(CiAll, "chaos --snapshots", || faults::layer("snapshots")),
+            Stage(CiAll, "hosts --disasters", || faults::layer("disasters")),
+        ],
+        &[],
+    ],
     // Its build replaces the programs that other stages run.
     [&[Stage(CiAll, "mongodb", mongodb::run)], &[]],
 ];

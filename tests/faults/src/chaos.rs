@@ -12,6 +12,7 @@ mod plan;
 mod programs;
 mod run;
 mod scenario;
+mod snapshots;
 mod stage;
 mod travel;
 mod verdict;
@@ -84,6 +85,10 @@ struct Options {
     /// Instead of faults from a seed: cut two of the three zones from each other. There may be two takeovers
     #[arg(long, group = "case")]
     split: bool,
+    /// Instead of faults from a seed: a disk comes back from a snapshot, a node of each role gets a twin, and
+    /// etcd goes back, is full, and is wiped
+    #[arg(long, group = "case")]
+    snapshots: bool,
     /// Instead of faults from a seed: begin with this program of an earlier release, and upgrade one node
     /// after the other
     #[arg(long, group = "case", value_name = "PROGRAM")]
@@ -166,6 +171,14 @@ pub(crate) fn short(bundle: Option<PathBuf>) -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
+/// The run with snapshots, under random programs, as one of many tests.
+pub(crate) fn with_snapshots() -> anyhow::Result<Tally> {
+    println!("$ chaos --programs --snapshots");
+    let options =
+        Options { programs: true, snapshots: true, seconds: SECONDS, ..Options::default() };
+    run_seeds(&options, 1, || Ok(Built { bundle: xtask::python::orders()?, ..Built::released()? }))
+}
+
 /// Makes a run for each of some seeds in a row, if this machine can.
 fn run_seeds(
     options: &Options,
@@ -218,7 +231,8 @@ fn missing(options: &Options) -> Option<String> {
         return Some("delays need /dev/net/tun".to_owned());
     }
 
-    let wants_etcd = options.meta == Some(Meta::Etcd) || options.etcd_outage.is_some();
+    let wants_etcd =
+        options.meta == Some(Meta::Etcd) || options.etcd_outage.is_some() || options.snapshots;
     if wants_etcd && !has_etcd() {
         return Some("no etcd here; install etcd-server".to_owned());
     }
@@ -253,6 +267,7 @@ impl Options {
             self.round_trip_ms.map(|ms| format!("--round-trip-ms={ms}")),
             self.reboots.then(|| "--reboots".to_owned()),
             self.split.then(|| "--split".to_owned()),
+            self.snapshots.then(|| "--snapshots".to_owned()),
             self.upgrade_from.as_ref().map(|older| format!("--upgrade-from={}", older.display())),
         ];
         flags.into_iter().flatten().collect()

@@ -4,6 +4,7 @@
 //! disappear with the run, however it ends.
 
 mod day_two;
+mod disasters;
 mod guard;
 mod later;
 mod machines;
@@ -42,6 +43,9 @@ struct Options {
     /// some minutes, and is not part of CI
     #[arg(long, conflicts_with = "all")]
     rdma: bool,
+    /// Wipe etcd under load instead, then destroy two of the three hosts, and recover from both
+    #[arg(long, conflicts_with_all = ["all", "rdma", "zones"])]
+    disasters: bool,
     /// Begin with the inventory `cloud`: hosts have public addresses, and a round trip of this many ms
     /// between them. This needs nftables
     #[arg(long, value_name = "MS", conflicts_with = "rdma")]
@@ -82,6 +86,12 @@ pub(crate) fn run_short() -> anyhow::Result<Tally> {
     in_namespaces(&Options::default())
 }
 
+/// The run with disasters, as one of many tests.
+pub(crate) fn run_disasters() -> anyhow::Result<Tally> {
+    println!("$ hosts --disasters");
+    in_namespaces(&Options { disasters: true, ..Options::default() })
+}
+
 /// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
 /// have no access to that network.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
@@ -116,6 +126,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     if let Some(Image { kernel, initramfs }) = image {
         command.arg("--kernel").arg(kernel).arg("--initramfs").arg(initramfs);
     }
+    command.args(options.disasters.then_some("--disasters"));
     command.args(options.keep.then_some("--keep"));
     command.args(options.zones.map(|ms| format!("--zones={ms}")));
     if let Some(next) = packages.next {

@@ -54,6 +54,8 @@ enum Layer {
     RdmaRest,
     Monitoring,
     Hosts,
+    Snapshots,
+    Disasters,
 }
 
 #[derive(Default, clap::Args)]
@@ -90,6 +92,8 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
                 Layer::RdmaRest => rdma::all_but_demo()?,
                 Layer::Monitoring => monitoring::run(&Program::default())?,
                 Layer::Hosts => hosts::run_short()?,
+                Layer::Snapshots => chaos::with_snapshots()?,
+                Layer::Disasters => hosts::run_disasters()?,
             };
             std::fs::write(file, serde_json::to_vec(&tally)?)?;
             return Ok(true);

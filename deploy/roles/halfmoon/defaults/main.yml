@@ -67,6 +67,11 @@ restore_paused: false
 # Whether restore.yml goes on without the old key of secrets. All secrets then have to be set again.
 restore_without_secrets_key: false
 
+# Whether recover.yml may go on from a single member, and whether unfinished calls then wait for
+# `halfmoon wake on`.
+recover_accept_loss: false
+recover_paused: false
+
 # The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
 bench_arguments: [all, --quick]
 bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"

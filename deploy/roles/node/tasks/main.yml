@@ -6,12 +6,8 @@
   ansible.builtin.copy: {src: pinning.conf, dest: "{{ node_pinning_file | dirname }}/", mode: "0644"}
   when: node_is_pinned | bool
 
-- name: "Write the settings of the {{ node_name }}"
-  ansible.builtin.template:
-    src: node.toml.j2
-    dest: "/etc/halfmoon/{{ node_name }}.toml"
-    mode: "0644"
-    validate: /usr/bin/halfmoon config --config %s
+- name: Write the settings
+  ansible.builtin.import_tasks: settings.yml
 
 - name: "Forbid pinning again for the {{ node_name }}"
   ansible.builtin.file: {path: "{{ node_pinning_file }}", state: absent}

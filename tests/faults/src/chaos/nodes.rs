@@ -54,8 +54,11 @@ impl Setup {
     }
 
     /// The data directory of a node.
-    fn data(&self, node: Node) -> PathBuf {
-        self.cluster.layout.node(node.role(), NodeId(node.id()))
+    pub(super) fn data(&self, node: Node) -> PathBuf {
+        match node {
+            ETCD => self.folder.join("etcd"),
+            node => self.cluster.layout.node(node.role(), NodeId(node.id())),
+        }
     }
 
     /// The file to which a node logs.
@@ -95,6 +98,8 @@ pub(super) struct Nodes {
     disks: Vec<(Node, Volume)>,
     /// How often a node has ended without being killed or asked to.
     pub(super) ended: usize,
+    /// Whether etcd is started without room for any write.
+    pub(super) is_etcd_full: bool,
     /// The guard is the last field, so that it is dropped last.
     _guard: Guard,
 }
@@ -125,7 +130,8 @@ impl Nodes {
             kept_down_by: 0,
         };
         let processes = setup.nodes().into_iter().map(process).collect();
-        let mut nodes = Self { setup, processes, disks, _guard: guard, ended: 0 };
+        let mut nodes =
+            Self { setup, processes, disks, _guard: guard, ended: 0, is_etcd_full: false };
 
         if nodes.setup.cluster.etcd.is_some() {
             nodes.start(ETCD)?;
@@ -196,7 +202,8 @@ impl Nodes {
             .args(["--listen-client-urls", &client_url, "--advertise-client-urls", &client_url])
             .args(["--listen-peer-urls", &peer_url, "--initial-advertise-peer-urls", &peer_url])
             .args(["--initial-cluster", &format!("one={peer_url}"), "--data-dir"])
-            .arg(self.setup.folder.join("etcd"))
+            .arg(self.setup.data(ETCD))
+            .args(self.is_etcd_full.then_some("--quota-backend-bytes=1"))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(self.log(ETCD)?);

@@ -9,10 +9,11 @@ use anyhow::Context as _;
 
 use super::driver::Driver;
 use super::plan::{self, Capabilities, ETCD, Fault, Node, STORAGE, Zone};
+use super::snapshots;
 use super::stage::Stage;
 
 /// How long the clients work without a fault, before and after each step of a case.
-const CALM: Duration = Duration::from_secs(5);
+pub(super) const CALM: Duration = Duration::from_secs(5);
 /// How long a host is down when it is rebooted.
 const REBOOT_TAKES: Duration = Duration::from_secs(20);
 /// How long the clients go on after an upgrade. The cluster begins to use the new lane version meanwhile.
@@ -34,6 +35,8 @@ pub(super) enum Scenario {
     Reboots,
     /// For this long, the zone of the active sequencer and another zone reach only the third one.
     Split(Duration),
+    /// Disks and etcd come back from snapshots, and nodes get twins.
+    Snapshots,
     /// The nodes are restarted with this program, one after the other.
     Upgrade(PathBuf),
 }
@@ -51,6 +54,7 @@ impl Scenario {
             }
             Self::Reboots => reboots(stage, driver),
             Self::Split(lasting) => split(stage, driver, *lasting),
+            Self::Snapshots => snapshots::play(stage, driver),
             Self::Upgrade(program) => {
                 for node in Node::all(false) {
                     driver.pass(CALM)?;

@@ -49,7 +49,7 @@ const ADDITIONS: [(&str, &str); 3] = [
     ("engine: {hosts: {", "engine: {hosts: {host9: {}, "),
 ];
 
-fn members(operator: &Operator<'_>) -> anyhow::Result<Vec<u32>> {
+pub(super) fn members(operator: &Operator<'_>) -> anyhow::Result<Vec<u32>> {
     Ok(serde_json::from_str::<Nodes>(&operator.run(&["node", "list", "--json"])?)?.members)
 }
 

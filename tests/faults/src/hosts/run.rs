@@ -12,7 +12,7 @@ use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
 use super::zones::Zones;
-use super::{day_two, later};
+use super::{day_two, disasters, later};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
@@ -67,6 +67,9 @@ pub(super) struct Arguments {
     /// The round trip between hosts, in ms
     #[arg(long)]
     zones: Option<u16>,
+    /// Recover from disasters instead
+    #[arg(long)]
+    disasters: bool,
     /// Keep the hosts until the input ends
     #[arg(long)]
     keep: bool,
@@ -148,6 +151,9 @@ fn take_steps(
     }
 
     steps.take("three hosts boot", || machines.boot(&HOSTS))?;
+    if arguments.disasters {
+        return disasters::run_all(arguments, machines, &playbooks, &operator, steps);
+    }
     let is_cloud = arguments.zones.is_some();
     if is_cloud {
         playbooks.use_cloud()?;
@@ -190,14 +196,7 @@ fn take_steps(
         })?;
     }
     day_two::run_all(arguments, machines, &playbooks, &operator, steps)?;
-    steps.take("bench.yml runs all benchmarks", || {
-        let page = check_benchmark(&playbooks, folder, &["all", "--quick"])?;
-        anyhow::ensure!(
-            page.contains("tcp, adaptive"),
-            "the transport between hosts is missing: {page}"
-        );
-        Ok(())
-    })?;
+    steps.take("bench.yml runs all benchmarks", || check_all_benchmarks(&playbooks, folder))?;
     later::run_all(arguments, next, machines, &playbooks, &operator, steps)
 }
 
@@ -274,6 +273,15 @@ journal = subprocess.Popen(["journalctl", "--follow"], stdout=subprocess.PIPE, t
 tries = (line for line in journal.stdout if "deb=/var/cache" in line)
 next(tries), next(tries)
 "#;
+
+fn check_all_benchmarks(playbooks: &Playbooks, folder: &Path) -> anyhow::Result<()> {
+    let page = check_benchmark(playbooks, folder, &["all", "--quick"])?;
+    anyhow::ensure!(
+        page.contains("tcp, adaptive"),
+        "the transport between hosts is missing: {page}"
+    );
+    Ok(())
+}
 
 /// Runs a benchmark on a host, and returns its report. That has to describe the cluster.
 fn check_benchmark(

@@ -1,0 +1,146 @@
+//! The case `--snapshots`: whatever holds state comes back older, or twice. One thing is affected at a time, so
+//! nothing may be lost.
+
+use std::cell::RefCell;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use halfmoon_cluster::Layout;
+use halfmoon_wire::NodeId;
+
+use super::driver::Driver;
+use super::net::{self, PORT};
+use super::plan::{ENGINES, ETCD, Fault, Node, SEQUENCERS, STORAGE};
+use super::scenario::CALM;
+use super::stage::Stage;
+use crate::cluster::Cluster;
+use crate::run::must_run;
+
+/// The exit code of a node that must not be started again.
+const UNUSABLE: i32 = 65;
+
+pub(super) fn play(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
+    driver.pass(CALM)?;
+    let (disk, metadata) = (snapshot(stage, driver, STORAGE[1])?, snapshot(stage, driver, ETCD)?);
+    driver.pass(2 * CALM)?;
+
+    restore(stage, driver, STORAGE[1], Some(&disk))?;
+    let log = stage.setup.log(STORAGE[1]);
+    let is_emptied =
+        || fs::read_to_string(&log).is_ok_and(|it| it.contains("directory is emptied"));
+    expect(stage, driver, "the old disk is emptied", is_emptied)?;
+    driver.supervise(|| stage.setup.cluster.wait_until_whole())?;
+    stage.print("the old disk is rebuilt");
+
+    for node in [STORAGE[0], driver.active_sequencer(), ENGINES[0]] {
+        start_twin(stage, driver, node)?;
+        driver.wait_until_ready()?;
+    }
+
+    // The snapshot lacks a change of members, and some epochs.
+    restore(stage, driver, ETCD, Some(&metadata))?;
+    let before = stage.gateways.epoch();
+    driver.during(Fault::KillActive, |driver| {
+        expect(stage, driver, "a standby takes over", || stage.gateways.epoch() > before)
+    })?;
+    driver.pass(CALM)?;
+
+    driver.cluster.is_etcd_full = true;
+    driver.during(Fault::Kill(ETCD), |_| Ok(()))?;
+    expect_problem(stage, driver, "takes no writes")?;
+    driver.cluster.is_etcd_full = false;
+    restore(stage, driver, ETCD, None)?;
+    expect_problem(stage, driver, "has lost this cluster")?;
+    recover(stage, driver)?;
+    driver.pass(CALM)
+}
+
+/// Copies the directory of a node, which is frozen meanwhile. Returns the copy.
+fn snapshot(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Result<PathBuf> {
+    let target = stage.setup.folder.join(format!("snapshot-{node}"));
+    driver.during(Fault::Pause(node), |_| copy(&stage.setup.data(node), &target))?;
+    Ok(target)
+}
+
+/// Kills a node, and starts it again from a snapshot, or with an empty directory.
+fn restore(
+    stage: &Stage,
+    driver: &mut Driver<'_>,
+    node: Node,
+    snapshot: Option<&Path>,
+) -> anyhow::Result<()> {
+    let data = stage.setup.data(node);
+    driver.during(Fault::Kill(node), |_| {
+        // The directory itself may be a mount point.
+        must_run(Command::new("find").arg(&data).args(["-mindepth", "1", "-delete"]))?;
+        snapshot.map_or(Ok(()), |snapshot| copy(snapshot, &data))
+    })?;
+    let how = if snapshot.is_some() { "is back from a snapshot" } else { "is wiped" };
+    stage.print(&format!("{node} {how}"));
+    Ok(())
+}
+
+/// Starts a second process of a node, and checks that it ends, and names the first one. The first engine ends
+/// before that, and takes its number back when it is restarted.
+fn start_twin(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Result<()> {
+    let root = stage.setup.folder.join("twins");
+    let twins = Cluster { layout: Layout::new(Some(root))?, ..stage.setup.cluster.clone() };
+    if STORAGE.contains(&node) {
+        copy(&snapshot(stage, driver, node)?, &twins.layout.node(node.role(), NodeId(node.id())))?;
+    }
+
+    let (log, address) = (stage.setup.folder.join(format!("{node}-twin.log")), net::address(node));
+    let mut command = net::inside(node);
+    twins.add_node(command.arg(&twins.program), node.role(), node.id(), File::create(&log)?)?;
+    command.args([format!("--listen={address}:0"), format!("--http={address}:{}", PORT + 1)]);
+    let twin = RefCell::new(command.args(&stage.setup.settings).spawn()?);
+    stage.print(&format!("{node} has a twin"));
+
+    let status = || twin.borrow_mut().try_wait().ok().flatten();
+    expect(stage, driver, "the twin ends", || status().is_some())?;
+    let (code, log) = (status().and_then(|status| status.code()), fs::read_to_string(log)?);
+    let last = log.lines().last().unwrap_or_default();
+    anyhow::ensure!(
+        code == Some(UNUSABLE) && last.contains(&format!("at {address}:")),
+        "the twin of {node} has ended with {code:?}: {last}"
+    );
+    Ok(())
+}
+
+/// Does what the manual says if etcd is empty.
+fn recover(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
+    let mut command = Command::new(&stage.setup.cluster.program);
+    command.args(["recover", "--meta", &stage.setup.cluster.meta()?]);
+    driver.supervise(|| must_run(&mut command))?;
+    for node in SEQUENCERS.into_iter().chain(ENGINES) {
+        driver.during(Fault::Kill(node), |_| Ok(()))?;
+    }
+    driver.wait_until_ready()
+}
+
+fn expect_problem(stage: &Stage, driver: &mut Driver<'_>, words: &str) -> anyhow::Result<()> {
+    expect(stage, driver, &format!("the status says that etcd {words}"), || {
+        let statuses = stage.gateways.statuses();
+        statuses.iter().flatten().flat_map(|status| &status.problems).any(|it| it.contains(words))
+    })
+}
+
+/// Waits until the cluster has done something.
+fn expect(
+    stage: &Stage,
+    driver: &mut Driver<'_>,
+    what: &str,
+    holds: impl Fn() -> bool,
+) -> anyhow::Result<()> {
+    let end = stage.now() + crate::gateways::END_WITHIN;
+    driver.until(|| holds() || stage.now() > end)?;
+    anyhow::ensure!(stage.now() <= end, "waited too long until {what}");
+    stage.print(what);
+    Ok(())
+}
+
+fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(to)?;
+    must_run(Command::new("cp").args(["--archive", "--no-target-directory"]).args([from, to]))
+}
