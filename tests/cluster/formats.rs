@@ -1,7 +1,8 @@
 //! Clusters of older releases open without losing data. There is an archived cluster for each version of the
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
 //! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
-//! are a backlog in a queue, a loop, and sagas in doubt. `formats/write.sh` makes them.
+//! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several parts,
+//! and large values in kept segments. `formats/write.sh` makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -172,6 +173,10 @@ fn check_cluster(version: u32, root: &Path) {
             if version >= 4 && visits == 4 {
                 check_books(&dev).await;
             }
+            for number in (1..=24).filter(|_| version >= 5) {
+                let name = format!("large-{number}");
+                assert_eq!(answer(&dev, "look", &name, None).await, "whole whole", "{name}");
+            }
             // The old tables can be switched like any others.
             set_protocol(&dev, "reads_free", "halfmoon-write").await;
             set_protocol(&dev, "writes_free", "halfmoon-read").await;
@@ -215,6 +220,11 @@ fn a_cluster_of_the_fourth_release_opens_with_its_backlog_its_loop_and_its_sagas
 }
 
 #[test]
+fn a_cluster_of_the_fifth_release_opens_with_its_parts_and_its_kept_segments() {
+    check_format(5);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -227,6 +237,11 @@ fn a_backup_of_the_third_release_is_restored_with_all_its_data_and_finishes_its_
 #[test]
 fn a_backup_of_the_fourth_release_is_restored_with_its_backlog_its_loop_and_its_sagas() {
     check_backup(4);
+}
+
+#[test]
+fn a_backup_of_the_fifth_release_is_restored_with_its_large_values() {
+    check_backup(5);
 }
 
 fn check_backup(version: u32) {

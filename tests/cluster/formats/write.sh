@@ -16,7 +16,7 @@ halfmoon=$(realpath "$1") kinds=$(realpath "$2") waits=$(realpath "$3") bundle=$
 cluster=$(mktemp -d)
 trap 'rm -rf "$cluster"' EXIT
 # A result gets its time of expiry when it is folded, so it is kept for ten years from the start.
-setsid "$halfmoon" dev --data-dir "$cluster/data" --port 0 --segment-mib 1 --standbys 0 --engines 1 \
+HALFMOON_STATE_PARTS=3 setsid "$halfmoon" dev --data-dir "$cluster/data" --port 0 --segment-mib 1 --standbys 0 --engines 1 \
     --keep-results-s 315360000 \
     >"$cluster/out" 2>"$cluster/log" &
 group=$!
@@ -28,7 +28,8 @@ server=$(sed -n 's|.*http://||p' "$cluster/out" | head -1)
 call() { "$halfmoon" invoke --server "$server" "$@" && echo; }
 
 "$halfmoon" deploy --server "$server" "$kinds"
-for name in small large gone; do call store "$name"; done
+# The numbered values fill several segments of the state log, which the state store then keeps.
+for name in small large gone large-{1..24}; do call store "$name"; done
 # A table that was switched there and back has been in both places.
 for protocol in halfmoon-write halfmoon-read; do
     until "$halfmoon" table set reads_free --protocol "$protocol" --server "$server"; do sleep 1; done
@@ -80,6 +81,9 @@ workers=$(for node in $nodes; do cat "/proc/$node/task/"*/children; done)
 kill -KILL "$group" $nodes $workers
 wait "$group" || true
 [ "$(date +%s)" -lt "$until" ] || { echo "the unfinished calls may have ended; try again"; exit 1; }
+for node in "$cluster"/data/storage-*; do
+    [ -n "$(find "$node" -name '*.kept')" ] || { echo "$node keeps no segment"; exit 1; }
+done
 # An engine unpacks a bundle again if it has to.
 chmod -R u+w "$cluster/data"
 rm -rf "$cluster"/data/*.log "$cluster"/data/engine-*/binaries
