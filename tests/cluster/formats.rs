@@ -1,8 +1,8 @@
 //! Clusters of older releases open without losing data. There is an archived cluster for each version of the
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
 //! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
-//! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several parts,
-//! and large values in kept segments. `formats/write.sh` makes them.
+//! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several
+//! parts, and large values in kept segments. `formats/write.sh` makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

@@ -1,6 +1,6 @@
 //! Directories: where a client looks up the addresses of sequencers and storage nodes. The client looks them
-//! up in the background when a lane is missing, and every few seconds. While all lanes are up, no append waits
-//! for a look-up.
+//! up in the background when a lane is missing, and every few seconds. While all lanes are up, no append
+//! waits for a look-up.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};

@@ -1,7 +1,8 @@
 //! Keeps the entry of a sequencer in the store, and notices a *twin*: a second process with its number.
 //!
-//! Each process puts its entry in the place of any other. A process that has ended does not answer that. So if
-//! the entry that a process has displaced is written anew, a twin runs, and this process is the one that ends.
+//! Each process puts its entry in the place of any other. A process that has ended does not answer that. So
+//! if the entry that a process has displaced is written anew, a twin runs, and this process is the one that
+//! ends.
 
 use std::net::SocketAddr;
 

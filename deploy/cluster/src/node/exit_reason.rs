@@ -13,8 +13,8 @@ pub(crate) enum ExitReason {
     Failed,
     /// The disk was full. A restart helps once there is room.
     Full,
-    /// The node's directory cannot be used, or a twin runs. A restart does not help before a person has mended
-    /// that.
+    /// The node's directory cannot be used, or a twin runs. A restart does not help before a person has
+    /// mended that.
     Unusable,
 }
 

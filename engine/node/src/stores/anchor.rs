@@ -1,8 +1,9 @@
 //! How PostgreSQL shows that a table has all its rows (E14). `$1` in these statements is the table's name.
 //!
-//! A restore fills `halfmoon.tables` and `halfmoon.rows` separately. One that makes the schema adds the primary
-//! key after the rows. Any other loads the rows in one transaction. So each table has an *anchor*: a further
-//! entry in `halfmoon.tables`, with one row. Both have the same number, which rises with each export and prune.
+//! A restore fills `halfmoon.tables` and `halfmoon.rows` separately. One that makes the schema adds the
+//! primary key after the rows. Any other loads the rows in one transaction. So each table has an *anchor*: a
+//! further entry in `halfmoon.tables`, with one row. Both have the same number, which rises with each export
+//! and prune.
 //!
 //! This needs no change of the schema. A table of an earlier release gets its anchor with its next export.
 

@@ -662,7 +662,8 @@ fn an_operator_can_accept_that_a_store_has_gone_back() {
     cluster.store("1");
     let standby = cluster.database.memory.borrow().clone();
 
-    // The second time, the store also lacks the first adoption. Then it lacks the tables, and then their rows.
+    // The second time, the store also lacks the first adoption. Then it lacks the tables, and then their
+    // rows.
     for (era, earlier, a) in [
         (2, &standby, Some("a=1")),
         (3, &standby, Some("a=1")),

@@ -1,5 +1,5 @@
-//! The case `--snapshots`: whatever holds state comes back older, or twice. One thing is affected at a time, so
-//! nothing may be lost.
+//! The case `--snapshots`: whatever holds state comes back older, or twice. One thing is affected at a time,
+//! so nothing may be lost.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -92,7 +92,10 @@ fn start_twin(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Res
 
     let (log, address) = (stage.setup.folder.join(format!("{node}-twin.log")), net::address(node));
     let mut command = net::inside(node);
-    twins.add_node(command.arg(&twins.program), node.role(), node.id(), File::create(&log)?)?;
+    let file = File::create(&log)?;
+    twins.add_node(command.arg(&twins.program), node.role(), node.id(), file.try_clone()?)?;
+    // A node with a supervisor says there why it ends.
+    command.stdout(file);
     command.args([format!("--listen={address}:0"), format!("--http={address}:{}", PORT + 1)]);
     let twin = RefCell::new(command.args(&stage.setup.settings).spawn()?);
     stage.print(&format!("{node} has a twin"));
@@ -100,10 +103,14 @@ fn start_twin(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Res
     let status = || twin.borrow_mut().try_wait().ok().flatten();
     expect(stage, driver, "the twin ends", || status().is_some())?;
     let (code, log) = (status().and_then(|status| status.code()), fs::read_to_string(log)?);
-    let last = log.lines().last().unwrap_or_default();
+    let names_other = |line: &str| {
+        ["also runs at", "of this one, at"]
+            .iter()
+            .any(|it| line.contains(&format!("{it} {address}:")))
+    };
     anyhow::ensure!(
-        code == Some(UNUSABLE) && last.contains(&format!("at {address}:")),
-        "the twin of {node} has ended with {code:?}: {last}"
+        code == Some(UNUSABLE) && log.lines().any(names_other),
+        "the twin of {node} has ended with {code:?}: {log}"
     );
     Ok(())
 }

@@ -194,8 +194,8 @@ impl<D: Directory> Session<D> {
         self.leave_earlier_twins();
     }
 
-    /// Closes the lanes to storage nodes whose disk marks belong to later processes. Such a node goes on if it
-    /// cannot reach the metadata store.
+    /// Closes the lanes to storage nodes whose disk marks belong to later processes. Such a node goes on if
+    /// it cannot reach the metadata store.
     fn leave_earlier_twins(&mut self) {
         let is_earlier = |storage: &&StorageLink| {
             let mut marked = self.addresses.marked.iter();

@@ -1,7 +1,7 @@
 //! Keeps the reads that need a shard that is away from holding up others. Reads that need the same shards
 //! take one *way*, with connections of its own. The routers still decide where a read goes, so ranges that
-//! are out of date change no answer. A read also takes the gates of its shards, and so notices if one of those
-//! has gone back (D6).
+//! are out of date change no answer. A read also takes the gates of its shards, and so notices if one of
+//! those has gone back (D6).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -10,7 +10,8 @@
 //! - A request of another owner changes nothing. Once a transfer is answered, no request of the earlier owner
 //!   takes effect (E9).
 //! - A request that expects a later export than the table has changes nothing (E12).
-//! - A table that may lack some of its rows is not read, because a restore brings the header back first (E14).
+//! - A table that may lack some of its rows is not read, because a restore brings the header back first
+//!   (E14).
 //! - After [`StoreError::Unavailable`], or without an answer, a request may take effect at any later time.
 //!   But it is sent to the database only after its [`Ticket`] is punched (E13).
 

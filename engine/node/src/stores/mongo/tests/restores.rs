@@ -32,6 +32,7 @@ fn until_tied(asked: &Asked, admin: &Admin, table: &str) {
 }
 
 /// Runs a whole round of upkeep in a new engine. Returns what a get then finds.
+#[expect(clippy::unwrap_in_result, reason = "only the errors of the get are tested")]
 fn after_upkeep(address: &str, key: &[u8]) -> Result<bool, StoreError> {
     let mongo = Arc::new(Mongo::new(address.as_bytes(), &Default::default()).unwrap());
     RUNTIME.block_on(async {
