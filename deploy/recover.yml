@@ -51,7 +51,7 @@
         - name: Start it
           ansible.builtin.systemd_service:
             name: halfmoon@storage
-            state: "{{ 'restarted' if node_settings is changed else 'started' }}"
+            state: "{{ 'restarted' if node_settings.changed else 'started' }}"
             no_block: true
 
     - name: Run `halfmoon recover`

@@ -95,18 +95,19 @@ fn a_deposed_sequencer_is_not_followed_again() {
 }
 
 #[test]
-fn the_directory_is_not_asked_while_all_lanes_are_up() {
+fn the_directory_is_asked_only_every_two_seconds_while_all_lanes_are_up() {
     let mut world = World::new();
     world.start_standby();
     world.ready();
     world.rounds(200);
     let asked = world.asked.get();
     world.rounds(5000);
-    assert_eq!(world.asked.get(), asked);
+    assert_eq!(world.asked.get(), asked + 2);
+    let asked = world.asked.get();
 
     // A standby that is gone is looked for now and then.
     world.standby = None;
     world.rounds(5000);
     let asked_since = world.asked.get() - asked;
-    assert!((1..20).contains(&asked_since), "{asked_since}");
+    assert!((4..20).contains(&asked_since), "{asked_since}");
 }
