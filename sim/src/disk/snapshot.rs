@@ -41,11 +41,15 @@ impl Drive {
         }
     }
 
+    pub(crate) fn has_all_state(&self) -> bool {
+        self.0.borrow().has_all_state
+    }
+
     /// What a node reports that has read these parts back.
     pub(crate) fn holdings(&self, parts: &NodeParts<SimDisk>) -> Holdings {
         let (log, state_log) = (&parts.log.log, &parts.state_log.log);
         let progress = halfmoon_storage::progress(log, state_log, SeqNum::ZERO);
-        let has_all_state = self.0.borrow().has_all_state;
+        let has_all_state = self.has_all_state();
         Holdings { log: log.config().id.0, has_all_state, is_old: false, progress }
     }
 

@@ -194,9 +194,10 @@ impl StorageHost {
         SeqNum(self.looked_at.folded)
     }
 
-    /// Whether the directory has a copy of the cluster's record.
-    pub(crate) const fn has_record(&self) -> bool {
-        self.history.record.is_some()
+    /// Whether the directory has a copy of the cluster's record, and says that it has all of the state. Both
+    /// are so from shortly after its first start.
+    pub(crate) fn can_report(&self) -> bool {
+        self.history.record.is_some() && self.drive.has_all_state()
     }
 
     /// Cuts the machine off from the metadata store until this time.

@@ -156,10 +156,10 @@ impl World {
         Snapshot::None
     }
 
-    /// Empties the metadata store once in a run, at some time after all members have copied its record.
+    /// Empties the metadata store once in a run, at some time after all members have come up.
     fn empty_metadata(&mut self) -> Snapshot {
         let is_time = self.counts.rebuilt_metadata == 0 && self.chaos.chance(50_000);
-        if !is_time || !self.members().all(StorageHost::has_record) {
+        if !is_time || !self.members().all(StorageHost::can_report) {
             return Snapshot::None;
         }
         tracing::info!("the metadata store is empty");
