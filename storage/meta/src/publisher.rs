@@ -40,13 +40,13 @@ impl Publisher {
         }
 
         let other = found.as_ref().map(|it| it.address).filter(|it| *it != entry.address);
-        if let Some((address, stored)) = other.zip(stored) {
-            let before = self.displaced.replace((address, stored.revision));
-            let has_answered = before.is_some_and(|it| it.0 == address && it.1 < stored.revision);
-            if has_answered && !broken!(SequencerTwinStays) {
-                self.displaced = before;
-                return Err(ClusterError::Twin { node: entry.node().0, address });
-            }
+        let other = other.zip(stored.map(|it| it.revision));
+        if let Some(((address, revision), before)) = other.zip(self.displaced)
+            && address == before.0
+            && revision > before.1
+            && !broken!(SequencerTwinStays)
+        {
+            return Err(ClusterError::Twin { node: entry.node().0, address });
         }
 
         versions::publish(store, entry, speaks)?;
@@ -55,7 +55,10 @@ impl Publisher {
             current if current == found => Ok(Change::Write(entry.clone(), ())),
             // The next call looks at the newer entry.
             _ => Err(ClusterError::Contended { key: key.clone(), attempts: 1 }),
-        })
+        })?;
+        // Until this write, a late one of a process that has ended could still take effect.
+        self.displaced = other.or(self.displaced);
+        Ok(())
     }
 }
 
