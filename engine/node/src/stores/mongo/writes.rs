@@ -23,7 +23,7 @@ pub(super) struct Writes {
     table: Table,
     session: ClientSession,
     /// A gate that the transaction has touched, and what it has to add to the checksum there.
-    own_gate: u8,
+    own_gate: Option<u8>,
     weight: i64,
 }
 
@@ -39,7 +39,7 @@ impl Writes {
         let begin = session.start_transaction().read_concern(ReadConcern::snapshot());
         let within = Duration::from_millis(COMMAND_WITHIN_MS.into());
         begin.write_concern(durable).max_commit_time(within).await?;
-        Ok(Self { table, session, own_gate: 0, weight: 0 })
+        Ok(Self { table, session, own_gate: None, weight: 0 })
     }
 
     async fn run(&mut self, command: Document) -> Tried<Document> {
@@ -100,7 +100,7 @@ impl Writes {
 impl Transaction for Writes {
     async fn touch_gates(&mut self, numbers: Range<u8>) -> Tried<()> {
         // An update that leaves a document as it is would conflict with nothing.
-        self.own_gate = numbers.start;
+        self.own_gate = Some(numbers.start);
         self.update_gates(numbers, doc! { "u": { "$inc": { "changes": 1_i64, "weighed": 1_i64 } } })
             .await
     }
@@ -158,9 +158,9 @@ impl Transaction for Writes {
     }
 
     async fn commit(mut self) -> Tried<()> {
-        if self.weight != 0 {
+        if let Some(gate) = self.own_gate.filter(|_| self.weight != 0) {
             let update = doc! { "u": { "$inc": { "weight": self.weight } } };
-            self.update_gates(self.own_gate..self.own_gate + 1, update).await?;
+            self.update_gates(gate..gate + 1, update).await?;
         }
         Ok(self.session.commit_transaction().await?)
     }
