@@ -14,6 +14,7 @@
 //! | 7 | storage nodes get heartbeats, and tell standbys of their [contact](crate::Message::Contact) with the active sequencer; the registry has a record from which on functions keep to the reach of their deployment, and records that remove functions; an Init has a [seed](crate::payload::Seed), and a side effect may have a name; the [tail](crate::Message::Tail) comes with the sequencer's time; members [compare](crate::StateRequest::Compare) their states, and their number may change; nodes tell their [pace](crate::Message::Pace); engines [forward](crate::Message::Source) records to each other; switches record their [progress](crate::transition::Progress), and empty the old place; roots are [suspended](crate::wait), with the condition [`NotBefore`](crate::Condition::NotBefore) and [lists of a range](crate::StateRequest::ListRange); functions [scan](crate::scan) tables, and a root may be [launched](crate::payload::Launch) later, as a child, or by a schedule; tables may be external |
 //! | 8 | an Init may have a [lineage](crate::payload::Lineage); a Finish may free its root's idempotency key; a root may be [ready](crate::wait::Ready) to be woken; journals keep secrets; the plan of a schedule remembers the times that have run; roots wait in [lines](crate::wait::line) |
 //! | 9 | storage nodes tell the [status of their stores](crate::StoreStatus), and [confirm](crate::StateRequest::ScanUnless) the pages of a copy; engines [list](crate::StateRequest::ListResults) the kept results; an Init may have [terms](crate::payload::Terms); journals keep the inputs of calls; a round may end with a cancel; an image may say from when on its root may only undo; a message for several lanes is checksummed once |
+//! | 10 | nodes tell their troubles |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Code that sends or writes something new first compares the version with a constant from this file.
@@ -82,6 +83,9 @@ pub const REPAIRS: u16 = 9;
 /// From this version on, a message for several lanes is checksummed once.
 pub const SHARED_CHECKSUMS: u16 = 9;
 
+/// From this version on, nodes tell what keeps them from working.
+pub const TROUBLES: u16 = 10;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
@@ -91,7 +95,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this release speaks.
-    pub const OURS: Self = Self { oldest: 3, newest: 9 };
+    pub const OURS: Self = Self { oldest: 3, newest: 10 };
 
     /// The version `oldest`, and the next `newer` versions after it.
     #[must_use]
