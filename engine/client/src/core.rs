@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Waker};
 
 use halfmoon_index::{Limits, Submissions, View};
 use halfmoon_transport::RemoteSpan;
-use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, RecordRef, SeqNum};
+use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, RecordRef, SeqNum, StoreStatus};
 
 use crate::appends::Appends;
 use crate::executor::{AlarmId, Alarms, Executor};
@@ -126,8 +126,8 @@ pub(crate) struct Member {
     pub(crate) node: NodeId,
     /// The node's region for large values; `None` until the node has named it.
     pub(crate) staging: Option<Staging>,
-    /// Whether the node has said on its present lane that its state store is behind.
-    pub(crate) is_store_behind: bool,
+    /// What the node has last said of its state store on its present lane.
+    pub(crate) store: StoreStatus,
     pub(crate) outbox: Outbox,
     pub(crate) pace: Pace,
 }
@@ -322,7 +322,7 @@ impl Core {
             && let Some(member) = outboxes.member(node)
         {
             member.staging = None;
-            member.is_store_behind = false;
+            member.store = StoreStatus::default();
             member.pace.note_lane_lost();
         }
 
@@ -447,7 +447,7 @@ impl Member {
         Self {
             node,
             staging: None,
-            is_store_behind: false,
+            store: StoreStatus::default(),
             outbox: Outbox::default(),
             pace: Pace::default(),
         }

@@ -10,7 +10,8 @@ use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Tag, broken, limits::RECORD_MAX_BYTES,
+    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, StoreTroubles, Tag, broken,
+    limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
 
@@ -203,8 +204,15 @@ impl Log {
     #[must_use]
     pub fn members_with_store_behind(&self) -> Vec<NodeId> {
         let outboxes = self.0.outboxes.borrow();
-        let behind = outboxes.members.iter().filter(|member| member.is_store_behind);
+        let behind = outboxes.members.iter().filter(|member| member.store.is_behind);
         behind.map(|member| member.node).collect()
+    }
+
+    /// Each member, with the troubles that it has told on its present lane.
+    #[must_use]
+    pub fn troubles_of_members(&self) -> Vec<(NodeId, StoreTroubles)> {
+        let outboxes = self.0.outboxes.borrow();
+        outboxes.members.iter().map(|member| (member.node, member.store.troubles)).collect()
     }
 
     /// The number and the address of the forwarder, if this engine has tried in vain to reach it for five

@@ -11,7 +11,7 @@ use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
 use halfmoon_registry::Release;
 use halfmoon_registry::manifest::{Deploy, Order, Prefer};
-use halfmoon_wire::{FunctionName, SeqNum};
+use halfmoon_wire::{FunctionName, NodeId, SeqNum, StoreTroubles};
 
 use crate::base::Base;
 use crate::base::tree::Awaited;
@@ -193,6 +193,7 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     for node in calls.base.log.members_with_store_behind() {
         problems.push(format!("the state store of storage node {node} is behind its writes"));
     }
+    problems.extend(calls.base.log.troubles_of_members().into_iter().flat_map(storage_problems));
     problems.extend(calls.base.log.unreachable_forwarder().map(|(node, address)| {
         format!("engine {me} cannot reach its forwarder, engine {node} at {address}")
     }));
@@ -215,6 +216,19 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
         ));
     }
     problems
+}
+
+/// A sentence for each trouble that a storage node has told.
+fn storage_problems((node, troubles): (NodeId, StoreTroubles)) -> impl Iterator<Item = String> {
+    let StoreTroubles { lacks_room, has_damaged_values, copy_stands_still } = troubles;
+    let all = [
+        (lacks_room, "lacks room on its disk"),
+        (has_damaged_values, "has damaged values"),
+        (copy_stands_still, "copies the state, and its copy stands still"),
+    ];
+    all.into_iter()
+        .filter(|(has, _)| *has)
+        .map(move |(_, what)| format!("storage node {node} {what}"))
 }
 
 /// Describes an engine. Its workers, its transports and its settings are left for the host to add.

@@ -8,6 +8,7 @@ mod readiness;
 mod refilling;
 mod room;
 mod store_lag;
+mod troubles;
 mod viewing;
 
 use std::collections::VecDeque;
@@ -24,7 +25,7 @@ use halfmoon_meta::{ClusterInfo, MetaStore, cluster};
 use halfmoon_transport::{
     Access, Carrier, Endpoint, HeapMemory, LaneId, PeerLane, Traffic, Transport, Wake,
 };
-use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
+use halfmoon_wire::{Epoch, Message, NodeId, SeqNum, StoreTroubles};
 
 use crate::contact::Contact;
 use crate::data_dir::DataDir;
@@ -93,6 +94,8 @@ struct Core<D: Disk> {
     viewing: Viewing,
     room: Room,
     store_lag: StoreLag,
+    /// The troubles that the engines were told.
+    troubles: StoreTroubles,
     /// Lanes of engines that wait for a *staging region*, the memory into which an engine writes large
     /// values.
     waiting_for_staging: VecDeque<LaneId>,
@@ -235,6 +238,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
             viewing: Viewing::default(),
             room: Room::default(),
             store_lag: StoreLag::new(now),
+            troubles: StoreTroubles::default(),
             lanes: Lanes::default(),
             sequencer: None,
             unreported: None,
@@ -304,6 +308,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         core.refill_state()?;
         let has_more_garbage = core.collect_garbage();
         core.watch_store();
+        core.watch_troubles();
 
         // Write to the disk, and send the answers.
         core.carry_out_effects();

@@ -77,6 +77,42 @@ pub struct StoreStatus {
     pub is_behind: bool,
     /// About how many bytes the node still has to copy; 0 if it does not copy, or does not know.
     pub bytes_to_copy: u64,
+    /// What keeps the node from working. A lane before version [`TROUBLES`](crate::version::TROUBLES) must
+    /// get none.
+    pub troubles: StoreTroubles,
+}
+
+/// What keeps a storage node from working. The default is a node without troubles.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct StoreTroubles {
+    /// The node's disk has no room for more data.
+    pub lacks_room: bool,
+    /// Some values do not read back, and are not repaired yet.
+    pub has_damaged_values: bool,
+    /// The node copies the state, and makes no progress.
+    pub copy_stands_still: bool,
+}
+
+impl StoreStatus {
+    fn encode(&self, out: &mut Writer<'_>) {
+        let StoreTroubles { lacks_room, has_damaged_values, copy_stands_still } = self.troubles;
+        let flags = u8::from(self.is_behind)
+            | (u8::from(lacks_room) << 1)
+            | (u8::from(has_damaged_values) << 2)
+            | (u8::from(copy_stands_still) << 3);
+        out.u64(self.bytes).u8(flags).u64(self.bytes_to_copy);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let (bytes, flags, bytes_to_copy) = (reader.u64()?, reader.u8()?, reader.u64()?);
+        if flags >> 4 != 0 {
+            return Err(DecodeError::Value { what: "the status of a store", value: flags.into() });
+        }
+        let [is_behind, lacks_room, has_damaged_values, copy_stands_still] =
+            [1, 2, 4, 8].map(|bit| flags & bit != 0);
+        let troubles = StoreTroubles { lacks_room, has_damaged_values, copy_stands_still };
+        Ok(Self { bytes, is_behind, bytes_to_copy, troubles })
+    }
 }
 
 impl NodeStatus {
@@ -85,7 +121,7 @@ impl NodeStatus {
         out.epoch(self.promised).seq(self.end).epoch(self.epoch).seq(self.durable);
         out.u64(self.copied_bytes).seq(self.start).seq(self.folded);
         if let Some(store) = self.store {
-            out.u64(store.bytes).u8(u8::from(store.is_behind)).u64(store.bytes_to_copy);
+            store.encode(out);
         }
     }
 
@@ -100,11 +136,7 @@ impl NodeStatus {
             folded: reader.seq()?,
             store: match kind {
                 STATUS => None,
-                _ => Some(StoreStatus {
-                    bytes: reader.u64()?,
-                    is_behind: reader.flag()?,
-                    bytes_to_copy: reader.u64()?,
-                }),
+                _ => Some(StoreStatus::decode(reader)?),
             },
         })
     }
@@ -347,7 +379,7 @@ pub enum Message<'a> {
     /// Asks a storage node for its status.
     AskStatus,
     /// The status of a storage node. This is for information only: it promises nothing. Engines get it
-    /// unasked when [`StoreStatus::is_behind`] changes.
+    /// unasked when [`StoreStatus::is_behind`] or [`StoreStatus::troubles`] changes.
     Status(NodeStatus),
     /// Asks a storage node or a sequencer for its pace. The node answers at once, so the asker can time a
     /// round trip.

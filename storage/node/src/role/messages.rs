@@ -4,9 +4,10 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_log::{LogState, StreamError, StreamOutcome, WelcomeInfo};
 use halfmoon_transport::{Event, LaneId, RegionId};
-use halfmoon_wire::version::REPAIRS;
+use halfmoon_wire::version::{REPAIRS, TROUBLES};
 use halfmoon_wire::{
     Epoch, Hello, Message, NodeId, NodeStatus, Role as PeerRole, SeqNum, StateRequest, StoreStatus,
+    StoreTroubles,
 };
 
 use super::Core;
@@ -102,7 +103,7 @@ impl<D: Disk> Core<D> {
         self.refill.lane_up(lane, &hello, version, self.now);
         let is_engine = hello.role == PeerRole::Engine;
         self.lanes.add(lane, hello, version);
-        if is_engine && self.store_lag.is_behind() {
+        if is_engine && (self.store_lag.is_behind() || self.troubles != StoreTroubles::default()) {
             self.tell_engines_of_store();
         }
         if self.copying.under_way().is_some_and(|copy| copy.lanes().any(|own| own == lane)) {
@@ -258,11 +259,12 @@ impl<D: Disk> Core<D> {
     }
 
     pub(super) fn send_status(&mut self, lane: LaneId) {
-        let knows_stores = self.lanes.get(lane).is_some_and(|lane| lane.version >= REPAIRS);
-        let store = knows_stores.then(|| StoreStatus {
+        let version = self.lanes.get(lane).map_or(0, |lane| lane.version);
+        let store = (version >= REPAIRS).then(|| StoreStatus {
             bytes: self.state.size().bytes,
             is_behind: self.store_lag.is_behind(),
             bytes_to_copy: self.copying.bytes_left(),
+            troubles: if version >= TROUBLES { self.troubles } else { StoreTroubles::default() },
         });
 
         let (epoch, durable) = self.replica.watermark().unwrap_or_default();

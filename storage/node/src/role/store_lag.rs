@@ -67,7 +67,7 @@ impl<D: Disk> Core<D> {
         self.tell_engines_of_store();
     }
 
-    /// Tells the engines whether the state store is behind. They show that in the status of the cluster.
+    /// Tells the engines the status of the state store. They show it in the status of the cluster.
     pub(super) fn tell_engines_of_store(&mut self) {
         for lane in self.lanes.of_engines(REPAIRS) {
             self.send_status(lane);

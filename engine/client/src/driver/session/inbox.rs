@@ -210,7 +210,7 @@ impl<D: Directory> Session<D> {
             }
             Message::Status(status) => {
                 if let Some(member) = self.core.outboxes.borrow_mut().member(node) {
-                    member.is_store_behind = status.store.is_some_and(|store| store.is_behind);
+                    member.store = status.store.unwrap_or_default();
                 }
                 Ok(())
             }

@@ -1,0 +1,21 @@
+//! Tells the engines what keeps this node from working. They show that in the status of the cluster.
+
+use halfmoon_wire::StoreTroubles;
+
+use super::Core;
+use crate::disk::Disk;
+
+impl<D: Disk> Core<D> {
+    /// Tells the engines if the node's troubles have changed.
+    pub(super) fn watch_troubles(&mut self) {
+        let troubles = StoreTroubles {
+            lacks_room: self.room.error().is_some(),
+            // The node goes on with these two.
+            has_damaged_values: false,
+            copy_stands_still: false,
+        };
+        if std::mem::replace(&mut self.troubles, troubles) != troubles {
+            self.tell_engines_of_store();
+        }
+    }
+}
