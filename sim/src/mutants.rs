@@ -145,6 +145,11 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/src/state/store/parts/tests.rs` and `storage/node/src/state/store/levels.rs`
     Rule::FurthestPartCounts,
     Rule::MergePassesMerge,
+    // `storage/node/src/state/store/merging/tests.rs`, `storage/node/src/role/room.rs` and
+    // `engine/roots/src/base/growth.rs`
+    Rule::LongValuesUnclaimed,
+    Rule::NoRoomKeptForMerge,
+    Rule::OneFullMemberRefuses,
     // `storage/node/src/state/store/large/tests.rs`
     Rule::SegmentFreedUnderReader,
     Rule::SegmentFreedBeforeFlush,

@@ -11,7 +11,7 @@ use halfmoon_channel::RunsAs;
 use halfmoon_client::SequencerLane;
 use halfmoon_registry::Release;
 use halfmoon_registry::manifest::{Deploy, Order, Prefer};
-use halfmoon_wire::{FunctionName, NodeId, SeqNum, StoreTroubles};
+use halfmoon_wire::{FunctionName, NodeId, SeqNum, Shortage, StoreTroubles};
 
 use crate::base::Base;
 use crate::base::tree::Awaited;
@@ -220,9 +220,9 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
 
 /// A sentence for each trouble that a storage node has told.
 fn storage_problems((node, troubles): (NodeId, StoreTroubles)) -> impl Iterator<Item = String> {
-    let StoreTroubles { lacks_room, has_damaged_values, copy_stands_still } = troubles;
+    let StoreTroubles { shortage, has_damaged_values, copy_stands_still } = troubles;
     let all = [
-        (lacks_room, "lacks room on its disk"),
+        (shortage > Shortage::None, "lacks room on its disk"),
         (has_damaged_values, "has damaged values"),
         (copy_stands_still, "copies the state, and its copy stands still"),
     ];

@@ -235,6 +235,12 @@ rules! {
     FurthestPartCounts,
     /// A merge of table files passes over a level that another merge is filling.
     MergePassesMerge,
+    /// A merge claims no room for the long values that it writes again.
+    LongValuesUnclaimed,
+    /// A storage node keeps no room for the merge that frees deleted values.
+    NoRoomKeptForMerge,
+    /// Engines refuse growth although a quorum has room.
+    OneFullMemberRefuses,
     /// A segment with large values is freed although a reader may still follow a pointer into it.
     SegmentFreedUnderReader,
     /// Such a segment is freed before the removal of its last pointer is durable.

@@ -35,8 +35,8 @@ pub use ids::{
     Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, RunId, SeqNum, Tag, ValueId, WriteRank,
 };
 pub use message::{
-    APPEND_EPOCH_AT, AppendViews, EpochStart, Message, NodeStatus, StoreStatus, StoreTroubles,
-    agreement, append_views, encode_append,
+    APPEND_EPOCH_AT, AppendViews, EpochStart, Message, NodeStatus, Shortage, StoreStatus,
+    StoreTroubles, agreement, append_views, encode_append,
 };
 pub use names::FunctionName;
 pub use record::{

@@ -85,32 +85,50 @@ pub struct StoreStatus {
 /// What keeps a storage node from working. The default is a node without troubles.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct StoreTroubles {
-    /// The node's disk has no room for more data.
-    pub lacks_room: bool,
+    /// How much room the node's disk lacks.
+    pub shortage: Shortage,
     /// Some values do not read back, and are not repaired yet.
     pub has_damaged_values: bool,
     /// The node copies the state, and makes no progress.
     pub copy_stands_still: bool,
 }
 
+/// How much is used of the *margin*: the room that a storage node keeps on its disk for making room.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub enum Shortage {
+    /// The whole margin is free.
+    #[default]
+    None,
+    /// Some of it is used.
+    Mild,
+    /// Most of it is used.
+    Severe,
+    /// Deletions need all that is left.
+    Dire,
+}
+
+impl Shortage {
+    /// All degrees, in their order.
+    pub const ALL: [Self; 4] = [Self::None, Self::Mild, Self::Severe, Self::Dire];
+}
+
 impl StoreStatus {
     fn encode(&self, out: &mut Writer<'_>) {
-        let StoreTroubles { lacks_room, has_damaged_values, copy_stands_still } = self.troubles;
+        let StoreTroubles { shortage, has_damaged_values, copy_stands_still } = self.troubles;
         let flags = u8::from(self.is_behind)
-            | (u8::from(lacks_room) << 1)
-            | (u8::from(has_damaged_values) << 2)
-            | (u8::from(copy_stands_still) << 3);
+            | (u8::from(has_damaged_values) << 1)
+            | (u8::from(copy_stands_still) << 2)
+            | ((shortage as u8) << 3);
         out.u64(self.bytes).u8(flags).u64(self.bytes_to_copy);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let (bytes, flags, bytes_to_copy) = (reader.u64()?, reader.u8()?, reader.u64()?);
-        if flags >> 4 != 0 {
-            return Err(DecodeError::Value { what: "the status of a store", value: flags.into() });
-        }
-        let [is_behind, lacks_room, has_damaged_values, copy_stands_still] =
-            [1, 2, 4, 8].map(|bit| flags & bit != 0);
-        let troubles = StoreTroubles { lacks_room, has_damaged_values, copy_stands_still };
+        let unknown = DecodeError::Value { what: "the status of a store", value: flags.into() };
+        let shortage = *Shortage::ALL.get(usize::from(flags >> 3)).ok_or(unknown)?;
+        let [is_behind, has_damaged_values, copy_stands_still] =
+            [1, 2, 4].map(|bit| flags & bit != 0);
+        let troubles = StoreTroubles { shortage, has_damaged_values, copy_stands_still };
         Ok(Self { bytes, is_behind, bytes_to_copy, troubles })
     }
 }

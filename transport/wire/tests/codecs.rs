@@ -260,8 +260,11 @@ fn refill_samples() -> Vec<Message<'static>> {
     let items = vec![StoredItem { key: b"c", total: 9, bytes: b"part" }];
     let reply = StateReply::Missed { items, end: false, latest: SeqNum(5) };
     let missed = Message::StateAnswer { token: 1, reply };
-    let troubles =
-        StoreTroubles { lacks_room: true, has_damaged_values: false, copy_stands_still: true };
+    let troubles = StoreTroubles {
+        shortage: Shortage::Severe,
+        has_damaged_values: false,
+        copy_stands_still: true,
+    };
     let store = Some(StoreStatus { bytes: 1 << 40, is_behind: true, bytes_to_copy: 9, troubles });
     let status = Message::Status(NodeStatus { store, ..NodeStatus::default() });
     let request = StateRequest::ScanUnless { after: b"c", count: 3, digest: [7; 32] };
