@@ -36,7 +36,7 @@ fn until_unhealthy(dev: &Dev) -> String {
 #[test]
 fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     let scratch = Scratch::new();
-    let dev = Dev::start_with(&scratch.path("data"), &["--drain-s", "600"]);
+    let dev = Dev::start_with(&scratch.path("data"), &["--drain-s", "600", "--stop-notice-s", "0"]);
     dev.deploy(&example("unruly"));
     let marker = scratch.path("marker");
     let call = Command::new(*HALFMOON)
@@ -50,13 +50,31 @@ fn a_stopping_engine_finishes_running_calls_and_refuses_new_ones() {
     let health = until_unhealthy(&dev);
 
     assert!(health.starts_with("HTTP/1.1 503"), "{health}");
-    let refused = ask(&dev, "POST /v1/functions/count/invoke");
+    let refused = loop {
+        let answer = ask(&dev, "POST /v1/functions/count/invoke");
+        if !answer.starts_with("HTTP/1.1 200") {
+            break answer;
+        }
+    };
     assert!(refused.starts_with("HTTP/1.1 503") && refused.contains("stopping"), "{refused}");
 
     std::fs::remove_file(marker).unwrap();
     let output = call.wait_with_output().unwrap();
     assert_eq!(text(&output.stdout), "waited\n");
     assert!(dev.wait_for_success());
+}
+
+#[test]
+fn an_engine_that_has_given_notice_is_not_ready_but_takes_calls() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--in-process", "--stop-notice-s", "600"]);
+    dev.deploy(&example("unruly"));
+
+    kill_process(dev.pid(), Signal::TERM).unwrap();
+    assert!(until_unhealthy(&dev).starts_with("HTTP/1.1 503"));
+    let answer = ask(&dev, "POST /v1/functions/count/invoke");
+    kill_process(dev.pid(), Signal::KILL).unwrap();
+    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
 #[test]

@@ -21,6 +21,7 @@ use crate::requests::{Hold, LaneLost, Peer, Reply, Requests};
 use crate::staging::Staging;
 use crate::state::Pace;
 use crate::value::NewValue;
+use crate::watch::{MemberWatch, Watch};
 
 /// The most messages to one peer that wait for room in its ring.
 const OUTBOX_MAX: usize = 16 * 1024;
@@ -65,6 +66,7 @@ pub(crate) struct Core {
     /// The forwarder that the sequencer has named, while there is no lane to it: its number, its address, and
     /// since when that is so, in ns.
     pub(crate) missing_forwarder: RefCell<Option<(NodeId, String, u64)>>,
+    pub(crate) watch: RefCell<Watch>,
     pub(crate) counts: Counts,
     /// The most places that the records of the log may have in tags, according to the sequencer's welcome.
     pub(crate) places_max: Cell<u64>,
@@ -130,6 +132,7 @@ pub(crate) struct Member {
     pub(crate) store: StoreStatus,
     pub(crate) outbox: Outbox,
     pub(crate) pace: Pace,
+    pub(crate) watch: MemberWatch,
 }
 
 /// What waits to be sent to one peer, in order.
@@ -203,6 +206,7 @@ impl Core {
             ended: Cell::new(None),
             sequencers: RefCell::default(),
             missing_forwarder: RefCell::default(),
+            watch: RefCell::default(),
             counts: Counts::default(),
             places_max: Cell::new(u64::MAX),
             lane_version: Cell::new(0),
@@ -450,6 +454,7 @@ impl Member {
             store: StoreStatus::default(),
             outbox: Outbox::default(),
             pace: Pace::default(),
+            watch: MemberWatch::default(),
         }
     }
 }

@@ -32,6 +32,7 @@ mod state;
 #[expect(clippy::unwrap_used, clippy::wildcard_enum_match_arm, reason = "only tests use it")]
 pub mod testing;
 mod value;
+mod watch;
 
 pub use crate::core::SequencerLane;
 pub use directory::{Addresses, Directory, FixedDirectory, MetaDirectory, look_up};
@@ -41,3 +42,4 @@ pub use halfmoon_index::{Limits, LogStats};
 pub use log::{AppendRequest, Appended, Log, LogError, PendingAppend, Record, TagPlaces};
 pub use state::{CellsPage, KeyPage, ListedKeys, RangePage, State, StateError};
 pub use value::{Base, BaseAnswer, Cell, LentMemory, NewValue, Value};
+pub use watch::{Blockage, Findings, Stall};

@@ -232,8 +232,11 @@ async fn readiness(State(context): State<Arc<Context>>) -> Response {
     if context.commands.is_ready() {
         return answer::document(StatusCode::OK, &Health { status: "ready".to_owned() });
     }
-    Problem::unavailable("the engine has not seen the end of the log yet, or is stopping")
-        .into_response()
+    Problem::unavailable(
+        "the engine has not seen the end of the log yet, cannot work, or is stopping",
+    )
+    .hint("`halfmoon status` says why")
+    .into_response()
 }
 
 async fn no_such_path() -> Problem {

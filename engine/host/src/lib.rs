@@ -44,6 +44,11 @@ pub trait Host {
     /// Tells the host which binaries the deployed functions have now. The host may delete its copies of other
     /// binaries. As long as a root needs one of those, the host can fetch it again.
     fn deployed(&self, _binaries: &BTreeSet<Version>) {}
+
+    /// Begins a check whether this machine can store binaries. Returns the error of the last check.
+    fn check(&self) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// The wait for a worker.
@@ -104,6 +109,9 @@ pub enum AcquireError {
     /// The function's binary cannot be fetched now.
     #[error("{0}")]
     NoBinary(String),
+    /// This engine's machine cannot store or start the binary. Another machine may.
+    #[error("{0}")]
+    Machine(String),
     /// This engine begins no more attempts.
     #[error("the engine is stopping")]
     Stopping,

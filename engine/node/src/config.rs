@@ -18,6 +18,8 @@ use halfmoon_wire::{NodeId, Versions};
 use halfmoon_workers::bundles::Runtimes;
 use halfmoon_workers::pool::PoolConfig;
 
+/// The default of [`Config::stop_notice`]. It is enough for a balancer that probes twice a second.
+pub const STOP_NOTICE_DEFAULT: Duration = Duration::from_secs(1);
 /// The default of [`Config::drain`]. Docker kills a container 10 s after it has asked it to stop.
 pub const DRAIN_DEFAULT: Duration = Duration::from_secs(8);
 /// How many earlier versions of each function are kept, unless the settings say otherwise.
@@ -58,6 +60,8 @@ pub struct Config {
     pub sandbox: halfmoon_sandbox::Options,
     /// The interpreters that run bundles.
     pub runtimes: Runtimes,
+    /// How long this engine still takes calls when it is stopped, although it is not ready.
+    pub stop_notice: Duration,
     /// How long running invocations get to end when this engine is stopped. Another engine finishes those
     /// that still run after that, if they are in the log.
     pub drain: Duration,
@@ -108,6 +112,7 @@ impl Config {
             call_memory_bytes: 512 << 20,
             sandbox: halfmoon_sandbox::Options::default(),
             runtimes: Runtimes::default(),
+            stop_notice: STOP_NOTICE_DEFAULT,
             drain: DRAIN_DEFAULT,
             versions_kept: VERSIONS_KEPT_DEFAULT.into(),
             secrets_key: None,

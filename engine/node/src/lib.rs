@@ -23,7 +23,7 @@ mod successor;
 #[cfg(test)]
 mod tests;
 
-pub use config::{Config, DRAIN_DEFAULT, VERSIONS_KEPT_DEFAULT};
+pub use config::{Config, DRAIN_DEFAULT, STOP_NOTICE_DEFAULT, VERSIONS_KEPT_DEFAULT};
 pub use halfmoon_roots::secrets::SecretsKey;
 pub use halfmoon_roots::trace::{Kind, Span, Spans, Trace};
 pub use halfmoon_sandbox as sandbox;

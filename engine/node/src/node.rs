@@ -43,10 +43,6 @@ const COMMANDS_PER_TURN_MAX: usize = 256;
 /// tasks. With this limit, the engine reports to the sequencer in time even when it gets only a tenth of a
 /// processor. The fixed cost of a turn is still small compared with this time.
 const WORK_MAX: Duration = Duration::from_millis(5);
-/// The least time for which an engine keeps answering after it was told to stop, unless [`Config::drain`] is
-/// shorter. So a client that checks the engine's health every second learns of the stop before connections
-/// are refused.
-const STOP_NOTICE_MIN: Duration = Duration::from_secs(1);
 /// The longest time that a stopped engine waits until its last messages have left.
 const LAST_MESSAGES_WITHIN: Duration = Duration::from_millis(200);
 /// The most memory of workers that RDMA adapters lock. That is 21 arenas, or five for each processor of a
@@ -56,13 +52,13 @@ const LOCKED_ARENAS_MAX_BYTES: usize = 1 << 30;
 /// The engine's client of the log and the state store, which owns the lanes to the other nodes.
 type Lanes = Driver<Wire, MetaDirectory>;
 
-/// Runs an engine until `stop` is set. Then the engine starts no new roots, gives running roots time to end,
-/// answers all callers, and returns. An engine that was evicted, or has fallen behind the start of the log,
-/// restarts as a new incarnation.
+/// Runs an engine until `stop` is set. Then the engine gives notice, starts no new roots, gives running roots
+/// time to end, answers all callers, and returns. An engine that was evicted, or has fallen behind the start
+/// of the log, restarts as a new incarnation.
 pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
-    let sandbox = Arc::new(start::make_sandbox(&config)?);
+    let mut machine = start::Machine::prepare(&config)?;
     loop {
-        let mut node = Node::start(config.clone(), Arc::clone(&sandbox))?;
+        let mut node = Node::start(config.clone(), &machine)?;
         tracing::info!(
             http = %node.publication.entry.address,
             incarnation = node.publication.entry.incarnation().0,
@@ -76,6 +72,7 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
 
         let outcome = node.serve(&stop);
         let successor = node.successor.clone();
+        machine.last_trouble = Some(node.engine.machine_trouble());
         node.end(match &outcome {
             Ok(()) => "the engine is stopping",
             Err(RunError::Evicted | RunError::Behind | RunError::Replaced { .. }) => {
@@ -117,6 +114,23 @@ struct Node {
     successor: SuccessorWatch,
     /// Set while the cluster is paused.
     pause: Option<PauseWatch>,
+    /// Whether this process has had an earlier incarnation.
+    is_restarted: bool,
+    phase: Phase,
+}
+
+/// How far an engine is with its stop.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Serving,
+    /// The engine is not ready, but takes calls, because balancers have yet to notice that.
+    Notice {
+        until: Instant,
+    },
+    /// The running roots get time to end.
+    Draining {
+        until: Instant,
+    },
 }
 
 /// Exposes memory to the other nodes, over their lanes.
@@ -136,19 +150,14 @@ impl Node {
     /// Runs turns until the engine has stopped, or cannot go on.
     fn serve(&mut self, stop: &AtomicBool) -> Result<(), RunError> {
         let _pinned = halfmoon_reactor::pinning::pin();
-        let mut stopped_at: Option<Instant> = None;
         loop {
-            if stop.load(Ordering::Relaxed) && stopped_at.is_none() {
-                stopped_at = Some(Instant::now());
-                self.drain();
-            }
-
-            if let Some(stopped_at) = stopped_at {
-                let stopped_for = stopped_at.elapsed();
-                let has_ended = self.engine.is_quiet() && stopped_for >= STOP_NOTICE_MIN;
-                if has_ended || stopped_for >= self.config.drain {
+            match self.phase {
+                Phase::Serving if stop.load(Ordering::Relaxed) => self.give_notice(),
+                Phase::Notice { until } if Instant::now() >= until => self.drain(),
+                Phase::Draining { until } if self.engine.is_quiet() || Instant::now() >= until => {
                     return Ok(());
                 }
+                Phase::Serving | Phase::Notice { .. } | Phase::Draining { .. } => {}
             }
 
             self.run_turn()?;
@@ -182,17 +191,23 @@ impl Node {
         Ok(())
     }
 
+    /// Tells balancers and clients to go elsewhere.
+    fn give_notice(&mut self) {
+        self.phase = Phase::Notice { until: Instant::now() + self.config.stop_notice };
+        self.commands.set_ready(false);
+        if let Some(gateway) = &self.gateway {
+            gateway.drain();
+        }
+        self.publication.withdraw();
+    }
+
     /// Stops starting new roots. The gateway keeps running: it tells clients that the engine stops, and
     /// answers requests that are under way.
     fn drain(&mut self) {
         tracing::info!("stopping: no new calls are started");
         self.engine.drain();
         self.workers.drain();
-        self.commands.set_ready(false);
-        if let Some(gateway) = &self.gateway {
-            gateway.drain();
-        }
-        self.publication.withdraw();
+        self.phase = Phase::Draining { until: Instant::now() + self.config.drain };
     }
 
     /// Runs one turn: takes the requests of workers and clients, lets the tasks run, sends, and then waits.
@@ -213,8 +228,10 @@ impl Node {
         self.engine.after_turn();
 
         self.commands.set_caught_up(self.engine.is_caught_up());
-        if self.engine.is_caught_up() && !self.engine.is_draining() && self.publish()? {
-            self.commands.set_ready(self.engine.lease().is_recent(now_ns));
+        // An evicted engine that cannot catch up is published, too, so that the status has its trouble.
+        let is_known = self.engine.is_caught_up() || self.is_restarted && self.engine.has_trouble();
+        if is_known && self.phase == Phase::Serving && self.publish()? {
+            self.commands.set_ready(self.engine.is_ready());
         }
 
         // Starts workers, gives them their invocations, and fetches the binaries that they lack.
@@ -290,7 +307,7 @@ impl Node {
     fn publish(&mut self) -> Result<bool, RunError> {
         if !self.publication.is_published() {
             self.publication.publish()?;
-            if self.publication.is_published() {
+            if self.publication.is_published() && self.engine.is_caught_up() {
                 tracing::info!(applied = self.engine.log().applied().0, "engine ready");
             }
         }
@@ -298,8 +315,9 @@ impl Node {
     }
 
     fn carry_out(&mut self, command: Command) {
-        let Self { engine, workers, driver, constants, .. } = self;
+        let Self { engine, workers, driver, constants, phase, .. } = self;
         carry_out(engine, command, |status| {
+            status.stopping = *phase != Phase::Serving;
             let traffic = driver.endpoint_mut().transport().traffic();
             let network = Network { traffic, lanes: driver.lanes().collect() };
             status::complete(status, workers, constants, &network);

@@ -215,6 +215,10 @@ impl Spawner for ThreadWorkers {
         self.event_sender.send(Event::Stored { version, outcome }).unwrap();
     }
 
+    fn check_disk(&self) {
+        self.event_sender.send(Event::DiskChecked(self.binaries.check_disk())).unwrap();
+    }
+
     fn keep(&self, mut binaries: BTreeSet<Version>) {
         // This binary is here from the start, so that it need not be fetched.
         binaries.insert(Version::of(BINARY));

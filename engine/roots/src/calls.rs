@@ -1,6 +1,7 @@
 //! The top floor: the calls on one engine, and what each applied record of the log changes for them.
 
 pub(crate) mod admission;
+pub(crate) mod health;
 pub mod history;
 pub(crate) mod listing;
 pub(crate) mod messages;
@@ -31,6 +32,7 @@ use halfmoon_wire::{Evict, FunctionName, InstanceId, NodeId, RecordRef, SeqNum, 
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
 use admission::{Admission, Kind, Next, Queued};
+use health::Health;
 use history::Trails;
 use messages::{Invoke, Wait};
 use queues::Queues;
@@ -89,6 +91,7 @@ pub(crate) struct Calls {
     // The end of this engine, and of others.
     /// An engine that goes on with roots of this one, once this engine is evicted.
     pub(crate) heir: Cell<Option<NodeId>>,
+    pub(crate) health: Health,
     /// What this engine has taken over from evicted engines.
     pub(crate) takeovers: RefCell<Takeovers>,
 }
@@ -130,6 +133,7 @@ impl Calls {
             refusals: RefCell::default(),
             rest_table: RestTable::default(),
             heir: Cell::new(None),
+            health: Health::default(),
             takeovers: RefCell::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),
@@ -170,7 +174,8 @@ impl Calls {
 
     /// The time of the sequencer's clock, if this engine may give turns in queues now.
     pub(crate) fn time_for_turns_ns(&self) -> Option<u64> {
-        self.base.log.sequencer_time_ns().filter(|_| !self.base.is_draining())
+        let takes_work = !self.base.is_draining() && !self.health.stands_aside();
+        self.base.log.sequencer_time_ns().filter(|_| takes_work)
     }
 
     /// Whether a pause keeps the root that has entered its line at this position from getting its turn.

@@ -9,6 +9,7 @@ use halfmoon_wire::{Evict, InstanceId, NodeId, RecordKind, RecordRef, SeqNum, ta
 
 use crate::base::tail_lease::{self, TailLease};
 use crate::base::{Base, Parts, kept_filter, secrets};
+use crate::calls::health::{self, MachineTrouble};
 use crate::calls::{Calls, roots, schedules, sleepers};
 use crate::tables::data::Data;
 use crate::tables::scans::Scans;
@@ -52,6 +53,8 @@ impl Engine {
 
         executor.spawn_reserved(sleepers::serve(calls())).map(drop).ok();
         executor.spawn_reserved(tail_lease::run(base())).map(drop).ok();
+        executor.spawn_reserved(health::watch(calls())).map(drop).ok();
+        executor.spawn_reserved(health::retry_failed_starts(calls())).map(drop).ok();
         executor.spawn_reserved(switching::run(base(), Rc::clone(&self.switches))).map(drop).ok();
         executor.spawn_reserved(roots::serve_resting(calls())).map(drop).ok();
         executor.spawn_reserved(schedules::serve(calls())).map(drop).ok();
@@ -102,6 +105,29 @@ impl Engine {
     #[must_use]
     pub fn lease(&self) -> &TailLease {
         &self.base.lease
+    }
+
+    /// Whether requests should be sent here rather than to another engine.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.base.lease.is_recent(self.base.now_ns()) && !self.calls.health.stands_aside()
+    }
+
+    /// Whether the engine cannot commit, or cannot start functions.
+    #[must_use]
+    pub fn has_trouble(&self) -> bool {
+        self.calls.health.trouble(self.base.me.engine).is_some()
+    }
+
+    /// The trouble with which the next incarnation has to begin. It would otherwise take calls again.
+    #[must_use]
+    pub fn machine_trouble(&self) -> MachineTrouble {
+        self.calls.health.to_hand_down()
+    }
+
+    /// Begins with the trouble of the last incarnation. Call this before the first turn.
+    pub fn inherit_trouble(&self, trouble: MachineTrouble) {
+        self.calls.health.inherit(trouble);
     }
 
     /// An engine that goes on with roots of this one, once this engine is evicted.

@@ -54,6 +54,7 @@ pub use base::scratch::Scratch;
 pub use base::tail_lease::{TAIL_LEASE_NS, TailLease};
 pub use base::{Parts, secrets, stores, trace};
 pub use calls::admission::AWAKE_MAX;
+pub use calls::health::MachineTrouble;
 pub use calls::{MOVE_AFTER_NS, history, webhooks};
 pub use command::carry_out;
 pub use engine::Engine;

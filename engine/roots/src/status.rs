@@ -183,6 +183,8 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
         problems.push(format!("engine {me} has not seen the end of the log yet"));
     }
 
+    problems.extend(calls.health.problems(&calls.base));
+
     let sequencers = calls.base.log.sequencers().into_iter().filter(|lane| !lane.is_up);
     problems.extend(sequencers.map(|lane| format!("sequencer {} cannot be reached", lane.node)));
     let (lost, mut behind) =

@@ -15,6 +15,8 @@ use std::time::Duration;
 use halfmoon_registry::manifest::Version;
 use halfmoon_registry::variables::{self, TRAILER_MAX_BYTES, Variables};
 use halfmoon_sandbox::{Process, Sandbox};
+use rustix::fs::{Mode, OFlags};
+use rustix::io::Errno;
 
 use crate::bundles::{self, BundleError, Runnable, Runtimes};
 
@@ -138,6 +140,17 @@ impl Binaries {
         // binary at once.
         let directory = fs::File::open(&self.directory).map_err(io_error(&path))?;
         directory.sync_all().map_err(io_error(&path))
+    }
+
+    /// Writes to a file that has no name. Nothing is flushed, because the log may be on the same disk. Blocks.
+    pub fn check_disk(&self) -> Result<(), StoreError> {
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let file = rustix::fs::open(&self.scratch, flags, Mode::WUSR);
+        match file.and_then(|file| rustix::io::write(file, &[1; 4096])) {
+            // Some file systems have no such files. The kernel refuses a read-only one before it asks that.
+            Ok(_) | Err(Errno::OPNOTSUPP | Errno::ISDIR) => Ok(()),
+            Err(errno) => Err(io_error(&self.scratch)(errno.into())),
+        }
     }
 
     /// Unpacks a bundle for the moment. Blocks.

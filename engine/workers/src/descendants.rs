@@ -28,7 +28,7 @@ const PASSES_MAX: u32 = 16;
 /// about to get one. Some processes never have one.
 const UNKNOWN_PASSES_MAX: u32 = 4;
 
-/// Marks the workers of one incarnation of an engine. Each mark consists of the marker's unique name and the
+/// Marks the workers of one process of an engine. Each mark consists of the marker's unique name and the
 /// worker's number.
 #[derive(Clone, Debug)]
 pub struct WorkerMarker(String);

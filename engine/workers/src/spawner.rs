@@ -69,6 +69,9 @@ pub trait Spawner {
     /// Puts a binary on disk.
     fn store(&self, version: Version, binary: Vec<u8>);
 
+    /// Tries whether the disk takes a write.
+    fn check_disk(&self);
+
     /// Deletes all binaries on disk but these.
     fn keep(&self, binaries: BTreeSet<Version>);
 
@@ -100,6 +103,8 @@ pub enum Event {
     Exited { id: WorkerId, how: String },
     /// The answer to [`Spawner::store`].
     Stored { version: Version, outcome: Result<(), StoreError> },
+    /// The answer to [`Spawner::check_disk`].
+    DiskChecked(Result<(), StoreError>),
 }
 
 /// The handle to the spawner thread.
@@ -118,6 +123,7 @@ enum Order {
     LookForDescendants { id: WorkerId, begun: Range<Instant> },
     Kill(WorkerId),
     Store { version: Version, binary: Vec<u8> },
+    CheckDisk,
     Keep(BTreeSet<Version>),
     Stop,
 }
@@ -222,6 +228,10 @@ impl Spawner for ThreadedSpawner {
         self.order(Order::Store { version, binary });
     }
 
+    fn check_disk(&self) {
+        self.order(Order::CheckDisk);
+    }
+
     fn keep(&self, binaries: BTreeSet<Version>) {
         self.order(Order::Keep(binaries));
     }
@@ -295,6 +305,7 @@ impl SpawnerThread {
                     let outcome = self.binaries.store(version, &binary);
                     self.report(Event::Stored { version, outcome });
                 }
+                Order::CheckDisk => self.report(Event::DiskChecked(self.binaries.check_disk())),
                 Order::Keep(binaries) => {
                     if let Err(error) = self.binaries.keep(&binaries) {
                         tracing::warn!(%error, "cannot delete unused binaries");

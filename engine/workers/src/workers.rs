@@ -10,7 +10,7 @@
 //!
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
 //! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
-//! other.
+//! other. `machine` notices the troubles of this machine.
 
 mod acquired;
 mod arena;
@@ -20,6 +20,7 @@ mod departure;
 mod end;
 mod held_up;
 mod long_value;
+mod machine;
 mod message;
 mod process;
 mod start;
@@ -44,6 +45,7 @@ use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
 use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
+use machine::DiskChecks;
 use process::WorkerProcess;
 use start::SlowStarts;
 
@@ -102,6 +104,7 @@ pub struct Workers {
     start_errors: RefCell<BTreeMap<Version, AcquireError>>,
     /// For each binary, how often its start or its fetch has taken too long.
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
+    disk_checks: RefCell<DiskChecks>,
     /// Binaries with a function that seems to have failed because it could not use a file. The operator is
     /// warned once for each binary.
     missed_files: RefCell<BTreeSet<Version>>,
@@ -150,6 +153,7 @@ impl Workers {
             missing_binaries: RefCell::default(),
             start_errors: RefCell::default(),
             slow_starts: RefCell::default(),
+            disk_checks: RefCell::default(),
             missed_files: RefCell::default(),
             abandoned: RefCell::default(),
             ended_abandoned: RefCell::default(),
@@ -210,10 +214,9 @@ impl Workers {
             Event::HasDescendant(id) => self.kill_for_descendant(id),
             Event::Exited { id, how } => self.handle_exit(id, how),
             Event::Stored { version, outcome } => {
-                let outcome =
-                    outcome.map_err(|error| AcquireError::DoesNotStart(error.to_string()));
-                self.start_waiting(version, outcome);
+                self.start_waiting(version, outcome.map_err(|error| machine::not_stored(&error)));
             }
+            Event::DiskChecked(outcome) => self.note_disk_check(outcome),
         }
     }
 

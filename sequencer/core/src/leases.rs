@@ -13,8 +13,11 @@
 
 use std::collections::BTreeMap;
 
+use halfmoon_wire::health::Fitness;
 use halfmoon_wire::limits::HEIRS_MAX;
 use halfmoon_wire::{Evict, Incarnation, NodeId, SafePoint, SeqNum, broken};
+
+use crate::fitness::{Fitnesses, Ruling};
 
 /// If the safe point can grow by this many positions, it is moved at once.
 pub const SAFE_POINT_STRIDE: u64 = 4096;
@@ -36,6 +39,7 @@ pub struct UnknownEngine;
 pub struct Leases {
     lease_ns: u64,
     engines: BTreeMap<NodeId, Lease>,
+    fitnesses: Fitnesses,
     /// Incarnations that were replaced by a later one of the same engine, and are not evicted yet.
     replaced: Vec<Replaced>,
     /// What each heir has inherited. An entry is dropped once the heir's own reports include it.
@@ -61,6 +65,8 @@ struct Lease {
     /// Whether the engine may inherit from others. First it has to show in this epoch that it is alive and
     /// not evicted.
     may_inherit: bool,
+    /// Whether the engine is evicted although it reports, because it is stuck.
+    is_revoked: bool,
     needed: LeastNeeded,
     /// The last position that the engine is known to have applied. It needs the log after that.
     applied: SeqNum,
@@ -111,10 +117,11 @@ pub struct EngineStatus {
 impl Leases {
     /// Starts without engines. A lease lasts `lease_ns` from the last message of its engine on.
     #[must_use]
-    pub const fn new(lease_ns: u64, now_ns: u64) -> Self {
+    pub fn new(lease_ns: u64, now_ns: u64) -> Self {
         Self {
             lease_ns,
             engines: BTreeMap::new(),
+            fitnesses: Fitnesses::default(),
             replaced: Vec::new(),
             inherited: BTreeMap::new(),
             has_several_heirs: false,
@@ -151,6 +158,7 @@ impl Leases {
             incarnation,
             ends_ns: self.last_turn_ns.saturating_add(self.lease_ns),
             may_inherit: false,
+            is_revoked: false,
             needed: None,
             applied: start,
             counts_from: opening,
@@ -176,6 +184,7 @@ impl Leases {
                     incarnation,
                     ends_ns,
                     may_inherit: false,
+                    is_revoked: false,
                     needed: None,
                     applied: start,
                     counts_from: SeqNum::ZERO,
@@ -221,6 +230,33 @@ impl Leases {
         Ok(())
     }
 
+    /// Notes whether an engine can work, and revokes its lease if it stays stuck. Returns whether the engine
+    /// has to stand aside.
+    pub fn note_fitness(
+        &mut self,
+        now_ns: u64,
+        engine: NodeId,
+        incarnation: Incarnation,
+        fitness: Fitness,
+    ) -> bool {
+        let may_inherit = |other| self.engines.get(&other).is_some_and(|it| it.is_heir(now_ns));
+        let ruling = self.fitnesses.judge(now_ns, (engine, incarnation), fitness, may_inherit);
+        if let Some(lease) = self.lease_mut(engine, incarnation) {
+            lease.is_revoked = ruling == Ruling::Evict;
+            if lease.is_revoked {
+                self.fitnesses.note_eviction(now_ns, engine);
+            }
+        }
+        ruling >= Ruling::StandAside
+    }
+
+    /// Whether some engine is alive, and has no trouble.
+    #[must_use]
+    pub fn has_working_engine(&self, now_ns: u64) -> bool {
+        let mut engines = self.engines.iter();
+        engines.any(|(node, lease)| lease.is_heir(now_ns) && !self.fitnesses.has_trouble(*node))
+    }
+
     /// Ends the lease of an engine that is shutting down. The engine inherits nothing any more.
     pub fn note_leaving(&mut self, now_ns: u64, engine: NodeId, incarnation: Incarnation) {
         if let Some(lease) = self.lease_mut(engine, incarnation) {
@@ -255,10 +291,13 @@ impl Leases {
             }
         }
 
-        let (engine, ended) = self.engines.iter().find(|(_, lease)| lease.ends_ns <= now_ns)?;
+        let (engine, ended) = self.engines.iter().find(|(_, lease)| lease.has_ended(now_ns))?;
         let may_be_several = self.has_several_heirs || broken!(SeveralHeirsTooEarly);
         let heirs_max = if may_be_several { HEIRS_MAX } else { 1 };
-        let living = self.engines.iter().filter(|(_, lease)| lease.is_heir(now_ns));
+        let has_choice = self.has_working_engine(now_ns) && !broken!(UnfitEngineInherits);
+        let living = self.engines.iter().filter(|(heir, lease)| {
+            lease.is_heir(now_ns) && !(has_choice && self.fitnesses.has_trouble(**heir))
+        });
         let heirs: Vec<_> =
             living.map(|(heir, lease)| (*heir, lease.incarnation)).take(heirs_max).collect();
         if heirs.is_empty() {
@@ -394,7 +433,11 @@ impl Leases {
 impl Lease {
     /// Whether the engine can inherit from others now.
     fn is_heir(&self, now_ns: u64) -> bool {
-        self.may_inherit && self.ends_ns > now_ns
+        self.may_inherit && !self.has_ended(now_ns)
+    }
+
+    fn has_ended(&self, now_ns: u64) -> bool {
+        self.ends_ns <= now_ns || self.is_revoked
     }
 }
 

@@ -7,9 +7,11 @@
 //! - [`sources`]: decides which engines get the records from the sequencer, and which from other engines.
 //! - [`leases`]: knows which engines are alive and which ones inherit from a dead engine, and moves the safe
 //!   point.
+//! - [`fitness`]: judges the engines that are alive, but cannot work.
 //! - [`learner`]: follows a log record by record, for a standby or a recovery.
 //! - [`recovery`]: begins an epoch: chooses the log that the epoch continues, and builds the tables from it.
 //! - [`takeover`]: decides when a standby takes over, and when the active sequencer gives way.
+//! - [`desertion`]: decides when a standby takes over because no engine can use the active sequencer.
 //! - [`commit`]: knows how far a quorum of storage nodes has flushed the log.
 //! - [`folds`]: knows how far storage nodes have folded the log into their state stores, and so how far the
 //!   log can be trimmed.
@@ -28,6 +30,8 @@
 
 pub mod audit;
 pub mod commit;
+pub mod desertion;
+pub mod fitness;
 pub mod folds;
 pub mod learner;
 pub mod leases;

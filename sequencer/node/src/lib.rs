@@ -23,6 +23,7 @@ mod peers;
 mod replacer;
 mod role;
 mod run;
+mod stalls;
 mod standby;
 mod storage_lanes;
 

@@ -1,6 +1,7 @@
 //! The sequencer role, without a thread, a clock or a metadata store.
 
 mod failover;
+mod health;
 mod heartbeats;
 mod messages;
 mod trust;
@@ -25,6 +26,7 @@ use crate::metrics::{Metrics, Snapshot};
 use crate::peers::{Delivery, Peers, StreamMessages};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
+use health::OwnHealth;
 use heartbeats::Heartbeats;
 
 /// How long a storage node may take to send records of the log during a takeover, in ns. The time doubles
@@ -64,6 +66,7 @@ struct Core {
     stage: Stage,
     /// `None` for a standby.
     heartbeats: Option<Heartbeats>,
+    health: OwnHealth,
     /// The time at which the epoch may open, once the number of epochs in the log is known.
     opens_at_ns: Option<u64>,
     backoff: TakeoverBackoff,
@@ -150,6 +153,7 @@ impl<T: Transport> Role<T> {
             version: 0,
             stage: Stage::Standby(Box::new(standby)),
             heartbeats: None,
+            health: OwnHealth::default(),
             opens_at_ns: None,
             backoff: TakeoverBackoff::default(),
             pending_read: None,
@@ -490,6 +494,7 @@ impl Core {
         }
 
         self.send_heartbeats(now);
+        self.check_health(now);
         match &mut self.stage {
             Stage::Standby(_) => self.watch(now),
             Stage::Recovering(_) => self.recover(now),

@@ -161,6 +161,11 @@ impl Standby {
         matches!(self.state, State::Watching(watched) if watched == lane)
     }
 
+    /// Whether the next epoch is being taken.
+    pub(crate) const fn is_taking_epoch(&self) -> bool {
+        matches!(self.state, State::TakingEpoch)
+    }
+
     /// The active sequencer, which must be at the other end of the lane.
     pub(crate) fn active(&self) -> Option<NodeId> {
         self.view.active.as_ref().map(|active| active.node)

@@ -57,7 +57,7 @@ fn run_storage_counting(
                 }
                 Message::Confirm { epoch, token } => Message::Confirmed { epoch, token },
                 Message::AskContact => Message::Contact { epoch: Epoch(0), silence_ns: u64::MAX },
-                Message::Progress { .. } | Message::Heartbeat { .. } => return,
+                Message::Progress { .. } | Message::Heartbeat { .. } | Message::Health(_) => return,
                 other => panic!("{other:?}"),
             };
             answers.push((lane, answer.to_bytes()));

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use halfmoon_transport::LaneId;
+use halfmoon_wire::health::{COUNTS_FOR_NS, Health};
 use halfmoon_wire::{Epoch, Message};
 
 use crate::limits::SILENCE_PER_TURN_MAX;
@@ -14,6 +15,8 @@ pub(crate) struct Contact {
     lane: Option<LaneId>,
     /// How long the sequencer has been silent. The longest duration means that its lane is down.
     silence: Duration,
+    /// The epoch whose sequencer has last said that it is deserted, and until when that counts.
+    deserted: (Epoch, Instant),
     last_turn: Instant,
 }
 
@@ -21,7 +24,8 @@ impl Contact {
     /// Begins at the start of a node that has promised this epoch. The sequencer needs time to connect, so
     /// its silence begins only now.
     pub(crate) const fn new(promised: Epoch, now: Instant) -> Self {
-        Self { epoch: promised, lane: None, silence: Duration::ZERO, last_turn: now }
+        let deserted = (Epoch(0), now);
+        Self { epoch: promised, lane: None, silence: Duration::ZERO, deserted, last_turn: now }
     }
 
     /// Notes the beginning of a turn.
@@ -51,6 +55,19 @@ impl Contact {
         if self.lane == Some(lane) {
             self.silence = Duration::MAX;
         }
+    }
+
+    /// Notes that the sequencer of this epoch has no engine that works.
+    pub(crate) fn note_deserted(&mut self, epoch: Epoch) {
+        if epoch >= self.epoch {
+            self.deserted = (epoch, self.last_turn + Duration::from_nanos(COUNTS_FOR_NS));
+        }
+    }
+
+    /// The answer to [`Health::AskDeserted`].
+    pub(crate) fn deserted(&self) -> Message<'static> {
+        let (epoch, until) = self.deserted;
+        Message::Health(Health::Deserted(if self.last_turn < until { epoch } else { Epoch(0) }))
     }
 
     /// The answer to [`Message::AskContact`].

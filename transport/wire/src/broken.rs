@@ -209,6 +209,24 @@ rules! {
     UsedEpochBegun,
     /// Storage nodes do not keep the result of a root when its records are trimmed.
     ResultForgotten,
+    /// An engine keeps its lease for as long as it reports, even if it is stuck.
+    StuckEngineStays,
+    /// A stuck engine is evicted although no other engine is fit.
+    SharedTroubleEvicts,
+    /// An engine that is stuck again and again never gets more time.
+    SlowEngineAlwaysEvicted,
+    /// An engine with a trouble inherits, although others have none.
+    UnfitEngineInherits,
+    /// An engine with a trouble of its own goes on taking calls, and waking roots.
+    UnfitEngineTakesWork,
+    /// An engine's own trouble counts as a failure of the function.
+    OwnTroubleIsFailure,
+    /// A sequencer stays active although no engine works with it.
+    DesertedSequencerStays,
+    /// A standby takes over for one stranded engine, although others work.
+    StrandedEngineDeposes,
+    /// The status names no node whose lane is up.
+    StandstillUnnamed,
     /// A storage node deletes an expired result before every member has folded the end of its root.
     ResultDeletedEarly,
     /// A member that has copied the Init of a root gives it the end of an earlier root with the same id.

@@ -14,6 +14,7 @@
 //! | [`Message::Stream`] | sequencer → all; engine → engine | there are new records |
 //! | [`Message::Heartbeat`] | sequencer → standby, storage | regularly, as long as the sequencer works |
 //! | [`Message::AskContact`], [`Message::Contact`] | standby ⇄ storage | the standby misses the active sequencer |
+//! | [`Message::Health`] | engine ⇄ sequencer ⇄ storage | nodes find out who can work |
 //! | [`Message::Seal`], [`Message::Sealed`] | sequencer ⇄ storage | an epoch begins |
 //! | [`Message::Durable`] | storage → sequencer | the node has flushed records |
 //! | [`Message::Folded`], [`Message::Progress`] | storage ⇄ sequencer | garbage is collected |
@@ -26,6 +27,7 @@
 //! | [`Message::AskStatus`], [`Message::Status`] | any ⇄ storage | a peer asks for the node's status |
 //! | [`Message::AskPace`], [`Message::Pace`] | any ⇄ storage, sequencer | a peer measures the way to the node |
 
+use crate::health::Health;
 use crate::limits::{HISTORY_MAX, MESSAGE_MAX_BYTES};
 use crate::{
     Append, AppendParts, AppendView, DecodeError, Epoch, LocalId, NodeId, Reader, Refusal, SeqNum,
@@ -279,6 +281,8 @@ pub enum Message<'a> {
         /// How long the sequencer of that epoch has been silent, in ns. [`u64::MAX`]: its lane is down.
         silence_ns: u64,
     },
+    /// Says or asks who can work.
+    Health(Health),
     /// Asks a storage node to promise an epoch. After that promise, the node accepts nothing of earlier
     /// epochs.
     Seal {
@@ -447,11 +451,16 @@ pub fn agreement(a: (&[EpochStart], SeqNum), b: (&[EpochStart], SeqNum)) -> SeqN
     agreed
 }
 
-fn put_members(out: &mut Writer<'_>, members: &[NodeId]) {
+pub(crate) fn put_members(out: &mut Writer<'_>, members: &[NodeId]) {
     out.u32(u32::try_from(members.len()).unwrap_or(u32::MAX));
     for member in members {
         out.node(*member);
     }
+}
+
+pub(crate) fn take_members(reader: &mut Reader<'_>) -> Result<Vec<NodeId>, DecodeError> {
+    let count = reader.count(MESSAGE_MAX_BYTES / 4)?;
+    (0..count).map(|_| reader.node()).collect()
 }
 
 fn put_history(out: &mut Writer<'_>, history: &[EpochStart]) {
@@ -579,9 +588,8 @@ impl<'a> Message<'a> {
             Self::Heartbeat { epoch, committed } => {
                 out.u8(19).epoch(*epoch).seq(*committed);
             }
-            Self::AskContact => {
-                out.u8(40);
-            }
+            Self::Health(health) => health.encode(out.u8(50)),
+            Self::AskContact => drop(out.u8(40)),
             Self::Contact { epoch, silence_ns } => {
                 out.u8(41).epoch(*epoch).u64(*silence_ns);
             }
@@ -723,6 +731,7 @@ impl<'a> Message<'a> {
             43 => {
                 Self::Pace { flush_ns: reader.u64()?, transport: reader.text(TRANSPORT_NAME_MAX)? }
             }
+            50 => Self::Health(Health::decode(&mut reader)?),
             WELCOME | STREAM | UNFOLLOW | ASK_SOURCE | SOURCE | SEALED | READ_LOG | LOG_CHUNK => {
                 Self::parse_log(kind, &mut reader)?
             }
@@ -744,10 +753,7 @@ impl<'a> Message<'a> {
                 history: take_history(reader)?,
                 window_start: reader.seq()?,
                 tail: reader.seq()?,
-                members: {
-                    let count = reader.count(MESSAGE_MAX_BYTES / 4)?;
-                    (0..count).map(|_| reader.node()).collect::<Result<_, _>>()?
-                },
+                members: take_members(reader)?,
                 lease_ms: reader.u32()?,
                 places_max: reader.u64()?,
             },

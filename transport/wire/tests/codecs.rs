@@ -3,6 +3,7 @@
 #![allow(missing_docs, reason = "tests")]
 
 use halfmoon_fuzz::Fuzzer;
+use halfmoon_wire::health::{Fitness, Health, Standing};
 use halfmoon_wire::*;
 use proptest::prelude::*;
 
@@ -146,7 +147,27 @@ fn samples() -> Vec<Message<'static>> {
         }),
     ]);
     samples.extend([Message::AskPace, Message::Pace { flush_ns: 90_000, transport: "rdma" }]);
-    samples
+    samples.into_iter().chain(health_samples().map(Message::Health)).collect()
+}
+
+fn health_samples() -> impl Iterator<Item = Health> {
+    let standing = |tail: Option<SeqNum>| {
+        Health::Standing(Box::new(Standing {
+            epoch: Epoch(4),
+            tail,
+            lost: vec![NodeId(1)],
+            awaited: vec![NodeId(2), NodeId(3)],
+            is_slow: tail.is_some(),
+            must_stand_aside: tail.is_none(),
+        }))
+    };
+    let others = [
+        standing(None),
+        standing(Some(SeqNum(9))),
+        Health::AskDeserted,
+        Health::Deserted(Epoch(4)),
+    ];
+    Fitness::ALL.into_iter().map(Health::Fitness).chain(others)
 }
 
 /// Requests for records of the log, and their answers.

@@ -115,10 +115,16 @@ pub struct NodeSettings {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub collect: bool,
 
+    /// Seconds for which a stopping engine fails /readyz, but still takes calls. A load balancer has to notice
+    /// the stop in this time.
+    #[arg(long, default_value_t = seconds(halfmoon_engine::STOP_NOTICE_DEFAULT), env = "HALFMOON_STOP_NOTICE_S",
+        value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(DRAIN_S))]
+    pub stop_notice_s: u32,
+
     /// Seconds that a stopping engine gives running invocations to end. Another engine finishes those that
     /// take longer, or this one does after a restart.
-    #[arg(long, default_value_t = default_drain_s(), env = "HALFMOON_DRAIN_S", value_name = "SECONDS",
-        value_parser = clap::value_parser!(u32).range(DRAIN_S))]
+    #[arg(long, default_value_t = seconds(halfmoon_engine::DRAIN_DEFAULT), env = "HALFMOON_DRAIN_S",
+        value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub drain_s: u32,
 
     /// How many earlier versions of each function are kept for a rollback.
@@ -223,6 +229,7 @@ impl NodeSettings {
             log_table_mib,
             keep_results_s,
             collect,
+            stop_notice_s,
             drain_s,
             keep_versions,
             worker_memory_mib,
@@ -249,6 +256,7 @@ impl NodeSettings {
             ("log_table_mib", json!(log_table_mib)),
             ("keep_results_s", json!(keep_results_s)),
             ("collect", json!(collect)),
+            ("stop_notice_s", json!(stop_notice_s)),
             ("drain_s", json!(drain_s)),
             ("keep_versions", json!(keep_versions)),
             ("worker_memory_mib", json!(worker_memory_mib)),
@@ -324,7 +332,8 @@ impl NodeSettings {
         config.sandbox = self.sandbox_options(&config.data_dir);
         config.runtimes.0.clone_from(&self.runtimes.0);
         config.allowed_hosts.clone_from(&self.allowed_hosts);
-        config.drain = self.drain();
+        config.stop_notice = Duration::from_secs(self.stop_notice_s.into());
+        config.drain = Duration::from_secs(self.drain_s.into());
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
         // A large host has many engines, and one storage node.
@@ -362,9 +371,9 @@ impl NodeSettings {
         Duration::from_secs(self.keep_results_s.into())
     }
 
-    /// The time that a stopping engine gives its invocations to end.
+    /// The time that a stopping engine gives its invocations to end, with its notice.
     pub fn drain(&self) -> Duration {
-        Duration::from_secs(self.drain_s.into())
+        Duration::from_secs(u64::from(self.stop_notice_s) + u64::from(self.drain_s))
     }
 }
 
@@ -392,8 +401,8 @@ fn default_keep_results_s() -> u32 {
     u32::try_from(halfmoon_storage::limits::KEEP_RESULTS.as_secs()).unwrap_or(u32::MAX)
 }
 
-fn default_drain_s() -> u32 {
-    u32::try_from(halfmoon_engine::DRAIN_DEFAULT.as_secs()).unwrap_or(0)
+fn seconds(time: Duration) -> u32 {
+    u32::try_from(time.as_secs()).unwrap_or(0)
 }
 
 /// Whether functions run in a sandbox.
@@ -501,7 +510,7 @@ mod tests {
     #[test]
     fn settings_stay_the_same_when_they_are_passed_on_as_arguments() {
         let command = "node --transport tcp --polling adaptive --replace-after-s 1 --segment-mib 2 \
-                    --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 \
+                    --log-table-mib 3 --keep-results-s 4 --collect false --drain-s 5 --stop-notice-s 6 \
                     --worker-memory-mib 6 --sandbox off --sandbox-read /a,/b --sandbox-write /c \
                     --metrics-dir /m --tokens /t --lane-version 3 --rdma-service-level 7 \
                     --rdma-traffic-class 8 --keep-versions 9 --secrets-key /k --runtimes /p \

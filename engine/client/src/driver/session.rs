@@ -11,7 +11,8 @@ use std::rc::Rc;
 
 use halfmoon_index::Outcome;
 use halfmoon_transport::{Endpoint, Event, LaneId, SendError, Source, Transport};
-use halfmoon_wire::version::{APPEND_BATCHES, LEAVING};
+use halfmoon_wire::health::Health;
+use halfmoon_wire::version::{APPEND_BATCHES, LEAVING, TROUBLES};
 use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
 use crate::core::{Core, Ended, Item, Outbox, bump};
@@ -231,6 +232,7 @@ impl<D: Directory> Session<D> {
         self.followers.forward(&self.core.view.borrow(), endpoint);
         self.tend_source(endpoint);
         self.report();
+        self.tell_fitness(endpoint);
         self.is_lane_full = false;
         if let Some(lane) = self.sequencers.active() {
             send_outbox(endpoint, lane, &mut self.core.outboxes.borrow_mut().sequencer);
@@ -352,6 +354,23 @@ impl<D: Directory> Session<D> {
         let answered = self.core.submissions.borrow().answered();
         let report = Message::Report { applied, least_horizon, answered };
         self.core.say(Peer::Sequencer, &report);
+    }
+
+    /// Tells all sequencers whether this engine can work, if that is due.
+    fn tell_fitness<T: Transport>(&self, endpoint: &mut Endpoint<T>) {
+        let Some(fitness) = self.core.watch.borrow_mut().untold.take() else { return };
+        let message = Message::Health(Health::Fitness(fitness));
+        for (_, lane) in self.sequencers.lanes() {
+            if endpoint.version(lane) < TROUBLES {
+                continue;
+            }
+            // Appends may fill the lane to the active sequencer. Its outbox goes before them.
+            if self.sequencers.active() == Some(lane) {
+                self.core.say(Peer::Sequencer, &message);
+            } else {
+                endpoint.send(lane, &[&message.to_bytes()]).ok();
+            }
+        }
     }
 
     /// Tells the sequencer that this engine stops, so that others take over its roots at once. If this

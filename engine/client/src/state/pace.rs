@@ -72,6 +72,12 @@ impl Pace {
         self.usual_ns.max(self.timed.map_or(0, |sent| now_ns.saturating_sub(sent.at_ns)))
     }
 
+    /// How long the oldest request has waited that is known to have no answer, in ns.
+    pub(crate) fn waited_ns(&self, now_ns: u64) -> u64 {
+        let sent = self.timed.iter().chain(&self.overdue);
+        sent.map(|sent| now_ns.saturating_sub(sent.at_ns)).max().unwrap_or(0)
+    }
+
     /// How long the member gets for a read before another one is asked as well, in ns.
     pub(super) fn ask_another_after_ns(&self) -> u64 {
         ASK_ANOTHER_MIN_NS.max(2 * self.usual_ns)

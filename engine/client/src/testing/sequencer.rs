@@ -211,6 +211,7 @@ impl Sequencer {
                     answered: answered.0,
                 });
             }
+            Message::Health(_) => {}
             Message::Leave => self.has_heard_leave = true,
             Message::AskTail { token } if self.holds_tails => self.tails.push((lane, token)),
             Message::AskTail { token } => self.answer_tail(lane, token),

@@ -212,6 +212,8 @@ impl Storage {
                 }
                 self.handle_state_request(lane, token, request);
             }
+            // A test sends the status that it needs.
+            Message::AskStatus => {}
             other => panic!("{other:?}"),
         }
     }

@@ -20,7 +20,7 @@ use halfmoon_protocol::intents::Owner;
 use halfmoon_rdma::wire;
 use halfmoon_reactor::{Reactor, SharedReactor};
 use halfmoon_roots::command::Commands;
-use halfmoon_roots::{Engine, Parts, Scratch};
+use halfmoon_roots::{Engine, MachineTrouble, Parts, Scratch};
 use halfmoon_sandbox::Sandbox;
 use halfmoon_transport::Wake;
 use halfmoon_wire::{Incarnation, Role};
@@ -34,16 +34,35 @@ use super::bell::WatchedBell;
 use super::error::{RunError, system};
 use super::pause::PauseWatch;
 use super::publication::Publication;
-use super::{Lanes, Node, WORK_MAX, nanos};
+use super::{Lanes, Node, Phase, WORK_MAX, nanos};
 use crate::config::Config;
 use crate::status::Constants;
 use crate::stores;
 use crate::successor::SuccessorWatch;
 
+/// What all incarnations in one process share. So a later one starts even if the disk takes no writes.
+pub(super) struct Machine {
+    binaries: Binaries,
+    sandbox: Arc<Sandbox>,
+    marker: WorkerMarker,
+    /// The trouble with which the last incarnation has ended. `None` before the first one has.
+    pub(super) last_trouble: Option<MachineTrouble>,
+}
+
+impl Machine {
+    pub(super) fn prepare(config: &Config) -> Result<Self, RunError> {
+        // This makes the data directory first, because the sandbox can only hide a directory that exists.
+        let binaries = Binaries::open(&config.data_dir)?.with_runtimes(config.runtimes.clone());
+        let sandbox = Arc::new(make_sandbox(config)?);
+        let name = seeded_random_source().map_err(system("read random numbers"))?.draw();
+        let marker = WorkerMarker::create(&config.data_dir, name)
+            .map_err(system("write to the engine's data directory"))?;
+        Ok(Self { binaries, sandbox, marker, last_trouble: None })
+    }
+}
+
 /// Makes the sandbox of functions, and logs what it protects.
-pub(super) fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
-    // This makes the data directory, because the sandbox can only hide a directory that exists.
-    Binaries::open(&config.data_dir)?;
+fn make_sandbox(config: &Config) -> Result<Sandbox, RunError> {
     let mut options = config.sandbox.clone();
     options.hidden.push(config.data_dir.clone());
     options.read.extend(config.runtimes.paths_to_show());
@@ -82,10 +101,9 @@ fn next_incarnation(config: &Config) -> Result<Incarnation, ClusterError> {
 }
 
 impl Node {
-    pub(super) fn start(config: Config, sandbox: Arc<Sandbox>) -> Result<Self, RunError> {
+    pub(super) fn start(config: Config, machine: &Machine) -> Result<Self, RunError> {
         let reactor = Reactor::shared(config.reactor)?;
         let (waker, cluster) = (reactor.borrow().waker(), cluster::read(&*config.meta)?);
-        let binaries = Binaries::open(&config.data_dir)?.with_runtimes(config.runtimes.clone());
         let incarnation = next_incarnation(&config)?;
         let metrics = Arc::new(Metrics::of(config.traffic.clone(), config.more_metrics.clone()));
         let random = Arc::new(seeded_random_source().map_err(system("read random numbers"))?);
@@ -94,7 +112,7 @@ impl Node {
         let (scratch, memory) = (Scratch::memory(), Budget::new(config.call_memory_bytes));
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
-        let spawner = start_spawner(&config, &sandbox, &binaries, random.draw(), waker.clone())?;
+        let spawner = start_spawner(&config, machine, waker.clone())?;
         let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(&metrics));
 
         let engine = Engine::new(Parts {
@@ -118,7 +136,7 @@ impl Node {
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
-        let began = set_up(&engine);
+        let began = set_up(&engine, machine);
 
         let commands = Commands::new(move || waker.wake());
         let context = Context {
@@ -127,8 +145,8 @@ impl Node {
             memory,
             metrics,
             random,
-            binaries,
-            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&sandbox))),
+            binaries: machine.binaries.clone(),
+            manifest_reader: Arc::new(SandboxedManifestReader(Arc::clone(&machine.sandbox))),
             peers: peers(&config, cluster.id()),
             nodes: config.nodes.clone(),
             tokens: config.tokens.clone(),
@@ -139,7 +157,7 @@ impl Node {
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);
-        let constants = constants(cluster.durability, &reactor.borrow(), &sandbox);
+        let constants = constants(cluster.durability, &reactor.borrow(), &machine.sandbox);
         let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
@@ -158,6 +176,8 @@ impl Node {
             began,
             publication,
             successor,
+            is_restarted: machine.last_trouble.is_some(),
+            phase: Phase::Serving,
         })
     }
 }
@@ -198,18 +218,13 @@ fn make_lanes(
     Ok(driver)
 }
 
-/// Starts the thread that looks after worker processes. `marker_name` becomes part of each worker's mark, and
-/// must not have been used before.
+/// Starts the thread that looks after worker processes.
 fn start_spawner(
     config: &Config,
-    sandbox: &Arc<Sandbox>,
-    binaries: &Binaries,
-    marker_name: u128,
+    Machine { binaries, sandbox, marker, .. }: &Machine,
     waker: impl Wake,
 ) -> Result<Box<ThreadedSpawner>, RunError> {
-    let marker = WorkerMarker::create(&config.data_dir, marker_name)
-        .map_err(system("write to the engine's data directory"))?;
-    let (binaries, sandbox) = (binaries.clone(), Arc::clone(sandbox));
+    let (binaries, sandbox, marker) = (binaries.clone(), Arc::clone(sandbox), marker.clone());
     let wake = move || waker.wake();
     ThreadedSpawner::start(binaries, sandbox, marker, config.worker_memory_mib, wake)
         .map(Box::new)
@@ -217,10 +232,11 @@ fn start_spawner(
 }
 
 /// Adds to an engine what it has only on a real machine. Returns the beginning of its clock.
-fn set_up(engine: &Rc<Engine>) -> Instant {
+fn set_up(engine: &Rc<Engine>, machine: &Machine) -> Instant {
     let began = Instant::now();
     engine.executor().limit_runs(nanos(WORK_MAX), move || nanos(began.elapsed()));
     engine.survey_secrets();
+    engine.inherit_trouble(machine.last_trouble.clone().unwrap_or_default());
     began
 }
 

@@ -81,6 +81,11 @@ fn admit(calls: &Calls, request: &Invoke) -> Result<Seat, Invoked> {
     if calls.base.is_draining() {
         return Err(Invoked::Unavailable("the engine is stopping".to_owned()));
     }
+    if calls.health.stands_aside()
+        && let Some(trouble) = calls.health.trouble(calls.base.me.engine)
+    {
+        return Err(Invoked::Unavailable(trouble));
+    }
     // Until the engine has caught up with the log, what it knows of this root may be long out of date.
     if !calls.base.is_caught_up() {
         let why = "the engine has not seen the end of the log yet";

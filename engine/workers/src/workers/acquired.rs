@@ -64,6 +64,10 @@ impl Host for Workers {
         })
     }
 
+    fn check(&self) -> Result<(), String> {
+        self.check_disk()
+    }
+
     fn deployed(&self, binaries: &BTreeSet<Version>) {
         self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
         let processes = self.processes.borrow();

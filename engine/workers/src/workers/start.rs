@@ -15,7 +15,7 @@ use halfmoon_host::metrics::count;
 use halfmoon_registry::manifest::Version;
 
 use super::process::WorkerProcess;
-use super::{Expose, Workers};
+use super::{Expose, Workers, machine};
 use crate::pool::WorkerId;
 use crate::spawner::Label;
 
@@ -44,9 +44,7 @@ impl Workers {
     pub(super) fn create(&self, id: WorkerId, version: Version, lanes: &mut impl Expose) {
         let process = match self.create_channel(version, lanes) {
             Ok(process) => process,
-            Err(why) => {
-                return self.remove_not_started(id, version, AcquireError::DoesNotStart(why));
-            }
+            Err(why) => return self.remove_not_started(id, version, AcquireError::Machine(why)),
         };
         self.processes.borrow_mut().insert(id, process);
         self.spawn(id);
@@ -59,7 +57,7 @@ impl Workers {
         lanes: &mut impl Expose,
     ) -> Result<WorkerProcess, String> {
         let channel = EngineSide::create(&ChannelConfig::default(), &self.doorbell)
-            .map_err(|error| format!("cannot make its shared memory: {error}"))?;
+            .map_err(|error| format!("cannot make a worker's shared memory: {error}"))?;
         let region = lanes.expose(channel.region()).map_err(|error| error.to_string())?;
         let label = Label::new(Arc::clone(&self.lines));
         Ok(WorkerProcess::new(channel, region, version, label, self.now.get()))
@@ -135,7 +133,7 @@ impl Workers {
 
     pub(super) fn handle_failed_start(&self, id: WorkerId, error: &io::Error) {
         if let Some(version) = self.version_of(id) {
-            self.remove_not_started(id, version, AcquireError::DoesNotStart(error.to_string()));
+            self.remove_not_started(id, version, machine::not_started(error));
         }
     }
 

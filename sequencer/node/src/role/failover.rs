@@ -291,7 +291,7 @@ impl Core {
     }
 
     /// Asks the host for the next epoch. `why` says what is wrong with the active sequencer.
-    fn take_over(&mut self, now: Now, why: &'static str) {
+    pub(super) fn take_over(&mut self, now: Now, why: &'static str) {
         let Stage::Standby(standby) = &mut self.stage else { return };
         let (after, lane) = (standby.epoch(), standby.lane());
         tracing::info!(after = after.0, why, "taking over");

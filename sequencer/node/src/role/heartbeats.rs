@@ -54,6 +54,11 @@ impl Heartbeats {
         }
     }
 
+    /// The members that do not answer.
+    pub(super) fn lost(&self) -> Vec<NodeId> {
+        self.probes.lost()
+    }
+
     /// The time at which the next message is due, in ns.
     pub(super) fn deadline_ns(&self) -> u64 {
         self.next_probe_ns.min(self.next_to_standbys_ns.unwrap_or(u64::MAX))

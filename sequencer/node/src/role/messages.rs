@@ -3,6 +3,7 @@
 use halfmoon_order::takeover::Contact;
 use halfmoon_order::{Forwarder, SealedLog};
 use halfmoon_transport::LaneId;
+use halfmoon_wire::health::Health;
 use halfmoon_wire::{
     AppendView, DecodeError, Epoch, Incarnation, Message, NodeId, Role as WireRole, SeqNum,
     append_views,
@@ -14,10 +15,10 @@ use crate::host::{Now, Request, RoleError};
 
 /// An engine that has sent a message.
 #[derive(Clone, Copy)]
-struct Sender {
-    lane: LaneId,
-    node: NodeId,
-    incarnation: Incarnation,
+pub(super) struct Sender {
+    pub(super) lane: LaneId,
+    pub(super) node: NodeId,
+    pub(super) incarnation: Incarnation,
 }
 
 impl Core {
@@ -49,6 +50,10 @@ impl Core {
                     let report = EngineReport { applied, least_horizon, answered };
                     open.note_report(now, node, incarnation, report);
                 }
+                Ok(())
+            }
+            (WireRole::Engine, Message::Health(Health::Fitness(fitness))) => {
+                self.note_fitness(now, Sender { lane, node, incarnation }, fitness);
                 Ok(())
             }
             (WireRole::Engine, Message::Leave) => {
@@ -139,6 +144,7 @@ impl Core {
             (&Message::Contact { epoch, silence_ns }, Stage::Standby(standby)) => {
                 standby.note_contact(now.mono_ns, node, Contact { epoch, silence_ns });
             }
+            (Message::Health(Health::Deserted(epoch)), _) => self.note_deserted(now, node, *epoch),
             (message, Stage::Standby(_)) => self.learn_from_storage(now, message)?,
 
             (Message::Sealed { promised, .. }, _) if *promised > own || is_doubtful => {

@@ -283,7 +283,9 @@ impl Storage {
                     self.heard.as_ref().map_or(u64::MAX, |heard| self.now_ns - heard.at_ns);
                 Message::Contact { epoch: Epoch(self.promised), silence_ns }.to_bytes()
             }
-            Message::Progress { .. } | Message::Heartbeat { .. } => return None,
+            Message::Progress { .. } | Message::Heartbeat { .. } | Message::Health(_) => {
+                return None;
+            }
             other => panic!("{other:?}"),
         };
         Some(answer)

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 
 use halfmoon_log::{LogState, StreamError, StreamOutcome, WelcomeInfo};
 use halfmoon_transport::{Event, LaneId, RegionId};
+use halfmoon_wire::health::Health;
 use halfmoon_wire::version::{REPAIRS, TROUBLES};
 use halfmoon_wire::{
     Epoch, Hello, Message, NodeId, NodeStatus, Role as PeerRole, SeqNum, StateRequest, StoreStatus,
@@ -132,6 +133,10 @@ impl<D: Disk> Core<D> {
             }
             Message::Heartbeat { epoch, .. } if from_sequencer => self.contact.hear(lane, epoch),
             Message::AskContact => self.lanes.send(lane, &self.contact.answer()),
+            Message::Health(Health::Deserted(epoch)) if from_sequencer => {
+                self.contact.note_deserted(epoch);
+            }
+            Message::Health(Health::AskDeserted) => self.lanes.send(lane, &self.contact.deserted()),
             Message::Welcome { epoch, start, ref history, window_start, tail, members, .. }
                 if from_sequencer =>
             {

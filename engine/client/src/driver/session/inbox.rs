@@ -7,6 +7,7 @@ use std::rc::Rc;
 
 use halfmoon_index::{EnterError, Entered, StreamError};
 use halfmoon_transport::{LaneId, RegionId};
+use halfmoon_wire::health::Health;
 use halfmoon_wire::{
     DecodeError, Epoch, EpochStart, Message, NodeId, SeqNum, StateReply, ValueSource,
 };
@@ -68,7 +69,7 @@ impl<D: Directory> Session<D> {
             Some(Peer::Storage(node)) => self.storage_says(node, Message::parse(bytes)?),
             None if self.sequencers.is_up(lane) => {
                 let message = Message::parse(bytes)?;
-                if !matches!(message, Message::Welcome { .. }) {
+                if !matches!(message, Message::Welcome { .. } | Message::Health(_)) {
                     return Err(Fault::Unexpected("before a welcome"));
                 }
                 self.sequencer_says(lane, message)
@@ -87,6 +88,12 @@ impl<D: Directory> Session<D> {
             }
             Message::Source { forwarder } => {
                 self.set_source(forwarder);
+                Ok(())
+            }
+            Message::Health(Health::Standing(standing)) => {
+                if let Some(node) = self.sequencers.node_of(lane) {
+                    self.core.watch.borrow_mut().note_standing(node, *standing);
+                }
                 Ok(())
             }
             Message::Refused { epoch, local, refusal } => {
@@ -210,6 +217,7 @@ impl<D: Directory> Session<D> {
             }
             Message::Status(status) => {
                 if let Some(member) = self.core.outboxes.borrow_mut().member(node) {
+                    member.watch.note_status(status);
                     member.store = status.store.unwrap_or_default();
                 }
                 Ok(())

@@ -955,6 +955,10 @@ fn after_no_worker(error: &AcquireError) -> Next {
             Next::After(Setback::QueueFull(why))
         }
         AcquireError::NoBinary(_) => Next::After(Setback::Outage(why)),
+        AcquireError::Machine(_) if broken!(OwnTroubleIsFailure) => {
+            Next::After(Setback::failed(why))
+        }
+        AcquireError::Machine(_) => Next::After(Setback::Machine(why)),
         AcquireError::Stopping => Next::After(Setback::Stopping),
         AcquireError::Refused(halfmoon_host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
             Next::After(Setback::failed(why))

@@ -17,6 +17,8 @@
 //! - L4. Only time ends the pause after an outage. A cancelled root would otherwise try without a pause.
 //! - L5. An attempt that waits for a rate does not count, and is no trouble. Neither is a move.
 //! - L6. A request to cancel ends a rest once. It gives a parked root one attempt, and no new limits.
+//! - L7. A trouble of the engine's machine is no failure either. But the root rests as after one, so that it
+//!   is suspended, and another engine can wake it.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -36,6 +38,8 @@ pub(crate) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
 /// How often a root may start over in a row before this counts as a failure. A root starts over when an
 /// attempt on another engine was faster. If that happens so many times in a row, there is a bug somewhere.
 const FRESH_STARTS_MAX: u32 = 64;
+/// The least rest after a trouble of the engine's machine, in ns. It is long enough for a suspension.
+const MACHINE_REST_NS: u64 = 2_000_000_000;
 
 /// The life of one root.
 #[derive(Clone, Default, Debug)]
@@ -73,7 +77,7 @@ enum Stage {
     Paused { until_ns: u64 },
     /// The rate of the root's queue allows no attempt yet. If the root cannot be suspended, it asks again.
     Paced { until_ns: u64 },
-    /// The function has failed, and the root waits for its next attempt.
+    /// The function or the machine has failed, and the root waits for its next attempt.
     Retrying { at_ns: u64 },
     /// The root waits until a person resumes or cancels it.
     Parked { error: String },
@@ -85,6 +89,7 @@ enum Stage {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Doubt {
     QueueFull { why: String },
+    Machine { why: String },
     Failed { error: String, verdict: Verdict },
 }
 
@@ -176,6 +181,8 @@ pub(super) enum Setback {
     SharedWorker { why: String, invocations: usize },
     /// The queue for workers is full, or the root has waited there for too long.
     QueueFull(String),
+    /// The engine's machine cannot start a worker.
+    Machine(String),
     /// The engine is stopping, and begins no more attempts.
     Stopping,
     /// Every attempt would fail like this one, so the root is parked, and a person has to look at it.
@@ -218,6 +225,8 @@ pub(super) enum Action {
     GiveUp(String),
     /// Tell the callers that the engine has no room, for this reason.
     Refuse(String),
+    /// Tell the callers that the engine cannot start the function, for this reason.
+    TurnAway(String),
     /// Tell the callers that the engine stops.
     Stop,
 }
@@ -366,6 +375,7 @@ impl Life {
                 self.pause(why, now);
             }
             Setback::QueueFull(why) => return self.settle(Doubt::QueueFull { why }),
+            Setback::Machine(why) => return self.settle(Doubt::Machine { why }),
             Setback::Stopping => return self.leave(Action::Stop),
             Setback::Fault(_) if self.has_finish() => self.stage = Stage::Due,
             Setback::Fault(error) => return self.park(error),
@@ -417,6 +427,13 @@ impl Life {
                 None
             }
             Doubt::QueueFull { why } => self.leave(Action::Refuse(why)),
+            Doubt::Machine { why } if has_effects => {
+                self.trouble = Some(why);
+                let rest_ns = MACHINE_REST_NS + backoff_ns(self.attempts, now.random);
+                self.stage = Stage::Retrying { at_ns: now.now_ns + rest_ns };
+                None
+            }
+            Doubt::Machine { why } => self.leave(Action::TurnAway(why)),
             Doubt::Failed { error, verdict: Verdict::Again(at_ns) } if goes_on => {
                 self.retry(error, at_ns, now.limits);
                 Some(Action::TellRetrying)

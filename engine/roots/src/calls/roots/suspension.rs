@@ -238,7 +238,10 @@ fn rest_of(base: &Base, root: &Root) -> Option<(Rest, Failures)> {
 
     let due_ns = life.due_ns().filter(|_| life.is_resting())?;
     let (count, for_ns) = life.failures(here_ns);
-    let (first_ns, error) = (now_ns.saturating_sub(for_ns), life.retry_plan()?.error.clone());
+    let first_ns = now_ns.saturating_sub(for_ns);
+    // An error without a failure would say that the root was parked.
+    let error = life.retry_plan().filter(|_| count > 0).map(|plan| plan.error.clone());
+    let error = error.unwrap_or_default();
     let at_ns = now_ns + due_ns.saturating_sub(here_ns);
     Some((Rest::Retrying { at_ns }, Failures { attempts, count, first_ns, error, undo_ns: None }))
 }

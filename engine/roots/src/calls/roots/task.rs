@@ -129,7 +129,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
     let (id, attempt) = (root.id, root.attempts());
     match &setback {
         Setback::Failed { error, .. } => note_failure(calls, root, error),
-        Setback::Outage(why) | Setback::SharedWorker { why, .. } => {
+        Setback::Outage(why) | Setback::Machine(why) | Setback::SharedWorker { why, .. } => {
             tracing::info!(root = %id, attempt, why, "an attempt was cut short");
         }
         Setback::StartOver
@@ -142,6 +142,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
 
     if let Setback::Failed { error: why, .. }
     | Setback::Outage(why)
+    | Setback::Machine(why)
     | Setback::SharedWorker { why, .. }
     | Setback::Fault(why) = &setback
     {
@@ -178,6 +179,11 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
             Action::Refuse(why) if root.is_abandoned() => break Invoked::Overloaded(why),
             Action::Refuse(why) => {
                 break calls.refusals.borrow_mut().note(why, calls.base.now_ns());
+            }
+            Action::TurnAway(why) => {
+                break Invoked::Unavailable(format!(
+                    "this engine cannot start the function: {why}"
+                ));
             }
             Action::Stop => break answer_when_leaving(&calls.base, root, "the engine is stopping"),
         }

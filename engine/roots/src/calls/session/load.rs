@@ -3,12 +3,12 @@
 use std::pin::pin;
 use std::rc::Rc;
 
-use halfmoon_host::Worker;
 use halfmoon_host::budget::{Account, LONG_BYTES};
 use halfmoon_host::sync::{Either, first_of};
+use halfmoon_host::{AcquireError, Worker};
 use halfmoon_wire::InstanceId;
 
-use super::{AttemptLost, Plan, Session, acquire};
+use super::{AttemptLost, Plan, Session, acquire, worker_request};
 use crate::base::tree::{Precedence, Tree};
 use crate::calls::{Calls, roots};
 
@@ -24,10 +24,17 @@ pub(super) async fn wait_for_worker(
     place: u64,
 ) -> Result<Rc<dyn Worker>, AttemptLost> {
     let (base, began_ns) = (&calls.base, calls.base.now_ns());
+    let no_worker = |error: AcquireError| {
+        if let AcquireError::Machine(why) = &error {
+            calls.health.note_failed_start(worker_request(plan), why.clone());
+        }
+        AttemptLost::NoWorker(error)
+    };
+
     loop {
         let acquiring = pin!(acquire(base, tree, plan, place));
         if !plan.callers.is_empty() {
-            return acquiring.await.map_err(AttemptLost::NoWorker);
+            return acquiring.await.map_err(no_worker);
         }
 
         let outcome = first_of(acquiring, tree.requeue.notified()).await;
@@ -39,7 +46,7 @@ pub(super) async fn wait_for_worker(
             return Err(AttemptLost::Refused);
         }
         if let Either::Left(acquired) = outcome {
-            return acquired.map_err(AttemptLost::NoWorker);
+            return acquired.map_err(no_worker);
         }
     }
 }

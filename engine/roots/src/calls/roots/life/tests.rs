@@ -18,6 +18,7 @@ struct Watched {
     has_finish: bool,
     /// Whether the function has ever been at fault.
     has_failed: bool,
+    has_machine_failed: bool,
 }
 
 fn limits(spec: &str) -> Limits {
@@ -26,7 +27,15 @@ fn limits(spec: &str) -> Limits {
 
 impl Watched {
     fn new(limits: Limits) -> Self {
-        Self { life: Life::default(), now_ns: 0, limits, has_finish: false, has_failed: false }
+        let (has_finish, has_failed, has_machine_failed) = (false, false, false);
+        Self {
+            life: Life::default(),
+            now_ns: 0,
+            limits,
+            has_finish,
+            has_failed,
+            has_machine_failed,
+        }
     }
 
     fn circumstances(&self) -> Circumstances {
@@ -45,6 +54,7 @@ impl Watched {
             Setback::Outage(text()),
             Setback::SharedWorker { why: text(), invocations: 64 },
             Setback::QueueFull(text()),
+            Setback::Machine(text()),
             Setback::Stopping,
             Setback::Fault(text()),
         ];
@@ -81,14 +91,19 @@ impl Watched {
         next.has_finish |= is_attempted && matches!(event, Event::Finished);
         next.has_failed |= is_attempted
             && matches!(event, Event::BrokeOff(Setback::Failed { .. } | Setback::Fault(_), _));
+        next.has_machine_failed |=
+            is_attempted && matches!(event, Event::BrokeOff(Setback::Machine(_), _));
         if let Event::Time(now_ns) = event {
             next.now_ns = *now_ns;
         }
 
-        if matches!(action, Some(Action::GiveUp(_) | Action::Refuse(_))) {
+        if matches!(action, Some(Action::GiveUp(_) | Action::Refuse(_) | Action::TurnAway(_))) {
             assert!(matches!(event, Event::Settled { has_effects: false, .. }), "L1: {}", what());
         }
-        assert!(next.has_failed || !next.life.is_resting(), "L2: {}", what());
+        if !next.has_failed {
+            assert!(next.has_machine_failed || !next.life.is_resting(), "L2: {}", what());
+            assert!(next.life.parked().is_none() && next.life.failures(0).0 == 0, "L7: {}", what());
+        }
         if next.has_finish {
             let is_left = *after == Stage::Left && *before != Stage::Left;
             let is_given_up =

@@ -1,0 +1,97 @@
+//! What a sequencer does about engines that cannot work. [`halfmoon_order::fitness`] and
+//! [`halfmoon_order::desertion`] have the rules.
+
+use halfmoon_order::desertion::{Desertion, Petition};
+use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness, Health, Standing};
+use halfmoon_wire::version::TROUBLES;
+use halfmoon_wire::{Epoch, Message, NodeId};
+
+use super::messages::Sender;
+use super::{Core, Heartbeats, Stage};
+use crate::host::Now;
+use crate::stalls::Stalls;
+
+/// What a sequencer knows of its own use.
+#[derive(Debug, Default)]
+pub(super) struct OwnHealth {
+    stalls: Stalls,
+    desertion: Desertion,
+    petition: Petition,
+    next_check_ns: u64,
+}
+
+impl Core {
+    /// Notes a turn. Now and then, tells the members if this sequencer is deserted.
+    pub(super) fn check_health(&mut self, now: Now) {
+        self.health.stalls.note_turn(now.mono_ns);
+        if now.mono_ns < self.health.next_check_ns {
+            return;
+        }
+
+        self.health.next_check_ns = now.mono_ns.saturating_add(CHECK_EVERY_NS);
+        let has_working_engine = match &self.stage {
+            Stage::Standby(_) => return,
+            Stage::Recovering(_) => false,
+            Stage::Open(open) => open.leases.has_working_engine(now.mono_ns),
+        };
+        if self.health.desertion.check(now.mono_ns, self.epoch, has_working_engine) {
+            self.tell_members(Health::Deserted(self.epoch));
+        }
+    }
+
+    /// Answers an engine that has told its fitness. A standby asks the members instead, if the engine needs
+    /// another sequencer.
+    pub(super) fn note_fitness(&mut self, now: Now, sender: Sender, fitness: Fitness) {
+        let Sender { lane, node, incarnation } = sender;
+        let mut standing = Standing {
+            epoch: self.epoch,
+            tail: None,
+            lost: self.heartbeats.as_ref().map(Heartbeats::lost).unwrap_or_default(),
+            awaited: Vec::new(),
+            is_slow: self.health.stalls.is_slow(),
+            must_stand_aside: false,
+        };
+
+        match &mut self.stage {
+            Stage::Standby(_) if fitness == Fitness::Stranded => {
+                return self.tell_members(Health::AskDeserted);
+            }
+            Stage::Standby(_) => return,
+            Stage::Recovering(_) => {
+                let is_awaited = |member: &NodeId| {
+                    self.storage_lanes.sealed_lane_to(*member).is_none()
+                        || self.pending_read.is_some_and(|read| read.node == *member)
+                };
+                let members = self.storage_lanes.all().map(|(member, _)| member);
+                standing.awaited = members.filter(is_awaited).collect();
+            }
+            Stage::Open(open) => {
+                standing.tail = Some(open.order.tail());
+                standing.must_stand_aside =
+                    open.leases.note_fitness(now.mono_ns, node, incarnation, fitness);
+            }
+        }
+        self.peers.tell(lane, &Message::Health(Health::Standing(Box::new(standing))));
+    }
+
+    /// Notes the answer of a member to a standby. Takes over if the active sequencer is deserted.
+    pub(super) fn note_deserted(&mut self, now: Now, member: NodeId, deserted: Epoch) {
+        let Stage::Standby(standby) = &self.stage else { return };
+        let petition = &mut self.health.petition;
+        petition.note_answer(now.mono_ns, member, deserted);
+        if petition.is_granted(standby.epoch(), self.storage_lanes.all().count())
+            && !standby.is_taking_epoch()
+        {
+            self.take_over(now, "no engine can work with it");
+        }
+    }
+
+    fn tell_members(&mut self, health: Health) {
+        let message = Message::Health(health);
+        for lane in self.storage_lanes.all().filter_map(|(_, lane)| lane) {
+            if let Some(peer) = self.peers.find_mut(lane).filter(|peer| peer.version >= TROUBLES) {
+                peer.outbox.push(&message);
+            }
+        }
+    }
+}
