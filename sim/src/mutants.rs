@@ -38,6 +38,16 @@ const IN_STORIES: &[(Rule, Story)] = &[
     (Rule::UsedEpochBegun, Story::EpochTwice),
 ];
 
+/// The bugs that show only under faults that stay.
+const UNDER_LASTING_FAULTS: &[Rule] = &[
+    Rule::StuckEngineStays,
+    Rule::UnfitEngineTakesWork,
+    Rule::OwnTroubleIsFailure,
+    Rule::DesertedSequencerStays,
+    Rule::StrandedEngineDeposes,
+    Rule::StandstillUnnamed,
+];
+
 /// The exit code of a run that could not begin, for example because its rule is unknown. `clap` uses the same
 /// code for wrong arguments.
 const CANNOT_RUN: u8 = 2;
@@ -109,6 +119,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SpoilerSharesWorkers,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
+    // `sequencer/core/src/fitness/tests.rs`
+    Rule::SharedTroubleEvicts,
+    Rule::SlowEngineAlwaysEvicted,
+    Rule::UnfitEngineInherits,
     // `sequencer/core/src/takeover/tests.rs`
     Rule::TakeoverUnasked,
     Rule::OneMemberDeposes,
@@ -386,6 +400,7 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
 fn likeliest_first(seeds: Range<u64>, rule: Option<Rule>) -> Vec<u64> {
     let needs_functions = rule.is_none_or(|rule| rule >= FIRST_OF_FUNCTIONS);
     let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
+    let needs_lasting = rule.is_some_and(|rule| UNDER_LASTING_FAULTS.contains(&rule));
     let story = IN_STORIES.iter().find(|(of, _)| Some(*of) == rule).map(|(_, story)| *story);
 
     let mut ordered: Vec<u64> = seeds.clone().collect();
@@ -394,6 +409,7 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<Rule>) -> Vec<u64> {
         let delay = match plan.snapshots {
             Some(Snapshots::Story(told)) if Some(told) == story => 0,
             Some(Snapshots::Story(_)) => UNLIKELY_DELAY,
+            _ if needs_lasting && plan.scenario == Scenario::Lasting => 0,
             _ if plan.scenario == likely => 1,
             _ => UNLIKELY_DELAY,
         };

@@ -22,6 +22,8 @@ pub enum Scenario {
     Functions,
     /// Clients call functions whose transactions all change the same two or three objects.
     Contention,
+    /// Like `Functions`, with faults that stay. The cluster has to go on, or its status has to say why not.
+    Lasting,
 }
 
 /// A feature that some runs with functions use, besides all that each of them does.
@@ -246,6 +248,8 @@ pub struct Plan {
     pub faults: Vec<(Fault, u64)>,
     /// Whether there is only one fault, a cut that lasts until the end of the phase with faults.
     pub has_one_cut: bool,
+    /// The number of causes of faults that stay, in a run that checks the progress and the status.
+    pub lasting_faults: Option<usize>,
     /// The number of storage nodes that are replaced, one after another.
     pub replacements: usize,
     /// Whether most of those changes add or remove a member instead.
@@ -313,6 +317,7 @@ impl Plan {
             Scenario::Bulk => Self::bulk(&mut random),
             Scenario::Functions => Self::functions(&mut random),
             Scenario::Contention => Self::contention(&mut random),
+            Scenario::Lasting => return Self::lasting(&mut random),
         };
 
         let plan = Self { collect, ..plan };
@@ -418,6 +423,11 @@ impl Plan {
             suspect_ms: 300,
             ..self
         }
+    }
+
+    /// Stretches a pause of a client, in ns, if the run is a very long one.
+    pub(crate) const fn stretch(&self, pause_ns: u64) -> u64 {
+        if self.lasting_faults.is_some() { 20 * pause_ns } else { pause_ns }
     }
 
     /// Whether a storage node may get a twin.
@@ -586,6 +596,9 @@ impl Plan {
         if Random::new(seed, Concern::Plan, 300).chance(40_000) {
             return Self::of_scenario(Scenario::Contention, seed);
         }
+        if Random::new(seed, Concern::Plan, 301).chance(60_000) {
+            return Self::of_scenario(Scenario::Lasting, seed);
+        }
         let scenario = match Random::new(seed, Concern::Plan, 0).below(100) {
             0..6 => Scenario::Bulk,
             6..40 => Scenario::Functions,
@@ -623,6 +636,7 @@ impl Plan {
             members: 3,
             sequencers: 2,
             has_one_cut: false,
+            lasting_faults: None,
             asked_later_chance: 100_000,
             lists_cells: false,
             features: Vec::new(),
@@ -677,6 +691,36 @@ impl Plan {
             suspect_ms: 100,
             turn_ns: [2 * MICRO, 20 * MICRO][random.index(2)],
             net: NetProfile::default(),
+            ..Self::log(random)
+        }
+    }
+
+    /// The plan of a run with faults that stay. The nodes have their default timeouts. The run takes up to
+    /// minutes, and little happens in a second.
+    fn lasting(random: &mut Random) -> Self {
+        let (every_ns, keep_results_ns) = (500 * MILLI, 3600 * SECOND);
+        Self {
+            scenario: Scenario::Lasting,
+            lasting_faults: Some([0, 1, 1, 1, 1, 1, 1, 2, 2, 2, 2, 3][random.index(12)]),
+            members: [3, 3, 3, 5][random.index(4)],
+            sequencers: 2 + random.index(2),
+            engines: 1 + random.index(3),
+            fan_out: [FAN_OUT, NonZeroUsize::MIN][random.index(2)],
+            clients: 1,
+            think_ns: 4 * SECOND,
+            settle_ns: random.within(3 * SECOND..=4 * SECOND),
+            faults: Vec::new(),
+            faults_ns: 120 * SECOND,
+            every_ns: 120 * SECOND,
+            lasts_ns: 2 * SECOND,
+            lease_ms: LEASE_MS_DEFAULT,
+            suspect_ms: SUSPECT_MS_DEFAULT,
+            collect: Collect {
+                safe_point_ns: every_ns,
+                fold_ns: every_ns,
+                keep_results_ns,
+                trimmed_entries: 0,
+            },
             ..Self::log(random)
         }
     }

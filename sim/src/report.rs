@@ -65,6 +65,9 @@ impl Report {
             total.old_disks, total.twins, total.old_metadata, total.rebuilt_metadata, total.stories
         )
         .ok();
+        let Counts { lasting, standstills, .. } = total;
+        writeln!(text, "runs with faults that stay {lasting}, explained standstills {standstills}")
+            .ok();
         writeln!(
             text,
             "the log was trimmed {} times, {} of them while things failed: {} records; stored values \
@@ -125,6 +128,8 @@ impl Report {
             "old_metadata_stores": total.old_metadata,
             "empty_metadata_stores": total.rebuilt_metadata,
             "stories": total.stories,
+            "lasting_faults": total.lasting,
+            "standstills": total.standstills,
             "trims": total.log.trims,
             "trims_in_trouble": total.trims_during_faults,
             "trimmed_records": total.log.trimmed,

@@ -5,8 +5,10 @@ mod faults;
 mod links;
 mod members;
 mod phases;
+mod progress;
 mod snapshots;
 mod stories;
+mod troubles;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -30,6 +32,7 @@ use crate::time::{Clock, MILLI, SECOND};
 use crate::work::functions::FunctionWork;
 use crate::work::log::LogWork;
 use members::Members;
+use progress::Progress;
 use snapshots::Snapshot;
 
 /// The machines are in this many zones, one after another.
@@ -86,6 +89,10 @@ pub struct Counts {
     pub rebuilt_metadata: u64,
     /// Stories that were told to their end.
     pub stories: u64,
+    /// Runs with faults that stay.
+    pub lasting: u64,
+    /// Those of them that could not go on, and whose status has said why.
+    pub standstills: u64,
     /// How many times the log was trimmed during the phase with faults.
     pub trims_during_faults: u64,
     /// Stored values that storage nodes have deleted.
@@ -135,6 +142,8 @@ impl Counts {
         self.old_metadata += other.old_metadata;
         self.rebuilt_metadata += other.rebuilt_metadata;
         self.stories += other.stories;
+        self.lasting += other.lasting;
+        self.standstills += other.standstills;
         self.trims_during_faults += other.trims_during_faults;
         self.deleted_values += other.deleted_values;
         self.deleted_binaries += other.deleted_binaries;
@@ -157,6 +166,8 @@ pub(crate) struct World {
     storage: Vec<StorageHost>,
     members: Members,
     snapshot: Snapshot,
+    /// Set while there are faults that stay.
+    progress: Option<Progress>,
     sequencers: Vec<SequencerHost>,
     engines: Vec<EngineHost>,
     /// When each machine may have its next turn.
@@ -198,6 +209,8 @@ enum Event {
     Replace,
     /// A snapshot is taken or restored, if that is possible now.
     Snapshot,
+    /// Faults that stay begin, or the progress under them is judged.
+    Progress,
 }
 
 /// A later step of a fault.
@@ -273,7 +286,7 @@ impl World {
         let env = Env::new(seed, shared.clone(), net, judge.clone());
         let work: Rc<dyn Work> = match plan.scenario {
             Scenario::Log | Scenario::Bulk => LogWork::new(seed, shared, judge, plan.clone()),
-            Scenario::Functions | Scenario::Contention => {
+            Scenario::Functions | Scenario::Contention | Scenario::Lasting => {
                 FunctionWork::new(seed, shared, judge, plan.clone())
             }
         };
@@ -294,7 +307,7 @@ impl World {
         let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
         assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
         // Otherwise a sequencer activates that version at its first poll, often after the last fault.
-        if !plan.features.is_empty() {
+        if !plan.features.is_empty() || plan.lasting_faults.is_some() {
             let raised = cluster::raise_version(&env.meta, Epoch(0), Versions::OURS.newest());
             assert!(raised.is_ok(), "a new cluster can have the newest lane version");
         }
@@ -333,6 +346,7 @@ impl World {
             storage,
             members,
             snapshot: Snapshot::None,
+            progress: None,
             sequencers,
             engines,
             paces: vec![Pace::default(); machines],
@@ -356,6 +370,9 @@ impl World {
         self.schedule(first_fault, Event::Fault);
         self.begin_replacing();
         self.begin_snapshots();
+        if self.plan.lasting_faults.is_some() {
+            self.schedule(self.plan.settle_ns, Event::Progress);
+        }
 
         let (mut now, mut events_now) = (0, 0);
         while self.phase != Phase::Over && !self.env.judge.has_violation() {
@@ -436,6 +453,7 @@ impl World {
             Event::FaultStep(step) => self.continue_fault(step),
             Event::Replace => self.replace(),
             Event::Snapshot => self.continue_snapshot(),
+            Event::Progress => self.look_at_progress(),
         }
     }
 

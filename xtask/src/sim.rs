@@ -18,7 +18,7 @@ pub(crate) struct Arguments {
     /// The first seed
     #[arg(long)]
     seed: Option<u64>,
-    /// Run only this scenario: log, bulk or functions
+    /// Run only this scenario: log, bulk, functions, contention or lasting
     #[arg(long)]
     scenario: Option<String>,
     /// Plant every known bug in turn; each has to be found

@@ -1,12 +1,12 @@
 //! A simulated engine: the client of the log and of the state store, and the workload that uses this client.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 
 use halfmoon_client::{Addresses, Directory, Driver, Executor, Log, Options, State, look_up};
 use halfmoon_meta::{cluster, nodes};
-use halfmoon_roots::{Engine, Scratch};
+use halfmoon_roots::{Engine, MachineTrouble, Scratch};
 use halfmoon_wire::{Incarnation, NodeId, Role as WireRole, SeqNum};
 
 use super::{CLUSTER, Env, Identity, Machine, TurnResult, listen_at};
@@ -36,6 +36,11 @@ pub(crate) trait Work {
 
     /// The number of clients and roots that have not ended.
     fn running(&self) -> usize;
+
+    /// The number of calls that have no reply, or have not ended in the log.
+    fn unfinished(&self) -> usize {
+        0
+    }
 
     /// Describes to a person what has not ended.
     fn describe(&self) -> String {
@@ -87,6 +92,26 @@ pub(crate) struct EngineProcess {
     pub(crate) executor: Executor,
     pub(crate) log: Log,
     pub(crate) state: State,
+    pub(crate) trouble: Rc<Cell<Option<EngineTrouble>>>,
+}
+
+/// What is wrong with the machine of an engine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum EngineTrouble {
+    /// No further binary can be stored. The engine's checks show that.
+    ReadOnly,
+    /// No worker starts. Only an attempt shows that.
+    NoProcesses,
+}
+
+impl EngineTrouble {
+    /// The error that the engine gets.
+    pub(crate) const fn error(self) -> &'static str {
+        match self {
+            Self::ReadOnly => "Read-only file system",
+            Self::NoProcesses => "Resource temporarily unavailable",
+        }
+    }
 }
 
 /// An engine that is up.
@@ -113,6 +138,9 @@ pub(crate) struct EngineHost {
     running: Option<Running>,
     /// An earlier process that still runs, and when it finds the later one in the metadata store.
     twin: Option<(Running, u64)>,
+    trouble: Rc<Cell<Option<EngineTrouble>>>,
+    /// What an incarnation that was evicted hands down to the next one.
+    known_trouble: MachineTrouble,
 }
 
 impl EngineHost {
@@ -137,7 +165,35 @@ impl EngineHost {
             incarnation: Incarnation(0),
             running: None,
             twin: None,
+            trouble: Rc::default(),
+            known_trouble: MachineTrouble::default(),
         }
+    }
+
+    pub(crate) const fn node(&self) -> NodeId {
+        self.node
+    }
+
+    pub(crate) fn trouble(&self) -> Option<EngineTrouble> {
+        self.trouble.get()
+    }
+
+    pub(crate) fn set_trouble(&self, trouble: Option<EngineTrouble>) {
+        self.trouble.set(trouble);
+    }
+
+    /// Whether the engine runs functions, and says that it is ready.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.functions().is_some_and(Engine::is_ready)
+    }
+
+    /// The problems in the engine's status.
+    pub(crate) fn problems(&self) -> Vec<String> {
+        self.functions().map(|it| halfmoon_roots::describe(it).problems).unwrap_or_default()
+    }
+
+    fn functions(&self) -> Option<&Engine> {
+        self.running.as_ref()?.functions.as_deref()
     }
 
     /// Starts a second process. The first one ends when it is evicted, and at `noticed_at` at the latest.
@@ -187,9 +243,13 @@ impl EngineHost {
             executor: driver.executor(),
             log: driver.log(),
             state: driver.state(),
+            trouble: Rc::clone(&self.trouble),
         };
 
         let functions = Rc::clone(&self.work).begin(&process, Scratch::new(memory, region));
+        if let Some(engine) = &functions {
+            engine.inherit_trouble(std::mem::take(&mut self.known_trouble));
+        }
         Some(Running { process, driver, functions })
     }
 
@@ -252,6 +312,8 @@ impl Machine for EngineHost {
         let Some(mut running) = self.running.take() else { return TurnResult::Died };
         let Some(at) = self.turn_of(&mut running) else {
             self.twin = None;
+            self.known_trouble =
+                running.functions.map(|it| it.machine_trouble()).unwrap_or_default();
             return TurnResult::Died;
         };
         self.running = Some(running);

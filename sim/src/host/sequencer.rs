@@ -125,6 +125,10 @@ impl SequencerHost {
         }
     }
 
+    pub(crate) const fn node(&self) -> NodeId {
+        self.node
+    }
+
     /// Describes the sequencer's state to a person.
     pub(crate) fn describe(&self) -> String {
         match &self.process {

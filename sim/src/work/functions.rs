@@ -17,7 +17,7 @@ use std::sync::Arc;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_protocol::intents::Owner;
 use halfmoon_roots::command::{
-    Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke, Invoked, NotDone,
+    Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke, Invoked, NotDone, Retry,
     RootStatus, State, Wait,
 };
 use halfmoon_roots::secrets::Change;
@@ -40,7 +40,7 @@ use crate::check::functions::{Ledger, Task, decode};
 use crate::check::log::History;
 use crate::check::schedule::BEAT;
 use crate::host::CLUSTER;
-use crate::host::engine::{EngineProcess, Work};
+use crate::host::engine::{EngineProcess, EngineTrouble, Work};
 use crate::plan::{Feature, Plan, Scenario};
 use crate::random::{Concern, Random};
 use crate::shared::Shared;
@@ -108,6 +108,7 @@ const PATIENT_CLIENTS: usize = 2;
 const COMMITS: &str = "every transaction commits after a few tries";
 const NO_FAULT: &str = "every root returns a result, and every answer fits its request";
 const KNOWN: &str = "a root that was accepted is known";
+const OWN_TROUBLE: &str = "the trouble of an engine is no failure of a function";
 const SWITCHES: &str = "a table that is not transactional can be switched";
 const DEPLOYED: &str = "a valid deployment is accepted";
 
@@ -386,7 +387,7 @@ impl Client {
             }
 
             let pause = self.random.within(pause_ns / 2..=pause_ns);
-            self.engine.executor().sleep(pause).await;
+            self.engine.executor().sleep(self.work.plan.stretch(pause)).await;
             pause_ns = (pause_ns * 2).min(PAUSE_MAX_NS);
         }
     }
@@ -456,11 +457,14 @@ impl Client {
             | Invoked::BeyondTail { .. } => {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }
+            Invoked::Retrying(Retry { error, .. }) | Invoked::GaveUp { error } => {
+                if error.contains(EngineTrouble::NoProcesses.error()) {
+                    self.work.report(OWN_TROUBLE, format!("{root} has failed: {error}"));
+                }
+            }
             // The client asks again.
             Invoked::Running
-            | Invoked::Retrying(_)
             | Invoked::Unsure(_)
-            | Invoked::GaveUp { .. }
             | Invoked::Overloaded(_)
             | Invoked::Unavailable(_)
             // Nothing is deployed yet.
@@ -698,10 +702,15 @@ impl Work for FunctionWork {
     }
 
     fn running(&self) -> usize {
-        let (engines, ledger) = (self.engines.borrow(), self.ledger.borrow());
+        let engines = self.engines.borrow();
         let on_engines: usize =
             engines.values().filter_map(Weak::upgrade).map(|engine| engine.unfinished()).sum();
-        self.clients() + ledger.waiting().len() + ledger.unfinished() + on_engines
+        self.clients() + self.unfinished() + on_engines
+    }
+
+    fn unfinished(&self) -> usize {
+        let ledger = self.ledger.borrow();
+        ledger.waiting().len() + ledger.unfinished()
     }
 
     fn describe(&self) -> String {

@@ -57,7 +57,7 @@ impl LogWork {
         random: &mut Random,
     ) -> bool {
         let append_percent = match self.plan.scenario {
-            Scenario::Log | Scenario::Functions | Scenario::Contention => 60,
+            Scenario::Log | Scenario::Functions | Scenario::Contention | Scenario::Lasting => 60,
             Scenario::Bulk => 98,
         };
         let read_percent = (100 - append_percent) / 2;

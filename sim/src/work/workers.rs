@@ -21,7 +21,7 @@ use super::caller::{Answer, Caller, Gate, MostTries, Stopped, copy_answer};
 use super::programs;
 use super::sagas::Provider;
 use crate::check::Judge;
-use crate::host::engine::EngineProcess;
+use crate::host::engine::{EngineProcess, EngineTrouble};
 use crate::random::Random;
 use crate::time::{MILLI, SECOND};
 
@@ -89,8 +89,10 @@ impl Workers {
 
     /// Fetches a binary when this engine runs it for the first time.
     async fn fetch(&self, version: Version) -> Result<(), AcquireError> {
-        if self.binaries.borrow().contains(&version) {
-            return Ok(());
+        match (self.process.trouble.get(), self.binaries.borrow().contains(&version)) {
+            (None | Some(EngineTrouble::ReadOnly), true) => return Ok(()),
+            (Some(trouble), _) => return Err(AcquireError::Machine(trouble.error().to_owned())),
+            (None, false) => {}
         }
 
         let now_ns = self.process.executor.now_ns();
@@ -144,6 +146,11 @@ impl Host for Workers {
             };
             Ok(Rc::new(worker) as Rc<dyn Worker>)
         })
+    }
+
+    fn check(&self) -> Result<(), String> {
+        let shown = self.process.trouble.get().filter(|it| *it == EngineTrouble::ReadOnly);
+        shown.map_or(Ok(()), |trouble| Err(trouble.error().to_owned()))
     }
 
     fn deployed(&self, binaries: &BTreeSet<Version>) {

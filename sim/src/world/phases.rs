@@ -65,7 +65,8 @@ impl World {
     /// Cuts the power everywhere once everything has ended. Reports a violation if that takes too long.
     fn advance_calm(&mut self, until: u64) {
         let are_members_settled = self.are_replacements_done() && self.are_snapshots_done();
-        if self.work.running() == 0 && are_members_settled && self.is_collected() {
+        let has_ended = self.work.running() == 0 && are_members_settled && self.is_collected();
+        if has_ended && self.are_troubles_over() {
             self.judge_stores();
             return self.power_off_everything();
         }
@@ -173,6 +174,7 @@ impl World {
         for engine in &self.engines {
             write!(text, "engine at {:?}; ", engine.applied().map(|seq| seq.0)).ok();
         }
+        write!(text, "the status says {:?}", self.problems()).ok();
         text
     }
 }

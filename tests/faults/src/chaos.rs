@@ -6,6 +6,7 @@
 
 mod driver;
 mod guard;
+mod lasting;
 mod net;
 mod nodes;
 mod plan;
@@ -89,6 +90,10 @@ struct Options {
     /// etcd goes back, is full, and is wiped
     #[arg(long, group = "case")]
     snapshots: bool,
+    /// Instead of faults from a seed: links and disks that half work, and stay so. Calls have to go on, and the
+    /// status has to name the node
+    #[arg(long, group = "case")]
+    lasting: bool,
     /// Instead of faults from a seed: begin with this program of an earlier release, and upgrade one node
     /// after the other
     #[arg(long, group = "case", value_name = "PROGRAM")]
@@ -174,8 +179,17 @@ pub(crate) fn short(bundle: Option<PathBuf>) -> anyhow::Result<Tally> {
 /// The run with snapshots, under random programs, as one of many tests.
 pub(crate) fn with_snapshots() -> anyhow::Result<Tally> {
     println!("$ chaos --programs --snapshots");
-    let options =
-        Options { programs: true, snapshots: true, seconds: SECONDS, ..Options::default() };
+    under_programs(Options { snapshots: true, ..Options::default() })
+}
+
+/// The same for the run with faults that stay.
+pub(crate) fn with_lasting_faults() -> anyhow::Result<Tally> {
+    println!("$ chaos --programs --lasting");
+    under_programs(Options { lasting: true, ..Options::default() })
+}
+
+fn under_programs(case: Options) -> anyhow::Result<Tally> {
+    let options = Options { programs: true, seconds: SECONDS, ..case };
     run_seeds(&options, 1, || Ok(Built { bundle: xtask::python::orders()?, ..Built::released()? }))
 }
 
@@ -268,6 +282,7 @@ impl Options {
             self.reboots.then(|| "--reboots".to_owned()),
             self.split.then(|| "--split".to_owned()),
             self.snapshots.then(|| "--snapshots".to_owned()),
+            self.lasting.then(|| "--lasting".to_owned()),
             self.upgrade_from.as_ref().map(|older| format!("--upgrade-from={}", older.display())),
         ];
         flags.into_iter().flatten().collect()

@@ -1,5 +1,6 @@
 //! Requests to the engines of a cluster under faults.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -67,6 +68,11 @@ impl Gateways {
     /// The status of each engine. `None`: the engine does not answer.
     pub(crate) fn statuses(&self) -> Vec<Option<Status>> {
         self.each(Request::status())
+    }
+
+    /// The problems in the statuses of all engines.
+    pub(crate) fn problems(&self) -> BTreeSet<String> {
+        self.statuses().into_iter().flatten().flat_map(|status| status.problems).collect()
     }
 
     /// The highest epoch that an engine knows.

@@ -49,6 +49,7 @@ enum Command {
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Layer {
     Chaos,
+    Lasting,
     Power,
     RdmaDemo,
     RdmaRest,
@@ -87,6 +88,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Layer { layer, file, bundle } => {
             let tally = match layer {
                 Layer::Chaos => chaos::short(bundle)?,
+                Layer::Lasting => chaos::with_lasting_faults()?,
                 Layer::Power => power::run(&Program::default(), power::LOSSES, power::KILLS)?,
                 Layer::RdmaDemo => rdma::demo()?,
                 Layer::RdmaRest => rdma::all_but_demo()?,

@@ -202,6 +202,6 @@ impl Client {
 
     async fn pause(&mut self) {
         let pause_ns = self.random.skewed(MILLI / 10..=PAUSE_MAX_NS);
-        self.engine.executor().sleep(pause_ns).await;
+        self.engine.executor().sleep(self.work.plan.stretch(pause_ns)).await;
     }
 }

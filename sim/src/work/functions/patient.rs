@@ -59,7 +59,7 @@ impl Client {
     pub(super) async fn nudge_orders(mut self) {
         loop {
             let pause_ns = self.random.skewed(MILLI / 10..=NUDGE_WITHIN_NS);
-            self.engine.executor().sleep(pause_ns).await;
+            self.engine.executor().sleep(self.work.plan.stretch(pause_ns)).await;
 
             self.tidy_up().await;
             self.repair_payroll().await;

@@ -99,6 +99,26 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
+    /// Waits until the status has a problem with these words.
+    pub(super) fn expect_problem(&mut self, words: &str) -> anyhow::Result<()> {
+        let gateways = &self.stage.gateways;
+        let is_named = || gateways.problems().iter().any(|it| it.contains(words));
+        self.expect(&format!("the status says {words:?}"), is_named)
+    }
+
+    /// Waits until the cluster has done something.
+    pub(super) fn expect(&mut self, what: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
+        let end = Instant::now() + END_WITHIN;
+        self.until(|| holds() || Instant::now() > end)?;
+        anyhow::ensure!(
+            Instant::now() <= end,
+            "waited too long until {what}; the problems are {:?}",
+            self.stage.gateways.problems()
+        );
+        self.stage.print(what);
+        Ok(())
+    }
+
     /// Waits for a condition. Meanwhile, faults end at their times, and nodes that have ended are restarted.
     pub(super) fn until(&mut self, holds: impl Fn() -> bool) -> anyhow::Result<()> {
         while !holds() {

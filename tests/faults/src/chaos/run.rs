@@ -77,6 +77,8 @@ fn scenario(options: &Options, seed: u64, machine: Capabilities, program: &Path)
         Scenario::Split(lasting)
     } else if options.snapshots {
         Scenario::Snapshots
+    } else if options.lasting {
+        Scenario::Lasting(machine)
     } else if options.upgrade_from.is_some() {
         Scenario::Upgrade(program.to_owned())
     } else {

@@ -9,8 +9,8 @@ use anyhow::Context as _;
 
 use super::driver::Driver;
 use super::plan::{self, Capabilities, ETCD, Fault, Node, STORAGE, Zone};
-use super::snapshots;
 use super::stage::Stage;
+use super::{lasting, snapshots};
 
 /// How long the clients work without a fault, before and after each step of a case.
 pub(super) const CALM: Duration = Duration::from_secs(5);
@@ -37,6 +37,8 @@ pub(super) enum Scenario {
     Split(Duration),
     /// Disks and etcd come back from snapshots, and nodes get twins.
     Snapshots,
+    /// Links and disks half work, for as long as the cluster needs to deal with that.
+    Lasting(Capabilities),
     /// The nodes are restarted with this program, one after the other.
     Upgrade(PathBuf),
 }
@@ -55,6 +57,7 @@ impl Scenario {
             Self::Reboots => reboots(stage, driver),
             Self::Split(lasting) => split(stage, driver, *lasting),
             Self::Snapshots => snapshots::play(stage, driver),
+            Self::Lasting(machine) => lasting::play(stage, driver, *machine),
             Self::Upgrade(program) => {
                 for node in Node::all(false) {
                     driver.pass(CALM)?;

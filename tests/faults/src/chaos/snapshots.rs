@@ -29,7 +29,7 @@ pub(super) fn play(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()>
     let log = stage.setup.log(STORAGE[1]);
     let is_emptied =
         || fs::read_to_string(&log).is_ok_and(|it| it.contains("directory is emptied"));
-    expect(stage, driver, "the old disk is emptied", is_emptied)?;
+    driver.expect("the old disk is emptied", is_emptied)?;
     driver.supervise(|| stage.setup.cluster.wait_until_whole())?;
     stage.print("the old disk is rebuilt");
 
@@ -42,16 +42,16 @@ pub(super) fn play(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()>
     restore(stage, driver, ETCD, Some(&metadata))?;
     let before = stage.gateways.epoch();
     driver.during(Fault::KillActive, |driver| {
-        expect(stage, driver, "a standby takes over", || stage.gateways.epoch() > before)
+        driver.expect("a standby takes over", || stage.gateways.epoch() > before)
     })?;
     driver.pass(CALM)?;
 
     driver.cluster.is_etcd_full = true;
     driver.during(Fault::Kill(ETCD), |_| Ok(()))?;
-    expect_problem(stage, driver, "takes no writes")?;
+    driver.expect_problem("takes no writes")?;
     driver.cluster.is_etcd_full = false;
     restore(stage, driver, ETCD, None)?;
-    expect_problem(stage, driver, "has lost this cluster")?;
+    driver.expect_problem("has lost this cluster")?;
     recover(stage, driver)?;
     driver.pass(CALM)
 }
@@ -101,7 +101,7 @@ fn start_twin(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Res
     stage.print(&format!("{node} has a twin"));
 
     let status = || twin.borrow_mut().try_wait().ok().flatten();
-    expect(stage, driver, "the twin ends", || status().is_some())?;
+    driver.expect("the twin ends", || status().is_some())?;
     let (code, log) = (status().and_then(|status| status.code()), fs::read_to_string(log)?);
     let names_other = |line: &str| {
         ["also runs at", "of this one, at"]
@@ -124,27 +124,6 @@ fn recover(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
         driver.during(Fault::Kill(node), |_| Ok(()))?;
     }
     driver.wait_until_ready()
-}
-
-fn expect_problem(stage: &Stage, driver: &mut Driver<'_>, words: &str) -> anyhow::Result<()> {
-    expect(stage, driver, &format!("the status says that etcd {words}"), || {
-        let statuses = stage.gateways.statuses();
-        statuses.iter().flatten().flat_map(|status| &status.problems).any(|it| it.contains(words))
-    })
-}
-
-/// Waits until the cluster has done something.
-fn expect(
-    stage: &Stage,
-    driver: &mut Driver<'_>,
-    what: &str,
-    holds: impl Fn() -> bool,
-) -> anyhow::Result<()> {
-    let end = stage.now() + crate::gateways::END_WITHIN;
-    driver.until(|| holds() || stage.now() > end)?;
-    anyhow::ensure!(stage.now() <= end, "waited too long until {what}");
-    stage.print(what);
-    Ok(())
 }
 
 fn copy(from: &Path, to: &Path) -> anyhow::Result<()> {
