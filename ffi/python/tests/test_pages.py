@@ -20,6 +20,7 @@ import pytest
 import halfmoon as hm
 from conftest import ROOT, Cluster
 from test_sql import query, run_server
+from test_tutorial import last_program
 
 GIVEN = {"hmac": hmac, "datetime": datetime, "timedelta": timedelta, "psycopg": psycopg, "Any": Any}
 # These have parts of a function or of a client, which need more than that.
@@ -78,6 +79,31 @@ def test_python(load: Load, cluster: Cluster, tmp_path: Path) -> None:
     assert len({page.receipt, *page.receipts}) == 3
 
 
+@pytest.mark.parametrize("name", ["README.md", "docs/tutorial.md"])
+def test_a_shop_frees_its_seat_and_a_late_payment_pays_for_nobody_else(load: Load, name: str) -> None:
+    page = load(blocks_of(name)[0] if name == "README.md" else last_program())
+    engine = hm.testing.Engine(page.app)
+
+    def order(order_id: str) -> Any:
+        if name == "README.md":
+            return engine.start(page.order, {"id": order_id, "seat": "1A"})
+        return engine.start(page.buy, page.Order(order_id, "1A", "ada"))
+
+    order("expires")
+    engine.advance(timedelta(days=4))
+    engine.resolve(page.payments, "expires", 9000)
+    assert (engine.read(page.seats, "1A"), engine.read(page.payments, "expires")) == (None, 0)
+
+    cancelled = order("is cancelled")
+    assert engine.read(page.seats, "1A") is not None
+    cancelled.cancel()
+    assert engine.read(page.seats, "1A") is None
+
+    paid = order("is paid")
+    engine.resolve(page.payments, "is paid", 9000)
+    assert paid.result() in ("sold", "ticket for 1A")
+
+
 def test_writing_functions(load: Load) -> None:
     page = load(*blocks_of("docs/writing-functions.md"))
     engine = hm.testing.Engine(page.app)
@@ -92,12 +118,16 @@ def test_writing_functions(load: Load) -> None:
 def test_waiting(load: Load) -> None:
     page = load(*blocks_of("docs/waiting.md"))
     engine = hm.testing.Engine(page.app)
-    paid, cancelled = engine.start(page.order, "1A"), engine.start(page.order, "1B")
+    paid, cancelled = engine.start(page.order, ("o1", "1A")), engine.start(page.order, ("o2", "1B"))
     engine.advance(timedelta(days=4))
-    assert engine.read(page.reminders, "1A") == "please pay"
-    engine.resolve(page.payments, "1A", "paid")
+    assert engine.read(page.reminders, "o1") == "please pay"
+    engine.resolve(page.payments, "o1", "paid")
     cancelled.cancel()
     assert (paid.result(), engine.read(page.seats, "1B")) == ("sold", None)
+
+    engine.resolve(page.payments, "o2", "paid")
+    engine.start(page.order, ("o3", "1B"))
+    assert engine.read(page.seats, "1B") == "held"
 
     engine.call(page.close_books, datetime(2027, 3, 29, tzinfo=UTC))
     assert engine.read(page.books, "2027-03-29") == "closed"
@@ -122,13 +152,14 @@ def test_webhooks(load: Load) -> None:
     assert booked == [17]
 
 
-def test_recipes(load: Load) -> None:
+@pytest.mark.parametrize("failing", ["charge", "book_hotel"])
+def test_recipes(load: Load, failing: str) -> None:
     page, called = load(*blocks_of("docs/recipes.md")), []
 
     def declare(name: str) -> None:
         def step(ctx: hm.Ctx, trip: str) -> None:
             called.append(name)
-            if name == "charge":
+            if name == failing:
                 raise hm.Fail("declined")
 
         setattr(page, name, page.app.function(name=name)(step))
@@ -138,7 +169,7 @@ def test_recipes(load: Load) -> None:
         declare(name)
     with pytest.raises(hm.Fail, match="declined"):
         hm.testing.Engine(page.app).call(page.book_trip, "Rome")
-    assert called == steps
+    assert called == [name for name in steps if name != "charge" or name == failing]
 
 
 def test_sql(load: Load) -> None:

@@ -19,16 +19,17 @@ def run(directory: Path, *arguments: str) -> None:
 
 def test_the_example_of_the_readme_runs_and_survives_a_kill(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(examples("README.md")[0])
-    data, order = tmp_path / "data", ["invoke", "order", '"12A"', "--key=o1"]
+    data, order = tmp_path / "data", ["invoke", "order", '{"id": "o1", "seat": "12A"}', "--key=o1"]
     # The data directory is relative to one that functions see, as with an interpreter in a home directory.
     with Cluster(data, f"--sandbox-read={tmp_path}") as cluster:
         cluster.ask("deploy", tmp_path / "shop.py")
         cluster.ask(*order, "--async")
         until(lambda: cluster.run("table", "get", "seats", "12A").stdout == '"held"')
     with Cluster(data) as cluster:
-        cluster.ask("table", "resolve", "payments", "12A", "9000")
+        cluster.ask("table", "resolve", "payments", "o1", "9000")
         assert cluster.run(*order).stdout == '"sold"\n'
-        assert "the seat is taken" in cluster.run("invoke", "order", '"12A"', "--key=o2").stderr
+        second = cluster.run("invoke", "order", '{"id": "o2", "seat": "12A"}', "--key=o2")
+        assert "the seat is taken" in second.stderr
 
 
 def test_the_example_of_the_manual_passes_its_test_and_mypy(tmp_path: Path) -> None:

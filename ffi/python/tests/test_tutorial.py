@@ -8,6 +8,7 @@ text      is what the first command shows next
 
 import re
 import time
+from functools import reduce
 from pathlib import Path
 
 from conftest import ROOT, TIMEOUT_S
@@ -42,6 +43,12 @@ def patched(text: str, diff: str) -> str:
     old, new = ("".join(line[1:] for line in lines if line[0] != other) for other in "+-")
     assert text.count(old) == 1, old
     return text.replace(old, new)
+
+
+def last_program() -> str:
+    """The program of the tutorial, with all of its changes."""
+    (_, _, program), *blocks = BLOCK.findall((ROOT / "docs/tutorial.md").read_text())
+    return reduce(patched, (block for _, kind, block in blocks if kind == "diff"), str(program))
 
 
 def wait_for(dev: Terminal, expected: str) -> None:
