@@ -168,6 +168,11 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SegmentFreedUnderReader,
     Rule::SegmentFreedBeforeFlush,
     Rule::MoveUndoesWrite,
+    // `storage/node/src/state/store/flaws/tests.rs`
+    Rule::MendTakesAnyValue,
+    // `storage/node/src/state/store/model.rs`
+    Rule::PersistedInMemory,
+    Rule::UseCountedTooLow,
     // `storage/node/src/state/tests.rs`
     Rule::CopyFoldedTooFar,
     Rule::OvertakenReadCached,
@@ -179,6 +184,10 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/src/copy/tests.rs`
     Rule::BookmarkForgetsFolded,
     Rule::DigestLacksValues,
+    Rule::OlderValueFillsHole,
+    Rule::HoleInWritesPassed,
+    Rule::HoleCountsAsFolded,
+    Rule::NeededOldStoreFreed,
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,
     Rule::ViewHasLaterWrites,

@@ -151,6 +151,14 @@ rules! {
     BookmarkForgetsFolded,
     /// A source of a copy confirms the entries of another one if it has the same keys.
     DigestLacksValues,
+    /// A copy takes an older cell in the place of one that does not read back.
+    OlderValueFillsHole,
+    /// A copy passes over writes of engines that a source cannot read, although no other one has them.
+    HoleInWritesPassed,
+    /// A copy counts as folded as far as a source that cannot read the bases.
+    HoleCountsAsFolded,
+    /// A member frees the room of its old store while its copy depends on that.
+    NeededOldStoreFreed,
     /// A range of the state store still counts as empty after a key was written into it.
     GapOutlivesWrite,
     /// A scan notes a range as empty although a key was written into it meanwhile.
@@ -265,6 +273,12 @@ rules! {
     SegmentFreedBeforeFlush,
     /// A large value moves out of its segment although its key was written in the meantime.
     MoveUndoesWrite,
+    /// A damaged value is replaced by whatever another member has under its key.
+    MendTakesAnyValue,
+    /// The embedded database reports writes as durable that are still in its memory.
+    PersistedInMemory,
+    /// Only the first piece of a large value counts towards the use of its segment.
+    UseCountedTooLow,
     /// A member that has copied the state skips records when it goes on folding. It takes the position that
     /// its source had folded to at the end of a read, and not at the beginning.
     CopyFoldedTooFar,

@@ -46,7 +46,7 @@ pub use record::{
 };
 pub use refused::Refused;
 pub use state::{
-    Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
+    Clue, Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
     ValueSource,
 };
 pub use version::Versions;

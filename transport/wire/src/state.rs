@@ -278,6 +278,17 @@ pub struct StoredItem<'a> {
     pub bytes: &'a [u8],
 }
 
+/// What a node still knows of a value that does not read back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Clue {
+    /// Nothing.
+    None,
+    /// The rank of the cell.
+    Rank(WriteRank),
+    /// The XXH3 hash of the stored key, followed by the value.
+    Checksum(u128),
+}
+
 /// An answer of the state store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StateReply<'a> {
@@ -320,6 +331,18 @@ pub enum StateReply<'a> {
     /// The node's next entries are those that a [`StateRequest::ScanUnless`] describes.
     Same {
         /// When the node read them, it had folded the log at least up to here.
+        folded: SeqNum,
+    },
+    /// The page would begin with entries that do not read back. The scan can go on after them. Since version
+    /// [`TROUBLES`](crate::version::TROUBLES).
+    Hole {
+        /// The first stored key that they may have.
+        first: &'a [u8],
+        /// The last one. If both are equal, the node has this key, and only its value is damaged.
+        last: &'a [u8],
+        /// What the node knows of that value.
+        clue: Clue,
+        /// When the node tried to read them, it had folded the log at least up to here.
         folded: SeqNum,
     },
     /// The first entries in the range of a [`StateRequest::Compare`] that the member lacks, or has in an
@@ -436,6 +459,25 @@ impl<'a> Outline<'a> {
         Ok(match reader.u8()? {
             0 => Self::Digest(reader.u128()?),
             1 => Self::Whole(reader.bytes(MESSAGE_MAX_BYTES)?),
+            other => return Err(reader.invalid_value(u64::from(other))),
+        })
+    }
+}
+
+impl Clue {
+    fn encode(self, out: &mut Writer<'_>) {
+        match self {
+            Self::None => out.u8(0),
+            Self::Rank(rank) => out.u8(1).rank(rank),
+            Self::Checksum(checksum) => out.u8(2).u128(checksum),
+        };
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(match reader.u8()? {
+            0 => Self::None,
+            1 => Self::Rank(reader.rank()?),
+            2 => Self::Checksum(reader.u128()?),
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
@@ -667,6 +709,9 @@ impl<'a> StateReply<'a> {
             Self::Same { folded } => {
                 out.u8(17).seq(*folded);
             }
+            Self::Hole { first, last, clue, folded } => {
+                clue.encode(out.u8(18).seq(*folded).bytes(first).bytes(last));
+            }
             Self::View(view) => view.encode(out.u8(10)),
             Self::Page { items, end, folded } => {
                 put_page(out.u8(8).u8(u8::from(*end)).seq(*folded), items);
@@ -698,6 +743,12 @@ impl<'a> StateReply<'a> {
             }
             9 => Self::TooOld,
             17 => Self::Same { folded: reader.seq()? },
+            18 => Self::Hole {
+                folded: reader.seq()?,
+                first: reader.bytes(STORED_KEY_MAX_BYTES)?,
+                last: reader.bytes(STORED_KEY_MAX_BYTES)?,
+                clue: Clue::decode(reader)?,
+            },
             16 => Self::Missed {
                 end: reader.flag()?,
                 latest: reader.seq()?,

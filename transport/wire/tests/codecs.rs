@@ -291,9 +291,16 @@ fn refill_samples() -> Vec<Message<'static>> {
     let request = StateRequest::ScanUnless { after: b"c", count: 3, digest: [7; 32] };
     let unless = Message::State { token: 1, epoch: Epoch(2), request };
     let same = Message::StateAnswer { token: 1, reply: StateReply::Same { folded: SeqNum(5) } };
+    let hole = |clue| {
+        let reply = StateReply::Hole { first: b"c1", last: b"c2", clue, folded: SeqNum(5) };
+        Message::StateAnswer { token: 1, reply }
+    };
     let request = StateRequest::ListResults { after: Some(InstanceId(3)), min_folded: SeqNum(5) };
     vec![
         Message::State { token: 1, epoch: Epoch(2), request },
+        hole(Clue::None),
+        hole(Clue::Rank(WriteRank::default())),
+        hole(Clue::Checksum(7)),
         compare(Outline::Digest(7)),
         compare(Outline::Whole(b"keys")),
         missed,

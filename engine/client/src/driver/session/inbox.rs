@@ -341,7 +341,10 @@ fn copied(reply: StateReply<'_>) -> Reply {
             Reply::Keys { items, is_last: end }
         }
         // An engine never asks a storage node to take a view of its state, or to compare it.
-        StateReply::View(_) | StateReply::Missed { .. } | StateReply::Same { .. } => Reply::Failed,
+        StateReply::View(_)
+        | StateReply::Missed { .. }
+        | StateReply::Same { .. }
+        | StateReply::Hole { .. } => Reply::Failed,
         StateReply::Failed(why) => {
             tracing::debug!(why, "a storage node cannot serve a request");
             Reply::Failed
