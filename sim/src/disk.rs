@@ -9,6 +9,7 @@
 //! - A full disk has no room for new segment files. Files that were given back can be used again.
 //! - A segment file that is used again still holds what was in it.
 //! - After a crash, the embedded database has what it had persisted, and some prefix of its later changes.
+//! - Single values of the embedded database may stop reading back.
 //!
 //! The state log and the embedded database are on this disk, too. If a node gives up its embedded database,
 //! it begins an empty one, and copies the state from other nodes. Until that is done, the old files are kept
@@ -77,6 +78,8 @@ pub struct DiskCounts {
     pub lost: u64,
     /// Blocks that tore, flipped a bit, or landed elsewhere.
     pub damaged: u64,
+    /// Values of the embedded database that stopped reading back.
+    pub damaged_values: u64,
 }
 
 impl DiskCounts {
@@ -88,6 +91,7 @@ impl DiskCounts {
         self.full += other.full;
         self.lost += other.lost;
         self.damaged += other.damaged;
+        self.damaged_values += other.damaged_values;
     }
 }
 

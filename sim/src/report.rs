@@ -170,6 +170,7 @@ impl Report {
             ("segment without room", total.disk.full),
             ("block lost", total.disk.lost),
             ("block damaged", total.disk.damaged),
+            ("value damaged", total.disk.damaged_values),
             ("metadata call failed", total.meta_failed),
         ] {
             faults.insert(name.to_owned(), count);

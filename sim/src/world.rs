@@ -1,6 +1,7 @@
 //! The simulated cluster of one run: machines, network, disks and clocks. Everything happens in events, which
 //! one thread handles one after another.
 
+mod damage;
 mod faults;
 mod links;
 mod members;
@@ -175,6 +176,8 @@ pub(crate) struct World {
     work: Rc<dyn Work>,
     /// Chooses faults.
     chaos: Random,
+    /// Chooses damaged values, in the runs that have any.
+    damage: Option<Random>,
     /// Chooses how long turns take.
     pacing: Random,
     counts: Counts,
@@ -352,6 +355,7 @@ impl World {
             paces: vec![Pace::default(); machines],
             work,
             chaos: Random::new(seed, Concern::Crash, 0),
+            damage: damage::chooser(seed),
             pacing: Random::new(seed, Concern::Clock, u64::MAX - 1),
             counts: Counts::default(),
             trace: seed,

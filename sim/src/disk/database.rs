@@ -1,13 +1,15 @@
 //! The simulated embedded database of a storage node: a map, and what is persisted of it.
 
-use std::collections::{BTreeMap, VecDeque};
+mod damage;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
 use halfmoon_fold::{Key, Outcome, Partition, StoreContents, Task, TaskResult, Writes};
 use halfmoon_storage::{
-    BinaryPiece, KeyValue, KeyValueEvent, LogKind, Page, Put, Selection, Synced,
+    BinaryPiece, KeyValue, KeyValueEvent, LogKind, Page, Pair, Put, Selection, Synced,
 };
 use halfmoon_wire::SeqNum;
 
@@ -37,6 +39,10 @@ pub(crate) struct DatabaseFiles {
     view: Option<Contents>,
     /// The bookmark that survives a crash for sure.
     persisted_bookmark: Vec<u8>,
+    /// The values that do not read back.
+    damaged: BTreeMap<Key, Arc<[u8]>>,
+    /// The keys of those that the node's process has met.
+    found: BTreeSet<Key>,
 }
 
 /// All keys, with their values.
@@ -87,6 +93,7 @@ enum Write {
         upto: u64,
     },
     KeepView,
+    Mend(Pair),
 }
 
 /// A read. The answer has the same `id`.
@@ -114,6 +121,7 @@ impl DatabaseFiles {
     pub(super) fn crash(&mut self, random: &mut Random) {
         self.current = self.persisted.clone();
         self.view = None;
+        self.found.clear();
         self.folded = self.synced.folded;
         let (partition, mut index) = (self.partition, 0);
         let kept: Vec<_> =
@@ -194,6 +202,10 @@ impl DatabaseFiles {
                 KeyValueEvent::TaskDone { result, changed }
             }
             Write::Persist { upto } => KeyValueEvent::Persisted(self.persist(upto)),
+            Write::Mend(offered) => {
+                self.mend(&offered);
+                KeyValueEvent::MendEnded
+            }
             Write::KeepView => {
                 self.view = Some(self.current.clone());
                 KeyValueEvent::ViewKept { folded: self.folded }
@@ -201,22 +213,24 @@ impl DatabaseFiles {
         }
     }
 
-    fn read(&self, Read { id, what }: Read) -> KeyValueEvent {
+    fn read(&mut self, Read { id, what }: Read) -> KeyValueEvent {
         match what {
             Wanted::Value { key } => {
-                KeyValueEvent::Value { id, value: self.current.0.get(&key).cloned() }
+                let value = self.current.0.get(&key).cloned();
+                let failure = self.failed_read(id, Some(key).zip(value.clone()).as_slice());
+                failure.unwrap_or(KeyValueEvent::Value { id, value })
             }
             Wanted::Binary { hash, offset } => {
                 KeyValueEvent::Binary { id, piece: self.current.binary(&hash, offset) }
             }
-            Wanted::Page { after } => KeyValueEvent::Page { id, page: self.current.page(after) },
+            Wanted::Page { after } => self.scanned(id, self.current.page(after)),
             Wanted::Selection(selection) => {
                 let Ok::<_, Infallible>(page) = selection.page(&self.current);
-                KeyValueEvent::Page { id, page }
+                self.failed_read(id, &page.items).unwrap_or(KeyValueEvent::Page { id, page })
             }
             Wanted::PageOfView { after } => {
                 let page = self.view.as_ref().map(|view| view.page(after));
-                KeyValueEvent::Page { id, page: page.unwrap_or_default() }
+                self.scanned(id, page.unwrap_or_default())
             }
         }
     }
@@ -392,6 +406,14 @@ impl KeyValue for SimDatabase {
 
     fn persist(&mut self, upto: u64) {
         self.start_write(Write::Persist { upto });
+    }
+
+    fn next_damaged(&self, after: &[u8]) -> Option<Key> {
+        self.drive.0.borrow().database.known_damage(after).next().map(|(key, _)| key)
+    }
+
+    fn mend(&mut self, offered: Pair) {
+        self.start_write(Write::Mend(offered));
     }
 
     fn read(&mut self, id: u64, key: Arc<[u8]>) {

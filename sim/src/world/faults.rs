@@ -32,6 +32,9 @@ impl World {
         *self.counts.faults.entry(fault).or_default() += 1;
         self.add_to_trace(Traced::Fault, fault as usize);
         tracing::info!(?fault, "something fails");
+        if !self.plan.has_one_cut {
+            self.damage_values();
+        }
 
         match fault {
             Fault::KillStorage => self.kill_member(Crash::Process),

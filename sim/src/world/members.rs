@@ -222,6 +222,7 @@ impl World {
 
         let change = self.choose_change(is_refilling);
         self.members.next = Some(change);
+        self.damage_values();
         match change {
             Change::Replace(place) => self.disturb_before_replacement(place),
             Change::Add => self.disturb_before_replacement(0),

@@ -66,7 +66,7 @@ impl World {
     fn advance_calm(&mut self, until: u64) {
         let are_members_settled = self.are_replacements_done() && self.are_snapshots_done();
         let has_ended = self.work.running() == 0 && are_members_settled && self.is_collected();
-        if has_ended && self.are_troubles_over() {
+        if has_ended && self.are_troubles_over() && self.are_values_mended() {
             self.judge_stores();
             return self.power_off_everything();
         }

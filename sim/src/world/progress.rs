@@ -79,6 +79,10 @@ impl World {
         let troubles: Vec<_> = causes.flat_map(|_| self.draw_troubles()).collect();
         tracing::info!(?troubles, "faults begin, and stay");
         troubles.iter().for_each(|trouble| self.begin_trouble(*trouble));
+        // Beside a member with another trouble, damage would leave no sound quorum.
+        if !troubles.is_empty() && troubles.iter().all(|it| matches!(it, Trouble::Engine(..))) {
+            self.damage_values();
+        }
         self.counts.lasting += u64::from(!troubles.is_empty());
 
         let (began_at, epochs_before) = (self.env.now(), self.epochs());

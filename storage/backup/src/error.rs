@@ -119,6 +119,15 @@ pub enum BackupError {
         /// The position of the record.
         position: u64,
     },
+    /// A part of the state is damaged on one storage node, and the others cannot stand in for it.
+    #[error(
+        "{what} does not read back on a storage node, and no other one is known to have the same; make the \
+         backup again when all members are up and `halfmoon status` names no damage"
+    )]
+    DamagedState {
+        /// The damaged part.
+        what: String,
+    },
     /// A storage node sent an invalid page of its state.
     #[error("a storage node sent something that is not understood: {0}")]
     Page(#[from] PageError),

@@ -482,6 +482,9 @@ fn read_state(
         while let Some((lane, request)) = merged.ask(Instant::now()) {
             nodes.send(lane, &request);
         }
+        if let Some(hole) = merged.lasting_hole() {
+            return Err(BackupError::DamagedState { what: hole.to_string() });
+        }
 
         let mut len = 0;
         while let Some(put) = merged.take() {

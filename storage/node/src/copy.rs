@@ -25,8 +25,15 @@
 //!   all sources had failed. But if the log then lacks records after the position, the copy begins anew.
 //! - C8. The first source sends its pages. Each other one gets a digest of these entries, and sends its own
 //!   page only if that does not begin with them. Either way, the copy learns exactly what the source has.
+//! - C9. A source names the *holes* in its state, and goes on after them. It still counts for a damaged value
+//!   if another source has the same one, or a newer one. What follows from the log may come from the other
+//!   sources alone, and C6 then counts only them. Any other hole may hide an acknowledged write. So its
+//!   source fails there, and another node is asked.
+//! - C10. The old store may be freed to make room, but only while enough other members answer.
 
 pub(crate) mod feed;
+mod holes;
+pub(crate) mod mend;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,7 +49,7 @@ use halfmoon_wire::{
 
 use crate::limits::{COPY_AHEAD_BYTES, COPY_RETRY_MAX, COPY_RETRY_MIN, COPY_TIMEOUT};
 use crate::patience::Patience;
-use crate::state::{PageDigest, Pair, Put};
+use crate::state::{Hole, PageDigest, Pair, Put};
 use feed::Feed;
 pub use feed::PageError;
 
@@ -62,6 +69,8 @@ pub(crate) struct StateCopy {
     /// What the metadata store has said about that number. It is higher than usual after the removal of a
     /// member.
     sources_min: usize,
+    /// A limit for that number. Only a mend has one.
+    sources_max: usize,
     sources: Vec<Source>,
     /// Nodes that are asked if a source fails, in this order.
     fallback_nodes: VecDeque<NodeId>,
@@ -73,6 +82,10 @@ pub(crate) struct StateCopy {
     merged_bytes: u64,
     /// The position in the bookmark from which this copy has gone on (C7).
     resumed_at: Option<SeqNum>,
+    /// This node's log begins after this position.
+    log_start: SeqNum,
+    /// The hole at which the copy stands, and how often it has met one since it last got on (C9).
+    obstacle: Option<(Hole, usize)>,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
     /// The token of the last request.
@@ -89,6 +102,8 @@ struct Source {
     /// How long to wait after the next failure.
     retry_after: Duration,
     patience: Patience,
+    /// Whether the source has answered since it last failed or refused.
+    is_answering: bool,
     /// What the source has sent.
     feed: Feed,
     /// Whether the source's lane has a version in which it confirms entries (C8).
@@ -143,12 +158,15 @@ impl StateCopy {
             epoch: Epoch(0),
             sources_needed: 0,
             sources_min: 0,
+            sources_max: usize::MAX,
             sources: Vec::new(),
             fallback_nodes: VecDeque::new(),
             merged_upto: Arc::from([]),
             folded: SeqNum::MAX,
             merged_bytes: 0,
             resumed_at: None,
+            log_start: SeqNum::ZERO,
+            obstacle: None,
             unused_lanes: Vec::new(),
             last_token: 0,
         }
@@ -162,6 +180,23 @@ impl StateCopy {
     /// Makes the readable part of this node's own old store a source, too.
     pub(crate) fn with_own_store(self) -> Self {
         Self { has_own_store: true, ..self }
+    }
+
+    /// Whether the copy gets on without the old store (C10). If that is a source, another member is tried.
+    pub(crate) fn try_without_own_store(&mut self, now: Instant) -> bool {
+        let is_own = |source: &Source| source.node == self.own_node && source.is_answering;
+        if let Some(index) = self.sources.iter().position(is_own) {
+            self.fail(index, now);
+        }
+        let do_all_answer =
+            self.has_enough_sources() && self.sources.iter().all(|it| it.is_answering);
+        (do_all_answer && self.obstacle.is_none()) || broken!(NeededOldStoreFreed)
+    }
+
+    /// Notes that the old store is gone. [`Self::try_without_own_store`] must just have allowed that.
+    pub(crate) fn forget_own_store(&mut self) {
+        self.has_own_store = false;
+        self.fallback_nodes.retain(|node| *node != self.own_node);
     }
 
     /// Takes each key from at least this many sources, if there are that many other members.
@@ -195,20 +230,32 @@ impl StateCopy {
         self.merged_bytes
     }
 
+    /// The bytes of the next value that have arrived from all sources. None count at a hole.
+    pub(crate) fn bytes_of_next(&self) -> usize {
+        let sources = self.sources.iter().filter(|_| self.obstacle.is_none());
+        sources.map(|source| source.feed.bytes_of_next()).sum()
+    }
+
     /// Notes that this node's log begins after `start`. Returns whether the copy begins anew for that (C7).
     pub(crate) fn note_log_start(&mut self, start: SeqNum, now: Instant) -> bool {
+        self.log_start = start;
         if self.resumed_at.take_if(|folded| *folded < start).is_none() {
             return false;
         }
         (self.merged_upto, self.folded, self.merged_bytes) = (Arc::from([]), SeqNum::MAX, 0);
+        self.rewind(now);
+        true
+    }
+
+    /// Drops what is not merged yet, so that all sources are asked for it again.
+    fn rewind(&mut self, now: Instant) {
         for source in &mut self.sources {
-            source.feed = Feed::after(Arc::from([]));
+            source.feed = Feed::after(self.merged_upto.clone());
             if let Stage::Asked { .. } = source.stage {
                 self.unused_lanes.extend(source.lane());
                 (source.stage, source.due) = (Stage::Waiting, now);
             }
         }
-        true
     }
 
     /// Creates a copy that merges the views which these nodes keep for a backup. None of the nodes is still
@@ -233,7 +280,7 @@ impl StateCopy {
 
         self.epoch = epoch;
         let usual = cluster::blocking_set_size(members.len());
-        let needed = usual.max(self.sources_min.min(members.len() - 1));
+        let needed = usual.max(self.sources_min.min(members.len() - 1)).min(self.sources_max);
         self.sources_needed = if broken!(CopiedFromOne) { 1 } else { needed };
         let replaced = if broken!(ReplacedForgotten) { &[] } else { &self.replaced[..] };
         let candidates: Vec<_> = members.iter().chain(replaced).copied().collect();
@@ -318,6 +365,7 @@ impl StateCopy {
 
     /// Returns the next step that is due. The caller calls this until there is none.
     pub(crate) fn next_step(&mut self, now: Instant) -> Option<CopyStep> {
+        self.avoid_holes(now);
         let step = (0..self.sources.len()).find_map(|index| self.next_step_with(index, now));
         step.or_else(|| self.unused_lanes.pop().map(CopyStep::Close))
     }
@@ -343,8 +391,8 @@ impl StateCopy {
         self.add_page_from(Route::OwnStore, token, reply, now)
     }
 
-    /// Handles a source's answer, which is a page, a confirmation or a refusal. Ignores it if no source has
-    /// this request open.
+    /// Handles a source's answer, which is a page, a confirmation, a hole or a refusal. Ignores it if no
+    /// source has this request open.
     fn add_page_from(
         &mut self,
         route: Route,
@@ -364,6 +412,11 @@ impl StateCopy {
             source.feed.add_page(items, *end, *folded)
         } else if let StateReply::Same { folded } = reply {
             source.feed.add_confirmed(offered, *folded).map(|()| 0)
+        } else if let StateReply::Hole { first, last, clue, folded } = *reply {
+            source
+                .feed
+                .add_hole(Hole { first: first.into(), last: last.into(), clue }, folded)
+                .map(|()| 0)
         } else {
             tracing::debug!(node = %source.node, ?reply, "a peer cannot send its state now");
             source.feed.forget_partial();
@@ -379,8 +432,10 @@ impl StateCopy {
 
         if result.is_ok() {
             source.patience.answered(now);
-            source.due = now;
-            source.retry_after = COPY_RETRY_MIN;
+            (source.due, source.is_answering) = (now, true);
+            if self.obstacle.is_none() {
+                source.retry_after = COPY_RETRY_MIN;
+            }
         } else {
             self.fail(index, now);
         }
@@ -389,14 +444,19 @@ impl StateCopy {
 
     /// Returns the next key that all sources have reached, with the newest of their values.
     pub(crate) fn next(&mut self) -> Option<Put> {
-        if !self.has_next() {
-            return None;
+        loop {
+            let key = self.next_key()?.clone();
+            self.folded = self.folded.min(self.folded_at(&key)?);
+            self.obstacle = None;
+            // The end of a hole need not be a key that any source has.
+            if let Some(put) = self.merge(key) {
+                return Some(put);
+            }
         }
+    }
 
-        self.folded = self.folded();
-        let next_pairs = self.sources.iter().filter_map(|source| source.feed.front());
-        let key = next_pairs.map(|(key, _)| key).min()?.clone();
-
+    /// Takes the values of the next key, and returns the newest one.
+    fn merge(&mut self, key: Arc<[u8]>) -> Option<Put> {
         let mut newest: Option<Put> = None;
         for source in &mut self.sources {
             let Some(value) = source.feed.take_value(&key) else { continue };
@@ -418,10 +478,16 @@ impl StateCopy {
         self.folded.min(most.unwrap_or_default())
     }
 
-    /// Whether there is a next key that all sources have reached.
+    /// Whether there is a next key that all sources have reached, and that no hole holds up.
     pub(crate) fn has_next(&self) -> bool {
-        let is_ready = |source: &Source| source.feed.front().is_some() || source.feed.is_over();
-        self.has_enough_sources() && self.sources.iter().all(is_ready) && !self.is_over()
+        self.next_key().is_some_and(|key| self.folded_at(key).is_some())
+    }
+
+    /// The lowest key that a source has, once each has said what it has next.
+    fn next_key(&self) -> Option<&Arc<[u8]>> {
+        let is_ready = |source: &Source| source.feed.next_key().is_some() || source.feed.is_over();
+        let are_ready = self.has_enough_sources() && self.sources.iter().all(is_ready);
+        self.sources.iter().filter_map(|source| source.feed.next_key()).min().filter(|_| are_ready)
     }
 
     /// Whether everything that the sources have is merged.
@@ -504,6 +570,7 @@ impl Source {
             retry_after: COPY_RETRY_MIN,
             patience,
             feed,
+            is_answering: false,
             can_confirm: false,
             offered: Vec::new(),
         }
@@ -526,6 +593,7 @@ impl Source {
 
     /// Delays the next step with this source, with exponential backoff.
     fn wait(&mut self, now: Instant) {
+        self.is_answering = false;
         self.due = now + self.retry_after;
         self.retry_after = (2 * self.retry_after).min(COPY_RETRY_MAX);
     }

@@ -34,6 +34,7 @@ enum Task {
     RecordAllState,
     RecordRefill(Epoch),
     GiveUpState,
+    RemoveOldStore,
 }
 
 /// The handle of the thread. Only a few tasks wait at a time: one segment to prepare for each log, the
@@ -141,6 +142,10 @@ impl Helper<Arc<File>> for HelperThread {
         self.send_task(Task::GiveUpState)
     }
 
+    fn remove_old_store(&mut self) -> Result<(), NodeError> {
+        self.send_task(Task::RemoveOldStore)
+    }
+
     fn next(&mut self) -> Option<HelperEvent<Arc<File>>> {
         self.events.try_recv().ok()
     }
@@ -179,6 +184,9 @@ impl HelperWork {
                     cluster::mark_refilled(&*self.meta, self.identity.node, began_in).err()?;
                 error.log("the metadata store cannot record yet that the state is refilled");
                 Some(HelperEvent::RefillUnrecorded)
+            }
+            Task::RemoveOldStore => {
+                repair::remove_old_store(&self.directory).err().map(HelperEvent::Failed)
             }
             Task::GiveUpState => Some(self.give_up_state()),
         }

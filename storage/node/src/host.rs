@@ -110,6 +110,12 @@ pub trait Helper<F> {
         Ok(())
     }
 
+    /// Removes the store that was set aside. It must be closed. The default is for disks on which such a
+    /// store takes no room.
+    fn remove_old_store(&mut self) -> Result<(), NodeError> {
+        Ok(())
+    }
+
     /// Notes in the node's directory that the log and the state log have their first batches on disk. This
     /// call blocks until the note is durable. From then on, a missing log counts as lost data.
     fn record_logs(&mut self) -> Result<(), NodeError>;

@@ -63,6 +63,7 @@ pub use role::Role;
 pub use run::{run, run_with};
 pub use scrub::ScrubPace;
 pub use state::{
-    BinaryPiece, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, StoreSize, Synced,
+    BinaryPiece, Hole, KeyValue, KeyValueEvent, Page, Pair, Put, PutRule, Selection, StoreSize,
+    Synced,
 };
 pub use views::MergedViews;

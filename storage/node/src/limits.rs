@@ -240,6 +240,23 @@ pub const COPY_RETRY_MAX: Duration = Duration::from_secs(2);
 /// How often the progress of a copy is logged.
 pub const COPY_LOG_EVERY: Duration = Duration::from_secs(1);
 
+// Damage.
+
+/// A copy that has not got on for this long counts as standing still. By then, a silent source was given up.
+pub const COPY_STILL_AFTER: Duration = Duration::from_secs(20);
+/// How often a node looks for damaged values, and whether its copy gets on and has room.
+pub const DAMAGE_WATCH_EVERY: Duration = Duration::from_millis(100);
+/// The most damaged values that wait to be mended. That is eight lost segments, and at most 24 MiB of keys.
+/// With more, the node copies the whole state.
+pub const DAMAGED_VALUES_MAX: usize = 16 << 10;
+/// The longest pause before the next member is asked for the values that are still damaged.
+pub const MEND_RETRY_MAX: Duration = Duration::from_secs(10);
+/// If no other member has a damaged value, it is usually garbage, or outdated. It gets this long to go away.
+pub const MEND_GIVEN_UP_AFTER: Duration = Duration::from_secs(30);
+/// A store that was set aside is removed if room is still short this long after its segments were freed. By
+/// then, the node has looked at its disk again.
+pub const OLD_STORE_REMOVED_AFTER: Duration = Duration::from_secs(1);
+
 // Refills of the state.
 
 /// A refill begins this long after its cause, so that the writes that are under way have arrived.

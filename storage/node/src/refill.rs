@@ -213,6 +213,12 @@ impl Refill {
         is_on_its_way && range.tombstone_round <= round && !broken!(TombstoneDeletedDuringRefill)
     }
 
+    /// Whether a refill is about to begin, or is under way and has not failed at its last step.
+    pub(crate) fn is_getting_on(&self, now: Instant) -> bool {
+        let is_requested = self.next_at <= now + REFILL_AFTER;
+        self.pass.as_ref().map_or(is_requested, |pass| pass.retry_after == COPY_RETRY_MIN)
+    }
+
     /// Whether the refill waits for the address of a node.
     pub(crate) fn wants_address(&self, node: NodeId) -> bool {
         let is_wanted = |pass: &Pass| matches!(pass.stage, Stage::LookingUp);

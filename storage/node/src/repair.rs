@@ -19,10 +19,11 @@ use halfmoon_wire::SeqNum;
 use crate::data_dir::{DataDir, Identity, sync_dir};
 use crate::host::LostState;
 use crate::segment_dir::SegmentDir;
-use crate::state::{CellsPlace, Store, StoreSetup, clear, is_given_up, separate_cells};
+use crate::state::{CellsPlace, Store, StoreSetup, clear, is_given_up, separate_cells, unmark};
 use crate::{KeyValue, NodeError};
 
-/// The directory of a store that was set aside. It is kept until the node has all of the state again.
+/// The directory of a store that was set aside. It is kept until the node has all of the state again, or
+/// needs its room.
 const OLD_STORE: &str = "store.damaged";
 
 /// A usable store, and what the node has lost.
@@ -161,7 +162,10 @@ pub(crate) fn remove_old_store(directory: &DataDir) -> Result<(), NodeError> {
     if !path.exists() {
         return Ok(());
     }
-    fs::remove_dir_all(&path).map_err(NodeError::directory("remove", &path))
+    // A crash may leave a part of the files. They must not count as a source.
+    unmark(&path)
+        .and_then(|()| fs::remove_dir_all(&path))
+        .map_err(NodeError::directory("remove", &path))
 }
 
 /// Opens the store that was set aside, if anything in it can still be read.

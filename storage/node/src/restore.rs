@@ -261,7 +261,8 @@ impl DirectoryFiller {
         loop {
             match self.database.next() {
                 Some(
-                    KeyValueEvent::Failed(error) | KeyValueEvent::Unreadable { damage: error, .. },
+                    KeyValueEvent::Failed(error)
+                    | KeyValueEvent::Unreadable { damage: Some(error), .. },
                 ) => return Err(error),
                 Some(event) if is_awaited(&event) => return Ok(()),
                 Some(_) => {}

@@ -2,7 +2,7 @@
 //! every checksum. So damage is found while the other members still have the data.
 //!
 //! The state store is also checked soon after each start. If a log is damaged, the node exits. If the state
-//! store is damaged, the node copies the state from its peers.
+//! store is damaged, the node gets the damaged values from its peers, or all of the state.
 //!
 //! A check of a large store takes hours. So the node notes the last file that it has checked, and the next
 //! check begins after that one. It goes from new files to old ones, so new files do not keep it from the old.
@@ -235,7 +235,7 @@ fn check_in_turn(
 
     for file in files {
         let finding = check(file)?;
-        if finding != Finding::NoDamage {
+        if matches!(finding, Finding::Damaged(_) | Finding::Stopped) {
             return Ok(finding);
         }
         if let Err(error) = fs::write(place, format!("{} {}\n", file.directory, file.number)) {

@@ -10,7 +10,9 @@ mod bookmarks;
 mod cache;
 mod collecting;
 mod comparing;
+mod damage;
 pub(crate) mod entry;
+pub(crate) mod hole;
 mod key_value;
 mod reading;
 mod request;
@@ -53,6 +55,7 @@ use crate::state::writing::{DelayedWrite, note_extents};
 
 pub use entry::{Put, PutRule};
 pub(crate) use entry::{PutAssembler, StateEntry};
+pub use hole::Hole;
 pub use key_value::{BinaryPiece, KeyValue, KeyValueEvent, StoreSize, Synced};
 pub(crate) use request::PeerRequest;
 pub(crate) use scan::PageDigest;
@@ -60,7 +63,7 @@ pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
     AllPairs, CellsPlace, FileId, Finding, LoggedWrites, Store, StoreFiles, StoreSetup, clear,
-    damaged_files, give_up, is_given_up, separate_cells,
+    damaged_files, give_up, is_given_up, separate_cells, unmark,
 };
 
 /// The state store of one node.
@@ -114,6 +117,8 @@ pub(crate) struct State<F> {
     own_outline: OwnOutline,
     /// Damage that was found and not taken yet ([`Self::take_damage`]).
     damage: Option<NodeError>,
+    /// Whether the database is mending a value.
+    is_mending: bool,
     metrics: Arc<Metrics>,
 }
 
@@ -203,6 +208,7 @@ impl<F: Clone> State<F> {
             views: Views::default(),
             own_outline: OwnOutline::None,
             damage: None,
+            is_mending: false,
             metrics,
         };
 
@@ -419,13 +425,11 @@ impl<F: Clone> State<F> {
                     }
                 }
                 KeyValueEvent::ViewKept { folded } => self.finish_view(folded, lanes),
-                KeyValueEvent::Unreadable { id, damage } => {
-                    if let Some(read) = self.database_reads.remove(&id) {
-                        let unreadable = StateReply::Failed("it does not read back here");
-                        read.pending.answer(unreadable, lanes);
-                    }
-                    self.damage.get_or_insert(damage);
+                KeyValueEvent::Unreadable { id, hole, damage } => {
+                    self.fail_read(id, hole.as_ref(), lanes);
+                    self.damage = self.damage.take().or(damage);
                 }
+                KeyValueEvent::MendEnded => self.is_mending = false,
                 KeyValueEvent::Failed(error) => return Err(error),
             }
         }

@@ -9,7 +9,7 @@ use halfmoon_wire::version::VIEWS;
 use halfmoon_wire::{Hello, Incarnation, NodeId, Role, SeqNum, StateReply};
 
 use crate::copy::{CopyStep, PageError, StateCopy};
-use crate::state::Put;
+use crate::state::{Hole, Put};
 
 /// Merges views. Each key is taken from as many nodes as a new member would copy it from. So the result has
 /// every write that a quorum has acknowledged. This type does no I/O: the owner of the lanes sends the
@@ -83,6 +83,13 @@ impl MergedViews {
     /// first.
     pub fn take(&mut self) -> Option<Put> {
         self.copy.next()
+    }
+
+    /// The hole that no view can fill, once each view was tried with the others.
+    #[must_use]
+    pub fn lasting_hole(&self) -> Option<&Hole> {
+        let (hole, tries) = self.copy.obstacle()?;
+        (*tries > 2 * self.lanes.len()).then_some(hole)
     }
 
     /// Whether all of the state was returned.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use halfmoon_wire::limits::SCAN_PAGE_BYTES;
 use halfmoon_wire::{SeqNum, StateRequest, StoredItem};
 
-use crate::state::{Page, Pair, StateEntry};
+use crate::state::{Hole, Page, Pair, StateEntry};
 
 /// An error in a page of the state. No storage node sends such a page.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -34,6 +34,8 @@ pub(crate) struct Feed {
     last_key: Arc<[u8]>,
     /// The next value, if a part of it has arrived.
     partial: Option<PartialValue>,
+    /// What the source cannot read after `pairs`. It is asked for more once the merge has passed this.
+    hole: Option<Hole>,
     /// Whether the source has sent its last page.
     has_ended: bool,
     /// The position up to which the source had folded the log when it read the oldest page that is not merged
@@ -58,9 +60,15 @@ impl Feed {
             bytes: 0,
             last_key: key,
             partial: None,
+            hole: None,
             has_ended: false,
             folded: SeqNum::ZERO,
         }
+    }
+
+    /// Creates a feed that has nothing, and asks for nothing.
+    pub(crate) fn ended() -> Self {
+        Self { has_ended: true, ..Self::after(Arc::from([])) }
     }
 
     /// Returns the next request, unless there is enough to merge, or the source has sent everything.
@@ -71,7 +79,7 @@ impl Feed {
     /// Like [`Self::next_request`], if this many bytes are enough.
     pub(crate) fn next_request_below(&self, enough_bytes: usize) -> Option<StateRequest<'_>> {
         let has_enough = self.partial.is_none() && self.bytes >= enough_bytes;
-        if self.has_ended || has_enough {
+        if self.has_ended || self.hole.is_some() || has_enough {
             return None;
         }
         let arrived = self.partial.as_ref().map_or(0, |partial| partial.value.len());
@@ -105,12 +113,33 @@ impl Feed {
         Ok(bytes)
     }
 
+    /// Adds the hole that the source has met in place of the requested page.
+    pub(crate) fn add_hole(&mut self, hole: Hole, folded: SeqNum) -> Result<(), PageError> {
+        if self.partial.is_some() || hole.last <= self.last_key || hole.last < hole.first {
+            return Err(PageError::Order);
+        }
+        self.note_folded(folded);
+        self.last_key = hole.last.clone();
+        self.hole = Some(hole);
+        Ok(())
+    }
+
+    /// The next key, or the last key of the hole that comes next.
+    pub(crate) fn next_key(&self) -> Option<&Arc<[u8]>> {
+        self.front().map(|(key, _)| key).or(self.hole.as_ref().map(|hole| &hole.last))
+    }
+
+    /// The hole in which this key lies. The key must not be after [`Self::next_key`].
+    pub(crate) fn hole_at(&self, key: &[u8]) -> Option<&Hole> {
+        self.hole.as_ref().filter(|hole| self.pairs.is_empty() && *hole.first <= *key)
+    }
+
     /// Returns the entries after a key, as many as another source would read for a page. `None` if there are
     /// none so far, but more may come.
     pub(crate) fn page_after(&self, key: &[u8]) -> Option<Vec<Pair>> {
         let later = self.pairs.range(self.pairs.partition_point(|(found, _)| **found <= *key)..);
         let Ok(page) = Page::take(later.cloned().map(Ok::<_, Infallible>));
-        (self.has_ended || !page.items.is_empty()).then_some(page.items)
+        (self.has_ended || self.hole.is_some() || !page.items.is_empty()).then_some(page.items)
     }
 
     /// Adds entries of another feed, which the source has confirmed as its next ones.
@@ -152,13 +181,20 @@ impl Feed {
         self.pairs.front()
     }
 
+    /// How much of the next value has arrived.
+    pub(crate) fn bytes_of_next(&self) -> usize {
+        let partial = self.partial.as_ref().map_or(0, |partial| partial.value.len());
+        self.front().map_or(partial, |(_, value)| value.len())
+    }
+
     /// Whether only a part of the last value has arrived.
     pub(crate) const fn has_partial(&self) -> bool {
         self.partial.is_some()
     }
 
-    /// Takes the next value, if it belongs to this key.
+    /// Takes the next value, if it belongs to this key. A hole that ends with the key is passed.
     pub(crate) fn take_value(&mut self, key: &[u8]) -> Option<Arc<[u8]>> {
+        self.hole.take_if(|hole| *hole.last == *key);
         self.front().filter(|(next, _)| **next == *key)?;
         let (key, value) = self.pairs.pop_front()?;
         self.bytes -= key.len() + value.len();

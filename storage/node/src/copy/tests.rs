@@ -1,5 +1,7 @@
 //! Tests copies whose sources fail, change while they are read, or send damaged pages.
 
+mod holes;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -30,6 +32,8 @@ struct PageRequest {
 #[derive(Default)]
 struct TestSource {
     stored: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// What the source cannot read, in the order of keys.
+    holes: Vec<Hole>,
     lane: Option<LaneId>,
     /// The request that the source has not answered yet.
     request: Option<PageRequest>,
@@ -67,7 +71,8 @@ impl TestSource {
             return;
         };
         let partly_sent = self.partly_sent.take();
-        let pairs: Vec<_> = if offset == 0 {
+        let hole = self.holes.iter().find(|hole| offset == 0 && *hole.last > *after);
+        let mut pairs: Vec<_> = if offset == 0 {
             let after = (Bound::Excluded(after), Bound::Unbounded);
             self.stored.range(after).map(|(key, value)| (key.clone(), value.clone())).collect()
         } else if let Some(pair) = partly_sent {
@@ -78,6 +83,14 @@ impl TestSource {
             return;
         };
 
+        if let Some(hole) = hole {
+            pairs.retain(|(key, _)| **key < *hole.first);
+            if pairs.is_empty() {
+                copy.add_page(lane, token, &hole.reply(SeqNum(self.folded)), now).unwrap();
+                return;
+            }
+        }
+
         let shared =
             Vec::from_iter(pairs.iter().map(|(key, value)| (key[..].into(), value[..].into())));
         if known.is_some_and(|known| known.begins(&shared)) {
@@ -86,7 +99,8 @@ impl TestSource {
             return;
         }
 
-        let (mut room, mut end, mut items) = (PAGE_BYTES, offset == 0, Vec::new());
+        let (mut room, mut end, mut items) =
+            (PAGE_BYTES, offset == 0 && hole.is_none(), Vec::new());
         for (index, (key, value)) in pairs.iter().enumerate() {
             let part_start = if index == 0 { offset } else { 0 };
             let part_end = value.len().min(part_start + room);
@@ -238,17 +252,20 @@ impl Fixture {
 
     /// Continues until the copy is over.
     fn finish(&mut self) {
-        for _ in 0..10_000 {
+        assert!(self.ends_within(10_000), "the copy does not end");
+    }
+
+    fn ends_within(&mut self, turns: usize) -> bool {
+        for _ in 0..turns {
             self.carry_out_steps();
             let nodes: Vec<_> = self.sources.keys().map(|node| node.0).collect();
             nodes.into_iter().for_each(|node| self.answer(node));
             self.take_merged();
             if self.copy.is_over() {
-                return;
+                return true;
             }
         }
-
-        panic!("the copy does not end");
+        false
     }
 }
 

@@ -2,8 +2,10 @@
 //! `copy` decides what to ask of which node, and merges the answers. This module sends the requests, writes
 //! the merged values, and records that the copy is complete.
 //!
-//! A member that finds a damaged value still answers reads of all other values. It gives up its own store
-//! only once enough other members can send it all of the state.
+//! A member that finds damage still answers reads of all other values. If a mend cannot help, it gives up its
+//! own store, but only once enough other members can send it all of the state.
+
+mod damage;
 
 use std::time::Instant;
 
@@ -13,12 +15,14 @@ use halfmoon_transport::LaneId;
 use halfmoon_wire::{NodeId, NodeStatus, SeqNum, StateReply, StoredItem, broken};
 
 use super::Core;
+use crate::copy::mend::Mend;
 use crate::copy::{CopyStep, StateCopy};
 use crate::disk::Disk;
 use crate::host::LostState;
 use crate::limits::{COPY_LOG_EVERY, COPY_RETRY_MAX, COPY_TURN_BYTES};
 use crate::metrics::{add, set};
 use crate::{Forecast, KeyValueEvent, NodeError};
+use damage::Watch;
 
 /// The state of this node's copy.
 pub(super) struct Copying {
@@ -42,6 +46,7 @@ pub(super) struct Copying {
     damage: Option<NodeError>,
     /// Whether the node has skipped records since its start, because no other member had them any more.
     has_skipped_records: bool,
+    watch: Watch,
 }
 
 /// What the metadata store says about the state.
@@ -71,6 +76,8 @@ enum Stage {
     RecordAgain(Instant),
     /// The node has all of the state, and this is recorded.
     Complete,
+    /// Like `Complete`, but other members are asked for single values that are damaged here.
+    Mend(Box<Mend>),
     /// Some of the state does not read back. Other members are asked for theirs, to see whether enough of
     /// them can send it.
     Probe(Box<StateCopy>),
@@ -95,6 +102,7 @@ impl Copying {
             lost_state,
             damage: None,
             has_skipped_records: false,
+            watch: Watch::default(),
         }
     }
 
@@ -107,9 +115,19 @@ impl Copying {
         });
     }
 
-    /// The copy that is asking other nodes for their state, if there is one. It may only be a probe.
+    /// The copy that is asking other nodes for their state, if there is one. It may be a probe, or a mend.
     pub(super) fn under_way(&mut self) -> Option<&mut StateCopy> {
-        if let Stage::Copy(copy) | Stage::Probe(copy) = &mut self.stage { Some(copy) } else { None }
+        match &mut self.stage {
+            Stage::Copy(copy) | Stage::Probe(copy) => Some(copy),
+            Stage::Mend(mend) => Some(&mut mend.copy),
+            Stage::Unknown
+            | Stage::Flush
+            | Stage::Record
+            | Stage::RecordAgain(_)
+            | Stage::Complete
+            | Stage::GiveUp
+            | Stage::ProbeAgain(_) => None,
+        }
     }
 
     /// Whether the node is known to lack the state, and has not received all of it yet.
@@ -179,6 +197,7 @@ impl<D: Disk> Core<D> {
             return Ok(());
         }
 
+        self.end_mend();
         let is_in_directory = matches!(self.copying.stage, Stage::Complete);
         match (is_in_directory, is_in_metadata) {
             (true, true) => self.state.set_has_all_state(),
@@ -226,6 +245,7 @@ impl<D: Disk> Core<D> {
 
     /// Notes that part of the state does not read back. A copy that is already under way repairs this.
     pub(super) fn note_damage(&mut self, damage: NodeError) {
+        self.end_mend();
         let has_all =
             matches!(self.copying.stage, Stage::Complete | Stage::Record | Stage::RecordAgain(_));
         if !has_all || !self.state.has_all_state() {
@@ -271,7 +291,10 @@ impl<D: Disk> Core<D> {
                     let reply = StateReply::Page { items: items.collect(), end: page.end, folded };
                     copy.add_own_page(*id, &reply, self.now)
                 }
-                KeyValueEvent::Unreadable { id, .. } => {
+                KeyValueEvent::Unreadable { id, hole: Some(hole), .. } => {
+                    copy.add_own_page(*id, &hole.reply(folded), self.now)
+                }
+                KeyValueEvent::Unreadable { id, hole: None, .. } => {
                     let unreadable = StateReply::Failed("it does not read back");
                     copy.add_own_page(*id, &unreadable, self.now)
                 }
@@ -281,6 +304,7 @@ impl<D: Disk> Core<D> {
                 | KeyValueEvent::Value { .. }
                 | KeyValueEvent::Binary { .. }
                 | KeyValueEvent::ViewKept { .. }
+                | KeyValueEvent::MendEnded
                 | KeyValueEvent::Failed(_) => Ok(0),
             };
             if let Err(error) = result {
@@ -310,6 +334,8 @@ impl<D: Disk> Core<D> {
             self.note_damage(damage);
         }
 
+        self.watch_damage()?;
+        self.mend_next();
         self.read_old_database();
         self.write_copied();
         let now = self.now;
@@ -357,6 +383,7 @@ impl<D: Disk> Core<D> {
             | Stage::Record
             | Stage::RecordAgain(_)
             | Stage::Complete
+            | Stage::Mend(_)
             | Stage::Probe(_)
             | Stage::GiveUp
             | Stage::ProbeAgain(_) => {}
@@ -369,6 +396,7 @@ impl<D: Disk> Core<D> {
             | Stage::Copy(_)
             | Stage::Record
             | Stage::Complete
+            | Stage::Mend(_)
             | Stage::Probe(_)
             | Stage::GiveUp
             | Stage::ProbeAgain(_) => false,

@@ -11,8 +11,8 @@ impl<D: Disk> Core<D> {
         let troubles = StoreTroubles {
             shortage: self.room.error().map_or(Shortage::None, |_| Shortage::Dire),
             // The node goes on with these two.
-            has_damaged_values: false,
-            copy_stands_still: false,
+            has_damaged_values: self.copying.has_damaged_values(),
+            copy_stands_still: self.copying.stands_still(),
         };
         if std::mem::replace(&mut self.troubles, troubles) != troubles {
             self.tell_engines_of_store();

@@ -10,7 +10,8 @@ use halfmoon_wire::SeqNum;
 
 use crate::NodeError;
 use crate::state::entry::Put;
-use crate::state::scan::Page;
+use crate::state::hole::Hole;
+use crate::state::scan::{Page, Pair};
 use crate::state::selection::Selection;
 
 /// How much of a node's two logs the database has.
@@ -69,6 +70,22 @@ pub trait KeyValue {
     fn keep_segment(&mut self, _id: SegmentId) -> bool {
         false
     }
+
+    /// Lets a database that was set aside give its segments up. Its large values become holes. Returns
+    /// whether some segments are still to be freed.
+    fn release_segments(&mut self) -> bool {
+        false
+    }
+
+    /// The first key after this one whose value was found damaged, and can be mended. The default is for
+    /// databases that never lose a value.
+    fn next_damaged(&self, _after: &[u8]) -> Option<Key> {
+        None
+    }
+
+    /// Offers what another member has under such a key. The database takes the value only if it is exactly
+    /// the one that was damaged. So this changes no contents.
+    fn mend(&mut self, _offered: Pair) {}
 
     /// Reads the value of a key.
     fn read(&mut self, id: u64, key: Arc<[u8]>);
@@ -144,9 +161,13 @@ pub enum KeyValueEvent {
     Unreadable {
         /// The id of the read.
         id: u64,
-        /// What is damaged.
-        damage: NodeError,
+        /// If the read is a scan, the hole with which its page would begin.
+        hole: Option<Hole>,
+        /// What is damaged, if only a copy of the whole state repairs that.
+        damage: Option<NodeError>,
     },
+    /// A [`KeyValue::mend`] has ended, whether it has taken the value or not.
+    MendEnded,
     /// The database has failed, and cannot be used any more. The node stops.
     Failed(NodeError),
 }

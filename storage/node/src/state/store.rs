@@ -13,7 +13,9 @@ mod contents;
 mod embedded;
 mod emptied;
 mod files;
+mod flaws;
 mod gaps;
+mod hidden;
 mod journals;
 mod large;
 mod levels;
@@ -24,6 +26,7 @@ mod parts;
 mod separate;
 mod size;
 mod view;
+mod walk;
 mod writeback;
 mod writers;
 
@@ -36,7 +39,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use halfmoon_fold::{Partition, Task};
+use halfmoon_fold::{Key, Partition, Task};
 use halfmoon_log::SegmentId;
 use halfmoon_transport::Wake;
 
@@ -46,12 +49,12 @@ use crate::stagger::Stagger;
 use crate::state::entry::Put;
 use crate::state::key_value::{KeyValue, KeyValueEvent, StoreSize, Synced};
 use crate::state::selection::Selection;
-use crate::{NodeError, RoleConfig, open_files};
+use crate::{NodeError, Pair, RoleConfig, open_files};
 use buffers::Buffers;
 pub(crate) use contents::{AllPairs, LoggedWrites, damaged_files};
 use embedded::{Caches, Embedded, MergedBy};
 pub(crate) use files::{FileId, Finding, StoreFiles};
-use large::{Keeper, Pin};
+use large::{Keeper, LargeValues, Pin};
 use merge::GarbageCounter;
 use merging::ClaimedRoom;
 use parts::{Parts, ReadTask};
@@ -73,6 +76,8 @@ pub(crate) struct Store {
     dropped_segments: Option<Sender<SegmentId>>,
     /// If this store was set aside, its hold on the segments that the new one looks after.
     pin: Option<Pin>,
+    /// The large values of that new store.
+    successor: Option<Arc<LargeValues>>,
     cells_place: CellsPlace,
     reports: Reports,
     events: Receiver<KeyValueEvent>,
@@ -93,6 +98,8 @@ pub(crate) struct StoreSetup {
     stagger: Stagger,
     caches: Caches,
     parts: Option<Partition>,
+    /// No write buffer is larger. Tests lower this, to get many table files.
+    buffer_bytes_max: u64,
 }
 
 impl StoreSetup {
@@ -100,7 +107,7 @@ impl StoreSetup {
     pub(crate) fn new(config: &RoleConfig, parts: Option<Partition>, wake: Arc<dyn Wake>) -> Self {
         let open_files = open_files::claim_for_store();
         let caches = Caches { block_bytes: config.cache_bytes(), open_files };
-        Self { wake, stagger: Stagger::of(config.node), caches, parts }
+        Self { wake, stagger: Stagger::of(config.node), caches, parts, buffer_bytes_max: u64::MAX }
     }
 
     /// The setup for a store that is read or written only once, and so needs no large cache.
@@ -128,6 +135,7 @@ impl Store {
             long_reads: None,
             dropped_segments: None,
             pin: None,
+            successor: None,
             cells_place: parts.first().cells_place,
             reports: reports.clone(),
             events,
@@ -138,7 +146,7 @@ impl Store {
             parts: Some(parts.clone()),
         };
         store.start_readers(&parts, &reports)?;
-        store.start_writers(parts, &reports, setup.stagger)?;
+        store.start_writers(parts, &reports, setup)?;
         Ok(store)
     }
 
@@ -151,8 +159,9 @@ impl Store {
     ) -> Result<(), NodeError> {
         let parts = self.parts.clone().filter(|parts| parts.first().merged_by == MergedBy::Node);
         let Some((parts, writes)) = parts.zip(self.writes.clone()) else { return Ok(()) };
-        if let Some(Self { pin, parts: Some(old), .. }) = set_aside {
+        if let Some(Self { pin, successor, parts: Some(old), .. }) = set_aside {
             *pin = Some(parts.large().pin_upto(old.large().newest_used()));
+            *successor = Some(parts.large().clone());
         }
 
         let ((sender, dropped), size, reports) =
@@ -171,13 +180,13 @@ impl Store {
         &mut self,
         parts: Parts,
         reports: &Reports,
-        stagger: Stagger,
+        setup: &StoreSetup,
     ) -> Result<(), NodeError> {
         let claimed = ClaimedRoom::default();
-        let first = self.start_chores(parts.first(), reports, stagger, &claimed)?;
+        let first = self.start_chores(parts.first(), reports, setup, &claimed)?;
         let mut others = Vec::new();
         for part in &parts.all[1..] {
-            let writer = self.start_chores(part, reports, stagger, &claimed)?;
+            let writer = self.start_chores(part, reports, setup, &claimed)?;
             let ((jobs, own_jobs), (own_results, results)) = (channel(), channel());
             self.spawn("store-part", move || writer.run(own_jobs, &own_results))?;
             others.push(OtherWriter { jobs, results });
@@ -194,9 +203,10 @@ impl Store {
         &mut self,
         part: &Embedded,
         reports: &Reports,
-        stagger: Stagger,
+        setup: &StoreSetup,
         claimed: &ClaimedRoom,
     ) -> Result<PartWriter, NodeError> {
+        let stagger = setup.stagger;
         let ((merges, requests), merged, claimed) =
             (sync_channel(1), part.clone(), claimed.clone());
         self.spawn("store-merge", move || match merged.merged_by {
@@ -216,7 +226,7 @@ impl Store {
         Ok(PartWriter {
             embedded: part.clone(),
             garbage: GarbageCounter::new(merges, stagger),
-            buffers: Buffers::new(part, stagger, writeback),
+            buffers: Buffers::new(part, stagger, writeback).at_most(setup.buffer_bytes_max),
             passes,
             reports: reports.clone(),
         })
@@ -257,6 +267,8 @@ impl Store {
         name: &'static str,
         run: impl FnOnce() + Send + 'static,
     ) -> Result<(), NodeError> {
+        #[cfg(test)]
+        let run = model::with_planted_bug(run);
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(run);
         self.threads.push(thread.map_err(|source| NodeError::Thread { name, source })?);
         Ok(())
@@ -308,6 +320,14 @@ impl Store {
 /// Marks a store as damaged, durably.
 pub(crate) fn give_up(path: &Path) -> io::Result<()> {
     File::create(path.join(GIVEN_UP))?.sync_all()?;
+    File::open(path)?.sync_all()
+}
+
+/// Removes the mark of [`give_up`], durably.
+pub(crate) fn unmark(path: &Path) -> io::Result<()> {
+    if is_given_up(path) {
+        fs::remove_file(path.join(GIVEN_UP))?;
+    }
     File::open(path)?.sync_all()
 }
 
@@ -378,6 +398,19 @@ impl KeyValue for Store {
         self.dropped_segments.as_ref().map(|dropped| dropped.send(id)).is_some()
     }
 
+    fn release_segments(&mut self) -> bool {
+        self.pin = None;
+        self.successor.as_ref().is_some_and(|large| large.has_unneeded())
+    }
+
+    fn next_damaged(&self, after: &[u8]) -> Option<Key> {
+        self.parts.as_ref()?.large().flaws.next_after(after)
+    }
+
+    fn mend(&mut self, offered: Pair) {
+        self.send_write(WriteTask::Mend(offered));
+    }
+
     fn read(&mut self, id: u64, key: Arc<[u8]>) {
         self.send_read(ReadTask::Value { id, key });
     }
@@ -441,5 +474,7 @@ impl Reports {
     }
 }
 
+#[cfg(test)]
+mod model;
 #[cfg(test)]
 mod tests;

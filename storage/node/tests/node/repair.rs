@@ -6,6 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use halfmoon_meta::{FileStore, cluster};
+use halfmoon_storage::limits::{COPY_STILL_AFTER, MEND_GIVEN_UP_AFTER};
 use halfmoon_storage::{Inspection, NodeError};
 use halfmoon_wire::*;
 use proptest::prelude::*;
@@ -196,34 +197,99 @@ fn finish_copy(dir: &Path, one: &mut Node, [two, three]: [&mut Node; 2], count: 
     assert!(!dir.join("node-1/store.damaged").exists());
 }
 
-#[test]
-fn a_member_with_a_damaged_value_serves_its_other_values_until_it_can_copy_the_state() {
-    let dir = tempfile::tempdir().unwrap();
-    create_members(dir.path(), MANY_VALUES, false);
+/// Changes a bit in the first value of a member. Returns the file.
+fn damage_first_value(dir: &Path, node: u32, has_parts: bool) -> PathBuf {
     let file_len = |path: &PathBuf| fs::metadata(path).unwrap().len();
-    let store = dir.path().join("node-1/store/keyspaces");
-    let file = files(&store).into_iter().max_by_key(file_len).unwrap();
-    // This offset is within one of the first values.
-    damage(&file, LONG_BYTES as u64 * 2);
-    repair_one_value(&dir, file);
+    let home = dir.join(format!("node-{node}"));
+    let file = match has_parts {
+        true => home.join(format!("state/{:016x}.kept", 1)),
+        false => files(&home.join("store/keyspaces")).into_iter().max_by_key(file_len).unwrap(),
+    };
+    damage(&file, LONG_BYTES as u64 / 2);
+    file
+}
+
+/// Runs the nodes until the first one tells such troubles.
+fn await_troubles(nodes: &mut [&mut Node], is_awaited: fn(StoreTroubles) -> bool) {
+    let mut peer = engine(nodes[0]);
+    peer.send(&Message::AskStatus);
+    peer.expect(nodes, |message| match message {
+        Message::Status(status) => status.store.filter(|store| is_awaited(store.troubles)),
+        _ => None,
+    });
 }
 
 #[test]
-fn so_does_a_member_with_damage_in_a_kept_segment_and_it_frees_the_old_segments_afterwards() {
+fn a_member_gets_a_damaged_value_from_any_other_one_and_copies_nothing_else() {
+    for (has_parts, count) in [(true, 10), (false, MANY_VALUES)] {
+        let dir = tempfile::tempdir().unwrap();
+        create_members(dir.path(), count, has_parts);
+        damage_first_value(dir.path(), 1, has_parts);
+        let mut one = Node::open(dir.path(), 1);
+        let (_sequencer, mut peer) = (Sequencer::open(1, &mut one), engine(&mut one));
+        assert!(get(&mut peer, &mut one, 0).is_err());
+        await_troubles(&mut [&mut one], |troubles| troubles.has_damaged_values);
+
+        let mut three = Node::open(dir.path(), 3);
+        await_troubles(&mut [&mut one, &mut three], |troubles| !troubles.has_damaged_values);
+        assert_eq!(get(&mut peer, &mut one, 0), Ok(Some(long_value(0))));
+        assert!(one.error.is_none() && one.role.metrics().snapshot().copied_bytes == 0);
+    }
+}
+
+#[test]
+fn a_copy_says_that_it_stands_still_while_no_source_has_a_value_intact() {
+    let (dir, count) = (tempfile::tempdir().unwrap(), 10);
+    create_members(dir.path(), count, true);
+    fs::remove_dir_all(dir.path().join("node-1/store")).unwrap();
+    for node in [2, 3] {
+        damage_first_value(dir.path(), node, true);
+    }
+
+    // The sources follow no sequencer, so they mend nothing.
+    let [mut one, mut two, mut three] = [1, 2, 3].map(|node| Node::open(dir.path(), node));
+    let _sequencer = Sequencer::open(1, &mut one);
+    await_troubles(&mut [&mut two, &mut one, &mut three], |troubles| troubles.has_damaged_values);
+    await_troubles(&mut [&mut one], |troubles| !troubles.copy_stands_still);
+    for _ in 0..2 {
+        one.clock_ahead += COPY_STILL_AFTER;
+        one.turn();
+    }
+    await_troubles(&mut [&mut one, &mut two, &mut three], |troubles| troubles.copy_stands_still);
+
+    // The bit flips back on one of them.
+    damage_first_value(dir.path(), 3, true);
+    finish_copy(dir.path(), &mut one, [&mut two, &mut three], count);
+    await_troubles(&mut [&mut one], |troubles| !troubles.copy_stands_still);
+}
+
+#[test]
+fn a_member_with_a_damaged_file_serves_its_other_values_until_it_can_copy_the_state() {
     let dir = tempfile::tempdir().unwrap();
-    create_members(dir.path(), MANY_VALUES, true);
+    create_members(dir.path(), MANY_VALUES, false);
+    let file = damage_first_value(dir.path(), 1, false);
+    // Without the head before it, the value cannot be mended.
+    damage(&file, 0);
+    repair_one_value(&dir, file, MANY_VALUES);
+}
+
+#[test]
+fn so_does_one_whose_damaged_value_no_other_has_and_it_frees_the_old_segments_afterwards() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut one = Node::open(dir.path(), 1);
+    put(&mut engine(&mut one), &mut one, 0, &long_value(1));
+    drop(one);
+    create_members(dir.path(), 10, true);
     let (_, journal) = journal(dir.path());
     assert!(journal.len() < LONG_BYTES, "no large value is written a second time");
 
     let kept = |id: u64| dir.path().join(format!("node-1/state/{id:016x}.kept"));
-    damage(&kept(1), LONG_BYTES as u64 / 2);
-    let mut one = repair_one_value(&dir, kept(1));
+    let mut one = repair_one_value(&dir, damage_first_value(dir.path(), 1, true), 10);
     run_until(&mut [&mut one], &mut [], |_, _| !kept(1).exists() && !kept(2).exists());
 }
 
 /// Runs the members, of which the first one has damage in one value of this file. Returns that member.
-fn repair_one_value(dir: &TempDir, file: PathBuf) -> Node {
-    let count = MANY_VALUES;
+fn repair_one_value(dir: &TempDir, file: PathBuf, count: u16) -> Node {
     let damaged =
         Inspection::open(&dir.path().join("node-1")).unwrap().damaged_files(|_, _| {}).unwrap();
     assert_eq!(damaged, std::slice::from_ref(&file));
@@ -251,7 +317,11 @@ fn repair_one_value(dir: &TempDir, file: PathBuf) -> Node {
     let (mut two, mut three) = (Node::open(dir.path(), 2), Node::open(dir.path(), 3));
     let _sequencer_two = Sequencer::open(1, &mut two);
     let _sequencer_three = Sequencer::open(1, &mut three);
-    run_until(&mut [&mut one, &mut two, &mut three], &mut [], |nodes, _| nodes[0].error.is_some());
+    while one.error.is_none() {
+        assert!(one.clock_ahead < 100 * MEND_GIVEN_UP_AFTER, "the node keeps its store");
+        one.clock_ahead += MEND_GIVEN_UP_AFTER / 300;
+        [&mut one, &mut two, &mut three].into_iter().for_each(Node::turn);
+    }
     assert!(matches!(one.error, Some(NodeError::StateDamaged { .. })), "{:?}", one.error);
     drop(one);
 

@@ -33,6 +33,10 @@ impl Buffers {
         Self { full_bytes: stagger.below(bytes), new_files }
     }
 
+    pub(super) fn at_most(self, bytes: u64) -> Self {
+        Self { full_bytes: self.full_bytes.min(bytes), ..self }
+    }
+
     /// Flushes the journal if it has gained enough, and has full buffers written in the background. Waits
     /// while too many of them are not written yet.
     pub(super) fn empty_if_due(&self, embedded: &mut Embedded) -> fjall::Result<()> {

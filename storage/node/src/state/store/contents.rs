@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use fjall::{Keyspace, KvPair};
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Key, Partition};
+use halfmoon_log::SegmentId;
 
 use super::embedded::{Caches, winners};
 use super::parts::Parts;
@@ -29,6 +30,8 @@ pub(crate) struct AllPairs {
     writes: BTreeMap<Key, Put>,
     /// The key that was taken last.
     last_key: Key,
+    /// The bytes in each segment to which the pointers up to that key lead.
+    pointed: BTreeMap<SegmentId, u64>,
     parts: Parts,
 }
 
@@ -57,6 +60,7 @@ impl AllPairs {
             keyspaces: parts.keyspaces().map(|keyspace| pairs(keyspace).peekable()).collect(),
             writes: writes.collect(),
             last_key: Key::default(),
+            pointed: BTreeMap::new(),
             parts,
         })
     }
@@ -72,7 +76,8 @@ impl AllPairs {
         Ok(is_stored.map_err(self.parts.first().failed())? || self.writes.contains_key(key))
     }
 
-    /// Takes the next key in ascending order, with its value.
+    /// Takes the next key in ascending order, with its value. After the last one, this fails if the store has
+    /// miscounted a segment.
     pub(crate) fn take(&mut self) -> Result<Option<Pair>, NodeError> {
         let later = (Bound::Excluded(&*self.last_key), Bound::Unbounded);
         let put = self.writes.range::<[u8], _>(later).next().map(|(_, put)| put);
@@ -86,6 +91,13 @@ impl AllPairs {
         let due = first.filter(|(key, _)| put.is_none_or(|put| key.as_deref() <= Some(&*put.key)));
         let stored = due.and_then(|(_, pairs)| pairs.next()).transpose();
         let stored = stored.map_err(self.parts.first().failed())?;
+        if let Some((key, stored)) = &stored
+            && let Ok(Some(pointer)) = self.parts.large().new_pointer((key, Some(stored)))
+        {
+            for (segment, bytes) in pointer.bytes_by_segment() {
+                *self.pointed.entry(segment).or_default() += u64::from(bytes);
+            }
+        }
 
         let takes_effect = |put: &&Put| {
             stored.as_ref().is_none_or(|(key, value)| **key == *put.key && put.beats(value))
@@ -96,7 +108,10 @@ impl AllPairs {
                 let value = self.parts.large().value(&key, &stored);
                 ((*key).into(), value.map_err(|error| self.parts.failed_read(error.into()))?)
             }
-            (None, None) => return Ok(None),
+            (None, None) => {
+                let wrong = self.parts.large().first_miscounted(&self.pointed);
+                return wrong.map_or(Ok(None), |segment| Err(self.parts.miscounted(segment)));
+            }
         };
         self.last_key = key.clone();
         Ok(Some((key, value)))

@@ -7,16 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fjall::compaction::Leveled;
-use fjall::{
-    AbstractTree as _, Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, LsmError,
-    PersistMode,
-};
+use fjall::{Database, Keyspace, KeyspaceCreateOptions, KvSeparationOptions, PersistMode};
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Outcome, Share, StoreContents, TaskResult, Writes};
 use halfmoon_wire::{SeqNum, broken};
 
 use super::files::StoreFiles;
 use super::gaps::{self, Gaps};
+use super::hidden::{self, LsmError};
 use super::journals::{self, Journals};
 use super::large::{IndexChanges, LargeValues, Move};
 use super::merge::GarbageCounter;
@@ -187,6 +185,9 @@ impl Embedded {
             let journal = newest_journal()?;
             let note = [synced.entries, journal, synced.folded.0].map(u64::to_le_bytes).concat();
             self.cells.insert(SYNCED_KEY, note).map_err(self.failed())?;
+            if broken!(PersistedInMemory) {
+                return Ok(());
+            }
             // If another journal was begun in the meantime, the note may be in the new journal, but name the
             // old one. Then the note is written again.
             if newest_journal()? == journal {
@@ -208,8 +209,8 @@ impl Embedded {
         keyspace: &Keyspace,
         may_wait: impl Fn() -> bool,
     ) -> fjall::Result<bool> {
-        keyspace.rotate_memtable()?;
-        while keyspace.tree.sealed_memtable_count() > 0 {
+        hidden::begin_next_buffer(keyspace)?;
+        while hidden::full_buffers(keyspace) > 0 {
             if !may_wait() {
                 return Ok(false);
             }
@@ -353,11 +354,13 @@ impl Embedded {
             }
         }
 
-        let (of_cells, of_values) = self.index_changes(changes)?;
-        let mut used = of_cells.write(&self.cells, &mut batch)?;
-        used.extend(of_values.write(&self.values, &mut batch)?);
+        let (mut of_cells, mut of_values) = self.index_changes(changes)?;
+        let unpointed = of_cells.take_unpointed().into_iter().chain(of_values.take_unpointed());
+        let mut used = of_cells.write(&self.cells, &mut batch, &self.large)?;
+        used.extend(of_values.write(&self.values, &mut batch, &self.large)?);
         batch.commit()?;
         self.large.note_changes(used);
+        unpointed.for_each(|key| self.large.flaws.note_unpointed(key));
         self.gaps.note_written(changes.iter().filter_map(|(key, value)| value.and(Some(*key))));
         Ok(bytes)
     }

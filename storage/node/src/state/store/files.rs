@@ -7,11 +7,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fjall::{AbstractTree as _, Keyspace};
+use fjall::Keyspace;
 use halfmoon_log::SegmentId;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::embedded::{is_damage, is_unreadable};
+use super::flaws::Flaw;
+use super::hidden::{self, Frame, HeldFile};
 use super::large::LargeValues;
 use crate::reread::reread;
 
@@ -39,6 +41,8 @@ pub(crate) enum Finding {
     NoDamage,
     /// The file does not match its checksum, or cannot be read.
     Damaged(PathBuf),
+    /// Some values in the file are damaged. They are noted as flaws, and can be mended.
+    Flawed(PathBuf),
     /// The check was stopped.
     Stopped,
 }
@@ -60,12 +64,9 @@ impl StoreFiles {
         let mut files: Vec<_> =
             self.segments().map(|(id, _)| FileId { directory, number: id.0 }).collect();
         for (index, keyspace) in self.keyspaces.iter().enumerate() {
-            let version = keyspace.tree.current_version();
-            let tables = version.iter_tables().map(|table| (2 * index, table.id()));
-            let values = version.blob_files.iter().map(|values| (2 * index + 1, values.id()));
-            files.extend(
-                tables.chain(values).map(|(directory, number)| FileId { directory, number }),
-            );
+            for (directory, numbers) in (2 * index..).zip(hidden::file_numbers(keyspace)) {
+                files.extend(numbers.into_iter().map(|number| FileId { directory, number }));
+            }
         }
         files.sort_unstable_by(|a, b| b.cmp(a));
         files
@@ -76,23 +77,28 @@ impl StoreFiles {
     pub(crate) fn check(
         &self,
         file: FileId,
-        pause: impl FnMut(usize) -> bool,
+        mut pause: impl FnMut(usize) -> bool,
     ) -> io::Result<Finding> {
         let Some(keyspace) = self.keyspaces.get(file.directory / 2) else {
             return self.check_segment(SegmentId(file.number), pause);
         };
-        // The database deletes no file while it has a handle. A version has the handles of all files, so
-        // it is dropped at once.
-        let version = || keyspace.tree.current_version();
-        if file.directory.is_multiple_of(2) {
-            let table = version().iter_tables().find(|table| table.id() == file.number).cloned();
-            let Some(table) = table else { return Ok(Finding::NoDamage) };
-            compare(&table.path, table.checksum().into_u128(), pause)
-        } else {
-            let values = version().blob_files.get(file.number).cloned();
-            let Some(values) = values else { return Ok(Finding::NoDamage) };
-            compare(values.path(), values.checksum().into_u128(), pause)
+        let find =
+            if file.directory.is_multiple_of(2) { HeldFile::table } else { HeldFile::long_values };
+        let Some(held) = find(keyspace, file.number) else { return Ok(Finding::NoDamage) };
+        let finding = compare(held.path(), held.checksum(), &mut pause)?;
+        let (Finding::Damaged(path), HeldFile::LongValues(_), Some(large)) =
+            (&finding, &held, &self.large)
+        else {
+            return Ok(finding);
+        };
+
+        let frames = Frame::damaged_in(path);
+        if frames.is_empty() {
+            // The last damaged value may just have been mended.
+            return compare(path, held.checksum(), pause);
         }
+        let are_noted = frames.iter().all(|it| large.flaws.note(&it.key, Flaw::InFile(it.clone())));
+        Ok(if are_noted { Finding::Flawed(path.clone()) } else { finding })
     }
 
     fn check_segment(
@@ -101,16 +107,18 @@ impl StoreFiles {
         mut pause: impl FnMut(usize) -> bool,
     ) -> io::Result<Finding> {
         let Some(large) = &self.large else { return Ok(Finding::NoDamage) };
+        let mut worst = Finding::NoDamage;
         for keyspace in &self.keyspaces {
             match large.check(keyspace, id, &mut pause) {
                 Ok(Finding::NoDamage) => {}
+                Ok(finding @ Finding::Flawed(_)) => worst = finding,
                 Ok(finding) => return Ok(finding),
                 // A table file is damaged. Its own check names it.
                 Err(error) if is_damage(&error) => {}
                 Err(error) => return Err(io::Error::other(error)),
             }
         }
-        Ok(Finding::NoDamage)
+        Ok(worst)
     }
 
     /// Checks one file after another, and returns the damaged ones. `note_read` is called with the length of
@@ -126,7 +134,7 @@ impl StoreFiles {
             };
             match self.check(file, no_pause) {
                 Ok(Finding::NoDamage | Finding::Stopped) => None,
-                Ok(Finding::Damaged(path)) => Some(Ok(path)),
+                Ok(Finding::Damaged(path) | Finding::Flawed(path)) => Some(Ok(path)),
                 Err(error) => Some(Err(error)),
             }
         })

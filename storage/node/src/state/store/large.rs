@@ -11,12 +11,15 @@
 //!   does a store that was set aside.
 //! - K5. If kept segments are mostly garbage, the values of the emptiest one *move* into the database. A
 //!   move has no effect if its key was written in the meantime.
+//! - K6. A segment is *miscounted* if its count of bytes falls below zero, or is zero while the list still
+//!   has a pointer. It is not freed, and the store counts as damaged.
 
 mod index;
 mod keeper;
 mod ledger;
 mod pointer;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
@@ -31,6 +34,7 @@ use halfmoon_wire::crc32c;
 
 use super::embedded::{Change, MergedBy, is_unreadable};
 use super::files::Finding;
+use super::flaws::{Flaw, Flaws};
 use crate::Put;
 use crate::segment_dir::{ReadFrom, SegmentDir};
 pub(super) use index::IndexChanges;
@@ -45,6 +49,8 @@ pub(super) struct LargeValues {
     is_enabled: bool,
     dir: SegmentDir,
     ledger: Mutex<Ledger>,
+    /// The flaws in these values, and in the long values of the database.
+    pub(super) flaws: Flaws,
 }
 
 /// While this exists, no segment is freed that was in use when it was made (K4).
@@ -60,12 +66,15 @@ impl LargeValues {
             is_enabled: merged_by == MergedBy::Node,
             dir: SegmentDir::open_read_only(store.with_file_name("state")),
             ledger: Mutex::default(),
+            flaws: Flaws::default(),
         })
     }
 
     /// Counts the pointers of a keyspace that was just opened.
     pub(super) fn add_keyspace(&self, keyspace: &Keyspace) -> fjall::Result<()> {
-        self.note_changes(index::used_bytes(keyspace)?);
+        let used = index::used_bytes(keyspace)?;
+        used.iter().for_each(|(segment, bytes)| self.ledger().check_count(*segment, *bytes));
+        self.note_changes(used);
         Ok(())
     }
 
@@ -79,6 +88,19 @@ impl LargeValues {
     /// The segments into which pointers lead, in ascending order, with the bytes of their values.
     pub(super) fn used(&self) -> Vec<(SegmentId, u64)> {
         self.ledger().used().collect()
+    }
+
+    /// The first segment whose count is not the one that its pointers give.
+    pub(super) fn first_miscounted(&self, pointed: &BTreeMap<SegmentId, u64>) -> Option<SegmentId> {
+        let counted = BTreeMap::from_iter(self.used());
+        let wrong =
+            counted.keys().chain(pointed.keys()).find(|it| counted.get(it) != pointed.get(it));
+        wrong.copied().or(self.ledger().first_miscounted())
+    }
+
+    /// Whether some kept segments are about to be freed.
+    pub(super) fn has_unneeded(&self) -> bool {
+        !self.ledger().unneeded().is_empty()
     }
 
     /// Whether any key has a pointer.
@@ -152,14 +174,19 @@ impl LargeValues {
         segment: SegmentId,
         mut pause: impl FnMut(usize) -> bool,
     ) -> fjall::Result<Finding> {
+        let mut finding = Finding::NoDamage;
         for key in index::keys_in(keyspace, segment)? {
             let pin = self.pin();
             let Some(pointer) = self.pointer(keyspace, &key)? else { continue };
             let mut bytes = 0;
             for run in pointer.runs().filter(|run| run[0].extent.segment == segment) {
-                match self.read_run(run, ReadFrom::Disk, |piece| bytes += piece.len()) {
+                bytes += run.iter().map(|piece| piece.extent.range().len()).sum::<usize>();
+                match self.read_run(run, ReadFrom::Disk, |_| {}) {
                     Err(error) if is_unreadable(&error) => {
-                        return Ok(Finding::Damaged(self.path(segment)));
+                        if !self.flaws.note(&key, Flaw::InSegment) {
+                            return Ok(Finding::Damaged(self.path(segment)));
+                        }
+                        finding = Finding::Flawed(self.path(segment));
                     }
                     read => read?,
                 }
@@ -169,7 +196,7 @@ impl LargeValues {
                 return Ok(Finding::Stopped);
             }
         }
-        Ok(Finding::NoDamage)
+        Ok(finding)
     }
 
     /// Whether a key of this kind can have a pointer.

@@ -5,17 +5,16 @@
 //!   are taken in between.
 //! - P2. Each part has a sync note, which is also written if the part has got nothing. The store counts the
 //!   lowest positions. So after a crash, the other parts repeat some work, which changes nothing.
-//! - P3. Damage in one part is damage of the store.
+//! - P3. Damage in one part is damage of the store, unless it is a flaw (`flaws.rs`).
 
-use std::cmp::Reverse;
-use std::collections::BinaryHeap;
-use std::ops::Bound;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use fjall::{Keyspace, KvPair};
-use halfmoon_fold::key::Kind;
+use fjall::Keyspace;
+use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Key, Partition, StoreContents};
+use halfmoon_log::SegmentId;
 use halfmoon_wire::broken;
 
 use super::embedded::{Caches, Embedded, MergedBy, VerifiedBinaries, is_damage};
@@ -23,13 +22,14 @@ use super::files::StoreFiles;
 use super::large::LargeValues;
 use super::overlap;
 use super::view::{DatabaseView, View};
-use crate::NodeError;
+use super::walk::Walk;
 use crate::data_dir::sync_dir;
 use crate::limits::STORE_LONG_READ_BYTES;
 use crate::state::entry::CELL_HEAD_BYTES;
 use crate::state::key_value::{KeyValueEvent, Synced};
 use crate::state::scan::Page;
 use crate::state::selection::Selection;
+use crate::{Hole, NodeError};
 
 /// The database accepts no lower limit of open files.
 const OPEN_FILES_LEAST: usize = 10;
@@ -48,14 +48,6 @@ pub(super) enum ReadTask {
 pub(super) struct Parts {
     pub(super) partition: Partition,
     pub(super) all: Vec<Embedded>,
-}
-
-/// Merges the pairs of several parts in the order of their keys. It reads one pair of each part ahead.
-#[derive(Default)]
-pub(super) struct Heads {
-    pairs: BinaryHeap<Reverse<(KvPair, usize)>>,
-    /// The parts whose next pairs are still to be read.
-    missing: Vec<usize>,
 }
 
 /// The directory of a part. The first one lies where a store without parts has its database.
@@ -155,9 +147,8 @@ impl Parts {
         | ReadTask::Selection { id, .. }
         | ReadTask::PageOfView { id, .. }) = task;
 
-        self.try_read(task, verified).or_else(|error| match is_damage(&error) {
-            true => Ok(KeyValueEvent::Unreadable { id, damage: self.failed_read(error) }),
-            false => Err(self.failed_read(error)),
+        self.try_read(task, verified).or_else(|error| {
+            Ok(KeyValueEvent::Unreadable { id, hole: None, damage: self.damage_of(error)? })
         })
     }
 
@@ -170,6 +161,15 @@ impl Parts {
         }
     }
 
+    /// The error for a segment whose count does not fit its pointers.
+    pub(super) fn miscounted(&self, segment: SegmentId) -> NodeError {
+        let what = format!(
+            "its count for segment {} of the state log does not fit its pointers",
+            segment.0
+        );
+        NodeError::StateDamaged { path: self.first().store.clone(), what }
+    }
+
     fn try_read(
         &self,
         task: ReadTask,
@@ -178,42 +178,51 @@ impl Parts {
         Ok(match task {
             ReadTask::Value { id, key } => KeyValueEvent::Value { id, value: self.get(&key)? },
             ReadTask::Binary { id, hash, offset } => {
-                let piece = self.first().read_binary(hash, offset, verified)?;
+                let mut read = || self.first().read_binary(hash, offset, verified);
+                let piece = read().or_else(|_| self.check_binary(&hash).and_then(|()| read()))?;
                 KeyValueEvent::Binary { id, piece }
             }
-            ReadTask::Page { id, after } => {
-                KeyValueEvent::Page { id, page: self.read_page(&after)? }
-            }
+            ReadTask::Page { id, after } => self.scanned(id, self.read_page(&after)?),
             ReadTask::Selection { id, selection } => {
                 KeyValueEvent::Page { id, page: selection.page(self)? }
             }
-            ReadTask::PageOfView { id, view, after } => {
-                KeyValueEvent::Page { id, page: view.page(&after)? }
-            }
+            ReadTask::PageOfView { id, view, after } => self.scanned(id, view.page(&after)?),
         })
+    }
+
+    /// Reads each piece of a binary on its own, so that a flaw is noted.
+    fn check_binary(&self, hash: &[u8; 32]) -> fjall::Result<()> {
+        let mut pieces = self.first().values.prefix(key::binary(hash));
+        pieces.try_for_each(|piece| self.stored(&piece.key()?).map(drop))
     }
 
     /// Reads the first page after a key.
-    fn read_page(&self, after: &[u8]) -> fjall::Result<Page> {
+    fn read_page(&self, after: &[u8]) -> fjall::Result<Result<Page, Hole>> {
         let pin = self.large().pin();
-        let mut parts: Vec<_> = self.all.iter().map(|part| pairs_after(part, after)).collect();
-        let mut heads = Heads::new(parts.len());
-        let pairs =
-            std::iter::from_fn(|| heads.next(|part| parts[part].next().transpose()).transpose());
-        Page::read(pairs, |pair| {
-            let (key, stored) = pair?;
-            let value = pin.values().value(&key, &stored)?;
-            Ok(Some((value.len(), (Arc::from(&*key), value))))
-        })
+        let mut walk = Walk::new(&self.all, after, |_, _| Vec::new());
+        let entries = std::iter::from_fn(|| walk.next(after).transpose());
+        Page::until_hole(entries, |entry| entry?.follow(pin.values()))
     }
-}
 
-fn pairs_after(part: &Embedded, after: &[u8]) -> impl Iterator<Item = fjall::Result<KvPair>> {
-    let ranges = part.ranges().into_iter().filter(move |(_, _, end)| after < *end);
-    ranges.flat_map(move |(keyspace, start, end)| {
-        let start = if after < start { Bound::Included(start) } else { Bound::Excluded(after) };
-        keyspace.range::<&[u8], _>((start, Bound::Excluded(end))).map(fjall::Guard::into_inner)
-    })
+    /// The event for what a scan has found.
+    fn scanned(&self, id: u64, found: Result<Page, Hole>) -> KeyValueEvent {
+        let hole = match found {
+            Ok(page) => return KeyValueEvent::Page { id, page },
+            Err(hole) => hole,
+        };
+        // The hole of a view may be in a value that the store has replaced since. A read of the key tells.
+        let error = match hole.key() {
+            Some(key) => self.get(key).err(),
+            None => Some(
+                io::Error::new(io::ErrorKind::InvalidData, "a table file does not read back")
+                    .into(),
+            ),
+        };
+        match error.map_or(Ok(None), |error| self.damage_of(error)) {
+            Ok(damage) => KeyValueEvent::Unreadable { id, hole: Some(hole), damage },
+            Err(error) => KeyValueEvent::Failed(error),
+        }
+    }
 }
 
 impl StoreContents for Parts {
@@ -222,12 +231,13 @@ impl StoreContents for Parts {
 
     fn get(&self, key: &[u8]) -> fjall::Result<Option<Arc<[u8]>>> {
         let _pin = self.large().may_point(key).then(|| self.large().pin());
-        let Some(stored) = self.keyspace(key).get(key)? else { return Ok(None) };
-        Ok(Some(self.large().value(key, &stored)?))
+        let Some(stored) = self.stored(key)? else { return Ok(None) };
+        let value = self.large().value(key, &stored);
+        value.map(Some).map_err(|error| self.large().flaws.note_unfollowed(key, error))
     }
 
     fn cell_head(&self, key: &[u8]) -> fjall::Result<Option<(Arc<[u8]>, usize)>> {
-        let Some(stored) = self.keyspace(key).get(key)? else { return Ok(None) };
+        let Some(stored) = self.stored(key)? else { return Ok(None) };
         let len = self.large().value_len(key, &stored)?;
         Ok(Some((stored[..len.min(CELL_HEAD_BYTES)].into(), len)))
     }
@@ -264,25 +274,6 @@ impl StoreContents for Parts {
         read: impl Fn(&Self, &I) -> fjall::Result<T> + Sync,
     ) -> fjall::Result<Vec<T>> {
         overlap::read_each(items, |item| read(self, item))
-    }
-}
-
-impl Heads {
-    pub(super) fn new(parts: usize) -> Self {
-        Self { pairs: BinaryHeap::new(), missing: (0..parts).collect() }
-    }
-
-    /// Takes the pair with the lowest key. `read` takes the next pair of a part.
-    pub(super) fn next(
-        &mut self,
-        mut read: impl FnMut(usize) -> fjall::Result<Option<KvPair>>,
-    ) -> fjall::Result<Option<KvPair>> {
-        while let Some(part) = self.missing.pop() {
-            self.pairs.extend(read(part)?.map(|pair| Reverse((pair, part))));
-        }
-        let Some(Reverse((pair, part))) = self.pairs.pop() else { return Ok(None) };
-        self.missing.push(part);
-        Ok(Some(pair))
     }
 }
 

@@ -4,9 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use fjall::AbstractTree as _;
-
 use super::embedded::Embedded;
+use super::hidden::unmerged_buffers;
 use crate::StoreSize;
 
 /// The size that was measured last. Clones are handles to the same figures.
@@ -18,7 +17,7 @@ pub(super) struct SizeGauge {
 
 impl SizeGauge {
     pub(super) fn measure(&self, Embedded { cells, values, .. }: &Embedded) {
-        let unmerged = cells.tree.l0_run_count().max(values.tree.l0_run_count());
+        let unmerged = unmerged_buffers(cells).max(unmerged_buffers(values));
         self.bytes.store(cells.disk_space() + values.disk_space(), Ordering::Relaxed);
         self.unmerged_buffers.store(unmerged as u64, Ordering::Relaxed);
     }

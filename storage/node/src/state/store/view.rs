@@ -6,15 +6,17 @@
 //! the view remembers as much as a backup may ask for again.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use fjall::{AbstractTree as _, Keyspace, KvPair, UserKey};
+use fjall::{Keyspace, UserKey};
 use halfmoon_wire::limits::SCAN_PAGE_BYTES;
-use lsm_tree::{Guard as _, IterGuardImpl};
 
 use super::embedded::Embedded;
+use super::hidden;
 use super::large::{LargeValues, Pin};
-use super::parts::Heads;
+use super::walk::Walk;
+use crate::state::hole::Hole;
 use crate::state::scan::{Page, Pair};
 
 /// How far a request may go back behind an earlier one. A backup goes back to the last key that it has
@@ -39,17 +41,9 @@ struct Cursor {
     /// Requests have to begin after this key, or a later one. `None`: a read has failed, and the iterators
     /// may have left something out.
     earliest: Option<Arc<[u8]>>,
-    /// All pairs between `earliest` and `heads`.
-    read: VecDeque<Pair>,
-    heads: Heads,
-    /// The pairs of each part after its head.
-    unread: Vec<VecDeque<Section>>,
-}
-
-/// The pairs before a key, from the end of the section before.
-struct Section {
-    end: UserKey,
-    pairs: Box<dyn DoubleEndedIterator<Item = IterGuardImpl> + Send>,
+    /// All entries between `earliest` and `unread`.
+    read: VecDeque<Result<Pair, Hole>>,
+    unread: Walk,
 }
 
 impl DatabaseView {
@@ -82,8 +76,8 @@ impl DatabaseView {
 impl View {
     /// Reads the first page after a key. If the view does not have that any more, the page is empty, and is
     /// not the last one.
-    pub(super) fn page(&self, after: &Arc<[u8]>) -> fjall::Result<Page> {
-        let Some((cursor, pin)) = self.0.as_deref() else { return Ok(Page::default()) };
+    pub(super) fn page(&self, after: &Arc<[u8]>) -> fjall::Result<Result<Page, Hole>> {
+        let Some((cursor, pin)) = self.0.as_deref() else { return Ok(Ok(Page::default())) };
         let mut cursor = lock(cursor);
         cursor.page(after, pin.values()).inspect_err(|_| *cursor = Cursor::default())
     }
@@ -91,26 +85,31 @@ impl View {
 
 impl Cursor {
     fn new(parts: &[Embedded]) -> Self {
-        let (heads, unread) = (Heads::new(parts.len()), parts.iter().map(sections).collect());
-        Self { earliest: Some(Arc::from([])), read: VecDeque::new(), heads, unread }
+        let unread = Walk::new(parts, &[], section_ends);
+        Self { earliest: Some(Arc::from([])), read: VecDeque::new(), unread }
     }
 
-    fn page(&mut self, after: &Arc<[u8]>, large: &LargeValues) -> fjall::Result<Page> {
+    fn page(
+        &mut self,
+        after: &Arc<[u8]>,
+        large: &LargeValues,
+    ) -> fjall::Result<Result<Page, Hole>> {
         if self.earliest.as_ref().is_none_or(|earliest| after < earliest) {
-            return Ok(Page::default());
+            return Ok(Ok(Page::default()));
         }
 
         self.forget_before(after);
-        let first = self.read.partition_point(|(key, _)| key <= after);
-        Page::take((first..).map_while(|index| match self.read.get(index) {
-            Some(pair) => Some(Ok(pair.clone())),
+        let first = self.read.partition_point(|entry| last_key(entry) <= after);
+        let entries = (first..).map_while(|index| match self.read.get(index) {
+            Some(entry) => Some(Ok(entry.clone())),
             None => self.read_next(after, large).transpose(),
-        }))
+        });
+        Page::until_hole(entries, |entry| entry)
     }
 
     /// Forgets what nobody asks for again who has asked for the page after this key.
     fn forget_before(&mut self, after: &Arc<[u8]>) {
-        if self.read.back().is_none_or(|(last, _)| last < after) {
+        if self.read.back().is_none_or(|last| last_key(last) < after) {
             // The backup has got the keys in between from other nodes.
             self.read.clear();
             self.earliest = Some(after.clone());
@@ -118,70 +117,43 @@ impl Cursor {
         }
 
         let mut bytes = 0;
-        let last_forgotten = self.read.iter().rposition(|(key, value)| {
-            bytes += if key <= after { key.len() + value.len() } else { 0 };
+        let last_forgotten = self.read.iter().rposition(|entry| {
+            let (key, value_len) =
+                (last_key(entry), entry.as_ref().map_or(0, |(_, value)| value.len()));
+            bytes += if key <= after { key.len() + value_len } else { 0 };
             bytes > REPEATED_BYTES_MAX
         });
         if let Some(index) = last_forgotten {
-            self.earliest = self.read.drain(..=index).next_back().map(|(key, _)| key);
+            self.earliest = self.read.drain(..=index).next_back().map(|it| last_key(&it).clone());
         }
     }
 
-    /// Reads the next pair whose key is after this one.
-    fn read_next(&mut self, after: &[u8], large: &LargeValues) -> fjall::Result<Option<Pair>> {
-        while let Some((key, value)) =
-            self.heads.next(|part| next_after(&mut self.unread[part], after))?
-        {
-            if *key > *after {
-                self.read.push_back((Arc::from(&*key), large.value(&key, &value)?));
-                return Ok(self.read.back().cloned());
-            }
-        }
-        Ok(None)
+    /// Reads the next entry that reaches beyond this key.
+    fn read_next(
+        &mut self,
+        after: &[u8],
+        large: &LargeValues,
+    ) -> fjall::Result<Option<Result<Pair, Hole>>> {
+        let Some(entry) = self.unread.next(after)? else { return Ok(None) };
+        self.read.push_back(entry.follow(large)?);
+        Ok(self.read.back().cloned())
     }
 }
 
-/// The current contents of a part.
-fn sections(embedded: &Embedded) -> VecDeque<Section> {
-    // The snapshot lasts until all iterators have their files.
-    let snapshot = embedded.database.snapshot();
-    let mut unread = VecDeque::new();
-    for (keyspace, start, end) in embedded.ranges() {
-        let mut from = UserKey::from(start);
-        for end in section_ends(keyspace, start, end) {
-            let pairs = keyspace.tree.range(from..end.clone(), snapshot.seqno(), None);
-            from = end.clone();
-            unread.push_back(Section { end, pairs });
-        }
-    }
-    unread
+const fn last_key(entry: &Result<Pair, Hole>) -> &Arc<[u8]> {
+    let (Ok((key, _)) | Err(Hole { last: key, .. })) = entry;
+    key
 }
 
-/// Takes the first pair whose key is after this one, and drops those before it unread.
-fn next_after(unread: &mut VecDeque<Section>, after: &[u8]) -> fjall::Result<Option<KvPair>> {
-    while let Some(section) = unread.front_mut() {
-        let next = if *section.end > *after { section.pairs.next() } else { None };
-        let Some(next) = next else {
-            unread.pop_front();
-            continue;
-        };
-        if let (key, Some(value)) = next.into_inner_if(|key| **key > *after)? {
-            return Ok(Some((key, value)));
-        }
-    }
-    Ok(None)
-}
-
-/// Divides a range of keys into sections with about the same number of table files. Returns their ends.
-fn section_ends(keyspace: &Keyspace, start: &[u8], end: &[u8]) -> Vec<UserKey> {
-    let version = keyspace.tree.current_version();
-    let firsts = version.iter_tables().map(|table| table.metadata.key_range.min());
-    let mut firsts: Vec<_> = firsts.filter(|key| *start < ***key && ***key < *end).collect();
+/// Divides a range of keys into sections with about the same number of table files. Returns their borders.
+fn section_ends(keyspace: &Keyspace, keys: Range<&[u8]>) -> Vec<UserKey> {
+    let mut firsts = hidden::first_keys(keyspace);
+    firsts.retain(|key| keys.contains(&&**key));
     firsts.sort_unstable();
     firsts.dedup();
 
     let step = firsts.len() / (SECTIONS_MAX - 1) + 1;
-    firsts.into_iter().step_by(step).cloned().chain([end.into()]).collect()
+    firsts.into_iter().step_by(step).collect()
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -13,10 +13,11 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use fjall::Keyspace;
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
-use fjall::{AbstractTree as _, AnyTree, Keyspace, LsmError};
 
 use super::embedded::Embedded;
+use super::hidden::{self, LsmError};
 use super::size::SizeGauge;
 use crate::limits::STORE_WATCH_EVERY;
 
@@ -143,15 +144,11 @@ pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>, size: &SizeGaug
 
 /// Whether writes come faster than the database merges them. Then merges must not be slowed down.
 fn is_behind(keyspace: &Keyspace) -> bool {
-    keyspace.tree.sealed_memtable_count() > 1 || keyspace.tree.l0_run_count() > UNMERGED_MAX
+    hidden::full_buffers(keyspace) > 1 || hidden::unmerged_buffers(keyspace) > UNMERGED_MAX
 }
 
 fn writes_files(keyspace: &Keyspace) -> bool {
-    let tree = match &keyspace.tree {
-        AnyTree::Standard(tree) => tree,
-        AnyTree::Blob(tree) => &tree.index,
-    };
-    tree.sealed_memtable_count() > 0 || tree.is_compacting()
+    hidden::full_buffers(keyspace) > 0 || hidden::is_merging(keyspace)
 }
 
 impl Sent {

@@ -13,13 +13,14 @@ use super::large::Move;
 use super::merge::{self, GarbageCounter};
 use super::parts::Parts;
 use super::{emptied, merging};
-use crate::{KeyValueEvent, NodeError, Put, Synced};
+use crate::{KeyValueEvent, NodeError, Pair, Put, Synced};
 
 /// A task for the writing threads. [`KeyValue`](crate::KeyValue) describes them.
 pub(super) enum WriteTask {
     Apply(Vec<Put>),
     /// The sender gets a message when the values have moved.
     Move(Vec<Move>, Sender<()>),
+    Mend(Pair),
     RunTask(Task),
     Persist {
         last_entry: u64,
@@ -130,10 +131,18 @@ impl Writers {
                 divide(puts, partition, |put| &put.key).map(PartTask::Apply).collect()
             }
             WriteTask::Move(moves, done) => {
-                let shares = divide(moves, partition, |moved| &moved.put.key);
-                self.write_shares(shares.map(PartTask::Move).collect())?;
+                self.write_moves(moves)?;
                 done.send(()).ok();
                 return Ok(None);
+            }
+            WriteTask::Mend(offered) => {
+                match self.parts.mend(offered) {
+                    Ok(Some(moved)) => self.write_moves(vec![moved])?,
+                    Ok(None) => {}
+                    // The flaw stays, so the node copies the state in the end.
+                    Err(error) => tracing::warn!(%error, "a damaged value cannot be mended"),
+                }
+                return Ok(Some(KeyValueEvent::MendEnded));
             }
             WriteTask::RunTask(task) => {
                 let shares = task.divide_with(partition, |slices| self.decode(slices));
@@ -166,6 +175,11 @@ impl Writers {
             self.folded = upto;
         }
         Ok(Some(event))
+    }
+
+    fn write_moves(&mut self, moves: Vec<Move>) -> Result<(), NodeError> {
+        let shares = divide(moves, self.parts.partition, |moved| &moved.put.key);
+        self.write_shares(shares.map(PartTask::Move).collect()).map(drop)
     }
 
     /// Has each thread decode one slice of a fold, all at the same time.

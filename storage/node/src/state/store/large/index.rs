@@ -9,7 +9,9 @@ use std::collections::BTreeMap;
 
 use fjall::{Keyspace, OwnedWriteBatch, UserValue};
 use halfmoon_log::SegmentId;
+use halfmoon_wire::broken;
 
+use super::LargeValues;
 use super::pointer::Pointer;
 use crate::state::entry::parse_u64;
 
@@ -21,20 +23,28 @@ const USED: &[u8] = b"!used";
 pub(crate) struct IndexChanges<'a> {
     listed: BTreeMap<Vec<u8>, Option<&'a [u8]>>,
     used: BTreeMap<SegmentId, i64>,
+    unpointed: Vec<&'a [u8]>,
 }
 
 impl<'a> IndexChanges<'a> {
     /// Notes that a key loses a pointer, gets one, or both.
     pub(crate) fn replace(&mut self, key: &'a [u8], old: Option<Pointer>, new: Option<Pointer>) {
+        self.unpointed.extend(old.is_some().then_some(key));
         for (pointer, listed, sign) in [(old, None, -1), (new, Some(key), 1)] {
             for run in pointer.iter().flat_map(Pointer::runs) {
                 let first = run[0].extent;
                 let place = [&key_of(LISTED, first.segment)[..], &first.offset.to_be_bytes()];
                 self.listed.insert(place.concat(), listed);
-                let bytes: i64 = run.iter().map(|piece| i64::from(piece.extent.len)).sum();
+                let counted = if sign > 0 && broken!(UseCountedTooLow) { &run[..1] } else { run };
+                let bytes: i64 = counted.iter().map(|piece| i64::from(piece.extent.len)).sum();
                 *self.used.entry(first.segment).or_default() += sign * bytes;
             }
         }
+    }
+
+    /// Takes the keys that lose their pointers.
+    pub(crate) fn take_unpointed(&mut self) -> Vec<&'a [u8]> {
+        std::mem::take(&mut self.unpointed)
     }
 
     /// Adds the changes to a batch. Returns by how many bytes the use of each segment changes.
@@ -42,6 +52,7 @@ impl<'a> IndexChanges<'a> {
         self,
         keyspace: &Keyspace,
         batch: &mut OwnedWriteBatch,
+        large: &LargeValues,
     ) -> fjall::Result<Vec<(SegmentId, i64)>> {
         for (place, key) in self.listed {
             match key {
@@ -52,7 +63,9 @@ impl<'a> IndexChanges<'a> {
         for (segment, change) in &self.used {
             let key = key_of(USED, *segment);
             let before = keyspace.get(&key)?.and_then(|bytes| parse_u64(&bytes));
-            match before.unwrap_or(0).saturating_add_signed(*change) {
+            let count = before.unwrap_or(0).cast_signed().saturating_add(*change);
+            large.ledger().check_count(*segment, count);
+            match count {
                 0 => batch.remove(keyspace, key),
                 bytes => batch.insert(keyspace, key, bytes.to_le_bytes()),
             }

@@ -60,6 +60,11 @@ impl Keeper {
         writes: &Sender<WriteTask>,
         reports: &Reports,
     ) -> Result<(), NodeError> {
+        let report = |damage: Option<NodeError>| {
+            if damage.is_some() {
+                reports.send(Ok(KeyValueEvent::Unreadable { id: NO_READ, hole: None, damage }));
+            }
+        };
         let mut pause = Duration::ZERO;
         loop {
             match dropped.recv_timeout(pause) {
@@ -68,9 +73,10 @@ impl Keeper {
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
             }
             self.free_unneeded()?;
+            report(self.miscount());
 
             pause = KEPT_LOOK_EVERY;
-            match self.next_moves().map_err(|error| self.parts.failed_read(error)) {
+            match self.next_moves() {
                 Ok(moves) if moves.is_empty() => {}
                 Ok(moves) => {
                     // If the writing thread has failed, it has said why.
@@ -78,12 +84,15 @@ impl Keeper {
                     writes.send(WriteTask::Move(moves, done)).ok();
                     pause = moved.recv().map_or(pause, |()| Duration::ZERO);
                 }
-                Err(damage @ NodeError::StateDamaged { .. }) => {
-                    reports.send(Ok(KeyValueEvent::Unreadable { id: NO_READ, damage }));
-                }
-                Err(error) => return Err(error),
+                Err(error) => report(self.parts.damage_of(error)?),
             }
         }
+    }
+
+    /// The damage, if a segment is miscounted (K6).
+    pub(super) fn miscount(&self) -> Option<NodeError> {
+        let segment = self.large.ledger().first_miscounted()?;
+        Some(self.parts.miscounted(segment))
     }
 
     pub(super) fn keep(&self, segment: SegmentId) -> Result<(), NodeError> {
@@ -101,7 +110,18 @@ impl Keeper {
             }
         }
         for segment in unneeded.into_iter().take(KEPT_FREED_MAX) {
-            self.dir.recycle(segment)?;
+            let is_unlisted = match self.keys_in(segment) {
+                Ok(keys) => keys.is_empty(),
+                Err(error) => self.parts.damage_of(error).map(|_| false)?,
+            };
+            if !is_unlisted {
+                self.large.ledger().note_miscount(segment);
+                continue;
+            }
+            // The disk may have lost the whole file.
+            if self.dir.current_path(segment).exists() {
+                self.dir.recycle(segment)?;
+            }
             self.large.ledger().note_freed(segment);
         }
         self.size.set_bytes(self.large.ledger().kept_bytes());
@@ -146,7 +166,8 @@ impl Keeper {
                 self.large.pointer(self.parts.keyspace(&key), &key)?.filter(leads_here)
             {
                 bytes += from.value_len();
-                let value = self.large.follow(&from, ReadFrom::Disk)?;
+                let value = self.large.follow(&from, ReadFrom::Disk);
+                let value = value.map_err(|error| self.large.flaws.note_unfollowed(&key, error))?;
                 moves.push(Move { from, put: Put::new(key, value) });
             }
         }

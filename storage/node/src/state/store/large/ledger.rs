@@ -1,6 +1,6 @@
 //! Decides which kept segments are freed, and which are emptied first. This does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use halfmoon_log::SegmentId;
 use halfmoon_wire::broken;
@@ -14,6 +14,8 @@ pub(super) struct Ledger {
     used: BTreeMap<SegmentId, u64>,
     /// The segments that the state log has dropped.
     kept: BTreeMap<SegmentId, Kept>,
+    /// The segments whose counts are wrong, or cannot be checked (K6).
+    miscounted: BTreeSet<SegmentId>,
     /// The newest segment that each reader may need. Readers are numbered in the order in which they begin.
     readers: BTreeMap<u64, SegmentId>,
     last_reader: u64,
@@ -28,7 +30,7 @@ struct Kept {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Used,
-    /// A value in it does not read back, so it cannot be emptied.
+    /// A value in it does not read back, so it cannot be emptied. That is tried again when it loses a value.
     Damaged,
     /// Readers after this one find no pointer into the segment.
     Empty {
@@ -45,15 +47,33 @@ impl Ledger {
     }
 
     pub(super) fn change_use(&mut self, segment: SegmentId, bytes: i64) {
-        let used = self.used.entry(segment).or_default();
-        *used = used.saturating_add_signed(bytes);
-        if *used > 0 {
-            return;
+        let count = self.used.remove(&segment).unwrap_or(0).cast_signed().saturating_add(bytes);
+        self.check_count(segment, count);
+        if count > 0 {
+            self.used.insert(segment, count.cast_unsigned());
         }
-        self.used.remove(&segment);
         if let Some(kept) = self.kept.get_mut(&segment) {
-            kept.stage = Stage::Empty { last_reader: self.last_reader };
+            kept.stage = if count > 0 {
+                Stage::Used
+            } else {
+                Stage::Empty { last_reader: self.last_reader }
+            };
         }
+    }
+
+    /// Checks the bytes that one keyspace uses in a segment, or that all do (K6).
+    pub(super) fn check_count(&mut self, segment: SegmentId, bytes: i64) {
+        if bytes < 0 {
+            self.note_miscount(segment);
+        }
+    }
+
+    pub(super) fn note_miscount(&mut self, segment: SegmentId) {
+        self.miscounted.insert(segment);
+    }
+
+    pub(super) fn first_miscounted(&self) -> Option<SegmentId> {
+        self.miscounted.first().copied()
     }
 
     /// Adds a segment that the state log has dropped.
@@ -95,7 +115,8 @@ impl Ledger {
             self.readers.range(..=last_reader).all(|(_, newest)| newest < *segment)
                 || broken!(SegmentFreedUnderReader)
         };
-        self.kept.iter().filter(is_unneeded).map(|(segment, _)| *segment).collect()
+        let unneeded = self.kept.iter().filter(is_unneeded).map(|(segment, _)| *segment);
+        unneeded.filter(|segment| !self.miscounted.contains(segment)).collect()
     }
 
     /// The segment whose values should move now, with their bytes (K5). Segments that a long read needs do

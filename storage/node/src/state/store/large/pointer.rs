@@ -10,7 +10,7 @@
 
 use halfmoon_log::{Extent, SegmentId};
 use halfmoon_wire::limits::STORED_VALUE_MAX_BYTES;
-use halfmoon_wire::{Reader, Writer, crc32c};
+use halfmoon_wire::{Reader, Writer, broken, crc32c};
 
 use crate::limits::FRAGMENT_MAX_BYTES;
 use crate::state::entry::CELL_HEAD_BYTES;
@@ -92,6 +92,18 @@ impl<'a> Stored<'a> {
 impl Pointer {
     pub(crate) fn value_len(&self) -> usize {
         self.0.iter().map(|piece| piece.extent.len as usize).sum()
+    }
+
+    /// Whether this is the value for which the pointer was made. `stored` are the bytes of the pointer.
+    pub(crate) fn led_to(&self, stored: &[u8], value: &[u8]) -> bool {
+        let extents: Vec<_> = self.0.iter().map(|piece| piece.extent).collect();
+        value.len() == self.value_len()
+            && (encode(value, &extents).as_deref() == Some(stored) || broken!(MendTakesAnyValue))
+    }
+
+    /// The bytes of the value in each of its segments.
+    pub(crate) fn bytes_by_segment(&self) -> impl Iterator<Item = (SegmentId, u32)> {
+        self.runs().map(|run| (run[0].extent.segment, run.iter().map(|it| it.extent.len).sum()))
     }
 
     /// The pieces, grouped by their segments. No group is empty.

@@ -1,11 +1,12 @@
-//! Runs random steps of the writer, the keeper and a view on real files, and compares the store with a map.
-//! Values and segments are tiny, so that many segments come and go.
+//! Runs random steps of the writer, the keeper and a view on real files, and compares the store with a model.
+//! Values and segments are tiny, so that many segments come and go. No thread runs, so a seed decides how
+//! these steps interleave.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Read as _;
 use std::sync::mpsc::sync_channel;
 
+use fjall::PersistMode;
 use halfmoon_fold::{Key, Partition, StoreContents as _, key};
 use halfmoon_log::Extent;
 use halfmoon_wire::broken::{self, Broken};
@@ -15,8 +16,11 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::super::embedded::{Caches, Embedded, PartTask};
 use super::super::merge::GarbageCounter;
+use super::super::model::expected::Expected;
+use super::super::model::rig::left_by_kill;
 use super::super::parts::{Parts, ReadTask};
 use super::super::size::SizeGauge;
+use super::super::{AllPairs, LoggedWrites};
 use super::*;
 use crate::limits::KEPT_GARBAGE_SEGMENTS;
 use crate::stagger::Stagger;
@@ -32,7 +36,7 @@ struct Fixture {
     segments: SegmentDir,
     /// Where the next piece goes.
     end: (SegmentId, u32),
-    expected: BTreeMap<Key, Arc<[u8]>>,
+    expected: Expected,
     /// What the view should have.
     view: Option<Vec<Pair>>,
     /// The moves that the keeper has read, and that are not written yet.
@@ -62,20 +66,6 @@ fn contents(parts: &Parts) -> Vec<Pair> {
     page.items
 }
 
-/// Copies what a killed process would leave. Of a journal, only the beginning is in use.
-fn copy_files(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        let (from, to) = (entry.path(), to.join(entry.file_name()));
-        if from.is_dir() {
-            copy_files(&from, &to);
-        } else {
-            io::copy(&mut File::open(from).unwrap().take(1 << 20), &mut File::create(to).unwrap())
-                .unwrap();
-        }
-    }
-}
-
 impl Fixture {
     fn new() -> Self {
         Self::in_dir(tempfile::tempdir().unwrap())
@@ -85,8 +75,7 @@ impl Fixture {
         let parts = open(dir.path());
         let segments = SegmentDir::open(dir.path().join("state"), SEGMENT_BYTES.into()).unwrap();
         let keeper = Keeper::new(parts.clone(), segments.clone(), SizeGauge::default()).unwrap();
-        let (end, expected) =
-            ((SegmentId(0), SEGMENT_BYTES), contents(&parts).into_iter().collect());
+        let (end, expected) = ((SegmentId(0), SEGMENT_BYTES), Expected::default());
         Self {
             parts,
             keeper,
@@ -100,11 +89,15 @@ impl Fixture {
         }
     }
 
-    /// The store may lose its last writes, but all that it still has must read back.
+    fn persist(&mut self) {
+        self.parts.all.iter().for_each(|part| part.database.persist(PersistMode::Buffer).unwrap());
+        self.expected.persist();
+    }
+
     fn crash(&mut self) {
-        let dir = tempfile::tempdir().unwrap();
-        copy_files(self.dir.path(), dir.path());
-        *self = Self { end: self.end, writes: self.writes, ..Self::in_dir(dir) };
+        let (dir, expected) = (left_by_kill(self.dir.path()), std::mem::take(&mut self.expected));
+        *self = Self { end: self.end, writes: self.writes, expected, ..Self::in_dir(dir) };
+        self.expected.crash(contents(&self.parts));
     }
 
     fn part(&self, key: &[u8]) -> Embedded {
@@ -138,14 +131,12 @@ impl Fixture {
         }
 
         let put = Put { extents, ..Put::new(key.clone(), value.into()) };
-        if Kind::Cell.matches(&key) || !self.expected.contains_key(&key) {
-            self.expected.insert(key.clone(), put.value.clone());
-        }
+        self.expected.put(&put);
         self.part(&key).write(PartTask::Apply(vec![put]), &mut garbage()).unwrap();
     }
 
     fn delete(&mut self, key: &[u8]) {
-        self.expected.remove(key);
+        self.expected.change(key.into(), None);
         self.part(key).commit(&[(key, None)], &mut garbage()).unwrap();
     }
 
@@ -169,12 +160,12 @@ impl Fixture {
 
     fn check_and_drop_view(&mut self) {
         let (Some(expected), view) = (self.view.take(), &self.parts.first().view) else { return };
-        assert!(view.current().page(&Key::default()).unwrap().items == expected);
+        assert!(view.current().page(&Key::default()).unwrap().unwrap().items == expected);
         view.drop_view();
     }
 
     fn check(&self) {
-        assert!(contents(&self.parts).into_iter().eq(self.expected.clone()));
+        assert!(contents(&self.parts) == self.expected.pairs());
     }
 
     fn kept(&self) -> u64 {
@@ -191,12 +182,13 @@ fn run(seed: u64) {
         let key = key((number % (1 + range % 24)).into());
         match kind {
             0..140 => fixture.write(key, usize::from(pieces % 5)),
-            140..190 => fixture.delete(&key),
+            186..190 => fixture.persist(),
+            140..186 => fixture.delete(&key),
             190..215 => fixture.free(),
             215..240 => drop(fixture.move_some()),
             240..244 => {
                 fixture.parts.first().view.keep(&fixture.parts.all);
-                fixture.view = Some(fixture.expected.clone().into_iter().collect());
+                fixture.view = Some(fixture.expected.pairs());
             }
             244..253 => fixture.check_and_drop_view(),
             253.. => fixture.crash(),
@@ -212,10 +204,10 @@ fn run(seed: u64) {
     fixture.free();
     fixture.check();
     assert_eq!(fixture.parts.files().damaged(|_| {}).count(), 0);
-    let bytes: usize = fixture.expected.values().map(|value| value.len()).sum();
+    let bytes: usize = fixture.expected.pairs().iter().map(|(_, value)| value.len()).sum();
     assert!(fixture.kept() <= 2 * bytes as u64 / u64::from(SEGMENT_BYTES) + KEPT_GARBAGE_SEGMENTS);
 
-    fixture.expected.clone().keys().for_each(|key| fixture.delete(key));
+    fixture.expected.pairs().iter().for_each(|(key, _)| fixture.delete(key));
     fixture.free();
     assert_eq!(fixture.kept(), 0);
     assert!(fixture.parts.keyspaces().all(|keyspace| keyspace.is_empty().unwrap()));
@@ -254,13 +246,46 @@ fn damage_in_a_segment_is_found_by_reads_and_checks_and_holds_up_no_other_segmen
         damage(&path).unwrap();
 
         let read = fixture.parts.read(ReadTask::Value { id: 1, key: key(0) }, &mut BTreeMap::new());
-        assert!(matches!(read, Ok(KeyValueEvent::Unreadable { .. })), "{read:?}");
-        assert!(fixture.parts.files().damaged(|_| {}).map(Result::unwrap).eq([path]));
+        assert!(matches!(read, Ok(KeyValueEvent::Unreadable { damage: None, .. })), "{read:?}");
+        assert!(fixture.parts.files().damaged(|_| {}).map(Result::unwrap).eq([path.clone()]));
         assert!(fixture.keeper.next_moves().is_err() && fixture.move_some());
 
         // An outline needs only the pointers.
         let outline = Selection::Outline { after: Key::default() }.page(&fixture.parts).unwrap();
         assert_eq!(outline.items.len(), 8);
         assert_eq!(fixture.parts.cell_head(&key(0)).unwrap().unwrap().1, PIECE_BYTES);
+
+        // The damage ends with its value.
+        assert_eq!(fixture.parts.large().flaws.next_after(&[]), Some(key(0)));
+        fixture.delete(&key(0));
+        fixture.free();
+        assert!(fixture.parts.large().flaws.next_after(&[]).is_none() && !path.exists());
+    }
+}
+
+#[test]
+fn a_segment_whose_count_is_too_low_is_kept_and_counts_as_damage() {
+    // After the deletion, the count is zero, or below zero.
+    for count in [PIECE_BYTES as u64, 1] {
+        let mut fixture = Fixture::new();
+        let values = [1, 2].map(|id| key::value(ObjectKey { table: "t", key: b"k" }, ValueId(id)));
+        values.iter().for_each(|key| fixture.write(key.clone(), 1));
+        let used = [&b"!used"[..], &1_u64.to_be_bytes()].concat();
+        fixture.parts.keyspace(&values[0]).insert(used, count.to_le_bytes()).unwrap();
+        fixture.persist();
+
+        let (copy, logged) =
+            (left_by_kill(fixture.dir.path()), LoggedWrites { puts: &[], trimmed: 0 });
+        let mut all =
+            AllPairs::open(&copy.path().join("store"), Partition::new(2), logged).unwrap();
+        assert_eq!([(); 3].map(|()| all.take().is_ok()), [true, true, false]);
+
+        fixture.crash();
+        fixture.end = (SegmentId(2), 0);
+        fixture.delete(&values[0]);
+        assert_eq!(fixture.keeper.miscount().is_some(), count == 1);
+        fixture.free();
+        assert!(fixture.keeper.miscount().is_some());
+        fixture.check();
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of views, while the database is written and merged.
 
+use fjall::AbstractTree as _;
+
 use super::*;
 
 /// Gives 600 keys of three kinds new values, of which some are long. Most of them go into table files.
@@ -28,7 +30,7 @@ fn keep(embedded: &Embedded) -> View {
 fn check_page(view: &View, contents: &[Pair], first: usize) -> usize {
     let after = first.checked_sub(1).map_or_else(Arc::default, |last| contents[last].0.clone());
     let expected = Page::take(contents[first..].iter().cloned().map(Ok::<_, ()>)).unwrap();
-    assert!(view.page(&after).unwrap() == expected, "the page at {first}");
+    assert!(view.page(&after).unwrap() == Ok(expected.clone()), "the page at {first}");
     first + expected.items.len()
 }
 
@@ -75,12 +77,12 @@ fn a_backup_may_begin_anywhere_and_go_back_to_what_it_has_not_merged() {
                 break;
             }
         }
-        assert_eq!(view.page(&Arc::default()).unwrap(), Page::default(), "it is forgotten");
+        assert_eq!(view.page(&Arc::default()).unwrap(), Ok(Page::default()), "it is forgotten");
     }
 }
 
 #[test]
-fn a_view_does_not_go_on_after_a_value_that_it_cannot_read() {
+fn a_view_names_a_value_that_it_cannot_read_each_time_and_goes_on_after_it() {
     let dir = tempfile::tempdir().unwrap();
     let embedded = Embedded::open(dir.path()).unwrap();
     embedded.values.insert("b1", vec![1; 100_000]).unwrap();
@@ -91,6 +93,10 @@ fn a_view_does_not_go_on_after_a_value_that_it_cannot_read() {
     for file in embedded.values.tree.current_version().blob_files.iter() {
         std::fs::write(file.path(), vec![0; 200_000]).unwrap();
     }
-    assert!(view.page(&Arc::default()).is_err());
-    assert_eq!(view.page(&Arc::default()).unwrap(), Page::default());
+    for _ in 0..2 {
+        let hole = view.page(&Arc::default()).unwrap().unwrap_err();
+        assert_eq!(**hole.key().unwrap(), *b"b1");
+        let items = vec![(Arc::from(*b"b2"), Arc::from(*b"short"))];
+        assert_eq!(view.page(&hole.last).unwrap(), Ok(Page { items, end: true }));
+    }
 }

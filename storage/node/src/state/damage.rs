@@ -1,0 +1,38 @@
+//! The state store's part in damage: it answers the reads that meet some, and has damaged values mended.
+
+use halfmoon_fold::Key;
+use halfmoon_wire::StateReply;
+use halfmoon_wire::version::TROUBLES;
+
+use crate::lanes::Lanes;
+use crate::state::{Hole, Pair, State};
+
+impl<F: Clone> State<F> {
+    /// Answers the request whose read has failed. A scan learns of the hole that it has met.
+    pub(super) fn fail_read(&mut self, id: u64, hole: Option<&Hole>, lanes: &mut Lanes) {
+        let Some(read) = self.database_reads.remove(&id) else { return };
+        let knows_holes =
+            lanes.get(read.pending.id.lane).is_some_and(|lane| lane.version >= TROUBLES);
+        let reply = match hole.filter(|_| knows_holes) {
+            Some(hole) => hole.reply(read.folded),
+            None => StateReply::Failed("it does not read back here"),
+        };
+        read.pending.answer(reply, lanes);
+    }
+
+    /// See [`KeyValue::next_damaged`](super::KeyValue::next_damaged).
+    pub(crate) fn next_damaged(&self, after: &[u8]) -> Option<Key> {
+        self.database.next_damaged(after)
+    }
+
+    /// Whether the database can take a value in place of a damaged one now. It takes one at a time.
+    pub(crate) fn can_mend(&self) -> bool {
+        self.has_room && !self.is_mending
+    }
+
+    /// See [`KeyValue::mend`](super::KeyValue::mend).
+    pub(crate) fn mend(&mut self, offered: Pair) {
+        self.is_mending = true;
+        self.database.mend(offered);
+    }
+}
