@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
+//! `full`, `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -57,6 +57,8 @@ enum Command {
     /// Count the instructions of an append, a read, a message and a call, and compare them with the known
     /// ones
     Cost(cost::Arguments),
+    /// Fill the disks of three members until writes are refused, and make room again
+    Full(faults::Arguments),
     /// Have a Prometheus watch a small cluster, with the alerts and the dashboard of `deploy/monitoring`
     Monitoring(faults::Arguments),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
@@ -113,6 +115,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
             tally.print_details();
             tally
         }
+        Command::Full(arguments) => return faults::command("full", &arguments),
         Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
         Command::Hosts(arguments) => return faults::command("hosts", &arguments),
         Command::Deb(arguments) => return deb::command(&arguments),

@@ -101,6 +101,7 @@ const LAST: &[Pair] = &[
         &[
             Stage(CiAll, "chaos --lasting", || faults::layer("lasting")),
             Stage(CiAll, "chaos --snapshots", || faults::layer("snapshots")),
+            Stage(CiAll, "full", || faults::layer("full")),
             Stage(CiAll, "hosts --disasters", || faults::layer("disasters")),
         ],
         &[],

@@ -13,7 +13,9 @@ use std::task::{Context, Poll, Waker};
 
 use halfmoon_index::{Limits, Submissions, View};
 use halfmoon_transport::RemoteSpan;
-use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, RecordRef, SeqNum, StoreStatus};
+use halfmoon_wire::{
+    Epoch, Incarnation, Message, NodeId, RecordRef, SeqNum, StoreStatus, StoreTroubles,
+};
 
 use crate::appends::Appends;
 use crate::executor::{AlarmId, Alarms, Executor};
@@ -128,7 +130,7 @@ pub(crate) struct Member {
     pub(crate) node: NodeId,
     /// The node's region for large values; `None` until the node has named it.
     pub(crate) staging: Option<Staging>,
-    /// What the node has last said of its state store on its present lane.
+    /// What the node has last said of its state store.
     pub(crate) store: StoreStatus,
     pub(crate) outbox: Outbox,
     pub(crate) pace: Pace,
@@ -311,6 +313,11 @@ impl Core {
         if let Some(outbox) = outboxes.outbox(peer) {
             outbox.is_up = true;
         }
+        if let Peer::Storage(node) = peer
+            && let Some(member) = outboxes.member(node)
+        {
+            member.store = StoreStatus::default();
+        }
         outboxes.change();
     }
 
@@ -326,7 +333,12 @@ impl Core {
             && let Some(member) = outboxes.member(node)
         {
             member.staging = None;
-            member.store = StoreStatus::default();
+            // A node without room may be unable to start again. Its shortage then says why it is away.
+            let troubles = StoreTroubles {
+                shortage: member.store.troubles.shortage,
+                ..StoreTroubles::default()
+            };
+            member.store = StoreStatus { troubles, ..StoreStatus::default() };
             member.pace.note_lane_lost();
         }
 

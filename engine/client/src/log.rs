@@ -10,7 +10,7 @@ use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, StoreTroubles, Tag, broken,
+    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Shortage, StoreTroubles, Tag, broken,
     limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
@@ -208,7 +208,14 @@ impl Log {
         behind.map(|member| member.node).collect()
     }
 
-    /// Each member, with the troubles that it has told on its present lane.
+    /// Whether any member lacks room on its disk.
+    #[must_use]
+    pub fn has_shortage(&self) -> bool {
+        let outboxes = self.0.outboxes.borrow();
+        outboxes.members.iter().any(|member| member.store.troubles.shortage > Shortage::None)
+    }
+
+    /// Each member, with the troubles that it has told. Only a shortage outlasts the lane.
     #[must_use]
     pub fn troubles_of_members(&self) -> Vec<(NodeId, StoreTroubles)> {
         let outboxes = self.0.outboxes.borrow();

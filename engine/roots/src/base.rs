@@ -8,6 +8,7 @@ mod deployments;
 mod ended;
 pub(crate) mod flights;
 mod fullness;
+pub(crate) mod growth;
 pub(crate) mod hold;
 pub(crate) mod horizons;
 pub(crate) mod journal;

@@ -29,6 +29,7 @@ use halfmoon_protocol::payload::{self, Begun, Intent};
 use halfmoon_protocol::root::{self, Request};
 use halfmoon_wire::{Evict, FunctionName, InstanceId, NodeId, RecordRef, SeqNum, tag};
 
+use crate::base::growth::Growth;
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
 use admission::{Admission, Kind, Next, Queued};
@@ -377,6 +378,9 @@ impl Calls {
         // The last places in the log are for roots that have begun, here or on another engine, so that these
         // can end.
         let has_begun = || self.base.log.tag_len(tag::step(id)) > 0;
+        if self.base.log.has_shortage() && !has_begun() {
+            self.check_room(request)?;
+        }
         let is_full = self.base.fullness() == Fullness::Full && !has_begun();
         let mut admission = self.admission.borrow_mut();
         admission.admit(function, input_bytes, is_full.then(|| self.base.log.places()))?;
@@ -388,5 +392,16 @@ impl Calls {
         let mut seat = self.seats.take(function);
         seat.weigh(input_bytes);
         Ok(seat)
+    }
+
+    /// Says why the disks have no room for a new root, if they have none.
+    fn check_room(&self, request: &Invoke) -> Result<(), String> {
+        let registry = self.base.registry.borrow();
+        let function = registry.function(&request.function, SeqNum::MAX);
+        match request.wait {
+            Wait::Accepted => self.base.check_room(Growth::New(request.input.len())),
+            Wait::Result if function.is_none_or(|function| function.spec.read_only) => Ok(()),
+            Wait::Result => self.base.check_room(Growth::Call),
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use halfmoon_log::SegmentId;
-use halfmoon_storage::{Fill, Helper, HelperEvent, LogKind, NodeError, Segment};
+use halfmoon_storage::{DiskRoom, Fill, Helper, HelperEvent, LogKind, NodeError, Segment};
 use halfmoon_wire::{Epoch, NodeId};
 
 use super::{Drive, DriveState};
@@ -30,6 +30,13 @@ pub trait Registry {
 
 /// Duration of a chore, in ns.
 const CHORE_NS: RangeInclusive<u64> = 50 * MICRO..=3000 * MICRO;
+
+/// The size of a disk.
+const TOTAL_BYTES: u64 = 1 << 30;
+/// The free bytes of a full disk: a mild, a severe and a dire shortage. Folds have room in each.
+const FULL_FREE_BYTES: [u64; 3] = [100 << 20, 36 << 20, 20 << 20];
+/// A full disk goes from one of these to the next after so many writes.
+const WRITES_PER_DEGREE: u64 = 64;
 
 /// A chore under way.
 #[derive(Clone, Copy, Debug)]
@@ -91,6 +98,13 @@ impl Helper<usize> for SimHelper {
 
     fn recycle(&mut self, which: LogKind, id: SegmentId) -> Result<(), NodeError> {
         self.start(Task::Recycle(which, id))
+    }
+
+    fn room(&self) -> Option<DiskRoom> {
+        let inner = self.drive.0.borrow();
+        let degree = (inner.counts.writes / WRITES_PER_DEGREE) as usize % FULL_FREE_BYTES.len();
+        let free_bytes = if inner.profile.full { FULL_FREE_BYTES[degree] } else { TOTAL_BYTES };
+        Some(DiskRoom { total_bytes: TOTAL_BYTES, free_bytes, ..DiskRoom::default() })
     }
 
     fn find(&mut self, node: NodeId) -> Result<(), NodeError> {

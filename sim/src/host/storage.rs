@@ -419,7 +419,7 @@ impl StorageHost {
         let report =
             |rule, error: &NodeError| env.judge.report(now, rule, format!("node {node}: {error}"));
         let more = process.role.turn(instant).inspect_err(|error| {
-            let is_disk_error = matches!(error, NodeError::Flush { .. } | NodeError::Full { .. });
+            let is_disk_error = matches!(error, NodeError::Flush { .. });
             if !is_disk_error && !error.is_state_lost() {
                 report(GOES_ON, error);
             }

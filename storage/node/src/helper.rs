@@ -1,12 +1,13 @@
 //! The helper thread does slow work that no append waits for: it prepares and recycles segment files, looks
 //! up the addresses of peers, and records whether the node has all of the state.
 
+mod gauge;
 mod queue;
 
 use std::fs::File;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
@@ -17,19 +18,20 @@ use halfmoon_wire::{Epoch, NodeId, Role};
 
 use crate::NodeError;
 use crate::data_dir::{DataDir, Identity};
-use crate::error::room;
-use crate::host::{Fill, Helper, HelperEvent, LogKind, Segment};
+use crate::host::{DiskRoom, Fill, Helper, HelperEvent, LogKind, Segment};
 use crate::limits::FILL_PAUSE;
 use crate::repair;
 use crate::reserve::Reserve;
 use crate::segment_dir::SegmentDir;
 use crate::state::give_up;
+use gauge::RoomGauge;
 use queue::{DueBytes, TaskQueue};
 
 /// A task for the helper thread.
 enum Task {
     Prepare(LogKind, SegmentId, Fill),
     Recycle(LogKind, SegmentId),
+    FreeRoom,
     Find(NodeId),
     RecordAllState,
     RecordRefill(Epoch),
@@ -42,7 +44,10 @@ enum Task {
 pub(crate) struct HelperThread {
     tasks: Option<Sender<Task>>,
     due: Arc<DueBytes>,
-    free_bytes: Arc<AtomicU64>,
+    gauge: RoomGauge,
+    reserve: Reserve,
+    /// Whether a [`Task::FreeRoom`] waits.
+    is_freeing: Arc<AtomicBool>,
     events: Receiver<HelperEvent<Arc<File>>>,
     thread: Option<JoinHandle<()>>,
     directory: DataDir,
@@ -77,16 +82,18 @@ impl HelperThread {
         let directory = work.directory.clone();
         let unwritten_identity = is_new.then_some(work.identity);
         work.reserve.hold();
-        let free_bytes = Arc::new(AtomicU64::new(work.free_bytes()));
-        let measured = free_bytes.clone();
+        let (gauge, reserve) = (RoomGauge::start(&work)?, work.reserve.clone());
+        let is_freeing = Arc::<AtomicBool>::default();
+        let is_asked = is_freeing.clone();
 
         let thread = std::thread::Builder::new()
             .name("storage-helper".to_owned())
             .spawn(move || {
                 while let Some(task) = queue.take() {
-                    let event = work.carry_out(task, &mut queue);
-                    measured.store(work.free_bytes(), Ordering::Relaxed);
-                    let Some(event) = event else { continue };
+                    if matches!(task, Task::FreeRoom) {
+                        is_asked.store(false, Ordering::Relaxed);
+                    }
+                    let Some(event) = work.carry_out(task, &mut queue) else { continue };
                     if event_sender.send(event).is_err() {
                         return;
                     }
@@ -96,7 +103,17 @@ impl HelperThread {
             .map_err(|source| NodeError::Thread { name: "storage-helper", source })?;
 
         let (tasks, thread) = (Some(tasks), Some(thread));
-        Ok(Self { tasks, due, free_bytes, events, thread, directory, unwritten_identity })
+        Ok(Self {
+            tasks,
+            due,
+            gauge,
+            reserve,
+            is_freeing,
+            events,
+            thread,
+            directory,
+            unwritten_identity,
+        })
     }
 
     fn send_task(&self, task: Task) -> Result<(), NodeError> {
@@ -122,8 +139,17 @@ impl Helper<Arc<File>> for HelperThread {
         self.send_task(Task::Recycle(log, id))
     }
 
-    fn free_bytes(&self) -> u64 {
-        self.free_bytes.load(Ordering::Relaxed)
+    fn room(&self) -> Option<DiskRoom> {
+        self.gauge.read()
+    }
+
+    fn set_short(&mut self, is_short: bool) -> Result<(), NodeError> {
+        self.reserve.set_needed(is_short);
+        let must_free = is_short && self.room().is_some_and(|room| room.held_bytes > 0);
+        if must_free && !self.is_freeing.swap(true, Ordering::Relaxed) {
+            self.send_task(Task::FreeRoom)?;
+        }
+        Ok(())
     }
 
     fn find(&mut self, node: NodeId) -> Result<(), NodeError> {
@@ -177,6 +203,7 @@ impl HelperWork {
                 Err(error) => HelperEvent::Failed(error),
             }),
             Task::Recycle(log, id) => self.dir(log).recycle(id).err().map(HelperEvent::Failed),
+            Task::FreeRoom => self.free_room().err().map(HelperEvent::Failed),
             Task::Find(node) => Some(self.find(node)),
             Task::RecordAllState => Some(self.record_all_state()),
             Task::RecordRefill(began_in) => {
@@ -192,8 +219,10 @@ impl HelperWork {
         }
     }
 
-    fn free_bytes(&self) -> u64 {
-        room(&self.directory.path("log")).unwrap_or(0)
+    fn free_room(&self) -> Result<(), NodeError> {
+        self.reserve.release();
+        self.log_dir.shrink_pool()?;
+        self.state_dir.shrink_pool()
     }
 
     fn dir(&self, log: LogKind) -> &SegmentDir {

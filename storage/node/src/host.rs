@@ -75,6 +75,19 @@ pub struct LostState {
     pub old_database: Option<Box<dyn KeyValue>>,
 }
 
+/// The room on a node's disk.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct DiskRoom {
+    /// The size of the disk.
+    pub total_bytes: u64,
+    /// The bytes that the node can still write.
+    pub free_bytes: u64,
+    /// The bytes of files that the node can delete at once.
+    pub held_bytes: u64,
+    /// For each [`LogKind`], the bytes of the file that is there for its next segment.
+    pub pooled_bytes: [u64; 2],
+}
+
 /// Does slow work that no append waits for. All calls except [`Helper::record_logs`] return at once, and
 /// [`Helper::next`] returns the results.
 pub trait Helper<F> {
@@ -90,9 +103,14 @@ pub trait Helper<F> {
     /// Recycles the file of a segment that the log has dropped.
     fn recycle(&mut self, log: LogKind, id: SegmentId) -> Result<(), NodeError>;
 
-    /// The free bytes of the disk when the helper last prepared or recycled a segment; 0 if it does not know.
-    fn free_bytes(&self) -> u64 {
-        0
+    /// The room on the disk a moment ago. `None` if the helper does not know.
+    fn room(&self) -> Option<DiskRoom> {
+        None
+    }
+
+    /// Says whether the node lacks room. Then the helper frees [what it holds](DiskRoom::held_bytes).
+    fn set_short(&mut self, _is_short: bool) -> Result<(), NodeError> {
+        Ok(())
     }
 
     /// Looks up the address of a peer.

@@ -53,7 +53,8 @@ pub use error::NodeError;
 pub use forecast::Forecast;
 pub use halfmoon_fold::{Base, BaseValue, Partition};
 pub use host::{
-    Fill, Helper, HelperEvent, LogKind, LostState, NodeParts, OpenedLog, PutReader, Segment,
+    DiskRoom, Fill, Helper, HelperEvent, LogKind, LostState, NodeParts, OpenedLog, PutReader,
+    Segment,
 };
 pub use inspect::{Inspection, StateItem, StateReader};
 pub use metrics::{Metrics, Snapshot};

@@ -79,11 +79,31 @@ pub const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub const ROOM_RETRY_MIN: Duration = Duration::from_secs(1);
 /// The longest time before such a node starts again, however little room there is.
 pub const ROOM_RETRY_MAX: Duration = Duration::from_secs(10);
-/// How often a node with a full disk checks whether there is more room.
+/// How often a node checks how much room its disk has.
 pub const ROOM_CHECK_EVERY: Duration = Duration::from_millis(100);
-/// How long a node without room for its next segment waits for garbage collection to make progress. After
-/// that, the node ends, and starts again later.
-pub const ROOM_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node's *margin* (`role/room.rs`) has at least this many bytes, unless its disk is small. That covers
+/// journals, and the writes that are under way when engines begin to refuse.
+pub const MARGIN_BASE_BYTES: u64 = 512 << 20;
+/// The margin grows by the bytes of the store divided by this number. A large drop writes many tombstones.
+pub const MARGIN_STORE_SHARE: u64 = 32;
+/// The largest margin.
+pub const MARGIN_MAX_BYTES: u64 = 16 << 30;
+/// The margin is at most the size of the disk divided by this number.
+pub const MARGIN_DISK_SHARE: u64 = 8;
+/// A shortage is severe once less is left than the margin divided by this number.
+pub const MARGIN_SEVERE_SHARE: u64 = 3;
+/// The same for a dire shortage.
+pub const MARGIN_DIRE_SHARE: u64 = 6;
+/// Merges leave the margin divided by this number.
+pub const MARGIN_UNMERGED_SHARE: u64 = 8;
+/// With less than the margin divided by this number, values wait. A shortage ends once there is as much to
+/// spare, so that it does not come and go with each write.
+pub const MARGIN_LAST_SHARE: u64 = 16;
+/// At most the disk divided by this number is kept from small calls for the sake of a merge.
+pub const ROOM_FOR_MERGE_SHARE: u64 = 4;
+/// A fold needs this many times the bytes of its records: for the journal, for a table file, and as much for
+/// a fold since the last look at the disk.
+pub const ROOM_FOR_FOLD_FACTOR: u64 = 4;
 /// A full disk is logged again if there was room for this long in between.
 pub const ROOM_LOG_AFTER: Duration = Duration::from_secs(60);
 /// A node creates its reserve file (`reserve.rs`) only if the free room is at least this many times the size
@@ -208,6 +228,10 @@ pub const STORE_GARBAGE_BYTES: u64 = 4 << 20;
 pub const STORE_GARBAGE_SHARE: u64 = 8;
 /// The same where a merge takes long, and for long values that may have replaced others.
 pub const STORE_COSTLY_GARBAGE_SHARE: u64 = 3;
+/// While a node lacks room, this many bytes of deleted values are worth a merge.
+pub const STORE_SHORT_GARBAGE_BYTES: u64 = 256 << 10;
+/// A large store then waits for more: the bytes of its table files divided by this number.
+pub const STORE_SHORT_GARBAGE_SHARE: u64 = 64;
 /// The longest pause after a short merge. With it, a small store that deletes all the time is not merged all
 /// the time.
 pub const STORE_MERGE_PAUSE: Duration = Duration::from_secs(10);

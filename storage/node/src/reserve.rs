@@ -2,11 +2,13 @@
 //!
 //! Garbage collection makes room, but it needs some first. The log has to go on to the next safe point, and
 //! the embedded database writes what is folded. So a node has a file that is as large as one segment of each
-//! log. When there is no room for a segment, the node deletes this file. New segments may then take a part of
+//! log. When the node lacks room (`role/room.rs`), it deletes this file. New segments may then take a part of
 //! the room, and the rest is for the database. Once there is plenty of room, the node makes the file again.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -19,12 +21,14 @@ use crate::limits::{ROOM_FOR_DATABASE_SHARE, ROOM_PLENTY};
 pub(crate) struct Reserve {
     path: PathBuf,
     bytes: u64,
+    /// Whether the node needs the room now. Clones share this.
+    is_needed: Arc<AtomicBool>,
 }
 
 impl Reserve {
     pub(crate) fn of(config: &RoleConfig) -> Self {
         let bytes = config.segment_bytes + config.state_segment_bytes;
-        Self { path: config.data_dir.join("reserve"), bytes }
+        Self { path: config.data_dir.join("reserve"), bytes, is_needed: Arc::default() }
     }
 
     /// Creates the file, if it is missing and the disk has plenty of room. Some file systems cannot reserve
@@ -32,7 +36,7 @@ impl Reserve {
     pub(crate) fn hold(&self) {
         let Some(parent) = self.path.parent() else { return };
         let has_plenty = room(parent).is_some_and(|room| room >= ROOM_PLENTY * self.bytes);
-        if self.is_held() || !has_plenty {
+        if self.is_held() || !has_plenty || self.is_needed.load(Ordering::Relaxed) {
             return;
         }
 
@@ -53,6 +57,15 @@ impl Reserve {
     /// How many free bytes a new segment has to leave to the database.
     pub(crate) fn room_to_leave(&self) -> u64 {
         if self.is_held() { 0 } else { self.bytes / ROOM_FOR_DATABASE_SHARE }
+    }
+
+    /// Says whether the node needs the room now. Then the file is not created.
+    pub(crate) fn set_needed(&self, is_needed: bool) {
+        self.is_needed.store(is_needed, Ordering::Relaxed);
+    }
+
+    pub(crate) fn held_bytes(&self) -> u64 {
+        fs::metadata(&self.path).map_or(0, |file| file.len())
     }
 
     fn is_held(&self) -> bool {

@@ -300,6 +300,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         core.begin_copy()?;
         core.note_promise();
         core.state.handle_database_events(&mut core.lanes)?;
+        core.watch_room()?;
         core.state.set_room(core.room.error().is_none(), &mut core.lanes);
 
         // Continue the work in the background.
@@ -336,7 +337,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
         self.core.note_damage(damage);
     }
 
-    /// Why the node cannot prepare its next segment, if its disk is full. The node continues with other work.
+    /// Why the node takes no more values, if its disk is full. The node continues with other work.
     pub(crate) fn full_disk(&self) -> Option<&NodeError> {
         self.core.room.error()
     }
@@ -628,7 +629,7 @@ impl<D: Disk> Core<D> {
 
     /// Drops trimmed segments of the log. Some are kept for members that lag behind, unless the disk is full.
     fn drop_segments(&mut self) -> Result<(), NodeError> {
-        let kept_max = self.config.lag_segments(self.helper.free_bytes());
+        let kept_max = self.lag_segments();
         loop {
             let log = self.replica.log_mut();
             // The first condition saves counting in most turns.
@@ -644,15 +645,13 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Does what is due at this time: writes a mark to each idle log, ends the node if its disk stays full,
-    /// and takes the next step of a fetch.
+    /// Does what is due at this time: writes a mark to each idle log, and takes the next step of a fetch.
     fn do_timed_work(&mut self) -> Result<(), NodeError> {
         if self.now.saturating_duration_since(self.last_write) >= MARK_AFTER {
             self.last_write = self.now;
             self.mark();
             self.begin_writes()?;
         }
-        self.check_room()?;
 
         let Some(fetch) = &mut self.fetch else { return Ok(()) };
         let step = fetch.next_step(self.now);

@@ -1,7 +1,7 @@
 //! Runs a storage node on the calling thread, with a reactor and a transport of its own.
 //!
-//! After three kinds of errors, the node restarts its [`Role`] instead of exiting. If its disk is full, and
-//! garbage collection makes no room, the node waits for room, and reads its logs back. If part of the state
+//! After three kinds of errors, the node restarts its [`Role`] instead of exiting. If a write has failed
+//! because its disk is full, the node waits for room, and reads its logs back. If part of the state
 //! does not read back, the node begins a new store, and copies the state from its peers. If a peer finds the
 //! directory old, the node rebuilds all of it.
 
@@ -33,7 +33,7 @@ use crate::{Config, Durability, Metrics, NodeError, Role, RoleConfig, spare};
 /// Runs a storage node until it fails, or until `stop` is set, which is noticed within [`SLEEP_MAX`]. The
 /// node publishes its address once it serves. A node that is not a member and has never stored anything
 /// publishes its address at once, and waits as a spare until it is a member. While its disk is full, the node
-/// does not serve. It continues by itself once there is room.
+/// takes no values. It continues by itself once there is room.
 pub fn run(config: Config, stop: &AtomicBool) -> Result<(), NodeError> {
     run_with(config, stop, |_| {})
 }

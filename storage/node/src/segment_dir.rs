@@ -238,6 +238,22 @@ impl SegmentDir {
         free.is_some_and(|free| fs::rename(&free, self.free_path(id)).is_ok())
     }
 
+    /// The bytes in the pool: those of the file for the next segment, and those of further ones.
+    pub(crate) fn pool_bytes(&self) -> (u64, u64) {
+        match self.free_files().map_or(0, |files| files.len() as u64) {
+            0 => (fs::metadata(self.new_path()).map_or(0, |file| file.len()), 0),
+            count => (self.segment_bytes, (count - 1) * self.segment_bytes),
+        }
+    }
+
+    /// Deletes the free files, except one for the next segment.
+    pub(crate) fn shrink_pool(&self) -> Result<(), NodeError> {
+        for path in self.free_files()?.iter().skip(1) {
+            fs::remove_file(path).map_err(NodeError::directory("delete", path))?;
+        }
+        Ok(())
+    }
+
     /// Removes a segment from the log, but keeps its file.
     pub(crate) fn keep(&self, id: SegmentId) -> Result<(), NodeError> {
         let path = self.segment_path(id);
@@ -309,7 +325,7 @@ impl SegmentDir {
             return Err(NodeError::Full { path: self.segment_path(id) });
         }
 
-        let path = self.path.join("pool").join("new");
+        let path = self.new_path();
         let mut write = || {
             File::create(&path)?;
             // The zeros bypass the page cache. Otherwise, all of them would reach the disk at once, and
@@ -392,6 +408,10 @@ impl SegmentDir {
 
     fn kept_path(&self, id: SegmentId) -> PathBuf {
         self.segment_path(id).with_extension("kept")
+    }
+
+    fn new_path(&self) -> PathBuf {
+        self.path.join("pool").join("new")
     }
 
     fn free_path(&self, id: SegmentId) -> PathBuf {

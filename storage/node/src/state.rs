@@ -250,6 +250,16 @@ impl<F: Clone> State<F> {
         }
     }
 
+    /// See [`KeyValue::set_margin`].
+    pub(crate) fn set_margin(&mut self, bytes: u64, is_short: bool) {
+        self.database.set_margin(bytes, is_short);
+    }
+
+    /// The number of files of the state log.
+    pub(crate) fn segment_count(&self) -> usize {
+        self.writer.segment_count()
+    }
+
     /// Notes that the next segment could not be prepared.
     pub(crate) const fn preparation_failed(&mut self) {
         self.writer.preparation_failed();

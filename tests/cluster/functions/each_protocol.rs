@@ -1,4 +1,4 @@
-//! One table for each protocol. Each function does the same to an object in all of them.
+//! One table for each protocol. Most functions do the same to an object in all of them.
 
 use halfmoon::{App, Ctx, Protocol, Result, Table};
 
@@ -13,6 +13,15 @@ const TABLES: [(&str, Protocol); 4] = [
 fn write(ctx: &mut Ctx, key: &[u8]) -> Result<Vec<u8>> {
     for (table, _) in TABLES {
         ctx.write(table, key, b"value")?;
+    }
+    Ok(Vec::new())
+}
+
+/// Writes this many objects of 64 KiB, into one table only.
+fn write_many(ctx: &mut Ctx, count: &[u8]) -> Result<Vec<u8>> {
+    let value = vec![b'v'; 64 << 10];
+    for number in 0..String::from_utf8_lossy(count).parse().unwrap_or(0_u32) {
+        ctx.write("halfmoon_write", number.to_string(), &value[..])?;
     }
     Ok(Vec::new())
 }
@@ -40,6 +49,9 @@ fn main() {
         app = app.table(Table::new(table).protocol(protocol));
     }
     halfmoon::serve(
-        app.function("write", write).function("delete", delete).function("count", count),
+        app.function("write", write)
+            .function("write_many", write_many)
+            .function("delete", delete)
+            .function("count", count),
     )
 }

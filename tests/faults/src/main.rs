@@ -1,5 +1,5 @@
 //! Whole clusters of real processes under faults. `cargo xtask` builds and runs this program, for its
-//! commands `chaos`, `power`, `rdma`, `monitoring` and `hosts`.
+//! commands `chaos`, `power`, `full`, `rdma`, `monitoring` and `hosts`.
 
 #![forbid(unsafe_code)]
 #![expect(clippy::print_stdout, reason = "a command line tool")]
@@ -7,6 +7,7 @@
 mod chaos;
 mod cluster;
 mod delay;
+mod full;
 mod gateways;
 mod hosts;
 mod monitoring;
@@ -30,6 +31,8 @@ enum Command {
     Chaos(Box<chaos::Arguments>),
     /// Cut the power in the middle of writes, on devices that forget what was not flushed
     Power(power::Arguments),
+    /// Fill the disks of three members until writes are refused, and make room again
+    Full(full::Arguments),
     /// Run the tests of the RDMA transport over Soft-RoCE, in an emulated machine
     Rdma(rdma::Arguments),
     /// Have a Prometheus watch a small cluster, with the alerts and the dashboard of `deploy/monitoring`
@@ -51,6 +54,7 @@ enum Layer {
     Chaos,
     Lasting,
     Power,
+    Full,
     RdmaDemo,
     RdmaRest,
     Monitoring,
@@ -82,6 +86,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
     let tally = match command {
         Command::Chaos(arguments) => chaos::command(&arguments)?,
         Command::Power(arguments) => power::command(arguments)?,
+        Command::Full(arguments) => full::command(&arguments)?,
         Command::Rdma(arguments) => rdma::command(&arguments)?,
         Command::Monitoring(program) => monitoring::command(&program)?,
         Command::Hosts(arguments) => hosts::command(&arguments)?,
@@ -90,6 +95,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
                 Layer::Chaos => chaos::short(bundle)?,
                 Layer::Lasting => chaos::with_lasting_faults()?,
                 Layer::Power => power::run(&Program::default(), power::LOSSES, power::KILLS)?,
+                Layer::Full => full::run(&full::Arguments::default())?,
                 Layer::RdmaDemo => rdma::demo()?,
                 Layer::RdmaRest => rdma::all_but_demo()?,
                 Layer::Monitoring => monitoring::run(&Program::default())?,

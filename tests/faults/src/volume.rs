@@ -13,7 +13,7 @@ use crate::run::{has, is_root, must_run, target};
 /// The size in bytes of a volume that is filled up on purpose.
 const SMALL_VOLUME_BYTES: u64 = 1 << 30;
 /// The size in bytes of a volume that must not fill up in a long run. Only what is written takes room.
-const LARGE_VOLUME_BYTES: u64 = 16 << 30;
+pub(crate) const LARGE_VOLUME_BYTES: u64 = 16 << 30;
 /// The file that sets the rate of a disk. It is beside the disk's image.
 const RATE_FILE: &str = "rate";
 /// The rate of a disk without a limit, in bits per second. No disk is that fast.
@@ -124,6 +124,16 @@ impl Volume {
         folder: PathBuf,
         mount: PathBuf,
     ) -> anyhow::Result<Self> {
+        Self::create_sized(kind, folder, mount, SMALL_VOLUME_BYTES)
+    }
+
+    /// Like [`Self::create_at`], with this size.
+    pub(crate) fn create_sized(
+        kind: VolumeKind,
+        folder: PathBuf,
+        mount: PathBuf,
+        bytes: u64,
+    ) -> anyhow::Result<Self> {
         let volume = Self {
             kind,
             folder,
@@ -133,7 +143,7 @@ impl Volume {
             disk: None,
             losses: 0,
         };
-        volume.make(SMALL_VOLUME_BYTES)
+        volume.make(bytes)
     }
 
     /// Makes the file system in a file of this size, and mounts it.

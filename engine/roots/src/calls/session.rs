@@ -10,6 +10,7 @@ mod children;
 mod declined;
 mod detached;
 mod effects;
+mod growth;
 mod joins;
 mod load;
 mod operations;
@@ -526,6 +527,9 @@ impl Session {
         let mut sent = if may_join { Ok(()) } else { self.send_batch().await };
         if sent.is_ok() && !is_in_journal && self.has_guarded_tables() {
             sent = Box::pin(self.admit(&operation)).await;
+        }
+        if sent.is_ok() && !is_in_journal && self.calls.base.log.has_shortage() {
+            sent = Box::pin(self.check_growth(&operation)).await;
         }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
         self.worker.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));

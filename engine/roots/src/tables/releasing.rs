@@ -17,6 +17,7 @@ use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 
 use super::external;
+use crate::base::growth::Growth;
 use crate::base::{Base, NotDone, tail_lease};
 use crate::tables::{switching, walls};
 
@@ -93,6 +94,7 @@ pub(crate) async fn deploy(
     binary: DeployBinary,
 ) -> Deployed {
     let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
+    base.check_room(Growth::Binary).map_err(NotDone::Busy)?;
     if !base.deployments.are_known() {
         tail_lease::renew(&base).await?;
     }

@@ -530,7 +530,9 @@ impl<D: Disk> Core<D> {
         let cycle = &mut self.collecting.cycle;
         let is_full = cycle.record_bytes >= FOLD_PIECE_BYTES;
         if cycle.read_upto == cycle.goal || (is_full && !cycle.is_reading) {
-            self.fold_records();
+            if self.room.may_fold(cycle.record_bytes) {
+                self.fold_records();
+            }
             return false;
         }
 

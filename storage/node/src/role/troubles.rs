@@ -1,6 +1,6 @@
 //! Tells the engines what keeps this node from working. They show that in the status of the cluster.
 
-use halfmoon_wire::{Shortage, StoreTroubles};
+use halfmoon_wire::StoreTroubles;
 
 use super::Core;
 use crate::disk::Disk;
@@ -9,7 +9,7 @@ impl<D: Disk> Core<D> {
     /// Tells the engines if the node's troubles have changed.
     pub(super) fn watch_troubles(&mut self) {
         let troubles = StoreTroubles {
-            shortage: self.room.error().map_or(Shortage::None, |_| Shortage::Dire),
+            shortage: self.room.shortage(),
             // The node goes on with these two.
             has_damaged_values: self.copying.has_damaged_values(),
             copy_stands_still: self.copying.stands_still(),

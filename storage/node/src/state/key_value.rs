@@ -30,6 +30,14 @@ pub struct StoreSize {
     pub bytes: u64,
     /// The most written buffers of a keyspace that wait for a merge.
     pub unmerged_buffers: u64,
+    /// The bytes of writes that are not in those files yet.
+    pub buffered_bytes: u64,
+    /// The bytes of its journals.
+    pub journal_bytes: u64,
+    /// The bytes that its largest merge may write.
+    pub merge_bytes: u64,
+    /// The bytes that the merges under way may write.
+    pub claimed_bytes: u64,
 }
 
 /// An embedded database with keys and values. Each call returns at once, and [`KeyValue::next`] returns the
@@ -45,6 +53,10 @@ pub trait KeyValue {
     fn size(&self) -> StoreSize {
         StoreSize::default()
     }
+
+    /// Tells the database how many bytes the node wants to keep free, and whether it lacks them. Then the
+    /// database frees deleted values sooner.
+    fn set_margin(&mut self, _bytes: u64, _is_short: bool) {}
 
     /// The *bookmark* that the database had when it was opened: a few bytes that say how far it was filled.
     /// They are empty if there is none.

@@ -23,6 +23,7 @@ mod merge;
 mod merging;
 mod overlap;
 mod parts;
+mod room;
 mod separate;
 mod size;
 mod view;
@@ -34,6 +35,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -56,7 +58,6 @@ use embedded::{Caches, Embedded, MergedBy};
 pub(crate) use files::{FileId, Finding, StoreFiles};
 use large::{Keeper, LargeValues, Pin};
 use merge::GarbageCounter;
-use merging::ClaimedRoom;
 use parts::{Parts, ReadTask};
 pub(crate) use separate::{CellsPlace, separate_cells};
 use size::SizeGauge;
@@ -182,11 +183,10 @@ impl Store {
         reports: &Reports,
         setup: &StoreSetup,
     ) -> Result<(), NodeError> {
-        let claimed = ClaimedRoom::default();
-        let first = self.start_chores(parts.first(), reports, setup, &claimed)?;
+        let first = self.start_chores(parts.first(), reports, setup)?;
         let mut others = Vec::new();
         for part in &parts.all[1..] {
-            let writer = self.start_chores(part, reports, setup, &claimed)?;
+            let writer = self.start_chores(part, reports, setup)?;
             let ((jobs, own_jobs), (own_results, results)) = (channel(), channel());
             self.spawn("store-part", move || writer.run(own_jobs, &own_results))?;
             others.push(OtherWriter { jobs, results });
@@ -204,14 +204,12 @@ impl Store {
         part: &Embedded,
         reports: &Reports,
         setup: &StoreSetup,
-        claimed: &ClaimedRoom,
     ) -> Result<PartWriter, NodeError> {
         let stagger = setup.stagger;
-        let ((merges, requests), merged, claimed) =
-            (sync_channel(1), part.clone(), claimed.clone());
+        let ((merges, requests), merged) = (sync_channel(1), part.clone());
         self.spawn("store-merge", move || match merged.merged_by {
             MergedBy::Database => merge::run(&merged, requests, stagger),
-            MergedBy::Node => merging::run(&merged, &requests, stagger, &claimed),
+            MergedBy::Node => merging::run(&merged, &requests, stagger),
         })?;
 
         let ((writeback, new_files), sent, size) =
@@ -367,10 +365,22 @@ impl KeyValue for Store {
     }
 
     fn size(&self) -> StoreSize {
+        let claimed = |parts: &Parts| parts.first().room.claimed.load(Ordering::Relaxed);
+        let claimed_bytes = self.parts.as_ref().map_or(0, claimed);
         self.sizes.iter().map(SizeGauge::read).fold(StoreSize::default(), |all, part| StoreSize {
             bytes: all.bytes + part.bytes,
             unmerged_buffers: all.unmerged_buffers.max(part.unmerged_buffers),
+            buffered_bytes: all.buffered_bytes + part.buffered_bytes,
+            journal_bytes: all.journal_bytes + part.journal_bytes,
+            merge_bytes: all.merge_bytes.max(part.merge_bytes),
+            claimed_bytes,
         })
+    }
+
+    fn set_margin(&mut self, bytes: u64, is_short: bool) {
+        if let Some(parts) = &self.parts {
+            parts.first().room.set_margin(bytes, is_short);
+        }
     }
 
     fn bookmark(&self) -> Vec<u8> {

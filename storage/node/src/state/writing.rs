@@ -45,7 +45,12 @@ impl<F: Clone> State<F> {
         request: &PeerRequest<'_>,
         lanes: &mut Lanes,
     ) -> Result<(), RequestError> {
-        if !self.has_room_to_write() {
+        // A deletion makes room on the disk, so it does not wait for that.
+        let is_deletion = matches!(
+            request.content,
+            StateRequest::PutCell { value: None, .. } | StateRequest::ForgetCell { .. }
+        );
+        if !(self.has_room_to_write() || is_deletion && self.overlay_bytes < OVERLAY_MAX_BYTES) {
             self.delay_write(request, lanes);
             return Ok(());
         }

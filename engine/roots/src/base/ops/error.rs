@@ -27,6 +27,12 @@ pub(crate) enum OpsError {
     /// The same for a put that was never sent. Unlike after all other errors, it has not taken effect.
     #[error("{0}")]
     Unsent(String),
+    /// The disks have no room for an operation, so it was not begun. This counts like [`Self::Store`].
+    #[error("{0}")]
+    NoRoom(String),
+    /// The same for the first effect of a root. Its request is refused.
+    #[error("{0}")]
+    NoRoomToBegin(String),
     #[error(
         "table {0} was adopted after this call began. The call may have run in the earlier cluster, and \
          would then overwrite newer values. Resume it if it has not, or cancel it"
@@ -68,6 +74,8 @@ impl OpsError {
             | Self::ArenaFull
             | Self::Store(_)
             | Self::Unsent(_)
+            | Self::NoRoom(_)
+            | Self::NoRoomToBegin(_)
             | Self::Adopted(_)
             | Self::Renewed(_) => false,
         }

@@ -8,9 +8,10 @@ use halfmoon_api::objects::Object;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Ops as _, Protocol, Stop, TableSpec, external, outside};
 use halfmoon_wire::version::OUTSIDE_WRITES;
-use halfmoon_wire::{SeqNum, broken, payload};
+use halfmoon_wire::{SeqNum, Shortage, broken, payload};
 
 use super::{Dropped, Left, WAIT_MAX_NS, check_owner, table_at};
+use crate::base::growth::Growth;
 use crate::base::ops::{Halt, batch_ops, describe};
 use crate::base::{Base, Fullness, NotDone};
 use crate::tables::releasing;
@@ -32,6 +33,11 @@ pub(super) async fn write(
     objects: Vec<Object>,
 ) -> Result<SeqNum, NotDone> {
     let declared = table_at(base, name, base.log.applied())?;
+    // One write may be the repair that lets a call go on.
+    if let Some(value) = objects.iter().find_map(|object| object.value.as_ref()) {
+        let growth = if objects.len() == 1 { Growth::New(value.len()) } else { Growth::Bulk };
+        base.check_room(growth).map_err(NotDone::Busy)?;
+    }
     write_all(base, &declared, objects).await?;
     Ok(base.log.applied())
 }
@@ -139,7 +145,16 @@ fn shortage(base: &Base, declared: &TableSpec, writes: &[Write]) -> Option<&'sta
     let table = as_logged(base, declared, base.log.applied());
     let has_cells = !table.is_in_log() && !table.is_external;
     let deletes_cells = has_cells && writes.iter().any(|(_, value)| value.is_none());
-    if deletes_cells && base.state.tombstones_under_way() >= TOMBSTONES_MAX {
+    // A tombstone that stays is better than a disk that stays full because one member takes no writes.
+    let must_go_on = || {
+        let is_dire = base
+            .log
+            .troubles_of_members()
+            .into_iter()
+            .any(|(_, told)| told.shortage == Shortage::Dire);
+        is_dire || base.log.has_shortage() && !base.log.members_without_lane().is_empty()
+    };
+    if deletes_cells && base.state.tombstones_under_way() >= TOMBSTONES_MAX && !must_go_on() {
         return Some("a storage node has not confirmed the last deletions");
     }
     (table.effective() != Protocol::Unlogged && base.fullness() >= Fullness::Crowded)

@@ -14,6 +14,7 @@ use super::batch::{Batches, OBJECTS_MAX, TRIES_MAX};
 use super::keys::{Keys, Places};
 use super::table_state::{PhaseSince, TableState, after_switch, changed_state};
 use super::{CHECK_SOON_NS, Switches, is_outage, is_own, may_begin, show};
+use crate::base::growth::Growth;
 use crate::base::ops::Halt;
 use crate::base::{Base, Fullness};
 
@@ -60,6 +61,9 @@ fn obstacle(base: &Base, state: &TableState) -> Option<&'static str> {
 /// What the next batch of a table in this phase has to wait for, if anything.
 fn shortage(base: &Base, phase: Phase) -> Option<&'static str> {
     match phase {
+        Phase::ToWrite | Phase::ToRead if base.check_room(Growth::Bulk).is_err() => {
+            Some("storage nodes lack room")
+        }
         Phase::ToWrite => None,
         Phase::ToRead | Phase::Write => {
             (base.fullness() >= Fullness::NearlyFull).then_some("the log is nearly full")

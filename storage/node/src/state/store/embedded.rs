@@ -19,6 +19,7 @@ use super::journals::{self, Journals};
 use super::large::{IndexChanges, LargeValues, Move};
 use super::merge::GarbageCounter;
 use super::overlap;
+use super::room::SharedRoom;
 use super::separate::CellsPlace;
 use super::view::DatabaseView;
 use super::writeback::Brake;
@@ -79,6 +80,7 @@ pub(super) struct Embedded {
     pub(super) large: Arc<LargeValues>,
     pub(super) view: DatabaseView,
     pub(super) brake: Brake,
+    pub(super) room: Arc<SharedRoom>,
     pub(super) gaps: Arc<Gaps>,
 }
 
@@ -169,6 +171,7 @@ impl Embedded {
             large: LargeValues::new(path, merged_by),
             view: DatabaseView::default(),
             brake,
+            room: Arc::default(),
             gaps: Arc::new(Gaps::new(gaps::COST_LEAST)),
         })
     }

@@ -16,6 +16,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::Xxh3;
@@ -86,6 +87,13 @@ pub(super) fn repair(store: &Path) -> io::Result<Journals> {
 /// Returns the number of the journal that the database writes to.
 pub(super) fn newest(store: &Path) -> io::Result<u64> {
     Ok(list(store)?.last().map_or(0, |(number, _)| *number))
+}
+
+/// The bytes that the journals take. Their lengths say more, because they end with holes.
+pub(super) fn bytes_on_disk(store: &Path) -> u64 {
+    let files =
+        list(store).unwrap_or_default().into_iter().flat_map(|(_, path)| fs::metadata(path));
+    files.map(|file| file.blocks() * 512).sum()
 }
 
 /// Begins a new journal, and deletes all others. The database must be closed, and its table files must have

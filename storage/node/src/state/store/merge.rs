@@ -17,7 +17,8 @@ use super::embedded::{CHECK_EVERY, Change, Embedded};
 use crate::limits::{
     STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE, STORE_GARBAGE_BYTES,
     STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR, STORE_MERGE_REST_MAX,
-    STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX,
+    STORE_MERGED_MAX_BYTES, STORE_SHORT_GARBAGE_BYTES, STORE_SHORT_GARBAGE_SHARE,
+    STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
 
@@ -30,6 +31,8 @@ pub(super) struct GarbageCounter {
     long_bytes: u64,
     /// The sum of both when it was last found too low for a large store.
     checked_at: u64,
+    /// The number of cells and bases whose old values need not be looked up.
+    uncounted: u64,
     /// Requests a merge.
     merges: SyncSender<()>,
     stagger: Stagger,
@@ -39,6 +42,10 @@ pub(super) struct GarbageCounter {
 /// merge by themselves.
 const SHORT_MAX_BYTES: usize = 64;
 
+/// Other cells and bases may replace long ones, too. One in this many is looked up, and stands for the rest.
+/// It is a prime, so that a pattern in the writes seldom hides from it.
+const SAMPLED_ONE_IN: u64 = 61;
+
 /// The most checks whether the readers of old files have ended. The checks take at least a second in all.
 const READER_CHECKS_MAX: usize = 100;
 
@@ -47,7 +54,7 @@ const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
 
 impl GarbageCounter {
     pub(super) const fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
-        Self { bytes: 0, long_bytes: 0, checked_at: 0, merges, stagger }
+        Self { bytes: 0, long_bytes: 0, checked_at: 0, uncounted: 0, merges, stagger }
     }
 
     /// Counts the bytes by which changes shorten their entries. This has to be called before they are
@@ -64,16 +71,21 @@ impl GarbageCounter {
                 // A note has little more than its key. Its deletion has that key once more.
                 self.bytes += 2 * key.len() as u64;
             } else if may_free_much(key, len) || embedded.large.new_pointer((key, new))?.is_some() {
-                shortening.push((key, new));
-            } else if len >= STORE_APART_BYTES as usize
-                && (Kind::Cell.matches(key) || Kind::Base.matches(key))
-            {
-                self.long_bytes += len as u64;
+                shortening.push(((key, new), 1));
+            } else if Kind::Cell.matches(key) || Kind::Base.matches(key) {
+                if len >= STORE_APART_BYTES as usize {
+                    self.long_bytes += len as u64;
+                }
+                self.uncounted += 1;
+                if self.uncounted.is_multiple_of(SAMPLED_ONE_IN) {
+                    shortening.push(((key, new), SAMPLED_ONE_IN));
+                }
             }
         }
 
-        let freed =
-            embedded.read_each(&shortening, |embedded, change| freed_bytes(embedded, *change))?;
+        let freed = embedded.read_each(&shortening, |embedded, (change, weight)| {
+            Ok(weight * freed_bytes(embedded, *change)?)
+        })?;
         self.bytes += freed.iter().sum::<u64>();
         Ok(())
     }
@@ -87,7 +99,8 @@ impl GarbageCounter {
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
         // It takes long to add up the files of a large store. A merge frees nothing that a view still has.
         let all = self.bytes + self.long_bytes;
-        if all < self.checked_at + self.stagger.below(STORE_GARBAGE_BYTES)
+        let is_urgent = embedded.room.is_short() && all >= STORE_SHORT_GARBAGE_BYTES;
+        if (!is_urgent && all < self.checked_at + self.stagger.below(STORE_GARBAGE_BYTES))
             || embedded.view.is_kept()
         {
             return;
@@ -95,10 +108,12 @@ impl GarbageCounter {
 
         let Embedded { cells, values, .. } = embedded;
         let total = cells.disk_space() + values.disk_space();
-        let is_quick = table_bytes(cells).max(table_bytes(values)) <= STORE_MERGED_MAX_BYTES;
+        let tables = table_bytes(cells).max(table_bytes(values));
+        let is_quick = tables <= STORE_MERGED_MAX_BYTES;
         let least_if_quick = (total / STORE_GARBAGE_SHARE).max(STORE_GARBAGE_BYTES);
         let least = (total / STORE_COSTLY_GARBAGE_SHARE).max(STORE_BUFFER_MAX_BYTES);
         let is_worthwhile = all >= self.stagger.below(least)
+            || (is_urgent && all >= tables / STORE_SHORT_GARBAGE_SHARE)
             || (is_quick && self.bytes >= self.stagger.below(least_if_quick));
         if !is_worthwhile {
             self.checked_at = if total > STORE_MERGED_MAX_BYTES { all } else { 0 };
@@ -171,7 +186,7 @@ pub(super) fn pause_after(took: Duration, stagger: Stagger) -> Duration {
 }
 
 /// The bytes of the keys and the short values.
-fn table_bytes(keyspace: &Keyspace) -> u64 {
+pub(super) fn table_bytes(keyspace: &Keyspace) -> u64 {
     keyspace.tree.current_version().iter_levels().map(|level| level.size()).sum()
 }
 

@@ -5,7 +5,7 @@
 //! deleted values. Only a merge that has all keys of a file of long values can rewrite that file.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -16,8 +16,11 @@ use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use super::embedded::{CHECK_EVERY, Embedded};
 use super::levels::{LAST, Levels, Step};
 use super::merge::{delete_old_files, pause_after};
+use super::room::{Merged, rewritten_bytes, try_merge};
 use crate::error::room;
-use crate::limits::{STORE_MERGED_MAX_BYTES, STORE_UNMERGED_MAX};
+use crate::limits::{
+    STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES, STORE_SHORT_GARBAGE_SHARE, STORE_UNMERGED_MAX,
+};
 use crate::stagger::Stagger;
 
 /// How often the levels are looked at while nothing is merged. A buffer takes longer to fill.
@@ -32,29 +35,30 @@ const UNMERGED_FILES_MAX: usize = 128;
 /// The last level is written again only to free at least its bytes divided by this number.
 const FREED_SHARE: u64 = 4;
 
-/// The bytes that the merges under way in all parts may need on the disk.
-pub(super) type ClaimedRoom = Arc<AtomicU64>;
+const NO_ROOM: &str = "the disk has no room for a merge";
 
 /// The merges of one keyspace.
 struct Merges {
     embedded: Embedded,
     keyspace: Keyspace,
-    claimed: ClaimedRoom,
-    /// A merge of up to this many bytes is tried on any disk, because it may be what makes room.
+    /// A cleaning of up to this many bytes is tried on any disk, because it may be what makes room.
     small_bytes: u64,
     under_way: Vec<Merge>,
     cleaning: Option<Cleaning>,
     /// The version of the files at the last [`Step::Small`]. If they still have it, no such step is due.
     small_step_at: Option<u64>,
+    /// No step is tried before this time, because the last one has found no room.
+    next_trial: Instant,
 }
 
 /// A step under way.
 struct Merge {
+    /// A step that is tried runs alone, so it counts as a [`Step::Small`].
     step: Step,
     claimed_bytes: u64,
     /// How far the cleaning is after this step, if the step belongs to it.
     cleaning: Option<Cleaning>,
-    thread: JoinHandle<fjall::Result<()>>,
+    thread: JoinHandle<fjall::Result<Merged>>,
 }
 
 /// How far a cleaning is.
@@ -82,13 +86,8 @@ pub(super) fn wait_for_merges(embedded: &Embedded) -> fjall::Result<()> {
 }
 
 /// Merges until the sender of `requests` is dropped, or a merge fails. A request asks for a cleaning.
-pub(super) fn run(
-    embedded: &Embedded,
-    requests: &Receiver<()>,
-    stagger: Stagger,
-    claimed: &ClaimedRoom,
-) {
-    let mut both = [&embedded.cells, &embedded.values].map(|it| Merges::new(embedded, it, claimed));
+pub(super) fn run(embedded: &Embedded, requests: &Receiver<()>, stagger: Stagger) {
+    let mut both = [&embedded.cells, &embedded.values].map(|it| Merges::new(embedded, it));
     if let Err(error) = serve(&mut both, requests, stagger) {
         tracing::error!(store = %embedded.path.display(), %error,
             "cannot merge the files of the state store");
@@ -108,6 +107,7 @@ pub(super) fn run(
 
 fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> fjall::Result<()> {
     let (mut is_requested, mut earliest, mut cleaning_since) = (false, Instant::now(), None);
+    let mut was_short = false;
     loop {
         let is_idle = both.iter().all(|merges| merges.under_way.is_empty());
         match requests.recv_timeout(if is_idle { LOOK_EVERY } else { CHECK_EVERY }) {
@@ -116,6 +116,11 @@ fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> f
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
 
+        // Garbage from before the node's start was not counted, and an earlier cleaning may have been left out.
+        let is_short = both[0].embedded.room.is_short();
+        if !std::mem::replace(&mut was_short, is_short) && is_short {
+            (is_requested, earliest) = (true, Instant::now());
+        }
         if is_requested && cleaning_since.is_none() && Instant::now() >= earliest {
             (is_requested, cleaning_since) = (false, Some(Instant::now()));
             both.iter_mut().try_for_each(Merges::begin_cleaning)?;
@@ -125,21 +130,23 @@ fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> f
         }
         let is_clean = both.iter().all(|merges| merges.cleaning.is_none());
         if let Some(since) = cleaning_since.take_if(|_| is_clean) {
-            earliest = Instant::now() + pause_after(since.elapsed(), stagger);
+            let pause = pause_after(since.elapsed(), stagger);
+            earliest = Instant::now()
+                + if is_short { pause.min(since.elapsed() + WAIT_MAX) } else { pause };
         }
     }
 }
 
 impl Merges {
-    fn new(embedded: &Embedded, keyspace: &Keyspace, claimed: &ClaimedRoom) -> Self {
+    fn new(embedded: &Embedded, keyspace: &Keyspace) -> Self {
         Self {
             embedded: embedded.clone(),
             keyspace: keyspace.clone(),
-            claimed: claimed.clone(),
             small_bytes: STORE_MERGED_MAX_BYTES,
             under_way: Vec::new(),
             cleaning: None,
             small_step_at: None,
+            next_trial: Instant::now(),
         }
     }
 
@@ -158,33 +165,58 @@ impl Merges {
         let bytes = std::array::from_fn(|level| version.level(level).map_or(0, |it| it.size()));
         let levels = Levels { bytes, buffers: version.l0().table_count() };
 
-        // Half of the room is left to long values, and to the writes that come meanwhile.
-        let small_bytes = self.small_bytes;
-        let fits = |bytes, claimed| bytes <= small_bytes || bytes + claimed < room / 2;
         let cleaned_level = self.next_to_clean(&levels);
         for from in (0..=LAST).rev() {
             let steps: Vec<_> = self.under_way.iter().map(|merge| merge.step).collect();
             let is_cleaning = cleaned_level == Some(from);
             let step = levels.step_from(from, &steps);
-            let Some(step) = step.filter(|step| is_cleaning || levels.is_due(*step)) else {
-                continue;
-            };
-
-            let is_merge = matches!(step, Step::Merge { .. });
-            let bytes = if is_merge { levels.bytes_in(step.levels()) } else { 0 };
-            let claim = |claimed| (from == 0 || fits(bytes, claimed)).then_some(claimed + bytes);
-            if self.claimed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok() {
-                self.begin(step, bytes, is_cleaning)?;
-            } else if is_cleaning && !fits(bytes, 0) {
-                self.end_cleaning("the disk has no room for a merge");
+            if let Some(step) = step.filter(|step| is_cleaning || levels.is_due(*step)) {
+                self.begin_if_room(step, &levels, room, is_cleaning)?;
             }
         }
 
-        let is_cramped = self.under_way.is_empty() && !fits(levels.bytes_in(0..=LAST), 0);
+        let bytes = levels.bytes_in(0..=LAST);
+        let is_cramped = self.may_try() && bytes > self.small_bytes && bytes >= room / 2;
         if is_cramped && self.small_step_at.replace(version.id()) != Some(version.id()) {
-            self.begin(Step::Small, 0, false)?;
+            self.begin(Step::Small, 0, Some(room), false)?;
         }
         Ok(())
+    }
+
+    /// Begins a step if its claim fits, or tries it if much depends on it (`room.rs`).
+    fn begin_if_room(
+        &mut self,
+        step: Step,
+        levels: &Levels,
+        room: u64,
+        is_cleaning: bool,
+    ) -> fjall::Result<()> {
+        let Step::Merge { from, .. } = step else { return self.begin(step, 0, None, is_cleaning) };
+        let tables = levels.bytes_in(step.levels());
+        let bytes = tables + rewritten_bytes(&self.keyspace, step.levels())?;
+        let shared = self.embedded.room.clone();
+        let claim_if = |is_allowed: &dyn Fn(u64) -> bool| {
+            let claim = |claimed| is_allowed(claimed).then_some(claimed + bytes);
+            shared.claimed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).is_ok()
+        };
+
+        // Half of the room is left to the writes that come meanwhile. They need the merges of level 0.
+        if bytes < room / 2 {
+            if claim_if(&|claimed| from == 0 || bytes + claimed < room / 2) {
+                self.begin(step, bytes, None, is_cleaning)?;
+            }
+        } else if from == 0 || is_cleaning && (tables <= self.small_bytes || shared.is_short()) {
+            if self.may_try() && claim_if(&|claimed| claimed == 0) {
+                self.begin(step, bytes, Some(room), is_cleaning)?;
+            }
+        } else if is_cleaning {
+            self.end_cleaning(NO_ROOM);
+        }
+        Ok(())
+    }
+
+    fn may_try(&self) -> bool {
+        self.under_way.is_empty() && Instant::now() >= self.next_trial
     }
 
     /// The level with which the cleaning goes on. Ends the cleaning if there is none.
@@ -201,7 +233,9 @@ impl Merges {
                 (None, stale_bytes.saturating_sub(stale).min(stale))
             }
         };
-        let next = upper.or((gain > levels.of(LAST) / FREED_SHARE).then_some(LAST));
+        let share =
+            if self.embedded.room.is_short() { STORE_SHORT_GARBAGE_SHARE } else { FREED_SHARE };
+        let next = upper.or((gain > levels.of(LAST) / share).then_some(LAST));
         self.cleaning = next.and(self.cleaning);
         next
     }
@@ -212,14 +246,28 @@ impl Merges {
         self.cleaning = None;
     }
 
-    fn begin(&mut self, step: Step, claimed_bytes: u64, is_cleaning: bool) -> fjall::Result<()> {
+    /// Begins a step. It is only tried if `tried_in` gives the free bytes of the disk.
+    fn begin(
+        &mut self,
+        step: Step,
+        claimed_bytes: u64,
+        tried_in: Option<u64>,
+        is_cleaning: bool,
+    ) -> fjall::Result<()> {
         let cleaning = is_cleaning.then(|| match step.levels().into_inner() {
             (LAST, _) => Cleaning::Rewritten { stale_bytes: self.keyspace.fragmented_blob_bytes() },
             (_, into) => Cleaning::Reached(into),
         });
         let (embedded, keyspace) = (self.embedded.clone(), self.keyspace.clone());
         let builder = std::thread::Builder::new().name("store-merge".to_owned());
-        let thread = builder.spawn(move || make(step, &embedded, &keyspace))?;
+        let thread = builder.spawn(move || {
+            let merge = || make(step, &embedded, &keyspace);
+            match tried_in {
+                Some(room) => try_merge(&embedded, &keyspace, room, merge),
+                None => merge().map(|()| Merged::Done),
+            }
+        })?;
+        let step = tried_in.map_or(step, |_| Step::Small);
         self.under_way.push(Merge { step, claimed_bytes, cleaning, thread });
         Ok(())
     }
@@ -227,9 +275,15 @@ impl Merges {
     fn end_steps(&mut self) -> fjall::Result<()> {
         while let Some(index) = self.under_way.iter().position(|it| it.thread.is_finished()) {
             let Merge { claimed_bytes, cleaning, thread, .. } = self.under_way.remove(index);
-            self.claimed.fetch_sub(claimed_bytes, Ordering::Relaxed);
+            self.embedded.room.claimed.fetch_sub(claimed_bytes, Ordering::Relaxed);
             match thread.join().unwrap_or(Err(fjall::Error::Poisoned)) {
-                Ok(()) => self.cleaning = cleaning.or(self.cleaning),
+                Ok(Merged::Done) => self.cleaning = cleaning.or(self.cleaning),
+                Ok(Merged::NoRoom) => {
+                    self.next_trial = Instant::now() + STORE_MERGE_PAUSE;
+                    if cleaning.is_some() {
+                        self.end_cleaning(NO_ROOM);
+                    }
+                }
                 Err(error) if cleaning.is_some() => self.end_cleaning(&error.to_string()),
                 Err(error) => return Err(error),
             }

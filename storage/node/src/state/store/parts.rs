@@ -70,12 +70,14 @@ impl Parts {
         };
 
         let large = LargeValues::new(path, merged_by);
+        let room = Arc::default();
         let open = |part| {
             let opened = Embedded::open_with(&directory(path, part), caches, merged_by)?;
             Ok(Embedded {
                 store: path.to_owned(),
                 large: large.clone(),
                 view: view.clone(),
+                room: Arc::clone(&room),
                 ..opened
             })
         };

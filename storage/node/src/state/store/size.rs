@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::embedded::Embedded;
 use super::hidden::unmerged_buffers;
+use super::journals;
+use super::room::largest_merge;
 use crate::StoreSize;
 
 /// The size that was measured last. Clones are handles to the same figures.
@@ -13,13 +15,23 @@ use crate::StoreSize;
 pub(super) struct SizeGauge {
     bytes: Arc<AtomicU64>,
     unmerged_buffers: Arc<AtomicU64>,
+    buffered_bytes: Arc<AtomicU64>,
+    journal_bytes: Arc<AtomicU64>,
+    merge_bytes: Arc<AtomicU64>,
 }
 
 impl SizeGauge {
-    pub(super) fn measure(&self, Embedded { cells, values, .. }: &Embedded) {
+    pub(super) fn measure(
+        &self,
+        Embedded { cells, values, database, merged_by, path, .. }: &Embedded,
+    ) {
         let unmerged = unmerged_buffers(cells).max(unmerged_buffers(values));
         self.bytes.store(cells.disk_space() + values.disk_space(), Ordering::Relaxed);
         self.unmerged_buffers.store(unmerged as u64, Ordering::Relaxed);
+        self.buffered_bytes.store(database.write_buffer_size(), Ordering::Relaxed);
+        self.journal_bytes.store(journals::bytes_on_disk(path), Ordering::Relaxed);
+        let merge_bytes = largest_merge(cells, *merged_by).max(largest_merge(values, *merged_by));
+        self.merge_bytes.store(merge_bytes, Ordering::Relaxed);
     }
 
     /// Sets the size of files that belong to no part.
@@ -31,6 +43,10 @@ impl SizeGauge {
         StoreSize {
             bytes: self.bytes.load(Ordering::Relaxed),
             unmerged_buffers: self.unmerged_buffers.load(Ordering::Relaxed),
+            buffered_bytes: self.buffered_bytes.load(Ordering::Relaxed),
+            journal_bytes: self.journal_bytes.load(Ordering::Relaxed),
+            merge_bytes: self.merge_bytes.load(Ordering::Relaxed),
+            claimed_bytes: 0,
         }
     }
 }

@@ -18,6 +18,7 @@ use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor
 
 use super::embedded::Embedded;
 use super::hidden::{self, LsmError};
+use super::room::check_trial;
 use super::size::SizeGauge;
 use crate::limits::STORE_WATCH_EVERY;
 
@@ -31,7 +32,7 @@ const STEP: Duration = Duration::from_millis(5);
 const UNMERGED_MAX: usize = 8;
 
 /// The directories of a keyspace. Each has files that are numbered in the order in which they were begun.
-const DIRECTORIES: [&str; 2] = ["tables", "blobs"];
+pub(super) const DIRECTORIES: [&str; 2] = ["tables", "blobs"];
 
 /// How many of the newest files of a directory are watched. A buffer and four merges may be written at once.
 const WATCHED_MAX: usize = 8;
@@ -102,6 +103,7 @@ impl CompactionFilter for BrakedMerge {
                     io::Error::other("the node stops, and merges after its next start").into()
                 );
             }
+            check_trial()?;
             self.next_stop = Instant::now() + STEP;
         }
         Ok(Verdict::Keep)

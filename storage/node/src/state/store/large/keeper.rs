@@ -2,6 +2,7 @@
 //! mostly garbage, and gives empty ones back to the log's pool.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::super::size::SizeGauge;
 use super::super::writers::WriteTask;
 use super::{LargeValues, Pointer, index};
 use crate::error::room;
-use crate::limits::{KEPT_FREED_MAX, KEPT_LOOK_EVERY, KEPT_MOVED_BYTES, ROOM_LEAST_BYTES};
+use crate::limits::{KEPT_FREED_MAX, KEPT_LOOK_EVERY, KEPT_MOVED_BYTES};
 use crate::segment_dir::{ReadFrom, SegmentDir};
 use crate::{KeyValueEvent, NodeError, Put};
 
@@ -142,9 +143,10 @@ impl Keeper {
     }
 
     fn segment_to_empty(&self) -> Option<SegmentId> {
-        let (segment, bytes) = self.large.ledger().to_empty()?;
+        let shared = &self.parts.first().room;
+        let (segment, bytes) = self.large.ledger().to_empty(shared.is_short())?;
         // The values go to the journal, and to a file of long values. A full disk would stop the database.
-        let needed = 2 * bytes + ROOM_LEAST_BYTES;
+        let needed = 2 * bytes + shared.floor_bytes() + shared.claimed.load(Ordering::Relaxed);
         room(&self.parts.first().store).is_none_or(|room| room >= needed).then_some(segment)
     }
 

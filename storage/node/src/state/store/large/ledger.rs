@@ -120,8 +120,8 @@ impl Ledger {
     }
 
     /// The segment whose values should move now, with their bytes (K5). Segments that a long read needs do
-    /// not count, because they would stay anyway.
-    pub(super) fn to_empty(&self) -> Option<(SegmentId, u64)> {
+    /// not count, because they would stay anyway. If the node lacks room, a third of a segment is worth it.
+    pub(super) fn to_empty(&self, is_short: bool) -> Option<(SegmentId, u64)> {
         let pinned = self.readers.values().filter(|newest| **newest < Self::ALL).max();
         let candidates = self.used().filter_map(|(segment, used)| {
             let kept = self.kept.get(&segment).filter(|kept| kept.stage == Stage::Used)?;
@@ -134,7 +134,8 @@ impl Ledger {
             used * 1024 / file_bytes.max(&1)
         });
         let (segment, used, file_bytes) = emptiest?;
-        (all_bytes > 2 * all_used + KEPT_GARBAGE_SEGMENTS * file_bytes).then_some((segment, used))
+        let has_much_garbage = all_bytes > 2 * all_used + KEPT_GARBAGE_SEGMENTS * file_bytes;
+        (has_much_garbage || is_short && 3 * used <= 2 * file_bytes).then_some((segment, used))
     }
 }
 
@@ -169,14 +170,16 @@ mod tests {
 
     #[test]
     fn the_emptiest_segment_is_emptied_once_there_is_much_garbage_unless_that_frees_nothing() {
-        assert_eq!(ledger(&[1, 90, 1, 1, 90, 90, 0, 0]).to_empty(), None);
+        assert_eq!(ledger(&[1, 90, 1, 1, 90, 90, 0, 0]).to_empty(false), None);
+        assert_eq!(ledger(&[90, 60]).to_empty(true), Some((SegmentId(2), 60)));
+        assert_eq!(ledger(&[90, 70]).to_empty(true), None);
 
         let mut ledger = ledger(&[1, 9, 2, 3, 9, 9]);
         ledger.begin_read(Ledger::ALL);
-        assert_eq!(ledger.to_empty(), Some((SegmentId(1), 1)));
+        assert_eq!(ledger.to_empty(false), Some((SegmentId(1), 1)));
         ledger.begin_read(SegmentId(1));
-        assert_eq!(ledger.to_empty(), Some((SegmentId(3), 2)));
+        assert_eq!(ledger.to_empty(false), Some((SegmentId(3), 2)));
         ledger.note_damage(SegmentId(3));
-        assert_eq!(ledger.to_empty(), Some((SegmentId(4), 3)));
+        assert_eq!(ledger.to_empty(false), Some((SegmentId(4), 3)));
     }
 }

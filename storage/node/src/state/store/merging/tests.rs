@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use halfmoon_wire::broken::{self, Broken};
+
 use super::super::embedded::{Caches, MergedBy};
+use super::super::room::list_files;
 use super::*;
 
 const PLENTY: u64 = u64::MAX;
 
 fn open(path: &Path) -> Merges {
     let embedded = Embedded::open_with(path, Caches::SMALL, MergedBy::Node).unwrap();
-    Merges::new(&embedded, &embedded.values, &ClaimedRoom::default())
+    Merges::new(&embedded, &embedded.values)
 }
 
 impl Merges {
@@ -37,7 +40,7 @@ impl Merges {
     fn clean(&mut self, room: u64) {
         self.begin_cleaning().unwrap();
         self.settle(0, room);
-        assert!(self.cleaning.is_none() && self.claimed.load(Ordering::Relaxed) == 0);
+        assert!(self.cleaning.is_none() && self.embedded.room.claimed.load(Ordering::Relaxed) == 0);
     }
 }
 
@@ -70,8 +73,8 @@ fn reads_get_the_last_values_while_levels_are_merged_and_cleaned() {
 fn buffers_are_merged_while_a_merge_into_the_last_level_does_not_end() {
     let dir = tempfile::tempdir().unwrap();
     let mut merges = open(dir.path());
-    let (end, ended) = std::sync::mpsc::channel::<()>();
-    let thread = std::thread::spawn(move || ended.recv().or(Ok(())));
+    let (end, ended) = std::sync::mpsc::channel();
+    let thread = std::thread::spawn(move || ended.recv().or(Ok(Merged::Done)));
     let step = Step::Merge { from: LAST - 1, into: LAST };
     merges.under_way.push(Merge { step, claimed_bytes: 0, cleaning: None, thread });
 
@@ -115,6 +118,63 @@ fn without_room_for_a_whole_level_only_small_steps_are_made() {
     assert!(merges.keyspace.tree.table_count() == 2 && merges.small_step_at.is_some());
     merges.clean(PLENTY);
     assert_eq!(merges.keyspace.tree.table_count(), 1);
+}
+
+#[test]
+fn a_merge_claims_room_for_the_long_values_that_it_writes_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (merges, long) = (open(dir.path()), vec![7; 32 << 10]);
+    let Merges { embedded, keyspace, .. } = &merges;
+    (0..4).for_each(|file| merges.write((file..40).step_by(4), &long));
+    merges.write(0..20, &[]);
+    merges.write([99], b"later");
+    for from in (0..LAST).rev() {
+        make(Step::Merge { from, into: LAST }, embedded, keyspace).unwrap();
+    }
+
+    // Two of the four files are written again, each with five values.
+    let claim = || rewritten_bytes(keyspace, LAST..=LAST).unwrap();
+    assert_eq!(claim(), 10 * long.len() as u64);
+    broken::set(Some(Broken::LongValuesUnclaimed));
+    assert_eq!(claim(), 0);
+    broken::set(None);
+}
+
+#[test]
+fn during_a_shortage_a_cleaning_is_tried_although_its_claim_does_not_fit() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut merges = Merges { small_bytes: 0, ..open(dir.path()) };
+    merges.write(0..2000, &[1; 100]);
+    merges.clean(PLENTY);
+    merges.write(1..2000, &[]);
+    merges.embedded.room.set_margin(0, true);
+    merges.clean(1000);
+    assert!(merges.keyspace.disk_space() < 10_000);
+}
+
+#[test]
+fn a_merge_that_is_tried_in_vain_deletes_its_files_and_no_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let merges = open(dir.path());
+    let Merges { embedded, keyspace, .. } = &merges;
+    (1..=2).for_each(|value| merges.write(0..9, &[value; 2000]));
+    embedded.room.set_margin(PLENTY, true);
+
+    let mut expected = None;
+    let tried = try_merge(embedded, keyspace, PLENTY, || {
+        merges.write(5..9, &[3; 2000]);
+        expected = list_files(keyspace).ok();
+        let result = make(Step::Merge { from: 0, into: 1 }, embedded, keyspace);
+        assert_ne!(list_files(keyspace).ok(), expected);
+        result
+    });
+    assert_eq!((tried.unwrap(), list_files(keyspace).ok()), (Merged::NoRoom, expected));
+
+    drop(merges);
+    let mut merges = open(dir.path());
+    merges.clean(PLENTY);
+    let read = |key: u32| merges.keyspace.get(key.to_be_bytes()).unwrap().unwrap()[0];
+    assert_eq!([0, 8].map(read), [2, 3]);
 }
 
 #[test]
