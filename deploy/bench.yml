@@ -41,7 +41,7 @@
             dest: "{{ bench_directory.path }}/token"
             mode: "0600"
           diff: false
-          when: halfmoon_authentication
+          when: halfmoon_authentication | bool
 
         - name: Start the other end of the transport
           ansible.builtin.command:
@@ -53,7 +53,7 @@
               - --unit=halfmoon-bench
               # With the certificate of the storage node, the lanes are encrypted as those of the cluster are.
               - --property=User=halfmoon-storage
-              - "--setenv=HALFMOON_TLS_DIR={{ '/etc/halfmoon/tls/storage' if halfmoon_authentication else '' }}"
+              - "--setenv=HALFMOON_TLS_DIR={{ '/etc/halfmoon/tls/storage' if halfmoon_authentication | bool else '' }}"
               - --property=LimitMEMLOCK=infinity
             bench_server: [/usr/bin/halfmoon, bench, transport, "--serve={{ bench_other_end }}"]
           changed_when: true
@@ -64,7 +64,7 @@
           ansible.builtin.command:
             argv: >-
               {{ ['env'] + bench_rdma + ['/usr/bin/halfmoon', 'bench'] + bench_arguments + ['--cluster=' ~ halfmoon_meta, '--output=report']
-              + (['--token=@token'] if halfmoon_authentication else [])
+              + (['--token=@token'] if halfmoon_authentication | bool else [])
               + (['--other-host=' ~ bench_other_end] if bench_other_host else []) }}
             chdir: "{{ bench_directory.path }}"
           register: bench_ran

@@ -21,6 +21,10 @@
   gather_facts: false
   roles: [halfmoon]
   tasks:
+    - name: Check the quorums
+      ansible.builtin.include_role: {name: node, tasks_from: quorums}
+      vars: {node_stopping: "{{ halfmoon_roles | union(halfmoon_engines_installed) + ['etcd'] | intersect(group_names) }}"}
+
     - name: Reboot the host
       ansible.builtin.reboot: {reboot_timeout: "{{ halfmoon_start_s }}"}
 

@@ -13,7 +13,7 @@
   become: true
   any_errors_fatal: true
   gather_facts: false
-  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication}]
+  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Make a new metadata store, unless the old one works
   hosts: etcd

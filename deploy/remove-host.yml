@@ -68,6 +68,10 @@
       retries: "{{ halfmoon_start_s }}"
       delay: 1
 
+    - name: Check the quorums
+      ansible.builtin.include_role: {name: node, tasks_from: quorums}
+      vars: {node_stopping: "{{ remove_nodes }}"}
+
     # An engine stops first, because it needs the others to end its calls.
     - name: Stop the nodes
       ansible.builtin.systemd_service: {name: "halfmoon@{{ item }}", state: stopped, enabled: false}
@@ -82,7 +86,7 @@
     - name: Revoke their certificates
       ansible.builtin.command:
         argv: ["{{ halfmoon_command }}", cert, revoke, "{{ halfmoon_pki }}", "{{ item | halfmoon_holder(host_id) }}"]
-      loop: "{{ remove_nodes if halfmoon_authentication else [] }}"
+      loop: "{{ remove_nodes if halfmoon_authentication | bool else [] }}"
       changed_when: true
       delegate_to: localhost
       become: false

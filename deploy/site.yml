@@ -12,7 +12,7 @@
   become: true
   any_errors_fatal: true
   gather_facts: false
-  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication}]
+  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Run the metadata store
   hosts: etcd
@@ -25,12 +25,13 @@
   hosts: etcd
   become: true
   serial: 1
+  any_errors_fatal: true
   gather_facts: false
   roles: [halfmoon]
   tasks:
     - name: Restart etcd if its settings have changed
       ansible.builtin.include_role: {name: etcd, tasks_from: restart}
-      when: etcd_settings is changed and etcd_member.stat.exists and not ansible_check_mode
+      when: etcd_outdated.stat.exists and not ansible_check_mode
 
 # This play restores data only if `backup_source` is set, as restore.yml requires.
 - name: Restore the data of a backup
@@ -95,7 +96,7 @@
           - "--members={{ halfmoon_founders | map('extract', hostvars, 'host_id') | join(',') }}"
           # With authentication, no option is needed here. But an argument must not be empty, so
           # `--durability=flush` fills the place. It only repeats the default.
-          - "{{ '--durability=flush' if halfmoon_authentication else '--without-authentication' }}"
+          - "{{ '--durability=flush' if halfmoon_authentication | bool else '--without-authentication' }}"
       register: founded
       changed_when: founded.rc == 0 and (founded.stdout | from_json).founded
       # A cluster that exists may have other members, if they are in the inventory: it is about to get more.

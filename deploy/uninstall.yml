@@ -27,9 +27,12 @@
     - name: Stop etcd
       ansible.builtin.systemd_service: {name: etcd, state: stopped, enabled: false}
 
+    - name: Let updates of the system restart etcd again
+      ansible.builtin.file: {path: /etc/needrestart/conf.d/halfmoon-etcd.conf, state: absent}
+
     - name: Delete the metadata
-      ansible.builtin.file: {path: /var/lib/etcd/halfmoon, state: absent}
-      when: delete_data | default(false) | bool
+      ansible.builtin.import_role: {name: program, tasks_from: delete}
+      vars: {program_deleted: /var/lib/etcd/halfmoon}
 
 - name: Remove the program
   hosts: halfmoon

@@ -75,7 +75,7 @@
   become: true
   any_errors_fatal: true
   gather_facts: false
-  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication}]
+  roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Run the nodes
   ansible.builtin.import_playbook: nodes.yml

@@ -1,6 +1,7 @@
 """Filters for the playbooks. A `cluster` is the answer of `halfmoon node list --json`."""
 
 import re
+import socket
 from typing import Any
 
 from ansible.errors import AnsibleFilterError
@@ -67,6 +68,35 @@ def is_back(cluster, role, number):
     return node.get("watermark", 0) + BEHIND_MAX >= highest
 
 
+def needed_first(cluster: dict[str, Any], stopping: list[int]) -> list[str]:
+    """The nodes for whose absence the nodes with these numbers must not stop, each as a text.
+
+    A quorum of the members has to go on, a sequencer, and an engine. A cluster that is too small for that needs
+    all its other nodes of the role.
+    """
+    reasons = []
+    for role in ("storage", "sequencer", "engine"):
+        states = {node["node"]: node["state"] for node in cluster["nodes"] if node["role"] == role}
+        all_numbers = cluster["members"] if role == "storage" else list(states)
+        if all(states.get(number, "down") == "down" for number in all_numbers if number in stopping):
+            continue
+        others = [number for number in all_numbers if number not in stopping]
+        absent = [number for number in others if not is_back(cluster, role, number)]
+        if len(others) - len(absent) < (len(all_numbers) // 2 + 1 if role == "storage" else 1):
+            for number in absent:
+                state = states.get(number, "down")
+                reasons.append(f"{role} {number} is {'behind' if state == 'up' else state}")
+    return reasons
+
+
+def addresses_of(name: str) -> list[str]:
+    """The addresses that a name has on this machine. There are none if only SSH knows the name."""
+    try:
+        return sorted({str(found[4][0]) for found in socket.getaddrinfo(name, None)})
+    except (OSError, UnicodeError):
+        return []
+
+
 def not_up(cluster):
     """The nodes that should work and do not, each as a text such as `storage 1 is down`."""
     missing = [node for node in cluster["nodes"] if node["state"] in ("down", "copying")]
@@ -112,12 +142,14 @@ class FilterModule:
 
     def filters(self):
         return {
+            "halfmoon_addresses_of": addresses_of,
             "halfmoon_certificates": certificates,
             "halfmoon_engine_count": engine_count,
             "halfmoon_engine_names": engine_names,
             "halfmoon_engine_ports": engine_ports,
             "halfmoon_holder": holder,
             "halfmoon_is_back": is_back,
+            "halfmoon_needed_first": needed_first,
             "halfmoon_not_up": not_up,
             "halfmoon_numbers": numbers,
             "halfmoon_rdma_variables": rdma_variables,

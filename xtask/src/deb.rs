@@ -99,6 +99,9 @@ impl Packages {
         install("644", &source.join("halfmoon@.service"), &unit)?;
         let users = tree.join("usr/lib/sysusers.d/halfmoon.conf");
         install("644", &source.join("sysusers.conf"), &users)?;
+        let exemption = tree.join("etc/needrestart/conf.d/halfmoon.conf");
+        install("644", &source.join("needrestart.conf"), &exemption)?;
+        install("644", &source.join("conffiles"), &tree.join("DEBIAN/conffiles"))?;
         must_run(Command::new("install").args(["-d", "-m", "755"]).arg(tree.join("etc/halfmoon")))?;
         self.add_manual(program, &tree)?;
 

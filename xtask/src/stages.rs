@@ -103,6 +103,7 @@ const LAST: &[Pair] = &[
             Stage(CiAll, "chaos --snapshots", || faults::layer("snapshots")),
             Stage(CiAll, "full", || faults::layer("full")),
             Stage(CiAll, "hosts --disasters", || faults::layer("disasters")),
+            Stage(CiAll, "hosts --planned", || faults::layer("planned")),
         ],
         &[],
     ],

@@ -1,7 +1,7 @@
 # Nine machines with adapters for RoCE v2 or InfiniBand. Each runs one role, and etcd is beside the storage nodes.
 #
 # `address`: the address of the adapter's interface. Only connections between such addresses use RDMA.
-# `ansible_host`: the address of another interface, for SSH.
+# `ansible_host`: the address of another interface, for SSH, callers and Prometheus.
 # `host_id`: a number of your choice from 1 to 99. Never use it again for another host.
 halfmoon:
   hosts:

@@ -44,6 +44,8 @@ pub struct Server {
     pub address: SocketAddr,
     /// The value of the header `Host` in all requests.
     pub host: String,
+    /// The path below which a proxy serves the engine, such as `/halfmoon`. It is usually empty.
+    pub prefix: String,
     /// Set if the server speaks HTTPS.
     pub https: Option<Https>,
     /// The header `Authorization` of all requests.
@@ -52,7 +54,13 @@ pub struct Server {
 
 impl From<SocketAddr> for Server {
     fn from(address: SocketAddr) -> Self {
-        Self { address, host: address.to_string(), https: None, authorization: None }
+        Self {
+            address,
+            host: address.to_string(),
+            prefix: String::new(),
+            https: None,
+            authorization: None,
+        }
     }
 }
 
@@ -60,7 +68,7 @@ impl From<SocketAddr> for Server {
 impl fmt::Display for Server {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.https.is_some() { "https" } else { "http" };
-        write!(f, "{scheme}://{}", self.address)
+        write!(f, "{scheme}://{}{}", self.address, self.prefix)
     }
 }
 
@@ -191,7 +199,7 @@ impl Client {
     fn build(&self, call: Call<'_>) -> Result<Request<Full<Bytes>>, RequestError> {
         let mut request = Request::builder()
             .method(call.method)
-            .uri(call.path)
+            .uri([&self.server.prefix, call.path].concat())
             .header(HOST, self.server.host.as_str());
         if let Some(authorization) = &self.server.authorization {
             request = request.header(AUTHORIZATION, authorization);

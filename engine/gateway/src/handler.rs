@@ -63,13 +63,18 @@ impl Handler {
     /// Answers a request that comes from `origin`.
     pub(super) async fn answer(&self, mut request: Request, origin: Option<Origin>) -> Response {
         routes::remove_surplus_slashes(request.uri_mut());
+        let prefix = super::prefix::of(request.headers());
         let response = async {
             match self.calls.as_ref().zip(plain_call(&request)) {
                 Some((calls, (function, wait))) => calls.answer(request, function, wait).await,
                 None => Box::pin(self.route(request, origin)).await,
             }
         };
-        ending::answer(self.engine_state.clone(), response).await
+        let mut response = ending::answer(self.engine_state.clone(), response).await;
+        if let Some(prefix) = prefix {
+            super::prefix::add_to(&mut response, &prefix);
+        }
+        response
     }
 
     async fn route(&self, mut request: Request, origin: Option<Origin>) -> Response {

@@ -27,6 +27,7 @@ mod nodes;
 mod objects;
 mod page;
 mod peers;
+mod prefix;
 mod queues;
 mod releases;
 mod room;

@@ -9,6 +9,7 @@ mod guard;
 mod later;
 mod machines;
 mod operator;
+mod planned;
 mod playbook;
 mod run;
 mod zones;
@@ -46,6 +47,9 @@ struct Options {
     /// Wipe etcd under load instead, then destroy two of the three hosts, and recover from both
     #[arg(long, conflicts_with_all = ["all", "rdma", "zones"])]
     disasters: bool,
+    /// Run the playbooks while nodes are down instead, on hosts with two networks and a mount for their data
+    #[arg(long, conflicts_with_all = ["all", "rdma", "zones", "disasters"])]
+    planned: bool,
     /// Begin with the inventory `cloud`: hosts have public addresses, and a round trip of this many ms
     /// between them. This needs nftables
     #[arg(long, value_name = "MS", conflicts_with = "rdma")]
@@ -92,6 +96,12 @@ pub(crate) fn run_disasters() -> anyhow::Result<Tally> {
     in_namespaces(&Options { disasters: true, ..Options::default() })
 }
 
+/// The run with planned work, as one of many tests.
+pub(crate) fn run_planned() -> anyhow::Result<Tally> {
+    println!("$ hosts --planned");
+    in_namespaces(&Options { planned: true, ..Options::default() })
+}
+
 /// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
 /// have no access to that network.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
@@ -127,6 +137,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
         command.arg("--kernel").arg(kernel).arg("--initramfs").arg(initramfs);
     }
     command.args(options.disasters.then_some("--disasters"));
+    command.args(options.planned.then_some("--planned"));
     command.args(options.keep.then_some("--keep"));
     command.args(options.zones.map(|ms| format!("--zones={ms}")));
     if let Some(next) = packages.next {

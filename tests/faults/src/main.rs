@@ -61,6 +61,7 @@ enum Layer {
     Hosts,
     Snapshots,
     Disasters,
+    Planned,
 }
 
 #[derive(Default, clap::Args)]
@@ -102,6 +103,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
                 Layer::Hosts => hosts::run_short()?,
                 Layer::Snapshots => chaos::with_snapshots()?,
                 Layer::Disasters => hosts::run_disasters()?,
+                Layer::Planned => hosts::run_planned()?,
             };
             std::fs::write(file, serde_json::to_vec(&tally)?)?;
             return Ok(true);

@@ -32,6 +32,18 @@ pub fn allowed() -> Vec<usize> {
 /// # Errors
 /// The thread cannot be pinned there.
 pub fn choose(processor: usize) -> io::Result<()> {
+    CHOSEN.set(Some(try_out(processor)?));
+    Ok(())
+}
+
+/// Whether this thread can be pinned to a processor. That need not be one of [`allowed`].
+#[must_use]
+pub fn is_possible(processor: usize) -> bool {
+    try_out(processor).is_ok()
+}
+
+/// Moves this thread to a processor, and back.
+fn try_out(processor: usize) -> io::Result<CpuSet> {
     // The kernel refuses an empty set, as it refuses any processor that it does not have.
     let mut only = CpuSet::new();
     if processor < CpuSet::MAX_CPU {
@@ -40,8 +52,7 @@ pub fn choose(processor: usize) -> io::Result<()> {
     let before = sched_getaffinity(None)?;
     sched_setaffinity(None, &only)?;
     sched_setaffinity(None, &before)?;
-    CHOSEN.set(Some(only));
-    Ok(())
+    Ok(only)
 }
 
 /// Pins this thread, if a processor was chosen for it.

@@ -13,7 +13,7 @@ use halfmoon_reactor::pinning;
 /// The setting `processor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Processor {
-    /// A core that no other node has, near the adapter if possible.
+    /// A core that no other node has, isolated and near the adapter if possible.
     Auto,
     /// The processor with this number.
     Number(usize),
@@ -80,22 +80,27 @@ impl Claim {
     }
 }
 
-/// The processors of this thread, with the best one for lanes at `address` first. If no adapter has that
-/// address, the first adapter counts.
+/// The processors that this thread can get, with the best one for lanes at `address` first. If no adapter has
+/// that address, the first adapter counts.
 #[must_use]
 pub fn candidates(address: IpAddr) -> Vec<usize> {
     let route = halfmoon_rdma::routes().into_iter().min_by_key(|(own, _)| *own != address);
     let adapter =
         route.map(|(_, route)| Path::new("/sys/class/infiniband").join(route.port.device));
-    rank(pinning::allowed(), adapter.as_deref())
+    // No process inherits an isolated processor. A control group may forbid it, too.
+    let mut isolated = read_list(Path::new("/sys/devices/system/cpu/isolated"));
+    isolated.retain(|processor| pinning::is_possible(*processor));
+    rank(pinning::allowed(), &isolated, adapter.as_deref())
 }
 
-/// Puts the processors near an adapter first, and high numbers before low ones, where the kernel does more of
-/// its own work. `adapter` is a folder in sysfs.
-fn rank(mut processors: Vec<usize>, adapter: Option<&Path>) -> Vec<usize> {
+/// Puts isolated processors first, then those near an adapter, and high numbers before low ones, where the
+/// kernel does more of its own work. `adapter` is a folder in sysfs.
+fn rank(mut processors: Vec<usize>, isolated: &[usize], adapter: Option<&Path>) -> Vec<usize> {
     let near =
         adapter.map(|adapter| read_list(&adapter.join("device/local_cpulist"))).unwrap_or_default();
-    processors.sort_by_key(|processor| std::cmp::Reverse((near.contains(processor), *processor)));
+    processors.extend(isolated);
+    processors.sort_by_key(|it| std::cmp::Reverse((isolated.contains(it), near.contains(it), *it)));
+    processors.dedup();
     processors
 }
 
@@ -119,12 +124,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn processors_near_the_adapter_come_first() {
+    fn isolated_processors_and_those_near_the_adapter_come_first() {
         let adapter = tempfile::tempdir().unwrap();
         fs::create_dir(adapter.path().join("device")).unwrap();
         fs::write(adapter.path().join("device/local_cpulist"), "0-2,5\n").unwrap();
-        assert_eq!(rank((1..8).collect(), Some(adapter.path())), [5, 2, 1, 7, 6, 4, 3]);
-        assert_eq!(rank(vec![0, 1], None), [1, 0]);
+        assert_eq!(rank((1..8).collect(), &[], Some(adapter.path())), [5, 2, 1, 7, 6, 4, 3]);
+        assert_eq!(rank(vec![0, 1], &[], None), [1, 0]);
+        assert_eq!(rank(vec![0, 3, 7], &[2, 3], Some(adapter.path())), [2, 3, 0, 7]);
     }
 
     #[test]

@@ -92,7 +92,9 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     };
 
     check_before_start(options, &role_options, &*meta)?;
-    let address = options.forward.unwrap_or(own_address(options.role, &role_options)).ip();
+    let address = options.forward.unwrap_or(own_address(options.role, &role_options));
+    let address =
+        options.advertise.filter(|_| address.ip().is_unspecified()).unwrap_or(address).ip();
     let _claim = options.processor.map(|processor| processor.choose(address)).transpose()?;
     certificate::watch()?;
     if notify::is_wanted() || options.quiet_start || options.http.is_some() {

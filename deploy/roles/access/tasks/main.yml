@@ -2,8 +2,8 @@
 # reach the cluster.
 - name: Call the engines from this machine, by the host's public name and by its address
   ansible.builtin.uri:
-    url: "{{ 'https' if halfmoon_authentication else 'http' }}://{{ item.0 | halfmoon_with_port(halfmoon_http_ports[item.1]) }}/readyz"
-    ca_path: "{{ halfmoon_pki ~ '/ca.pem' if halfmoon_authentication else omit }}"
+    url: "{{ 'https' if halfmoon_authentication | bool else 'http' }}://{{ item.0 | halfmoon_with_port(halfmoon_http_ports[item.1]) }}/readyz"
+    ca_path: "{{ halfmoon_pki ~ '/ca.pem' if halfmoon_authentication | bool else omit }}"
     use_proxy: false
     timeout: 5
   loop: "{{ [halfmoon_public_name, address] | unique | product(halfmoon_engine_names) | list }}"
@@ -17,6 +17,10 @@
     access_urls: >-
       {{ access_called.results | selectattr('status', 'eq', 200) | groupby('item.1') | map('last') | map('first')
       | map(attribute='url') | map('regex_replace', '/readyz$', '') | list }}
+    access_needs_public_names: >-
+      {{ halfmoon_listens_everywhere | bool and access_answered | length > 0 and address not in access_answered }}
+  vars:
+    access_answered: "{{ access_called.results | selectattr('status', 'eq', 200) | map(attribute='item.0') | list }}"
 
 - name: Write the files for commands and for Prometheus
   delegate_to: localhost
@@ -38,5 +42,5 @@
         msg:
           - >-
             {{ access_servers | length }} of {{ access_engines }} engines answer this machine.{{ '' if access_servers
-            else ' Open port ' ~ halfmoon_engine_port ~ ' for it: ' ~ access_called.results[0].msg }}
+            else ' Open port ' ~ halfmoon_engine_port ~ ' for it, or see halfmoon_http_everywhere: ' ~ access_called.results[0].msg }}
           - "export HALFMOON_CONFIG={{ halfmoon_pki | realpath }}/halfmoon.toml"

@@ -39,8 +39,12 @@
       - issue
       - "{{ halfmoon_pki }}"
       - "{{ item | halfmoon_holder(host_id) }}"
-      - "--host={{ ([address, inventory_hostname] + (halfmoon_names + [halfmoon_public_name] if item is match('engine') else [])) | unique | join(',') }}"
+      - "--host={{ ([address, inventory_hostname] + credentials_names) | unique | join(',') }}"
       - --json
+  vars:
+    credentials_names: >-
+      {{ halfmoon_names + [halfmoon_public_name] if item is match('engine')
+      else [halfmoon_public_name] if item != 'etcd' and halfmoon_listens_everywhere | bool else [] }}
   loop: "{{ halfmoon_holders }}"
   register: credentials_made
   changed_when: (credentials_made.stdout | from_json).made

@@ -8,9 +8,12 @@
     policy_rc_d: 101
   when: preflight_installed.stdout is not search('etcd-server=\S+=installed')
 
+- name: Keep updates of the system from restarting etcd
+  ansible.builtin.copy: {src: halfmoon-etcd.conf, dest: /etc/needrestart/conf.d/, mode: "0644"}
+
 - name: Copy the certificate of etcd
   ansible.builtin.include_tasks: certificate.yml
-  when: halfmoon_authentication and not ansible_check_mode
+  when: halfmoon_authentication | bool and not ansible_check_mode
 
 - name: Check whether this member has started before
   ansible.builtin.stat: {path: /var/lib/etcd/halfmoon/member}
@@ -21,6 +24,14 @@
   register: etcd_settings
   vars:
     etcd_begins: "{{ not etcd_member.stat.exists }}"
+
+- name: Note that etcd has to restart
+  ansible.builtin.file: {path: "{{ etcd_outdated_mark }}", state: touch, mode: "0644"}
+  when: etcd_settings is changed and etcd_member.stat.exists
+
+- name: Find out whether etcd has to restart
+  ansible.builtin.stat: {path: "{{ etcd_outdated_mark }}"}
+  register: etcd_outdated
 
 # All members start at the same time, because none answers before there is a quorum.
 - name: Start etcd

@@ -13,6 +13,10 @@ halfmoon_authentication: true
 # With `auto`, those of a new host do if the cluster has more than 4, and a host that has engines stays as it is.
 halfmoon_forward: auto
 
+# Whether nodes answer HTTP at all addresses of their host, and not only at `address`. With `auto`, they do if
+# Ansible reaches the host at another of its addresses, and clients need tokens.
+halfmoon_http_everywhere: auto
+
 # The name of the cluster in certificates.
 halfmoon_cluster: halfmoon
 
@@ -89,7 +93,7 @@ halfmoon_forward_port: 7120
 
 # Where the cluster's metadata is. If you have an etcd already, name it here, and leave the group etcd empty.
 halfmoon_meta: >-
-  {{ 'etcds' if halfmoon_authentication else 'etcd' }}://{{ groups.etcd | map('extract', hostvars, 'address') | map('regex_replace', '^(.*:.*)$', '[\1]')
+  {{ 'etcds' if halfmoon_authentication | bool else 'etcd' }}://{{ groups.etcd | map('extract', hostvars, 'address') | map('regex_replace', '^(.*:.*)$', '[\1]')
   | map('regex_replace', '$', ':2379') | join(',') }}/halfmoon
 
 # How long a node may take to start, in seconds. An engine first reads the log.
@@ -113,7 +117,7 @@ halfmoon_holders: "{{ halfmoon_nodes + ['etcd'] | intersect(group_names) }}"
 # cluster.
 halfmoon_environment: >-
   {{ {'HALFMOON_TLS_DIR': '/etc/halfmoon/tls/' ~ (halfmoon_roles | first | default('etcd'))}
-  if halfmoon_authentication else {} }}
+  if halfmoon_authentication | bool else {} }}
 
 # The storage nodes with which a new cluster begins.
 halfmoon_founders: "{{ groups.storage[:halfmoon_members | int] }}"
@@ -126,6 +130,14 @@ halfmoon_host: "{{ address | regex_replace('^(.*:.*)$', '[\\1]') }}"
 
 # The name or address by which the machine that runs Ansible knows the host.
 halfmoon_public_name: "{{ hostvars[inventory_hostname].ansible_host | default(inventory_hostname) }}"
+
+# What follows from `halfmoon_http_everywhere`, and the address at which nodes listen for HTTP. The tasks of this
+# role find out which of the host's addresses its public name has.
+halfmoon_listens_everywhere: >-
+  {{ halfmoon_http_everywhere | bool if halfmoon_http_everywhere != 'auto'
+  else halfmoon_authentication | bool and halfmoon_public_addresses | length > 0 and address not in halfmoon_public_addresses }}
+halfmoon_http_host: >-
+  {{ halfmoon_host if not halfmoon_listens_everywhere | bool else '[::]' if ':' in address ~ halfmoon_public_addresses | join else '0.0.0.0' }}
 
 # The port at which each node answers HTTP.
 halfmoon_http_ports: >-

@@ -2,9 +2,10 @@
 - name: Find out how many engines the host has, and is to have
   when: halfmoon_engines_here is not defined
   block:
-    - name: Count the host's processors, and list the settings of its nodes
+    - name: Count the host's processors, and list its addresses and the settings of its nodes
       ansible.builtin.shell: |
         nproc
+        echo "addresses $(hostname --all-ip-addresses)"
         ls /etc/halfmoon
         ls /etc/systemd/system/halfmoon@*.service.d/pinning.conf
         grep --only-matching '^forward =' /etc/halfmoon/engine.toml || true
@@ -15,6 +16,7 @@
     - name: Remember the engines of the host
       ansible.builtin.set_fact:
         halfmoon_engines_installed: "{{ halfmoon_files }}"
+        halfmoon_public_addresses: "{{ halfmoon_public_name | halfmoon_addresses_of | intersect(halfmoon_found.stdout_lines[1].split()) }}"
         halfmoon_has_forwarded: "{{ 'forward =' in halfmoon_found.stdout_lines }}"
         halfmoon_pinning_files: "{{ halfmoon_found.stdout_lines | select('search', '/pinning[.]conf$') | list }}"
         halfmoon_engines_here: >-

@@ -13,3 +13,6 @@ node_host_names: >-
 # Whether the node pins its main thread, and the file that lets its service do so.
 node_is_pinned: "{{ 'processor' in halfmoon_settings | combine(halfmoon_role_settings[node_role] | default({})) }}"
 node_pinning_file: "/etc/systemd/system/halfmoon@{{ node_name }}.service.d/pinning.conf"
+
+# How often a playbook looks whether the cluster can do without a node. Another one may still be catching up.
+node_quorum_tries: "{{ [halfmoon_start_s | int, 60] | min }}"

@@ -29,6 +29,11 @@
   failed_when: false
   check_mode: false
 
+- name: Check the quorums
+  ansible.builtin.include_tasks: quorums.yml
+  vars: {node_stopping: ["{{ node_name }}"]}
+  when: node_newer.rc == 0 and node_newer.changed
+
 - name: "Run the {{ node_name }}"
   when: not ansible_check_mode
   block:

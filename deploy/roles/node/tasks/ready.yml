@@ -4,7 +4,7 @@
     host: "{{ address }}"
     port: "{{ halfmoon_http_ports[item] }}"
     path: /readyz
-    tls_dir: "{{ '/etc/halfmoon/tls/' ~ item if halfmoon_authentication else omit }}"
+    tls_dir: "{{ '/etc/halfmoon/tls/' ~ item if halfmoon_authentication | bool else omit }}"
   loop: "{{ halfmoon_roles | union(halfmoon_engines_installed) }}"
   register: node_ready
   until: node_ready is succeeded

@@ -16,7 +16,7 @@
     fail_msg: >-
       {{ inventory_hostname }} trusts an authority that {{ halfmoon_pki }} does not have. Get that directory from
       whoever has installed the cluster, or name it with halfmoon_pki. If it is lost, run replace-authority.yml.
-  when: preflight_trusted.rc | default(1) == 0 and not preflight_takes_new_authority | default(false)
+  when: preflight_trusted.rc | default(1) == 0 and not preflight_takes_new_authority | default(false) | bool
   vars:
     preflight_file: "{{ halfmoon_pki }}/ca.pem"
     preflight_own: "{{ (lookup('ansible.builtin.file', preflight_file) if preflight_file is exists else '') | halfmoon_certificates }}"

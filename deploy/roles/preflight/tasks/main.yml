@@ -103,7 +103,7 @@
 - name: Check the program on this machine
   ansible.builtin.assert:
     quiet: true
-    that: preflight_command.rc == 0 or not halfmoon_authentication
+    that: preflight_command.rc == 0 or not halfmoon_authentication | bool
     fail_msg: >-
       This machine needs the program, too, to make certificates. Install {{ halfmoon_package | basename }} here, or name
       the program with halfmoon_command. `{{ halfmoon_command }} cert --help` says:
@@ -122,10 +122,10 @@
 - name: Refuse to change halfmoon_authentication in an existing cluster
   ansible.builtin.assert:
     quiet: true
-    that: preflight_tls.stdout in ['', '1' if halfmoon_authentication else '0']
+    that: preflight_tls.stdout in ['', '1' if halfmoon_authentication | bool else '0']
     fail_msg: >-
       halfmoon_authentication is {{ halfmoon_authentication | lower }}, but the cluster was founded
-      {{ 'without' if halfmoon_authentication else 'with' }} authentication. Playbooks cannot change this.
+      {{ 'without' if halfmoon_authentication | bool else 'with' }} authentication. Playbooks cannot change this.
 
 - name: Check the authority
   ansible.builtin.import_tasks: authority.yml
@@ -142,7 +142,7 @@
 - name: Refuse to change the release
   ansible.builtin.assert:
     quiet: true
-    that: halfmoon_upgrade | default(false) or halfmoon_installed in ['', halfmoon_version]
+    that: halfmoon_upgrade | default(false) | bool or halfmoon_installed in ['', halfmoon_version]
     fail_msg: >-
       {{ inventory_hostname }} has halfmoon {{ halfmoon_installed }}, and halfmoon_package is
       {{ halfmoon_version }}. To change the release, run upgrade.yml.

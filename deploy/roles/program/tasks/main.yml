@@ -36,7 +36,7 @@
     update_cache: true
     cache_valid_time: 86400
     lock_timeout: "{{ halfmoon_apt_wait_s }}"
-  when: halfmoon_rdma
+  when: halfmoon_rdma | bool
 
 - name: Install the interpreters for functions
   ansible.builtin.apt:

@@ -13,5 +13,5 @@
   loop: "{{ ['/etc/halfmoon', '/var/lib/halfmoon-unchecked'] + halfmoon_pinning_files }}"
 
 - name: Delete the data
-  ansible.builtin.file: {path: /var/lib/halfmoon, state: absent}
-  when: delete_data | default(false) | bool
+  ansible.builtin.import_tasks: delete.yml
+  vars: {program_deleted: /var/lib/halfmoon}

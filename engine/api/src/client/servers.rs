@@ -39,6 +39,7 @@ fn resolve(server: &str, credentials: &Credentials) -> Result<Vec<Server>, Setup
     };
 
     let rest = rest.trim_end_matches('/');
+    let (rest, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
     let (host, port) = match rest.rsplit_once(':') {
         // The last part of an IPv6 address in brackets is not a port.
         Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()),
@@ -47,7 +48,8 @@ fn resolve(server: &str, credentials: &Credentials) -> Result<Vec<Server>, Setup
 
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let wrong_form = |source| SetupError::Address { server: server.to_owned(), source };
-    let port = port.ok_or_else(|| wrong_form(None))?;
+    let port =
+        port.filter(|_| !prefix.contains(['?', '#', ' '])).ok_or_else(|| wrong_form(None))?;
     let addresses = (host, port).to_socket_addrs().map_err(|error| wrong_form(Some(error)))?;
 
     // Only HTTPS needs the name that the server's certificate must have.
@@ -60,7 +62,7 @@ fn resolve(server: &str, credentials: &Credentials) -> Result<Vec<Server>, Setup
             Some(name) => credentials.https(address, name.clone())?,
             None => credentials.http(address),
         };
-        Ok(Server { host: rest.to_owned(), ..server })
+        Ok(Server { host: rest.to_owned(), prefix: prefix.to_owned(), ..server })
     };
 
     addresses.map(server).collect()
@@ -82,7 +84,7 @@ mod tests {
         assert_eq!(parse("[::1]:3,http://[::1]/").unwrap(), ["http://[::1]:3", "http://[::1]:80"]);
         assert_eq!(parse("127.0.0.1:1,nonsense").unwrap().len(), 1);
 
-        for wrong in ["nonsense", "127.0.0.1", "h:port"] {
+        for wrong in ["nonsense", "127.0.0.1", "h:port", "127.0.0.1:1/a?b"] {
             assert!(parse(wrong).unwrap_err().to_string().contains("host:port"), "{wrong}");
         }
         assert!(parse("ftp://h:1").unwrap_err().to_string().contains("https://"));

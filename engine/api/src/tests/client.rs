@@ -56,6 +56,16 @@ fn client_of(addresses: [SocketAddr; 2]) -> Client {
     Client::of_servers(addresses.map(Into::into))
 }
 
+#[tokio::test]
+async fn requests_go_below_the_path_of_their_server() {
+    let (listener, address) = listen().await;
+    let client = Client::new(&format!("http://{address}/a/b:c/"), &Credentials::default()).unwrap();
+    let request = Request::invoke("f", "");
+    let (_, head) = tokio::join!(client.send(&request), answer(&listener, "200 OK", ""));
+    assert!(head.starts_with("POST /a/b:c/v1/functions/f/invoke "), "{head}");
+    assert!(head.contains(&format!("host: {address}\r\n")), "{head}");
+}
+
 #[test]
 fn names_and_queries_are_encoded() {
     let (states, function) = (vec![State::Parked, State::Failed], Some("a&b".to_owned()));

@@ -125,6 +125,18 @@ fn every_outcome_without_a_result_has_its_status_and_code() {
 }
 
 #[test]
+fn the_location_of_a_call_has_the_prefix_of_a_proxy_but_never_another_host() {
+    let (fixture, _invocations) = answer_invocations(|_| Invoked::Accepted);
+    for (prefix, expected) in
+        [("/a/b/", "/a/b"), ("/", ""), ("//host", ""), ("/\\host", ""), ("a", "")]
+    {
+        let header = format!("x-forwarded-prefix: {prefix}\r\n");
+        let head = fixture.send("POST", "/v1/functions/f/start", &header, "").head;
+        assert!(head.contains(&format!("location: {expected}/v1/invocations/")), "{head}");
+    }
+}
+
+#[test]
 fn a_client_whose_deadline_passes_gets_the_id_of_its_call_once_that_is_sure_to_run() {
     // The call is never answered, and keeping its command keeps its reply channel open.
     let (mut calls, mut answers) = (Vec::new(), vec![Invoked::not_taken(), Invoked::Accepted]);

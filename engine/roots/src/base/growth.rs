@@ -1,5 +1,5 @@
-//! Decides what an engine refuses while storage nodes lack room. Reads, deletions, drops, cancels and the ends
-//! of calls are never refused: they need the room that is saved here.
+//! Decides what an engine refuses while storage nodes lack room. Reads, deletions, drops, cancels and the
+//! ends of calls are never refused: they need the room that is saved here.
 //!
 //! A storage node cannot refuse a record, and does not know which call a value belongs to. So the engines
 //! refuse, before anything is sent.

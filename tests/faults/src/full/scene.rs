@@ -53,7 +53,7 @@ pub(super) fn is_refused<T>(answer: anyhow::Result<T>) -> anyhow::Result<bool> {
 }
 
 impl Scene {
-    /// Takes the steps on a new cluster. Then checks that no member has started again, and verifies the disks.
+    /// Takes the steps on a new cluster. Then checks that no member has ended, and verifies the disks.
     pub(super) fn play(
         program: &Path,
         functions: &Path,

@@ -12,7 +12,7 @@ use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
 use super::zones::Zones;
-use super::{day_two, disasters, later};
+use super::{day_two, disasters, later, planned};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
@@ -70,6 +70,9 @@ pub(super) struct Arguments {
     /// Recover from disasters instead
     #[arg(long)]
     disasters: bool,
+    /// Do planned work while nodes are down instead
+    #[arg(long)]
+    planned: bool,
     /// Keep the hosts until the input ends
     #[arg(long)]
     keep: bool,
@@ -153,6 +156,9 @@ fn take_steps(
     steps.take("three hosts boot", || machines.boot(&HOSTS))?;
     if arguments.disasters {
         return disasters::run_all(arguments, machines, &playbooks, &operator, steps);
+    }
+    if arguments.planned {
+        return planned::run_all(arguments, machines, &playbooks, &operator, steps);
     }
     let is_cloud = arguments.zones.is_some();
     if is_cloud {

@@ -8,8 +8,8 @@ use crate::base::growth::Growth;
 use crate::base::ops::{Halt, OpsError};
 
 impl Session {
-    /// Like [`Self::admit`], this comes before the journal notes that the operation may have an effect. So the
-    /// root can be suspended. If it waited here, it would hold the log, and no deletion would be folded.
+    /// Like [`Self::admit`], this comes before the journal notes that the operation may have an effect. So
+    /// the root can be suspended. If it waited here, it would hold the log, and no deletion would be folded.
     pub(super) async fn check_growth(&mut self, operation: &Operation) -> Result<(), Halt> {
         #[expect(
             clippy::wildcard_enum_match_arm,

@@ -116,7 +116,7 @@ fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> f
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
 
-        // Garbage from before the node's start was not counted, and an earlier cleaning may have been left out.
+        // Garbage from before the node's start was not counted, and a cleaning may have been left out.
         let is_short = both[0].embedded.room.is_short();
         if !std::mem::replace(&mut was_short, is_short) && is_short {
             (is_requested, earliest) = (true, Instant::now());
