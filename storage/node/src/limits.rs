@@ -96,9 +96,10 @@ pub const MARGIN_SEVERE_SHARE: u64 = 3;
 pub const MARGIN_DIRE_SHARE: u64 = 6;
 /// Merges leave the margin divided by this number.
 pub const MARGIN_UNMERGED_SHARE: u64 = 8;
-/// With less than the margin divided by this number, values wait. A shortage ends once there is as much to
-/// spare, so that it does not come and go with each write.
+/// With less than the margin divided by this number, values wait.
 pub const MARGIN_LAST_SHARE: u64 = 16;
+/// A shortage ends once this part of the margin is to spare, so that it does not come and go with each write.
+pub const MARGIN_SLACK_SHARE: u64 = 64;
 /// At most the disk divided by this number is kept from small calls for the sake of a merge.
 pub const ROOM_FOR_MERGE_SHARE: u64 = 4;
 /// A fold needs this many times the bytes of its records: for the journal, for a table file, and as much for

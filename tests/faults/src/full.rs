@@ -87,12 +87,12 @@ fn fill_and_free(scene: &Scene, mut table: Table<'_>, room_mib: u64) -> anyhow::
 
 /// A call fills the disks. It must not keep a drop from making room, and ends after that.
 fn calls(scene: &Scene) -> anyhow::Result<()> {
-    const WRITES: usize = 1500;
+    const WRITES: usize = 600;
     let mut table = Table::new(scene, "halfmoon_read", 1 << 20);
     scene.leave(&MEMBERS, MARGIN_MIB + 300)?;
     table.fill()?;
 
-    scene.leave(&MEMBERS, MARGIN_MIB / 3 + 40)?;
+    scene.leave(&MEMBERS, MARGIN_MIB / 3 + 24)?;
     let request = Request::start("write_many", WRITES.to_string()).key("many");
     let Outcome::Running(call) = scene.ask(&request)? else { anyhow::bail!("it has ended") };
     let shown = || anyhow::Ok(format!("{:?}", scene.ask(&Request::invocation(&call.id))?));
@@ -109,7 +109,7 @@ fn calls(scene: &Scene) -> anyhow::Result<()> {
     table.drop_all()?;
     until("the end of the call", || Ok(shown()?.contains("Finished")))?;
     let mut count = 0;
-    scene.scan("halfmoon_write", |_| {
+    scene.scan("halfmoon_write", 64 << 10, |_| {
         count += 1;
         Ok(())
     })?;

@@ -46,7 +46,10 @@ impl Client {
 
         let id = self.draw_id();
         let request = Box::new(self.request(id, Program::Modest));
-        if let Invoked::Overloaded(why) = self.ask(|reply| Command::Invoke(request, reply)).await? {
+        // Full disks refuse every function.
+        if let Invoked::Overloaded(why) = self.ask(|reply| Command::Invoke(request, reply)).await?
+            && !why.starts_with("the disk is full")
+        {
             self.work.report(MODEST_SERVED, format!("{id} is refused: {why}"));
         }
         Some(())

@@ -19,8 +19,8 @@ use crate::disk::Disk;
 use crate::host::{DiskRoom, LogKind};
 use crate::limits::{
     MARGIN_BASE_BYTES, MARGIN_DIRE_SHARE, MARGIN_DISK_SHARE, MARGIN_LAST_SHARE, MARGIN_MAX_BYTES,
-    MARGIN_SEVERE_SHARE, MARGIN_STORE_SHARE, ROOM_CHECK_EVERY, ROOM_FOR_FOLD_FACTOR,
-    ROOM_FOR_MERGE_SHARE,
+    MARGIN_SEVERE_SHARE, MARGIN_SLACK_SHARE, MARGIN_STORE_SHARE, ROOM_CHECK_EVERY,
+    ROOM_FOR_FOLD_FACTOR, ROOM_FOR_MERGE_SHARE,
 };
 use crate::{NodeError, StoreSize};
 
@@ -85,7 +85,7 @@ impl Look {
     fn shortage_after(&self, before: Shortage) -> Shortage {
         let merge_bytes = if broken!(NoRoomKeptForMerge) { 0 } else { self.store.merge_bytes };
         let least = self.shortage_beside(merge_bytes.saturating_sub(self.store.claimed_bytes), 0);
-        let most = self.shortage_beside(merge_bytes, self.margin() / MARGIN_LAST_SHARE);
+        let most = self.shortage_beside(merge_bytes, self.margin() / MARGIN_SLACK_SHARE);
         before.clamp(least, most)
     }
 }
@@ -220,7 +220,7 @@ mod tests {
     fn neither_a_merge_nor_a_few_bytes_begin_or_end_a_shortage() {
         for before in [Shortage::None, Shortage::Mild] {
             assert_eq!(look(110, 50).shortage_after(before), before);
-            assert_eq!(look(152, 0).shortage_after(before), before);
+            assert_eq!(look(150, 0).shortage_after(before), before);
             assert_eq!(look(160, 0).shortage_after(before), Shortage::None);
         }
     }

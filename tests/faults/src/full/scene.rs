@@ -145,9 +145,11 @@ impl Scene {
     pub(super) fn scan(
         &self,
         table: &str,
+        value_bytes: usize,
         mut visit: impl FnMut(Object) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let mut query = ScanQuery { limit: Some(PAGE_MAX), ..ScanQuery::default() };
+        let limit = PAGE_MAX.min(u32::try_from(BATCH_BYTES / value_bytes)?);
+        let mut query = ScanQuery { limit: Some(limit), ..ScanQuery::default() };
         loop {
             let page = self.ask(&Request::scan(table, &query))?;
             page.objects.into_iter().try_for_each(&mut visit)?;
@@ -222,7 +224,7 @@ impl<'a> Table<'a> {
     /// Checks that the table has all that was acknowledged, and nothing that was refused or deleted.
     pub(super) fn check(&self) -> anyhow::Result<()> {
         let mut expected = self.acknowledged.iter().map(|number| self.object(*number));
-        self.scene.scan(self.name, |found| {
+        self.scene.scan(self.name, self.value_bytes, |found| {
             let key = String::from_utf8_lossy(&found.key);
             ensure!(expected.next().as_ref() == Some(&found), "the table is wrong at {key}");
             Ok(())

@@ -7,7 +7,7 @@ use anyhow::ensure;
 
 use super::machines::{Machines, ip, name};
 use super::operator::Operator;
-use super::playbook::Playbooks;
+use super::playbook::{Playbooks, VARIABLES};
 use super::run::{Arguments, COUNTING, HOSTS, NODES, Steps};
 
 /// Flags as the command line gives them: as texts.
@@ -67,7 +67,7 @@ fn install(
         machines.run_on(number, "mkdir /disk /var/lib/halfmoon")?;
         machines.run_on(number, "mount --bind /disk /var/lib/halfmoon")?;
     }
-    playbooks.add_variables("ansible_host: \"10.0.1.{{ host_id }}\"\n")?;
+    playbooks.edit(VARIABLES, &[("{{ address }}", "10.0.1.{{ host_id }}")])?;
     ip("address add 10.0.1.254/24 dev bridge")?;
     ip("address delete 10.0.0.254/24 dev bridge")?;
 
