@@ -33,6 +33,7 @@ mod overload;
 mod providers;
 mod queues;
 mod refusals;
+mod replays;
 mod rounds;
 mod sagas;
 mod scans;

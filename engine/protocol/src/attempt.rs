@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{FunctionName, SeqNum, WriteRank, tag};
+use halfmoon_wire::{FunctionName, SeqNum, WriteRank};
 
 use crate::batch::{Batch, Batching};
 use crate::call::{self, BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
@@ -27,7 +27,7 @@ use crate::marker::LastMarker;
 use crate::ops::Value;
 use crate::payload::{Body, Launch, Lineage, Provenance};
 use crate::root::{self, Identity};
-use crate::step_log::StepLog;
+use crate::step_log::{StepLog, last_step};
 use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
 use crate::{
     Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external, fence,
@@ -192,17 +192,19 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// Starts an attempt of a callee: loads its steps from the local index.
+    /// Starts an attempt of a callee: looks up its last step in the local index.
     pub async fn callee(ops: O, envelope: Envelope<O::Value>) -> ProtocolResult<Callee<O>, O> {
         let instance = envelope.instance;
         // Inside a transaction's body a callee logs nothing, so it has nothing to replay.
         let is_logged = envelope.transaction.is_none() && envelope.mode != Mode::Unlogged;
-        let steps = match is_logged {
-            true => ops.stream(tag::step(instance)).await.map_err(Stop::Ops)?,
-            false => Vec::new(),
+        let last = match is_logged {
+            true => last_step(&ops, instance).await.map_err(Stop::Ops)?,
+            false => None,
         };
 
-        if let Some(ended) = root::end_in_steps::<O>(&ops, instance, &steps).await? {
+        if let Some(last) = &last
+            && let Some(ended) = root::end_in::<O>(&ops, instance, last).await?
+        {
             let outcome = Outcome { call: envelope.call, ended, transaction: None };
             return Ok(Callee::Ended(outcome));
         }
@@ -230,7 +232,9 @@ impl<O: Ops> Attempt<O> {
         attempt.call = envelope.call;
         attempt.earliest_now_ns = envelope.earliest_now_ns;
         attempt.began = envelope.began;
-        attempt.log.learn(steps);
+        if let Some(last) = last {
+            attempt.log.learn_up_to(0, &last);
+        }
         if let Some(seq) = envelope.init {
             attempt.init = InitState::Known(seq);
         }

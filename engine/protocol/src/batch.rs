@@ -116,10 +116,10 @@ impl<O: Ops> Attempt<O> {
         self.prepare_init_for_step().await?;
 
         // A record with only the Init may take the place. It is no step, so the batch then gets the next one.
-        let is_appended = self.peek()?.is_none()
+        let is_appended = self.peek().await?.is_none()
             && match self.append_step(body.clone(), conditions).await? {
                 Logged::Step(_) => true,
-                Logged::PlaceTaken if self.peek()?.is_none() => {
+                Logged::PlaceTaken if self.peek().await?.is_none() => {
                     matches!(self.append_step(body, conditions).await?, Logged::Step(_))
                 }
                 Logged::PlaceTaken => broken!(LostBatchAdopted) && self.replay().await?.is_some(),
@@ -175,7 +175,7 @@ impl<O: Ops> Attempt<O> {
 
         self.send_batch().await?;
         self.before_step().await?;
-        if !may_wait || self.is_before_checkpoint() || self.peek()?.is_some() {
+        if !may_wait || self.is_before_checkpoint() || self.peek().await?.is_some() {
             return halfmoon_read::write(self, &object, value).await;
         }
         self.batch =

@@ -32,7 +32,7 @@ pub(crate) async fn write<O: Ops>(
     }
 
     // If the second step is recorded already, another attempt has written the cell.
-    if attempt.peek()?.is_none() {
+    if attempt.peek().await?.is_none() {
         let instance = attempt.identity.instance;
         let rank = WriteRank { cursor: intent.seq, counter: 0, instance };
         assert_rule!(rank == attempt.rank(), "B2: the first step gives a write its rank");

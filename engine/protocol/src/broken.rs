@@ -33,6 +33,10 @@ pub enum Broken {
     BatchHidesOwnWrite,
     /// The record of a batch counts as one more move of the cursor, but only in the attempt that appends it.
     BatchMovesOnce,
+    /// A known step whose record is trimmed counts as a step that no attempt has made.
+    TrimmedStepMadeAgain,
+    /// An attempt replays whatever record has the place of a known step, even after the tag has begun anew.
+    StepOfLaterRun,
     /// The counter does not count log-free writes.
     DroppedCounter,
     /// A callee begins with the counter 0, and not with its caller's.

@@ -9,7 +9,6 @@ use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, Seed};
-use crate::step_log::parse;
 use crate::transaction::Frame;
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, ids};
 
@@ -260,18 +259,13 @@ async fn log_done<O: Ops>(
 
 /// The outcome of a call under [`Mode::Boki`], if it is in the steps that the caller knows.
 async fn recorded_outcome<O: Ops>(
-    attempt: &Attempt<O>,
+    attempt: &mut Attempt<O>,
     call: u32,
 ) -> ProtocolResult<Option<Outcome<O::Value>>, O> {
-    for step in attempt.log.ahead() {
-        if let Body::CallDone { call: logged, status, result, point } = parse(step)?.body
-            && logged == call
-        {
-            let object = Object::of_instance(attempt.identity.instance);
-            let result = attempt.load(&object, &result).await?;
-            let ended = Ended { status, result, point };
-            return Ok(Some(Outcome { call, ended, transaction: None }));
-        }
-    }
-    Ok(None)
+    let Some(Body::CallDone { status, result, point, .. }) = attempt.known_end_of(call).await?
+    else {
+        return Ok(None);
+    };
+    let result = attempt.load(&Object::of_instance(attempt.identity.instance), &result).await?;
+    Ok(Some(Outcome { call, ended: Ended { status, result, point }, transaction: None }))
 }

@@ -107,14 +107,12 @@ impl LastCheckpoint {
     /// the places directly before the checkpoint's.
     pub(crate) fn steps(&self) -> StepLog {
         let first = self.place.saturating_sub(self.history.steps.len() as u64);
-        let mut log = StepLog::at(first);
-        let steps = (first..).zip(&self.history.steps);
-        log.learn(steps.map(|(place, step)| StreamRecord {
+        let steps = (first..).zip(&self.history.steps).map(|(place, step)| StreamRecord {
             seq: self.seq,
             place,
             payload: step.as_slice().into(),
-        }));
-        log
+        });
+        StepLog::with_carried(first, steps.collect())
     }
 
     /// The place after the checkpoint.
@@ -348,7 +346,7 @@ impl<O: Ops> Attempt<O> {
         }
 
         self.ensure_init().await?;
-        if self.peek()?.is_some() {
+        if self.peek().await?.is_some() {
             return Ok(false);
         }
 
@@ -423,7 +421,7 @@ impl<O: Ops> Attempt<O> {
                 Ok(true)
             }
             AppendOutcome::Conflict { condition: 0, winner: Some(winner) } => {
-                self.log.learn([winner]);
+                self.log.learn(winner);
                 Ok(false)
             }
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
@@ -483,23 +481,20 @@ impl<O: Ops> Attempt<O> {
         let earliest_now_ns = self.ops.timestamp(self.identity.horizon, self.point.cursor).await;
         history.earliest_now_ns = self.earliest_now_ns.max(earliest_now_ns.map_err(Stop::Ops)?);
 
-        let steps = self.ops.stream(tag::step(self.identity.root)).await.map_err(Stop::Ops)?;
-        let (wanted, horizon) = (first..self.log.next, self.identity.horizon);
-        let is_wanted = |step: &StreamRecord| wanted.contains(&step.place) && step.seq >= horizon;
-        let mut count = 0;
-        for step in steps.into_iter().filter(is_wanted) {
-            count += 1;
-            if let Some(entry) = self.carried_step(parse(&step)?).await? {
-                history.steps.push(entry.encode());
-            }
-        }
-
-        let are_complete = count == self.log.next - first;
-        if !are_complete {
-            return Err(Stop::SnapshotTooOld);
-        }
-
         let mut bytes = history.len_bytes();
+        for place in first..self.log.next {
+            let step = self.ops.at_place(tag::step(self.identity.root), place).await;
+            let step = step.map_err(Stop::Ops)?.filter(|step| step.seq >= self.identity.horizon);
+            let entry = parse(&step.ok_or(Stop::SnapshotTooOld)?)?;
+            let Some(carried) = self.carried_step(entry).await? else { continue };
+            let carried = carried.encode();
+            bytes += carried.len();
+            if bytes > HISTORY_MAX_BYTES {
+                return Ok(None);
+            }
+            history.steps.push(carried);
+        }
+
         // Later reads are left out. They belong to the body of a transaction, which runs again after the
         // checkpoint.
         let reads = self

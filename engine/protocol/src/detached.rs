@@ -34,10 +34,10 @@ use crate::{
 
 impl<O: Ops> Attempt<O> {
     /// How an earlier attempt has launched the next call, if the log has it as a detached root (H6).
-    pub fn launch_of_next_call(&self) -> ProtocolResult<Option<Launch>, O> {
+    pub async fn launch_of_next_call(&self) -> ProtocolResult<Option<Launch>, O> {
         // An Init or a checkpoint may stand before the step.
-        for record in self.log.ahead().take(2) {
-            if let Some(init) = parse(record)?.body.detached()
+        for place in self.log.ahead().take(2) {
+            if let Some(init) = parse(&self.known_step(place).await?)?.body.detached()
                 && init.root == self.name_of_call(self.calls)
             {
                 return Ok(Some(init.launch));
@@ -49,8 +49,8 @@ impl<O: Ops> Attempt<O> {
     /// Whether the log shows that an earlier attempt has begun the next call as a callee (H6).
     pub async fn is_next_call_callee(&self) -> ProtocolResult<bool, O> {
         let callee = ids::callee(self.identity.run, self.identity.instance, self.calls);
-        match self.ops.stream(tag::step(callee)).await.map_err(Stop::Ops)?.first() {
-            Some(first) => Ok(parse(first)?.instance == callee),
+        match self.ops.at_place(tag::step(callee), 0).await.map_err(Stop::Ops)? {
+            Some(first) => Ok(parse(&first)?.instance == callee),
             None => Ok(self.has_call_before_checkpoint(self.calls)),
         }
     }
@@ -133,7 +133,7 @@ impl<O: Ops> Attempt<O> {
                 true => self.ensure_init().await.map(drop)?,
                 false => self.prepare_init_for_step().await?,
             }
-            if self.peek()?.is_some() {
+            if self.peek().await?.is_some() {
                 continue;
             }
 

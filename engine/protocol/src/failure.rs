@@ -50,7 +50,7 @@ impl<O: Ops> Attempt<O> {
         self.end_batch().await?;
         if self.identity.mode != Mode::Unlogged && !self.identity.read_only {
             self.ensure_init().await?;
-            if self.peek()?.is_none() && !self.is_before_checkpoint() {
+            if self.peek().await?.is_none() && !self.is_before_checkpoint() {
                 self.append_listing(call, failure).await?;
             }
         }

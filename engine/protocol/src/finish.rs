@@ -74,7 +74,7 @@ pub(crate) async fn finish<O: Ops>(
 
     if is_cancelled {
         attempt.go_on_after_checkpoint();
-    } else if attempt.is_before_checkpoint() && attempt.peek()?.is_none() {
+    } else if attempt.is_before_checkpoint() && attempt.peek().await?.is_none() {
         attempt.pass_checkpoint()?;
     }
 
@@ -220,7 +220,7 @@ impl<O: Ops> Finish<O> {
         }
 
         loop {
-            match attempt.peek()? {
+            match attempt.peek().await? {
                 Some((_, entry)) if matches!(entry.body, Body::Finish { .. }) => return Ok(()),
                 Some((_, entry)) => {
                     return attempt.nondeterministic(&entry.body, "the end of the instance");
@@ -239,7 +239,7 @@ impl<O: Ops> Finish<O> {
             match appended.map_err(Stop::Ops)? {
                 AppendOutcome::Appended(_) => return Ok(()),
                 AppendOutcome::Conflict { condition: 0, winner: Some(winner) } => {
-                    attempt.log.learn([winner]);
+                    attempt.log.learn(winner);
                 }
                 AppendOutcome::Gap { condition: 0 } => {
                     return Err(Fault::Gap { place: attempt.log.next }.into());

@@ -9,15 +9,15 @@
 use halfmoon_wire::limits::PIECES_MAX;
 use halfmoon_wire::wait::line::{Queuing, Standing, Ticket};
 use halfmoon_wire::wait::{self, Carried, Due, Failures, Image, Rest};
-use halfmoon_wire::{FunctionName, InstanceId, NodeId, RunId, SeqNum};
+use halfmoon_wire::{FunctionName, InstanceId, NodeId, RunId, SeqNum, tag};
 
 use crate::call::{Input, Point};
 use crate::finish::Ending;
 use crate::init::InitState;
 use crate::ops::{StreamRecord, Value as _};
 use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Stored};
-use crate::root::{self, Identity, steps_of};
-use crate::step_log::StepLog;
+use crate::root::{self, Identity};
+use crate::step_log::{StepLog, find_last, last_step};
 use crate::suspend::{Asleep, Reason, Woke, wake_deleting};
 use crate::{Attempt, Mode, Ops, ProtocolResult, Stop, ids};
 
@@ -40,23 +40,24 @@ impl<O: Ops> Attempt<O> {
     /// Moves this attempt of a root to the record that has ended its run, or else behind all records.
     async fn skip_steps(&mut self) -> ProtocolResult<(), O> {
         let Identity { root, run, .. } = self.identity;
-        let steps = steps_of(&self.ops, root).await.map_err(Stop::Ops)?;
-        let (Some((first, entry, init)), Some(last)) = (last_init(root, &steps), steps.last())
+        // A checkpoint that comes between these two reads is noticed as another run.
+        let last = last_step(&self.ops, root).await.map_err(Stop::Ops)?;
+        let (Some(last), Some((seq, entry, init))) = (last, last_init(&self.ops, root).await?)
         else {
             return Ok(());
         };
         if ids::run_of_record(&entry, &init) != run {
             return Err(Stop::RunLost);
         }
-        self.init = InitState::Known(first.seq);
+        self.init = InitState::Known(seq);
 
         let is_end = Entry::decode(&last.payload).is_ok_and(|entry| {
             entry.instance == root
                 && matches!(entry.body, Body::Finish { .. } | Body::Suspend { .. })
         });
         self.log = StepLog::at(last.place + u64::from(!is_end));
-        self.log.learn([last.clone()]);
         self.point = Point { cursor: last.seq, counter: 0 };
+        self.log.learn(last);
         Ok(())
     }
 }
@@ -64,9 +65,8 @@ impl<O: Ops> Attempt<O> {
 /// An attempt that is good only for [`Attempt::cancel_without_running`], of a root with which
 /// [`start`](crate::root::start) fails. It has no input, and nothing that a checkpoint has carried over.
 pub async fn salvage<O: Ops>(ops: O, root: InstanceId) -> ProtocolResult<Box<Attempt<O>>, O> {
-    let steps = steps_of(&ops, root).await.map_err(Stop::Ops)?;
-    let (record, entry, init) = last_init(root, &steps).ok_or(Stop::RootGone)?;
-    let (run, cursor) = (ids::run_of_record(&entry, &init), init.cursor.unwrap_or(record.seq));
+    let (seq, entry, init) = last_init(&ops, root).await?.ok_or(Stop::RootGone)?;
+    let (run, cursor) = (ids::run_of_record(&entry, &init), init.cursor.unwrap_or(seq));
     let input = Input { value: ops.inline(&[]), fingerprint: init.fingerprint };
 
     let identity = Identity::of_root(init, run, cursor);
@@ -77,12 +77,16 @@ pub async fn salvage<O: Ops>(ops: O, root: InstanceId) -> ProtocolResult<Box<Att
 }
 
 /// The last record that begins a run of this root, and can be read.
-fn last_init(root: InstanceId, steps: &[StreamRecord]) -> Option<(&StreamRecord, Entry, Init)> {
-    steps.iter().rev().find_map(|record| {
+async fn last_init<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+) -> ProtocolResult<Option<(SeqNum, Entry, Init)>, O> {
+    let with_init = |record: &StreamRecord| {
         let entry = Entry::decode(&record.payload).ok()?;
         let init = entry.init_of(root)?.clone();
-        Some((record, entry, init))
-    })
+        Some((record.seq, entry, init))
+    };
+    find_last(ops, tag::step(root), SeqNum::ZERO, |record| Ok(with_init(record))).await
 }
 
 /// Whether one of the [`KEYS_OF_SLEEPER`] belongs to this root.

@@ -144,7 +144,7 @@ pub(crate) async fn reserve_to_write<O: Ops>(
 ) -> ProtocolResult<Option<O::Reservation>, O> {
     let stream = tag::object(&object.table, &object.key);
     let mut reservation = attempt.ops.reservation(tag::step(attempt.identity.instance));
-    if !reservation.is_contended(stream) || attempt.peek()?.is_some() {
+    if !reservation.is_contended(stream) || attempt.peek().await?.is_some() {
         return Ok(None);
     }
     reservation.reserve_shared(stream).await;

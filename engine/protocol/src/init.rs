@@ -50,7 +50,7 @@ impl<O: Ops> Attempt<O> {
                 InitState::Unknown if self.is_root() => {
                     let append = self.init_append().await?;
                     let outcome = self.ops.append(append).await.map_err(Stop::Ops)?;
-                    self.note_init_outcome(outcome)?;
+                    self.note_init_outcome(outcome).await?;
                 }
                 InitState::Unknown => self.wait_for_init_of_root().await?,
             }
@@ -102,7 +102,7 @@ impl<O: Ops> Attempt<O> {
             let outcome = sent.await;
             // The answer comes only once, so a second caller must not wait for it.
             self.init = InitState::Unknown;
-            self.note_init_outcome(outcome.map_err(Stop::Ops)?)?;
+            self.note_init_outcome(outcome.map_err(Stop::Ops)?).await?;
         }
         Ok(())
     }
@@ -126,7 +126,7 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Notes the outcome of the append that [`init_append`](Self::init_append) has made.
-    fn note_init_outcome(&mut self, outcome: AppendOutcome) -> ProtocolResult<(), O> {
+    async fn note_init_outcome(&mut self, outcome: AppendOutcome) -> ProtocolResult<(), O> {
         match outcome {
             AppendOutcome::Appended(seq) => {
                 self.init = InitState::Known(seq);
@@ -139,8 +139,8 @@ impl<O: Ops> Attempt<O> {
             AppendOutcome::Conflict { condition: 0, winner: Some(winner) } => {
                 // The first condition has failed: the root has a record already. The attempt ends here if
                 // that record belongs to another run.
-                self.log.learn([winner]);
-                self.peek().map(drop)
+                self.log.learn(winner);
+                self.peek().await.map(drop)
             }
             // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
@@ -234,8 +234,7 @@ impl<O: Ops> Attempt<O> {
     async fn wait_for_init_of_root(&mut self) -> ProtocolResult<(), O> {
         let (root, run) = (self.identity.root, self.identity.run);
         let stream = tag::step(root);
-        let shown = self.ops.stream(stream).await.map_err(Stop::Ops)?;
-        let first = match shown.into_iter().next() {
+        let first = match self.ops.at_place(stream, 0).await.map_err(Stop::Ops)? {
             Some(first) => first,
             None => {
                 if !broken!(NeverAsksForInit) {

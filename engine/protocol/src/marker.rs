@@ -39,7 +39,7 @@ impl<O: Ops> Attempt<O> {
 
         loop {
             // An earlier attempt, or a rival one, may have made the next step.
-            if let Some((seq, entry)) = self.peek()? {
+            if let Some((seq, entry)) = self.peek().await? {
                 if entry.body == (Body::Marker { call }) {
                     self.replay().await?;
                     self.last_marker = LastMarker::at(seq);
@@ -55,7 +55,7 @@ impl<O: Ops> Attempt<O> {
             }
 
             self.prepare_init_for_step().await?;
-            if self.peek()?.is_some() {
+            if self.peek().await?.is_some() {
                 continue;
             }
 

@@ -158,17 +158,20 @@ pub trait Ops {
         crate::INLINE_MAX_BYTES
     }
 
-    /// All records of a sub-stream that the local index shows now, in order.
-    fn stream(&self, tag: Tag) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>> {
-        self.stream_since(tag, |_| false)
-    }
-
-    /// The same, from the last record on for which `is_first` holds. Earlier ones are not read.
-    fn stream_since(
+    /// The last record of a sub-stream at or before `max`, among those that the local index shows now. It
+    /// shows none of a sub-stream whose records are all trimmed, and none from before it has begun anew.
+    fn latest(
         &self,
         tag: Tag,
-        is_first: fn(&StreamRecord) -> bool,
-    ) -> impl Future<Output = Result<Vec<StreamRecord>, Self::Error>>;
+        max: SeqNum,
+    ) -> impl Future<Output = Result<Option<StreamRecord>, Self::Error>>;
+
+    /// The record at this place of a sub-stream, if the local index shows it now.
+    fn at_place(
+        &self,
+        tag: Tag,
+        place: u64,
+    ) -> impl Future<Output = Result<Option<StreamRecord>, Self::Error>>;
 
     /// Waits until the local index shows a record of the sub-stream, and returns the first one.
     fn first(&self, tag: Tag) -> impl Future<Output = Result<StreamRecord, Self::Error>>;

@@ -12,7 +12,7 @@ use crate::init::InitState;
 use crate::kept_root::{self, KeptRootState};
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Init, Launch, Lineage, Provenance, Seed, Stored, Trace};
-use crate::step_log::{self, collision, parse};
+use crate::step_log::{self, collision, find_last, last_step, parse};
 use crate::{Attempt, Fault, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Stop, ids};
 
 /// A client's request to run a function.
@@ -171,7 +171,7 @@ pub enum Cancel {
 /// that has made one each time is busy, and could keep such a request out of the log for ever.
 const CANCEL_TRIES_MAX: u32 = 4;
 
-/// Starts an attempt of a root: loads the root's steps from the local index, and decides on a run.
+/// Starts an attempt of a root: looks up the root's steps in the local index, and decides on a run.
 ///
 /// If the log has an Init, the attempt belongs to that Init's run. It then has the cursor, function version
 /// and input of the run, whatever the request says ([`Attempt::identity`], [`Attempt::input`]). A request
@@ -180,15 +180,16 @@ const CANCEL_TRIES_MAX: u32 = 4;
 pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Started<O>, O> {
     let Start { root, cursor, seed, request } = start;
     let is_logged = request.as_ref().is_none_or(|request| request.mode != Mode::Unlogged);
-    let steps = match is_logged {
-        true => steps_of(&ops, root).await.map_err(Stop::Ops)?,
-        false => Vec::new(),
+    let last_step = match is_logged {
+        true => last_step(&ops, root).await.map_err(Stop::Ops)?,
+        false => None,
     };
 
-    let mut attempt = match (last_init(root, &steps)?, request) {
+    let mut attempt = match (last_step, request) {
         (None, Some(request)) => attempt_of_new_run(ops, root, cursor, seed, request),
         (None, None) => return start_without_steps(&ops, root).await,
-        (Some(last), request) => {
+        (Some(last_step), request) => {
+            let last = last_init(&ops, root, &last_step).await?;
             let init = match &last {
                 LastInit::Shown(shown) => Some(shown.init.clone()),
                 LastInit::Trimmed(_) => kept_root::find(&ops, root).await?.map(|kept| kept.init),
@@ -204,21 +205,16 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
             {
                 return Err(Stop::KeyReused);
             }
-            if let Some(ended) = end_in_steps::<O>(&ops, root, &steps).await? {
+            if let Some(ended) = end_in::<O>(&ops, root, &last_step).await? {
                 return Ok(Started::Ended(ended));
             }
-            if is_suspended(&steps)? {
+            if is_suspend(&last_step)? {
                 return Err(Stop::Asleep);
             }
-            attempt_of_logged_run(ops, root, last).await?
+            attempt_of_logged_run(ops, root, last, &last_step).await?
         }
     };
 
-    // The steps before the last checkpoint come from the checkpoint's history, and not from the log.
-    let first = attempt.last_checkpoint.as_ref().map_or(0, LastCheckpoint::next_place);
-    let is_of_run = |step: &StreamRecord| step.place >= first && step.seq >= attempt.point.cursor;
-    attempt.log.learn(steps.into_iter().filter(is_of_run));
-    attempt.peek()?;
     if attempt.identity.mode == Mode::Boki {
         attempt.ensure_init().await?;
     }
@@ -245,29 +241,28 @@ pub async fn reload<O: Ops>(
     root: InstanceId,
     run: Option<RunId>,
 ) -> ProtocolResult<Reload<O::Value>, O> {
-    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
-    let winner = match last_init(root, &steps)? {
-        Some(LastInit::Shown(shown)) => shown.run,
-        Some(LastInit::Trimmed(run)) => run,
-        None => {
-            // Either the root has no Init, or it has ended and is trimmed.
-            if let Some(kept) = kept_root::find(ops, root).await?
-                && run == Some(ids::run_of(&kept.init))
-                && let Some(ended) = kept_root::load_end(ops, &kept).await?
-            {
-                return Ok(Reload::Ended(ended));
-            }
-            return Ok(Reload::StartOver);
+    let Some(last) = last_step(ops, root).await.map_err(Stop::Ops)? else {
+        // Either the root has no Init, or it has ended and is trimmed.
+        if let Some(kept) = kept_root::find(ops, root).await?
+            && run == Some(ids::run_of(&kept.init))
+            && let Some(ended) = kept_root::load_end(ops, &kept).await?
+        {
+            return Ok(Reload::Ended(ended));
         }
+        return Ok(Reload::StartOver);
+    };
+    let winner = match last_init(ops, root, &last).await? {
+        LastInit::Shown(shown) => shown.run,
+        LastInit::Trimmed(run) => run,
     };
 
     // The attempt had no run yet, or its run has lost without its engine noticing. So its cursor says nothing
     // about the winner's. The winner may even have another input.
-    if run != Some(winner) || is_suspended(&steps)? {
+    if run != Some(winner) || is_suspend(&last)? {
         return Ok(Reload::StartOver);
     }
 
-    match end_in_steps::<O>(ops, root, &steps).await? {
+    match end_in::<O>(ops, root, &last).await? {
         Some(ended) => Ok(Reload::Ended(ended)),
         None => Err(Fault::SnapshotLost { root }.into()),
     }
@@ -279,9 +274,8 @@ pub async fn find_end<O: Ops>(
     ops: &O,
     root: InstanceId,
 ) -> ProtocolResult<Option<Ended<O::Value>>, O> {
-    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
-    if !steps.is_empty() {
-        return end_in_steps::<O>(ops, root, &steps).await;
+    if let Some(last) = last_step(ops, root).await.map_err(Stop::Ops)? {
+        return end_in::<O>(ops, root, &last).await;
     }
     match kept_root::find(ops, root).await? {
         Some(kept) => kept_root::load_end(ops, &kept).await,
@@ -291,8 +285,8 @@ pub async fn find_end<O: Ops>(
 
 /// What a root has done, for people, if it has ended and its Finish has that.
 pub async fn find_trail<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<O::Value>, O> {
-    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
-    let trail = match steps.last().map(parse).transpose()? {
+    let last = last_step(ops, root).await.map_err(Stop::Ops)?;
+    let trail = match last.as_ref().map(parse).transpose()? {
         Some(Entry { instance, body: Body::Finish { trail, .. }, .. }) if instance == root => trail,
         Some(_) => None,
         None => kept_root::find(ops, root).await?.and_then(|kept| kept.end?.trail),
@@ -308,8 +302,12 @@ pub(crate) async fn is_taken<O: Ops>(
     root: InstanceId,
     requested: &Requested,
 ) -> ProtocolResult<Option<bool>, O> {
-    let steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
-    let init = match last_init(root, &steps)? {
+    let last = match last_step(ops, root).await.map_err(Stop::Ops)? {
+        Some(step) => Some(last_init(ops, root, &step).await?),
+        None => None,
+    };
+    let has_steps = last.is_some();
+    let init = match last {
         Some(LastInit::Shown(shown)) => Some(shown.init),
         None if broken!(SpawnAsksNoStore) => None,
         Some(LastInit::Trimmed(_)) | None => {
@@ -318,7 +316,7 @@ pub(crate) async fn is_taken<O: Ops>(
     };
     let Requested { function, fingerprint } = requested;
     let is_same = init.map(|init| !kept_root::is_other_request(&init, function, *fingerprint));
-    Ok(is_same.or((!steps.is_empty()).then_some(true)))
+    Ok(is_same.or(has_steps.then_some(true)))
 }
 
 /// The result of a start without a request, if the log has no steps of the root.
@@ -338,10 +336,14 @@ pub fn requested(root: InstanceId, payload: &[u8]) -> Option<Requested> {
 
 /// How a root began. `None`: the log has no Init of the root, and storage nodes keep nothing of it.
 pub async fn beginning<O: Ops>(ops: &O, root: InstanceId) -> ProtocolResult<Option<Beginning>, O> {
-    let mut steps = steps_of(ops, root).await.map_err(Stop::Ops)?;
     // People ask this about a root with a damaged step, too.
-    steps.retain(|step| Entry::decode(&step.payload).is_ok());
-    let (init, checkpoint) = match last_init(root, &steps)? {
+    let if_intact =
+        |step: &StreamRecord| Ok(Entry::decode(&step.payload).is_ok().then(|| step.clone()));
+    let last = match find_last(ops, tag::step(root), SeqNum::ZERO, if_intact).await? {
+        Some(step) => Some(last_init(ops, root, &step).await?),
+        None => None,
+    };
+    let (init, checkpoint) = match last {
         Some(LastInit::Shown(shown)) => (shown.init, shown.checkpoint),
         Some(LastInit::Trimmed(_)) | None => match kept_root::find(ops, root).await? {
             Some(kept) => (kept.init, None),
@@ -454,17 +456,14 @@ pub async fn choose_version<O: Ops>(
 /// carried over. A choice from before the root began was made for an earlier call with the same key.
 pub async fn chosen_version<O: Ops>(attempt: &Attempt<O>) -> ProtocolResult<Option<SeqNum>, O> {
     let root = attempt.identity.root;
-    let choices = attempt.ops.stream(tag::resume(root)).await.map_err(Stop::Ops)?;
-    for choice in choices.iter().rev().take_while(|choice| choice.seq > attempt.began) {
-        let entry = parse(choice)?;
+    let chosen = find_last(&attempt.ops, tag::resume(root), attempt.began, |choice| {
+        let Entry { instance, body: Body::Resume { current, .. }, .. } = parse(choice)? else {
+            return Ok(None);
+        };
         // Another root may share the tag.
-        if let Body::Resume { current, .. } = entry.body
-            && entry.instance == root
-        {
-            return Ok(current.then_some(choice.seq));
-        }
-    }
-    Ok(attempt.chosen_version)
+        Ok((instance == root).then_some(current.then_some(choice.seq)))
+    });
+    Ok(chosen.await?.unwrap_or(attempt.chosen_version))
 }
 
 /// The last starts that a choice of the version has brought in this run and after the position `after`, with
@@ -474,16 +473,14 @@ pub async fn starts_of_choice<O: Ops>(
     after: SeqNum,
 ) -> ProtocolResult<Option<(SeqNum, O::Value)>, O> {
     let Identity { root, horizon, .. } = attempt.identity;
-    let choices = attempt.ops.stream(tag::resume(root)).await.map_err(Stop::Ops)?;
-    for choice in choices.iter().rev().take_while(|choice| choice.seq > after.max(horizon)) {
-        let entry = parse(choice)?;
-        if let Body::Resume { starts: Some(starts), .. } = &entry.body
-            && entry.instance == root
-        {
-            return Ok(Some((choice.seq, attempt.load(&Object::of_instance(root), starts).await?)));
-        }
-    }
-    Ok(None)
+    let found = find_last(&attempt.ops, tag::resume(root), after.max(horizon), |choice| {
+        let Entry { instance, body: Body::Resume { starts, .. }, .. } = parse(choice)? else {
+            return Ok(None);
+        };
+        Ok(starts.filter(|_| instance == root).map(|starts| (choice.seq, starts)))
+    });
+    let Some((seq, starts)) = found.await? else { return Ok(None) };
+    Ok(Some((seq, attempt.load(&Object::of_instance(root), &starts).await?)))
 }
 
 /// An attempt of a run that has no Init in the log. Another run of the root may still win.
@@ -530,6 +527,7 @@ async fn attempt_of_logged_run<O: Ops>(
     ops: O,
     root: InstanceId,
     last: LastInit,
+    last_step: &StreamRecord,
 ) -> ProtocolResult<Attempt<O>, O> {
     let LastInit::Shown(shown) = last else { return Err(Stop::RootGone) };
     let ShownInit { seq, place, run, init, checkpoint } = *shown;
@@ -560,6 +558,12 @@ async fn attempt_of_logged_run<O: Ops>(
         }
     }
 
+    // The steps before the last checkpoint come from the checkpoint's history, and not from the log.
+    let first = attempt.last_checkpoint.as_ref().map_or(place, LastCheckpoint::next_place);
+    attempt.log.learn_up_to(first, last_step);
+    attempt.peek().await?;
+    // The attempt may have to wait for a worker, and so may thousands of others.
+    attempt.log.release();
     Ok(attempt)
 }
 
@@ -591,26 +595,10 @@ struct Checkpoint {
     history: Stored,
 }
 
-/// The steps of a root from its last checkpoint on. The log may still have those of thousands of earlier
-/// runs.
-pub(crate) fn steps_of<O: Ops>(
-    ops: &O,
-    root: InstanceId,
-) -> impl Future<Output = Result<Vec<StreamRecord>, O::Error>> {
-    ops.stream_since(tag::step(root), |step| {
-        Entry::decode(&step.payload)
-            .is_ok_and(|entry| matches!(entry.body, Body::Checkpoint { .. }))
-    })
-}
-
-/// Looks for the last Init of a root among its steps. `None`: there are no steps.
-fn last_init<V, E>(
-    root: InstanceId,
-    steps: &[StreamRecord],
-) -> Result<Option<LastInit>, Stop<V, E>> {
-    for step in steps.iter().rev() {
-        let entry = parse(step)?;
-        let Some(init) = entry.init_of(root) else { continue };
+impl ShownInit {
+    /// The Init of `root` in a record, which `entry` is parsed from.
+    fn of(root: InstanceId, record: &StreamRecord, entry: Entry) -> Option<Self> {
+        let init = entry.init_of(root)?;
         let (run, init) = (ids::run_of_record(&entry, init), init.clone());
         let checkpoint = if let Body::Checkpoint { began, resume_seq, history, woken } = entry.body
         {
@@ -619,32 +607,50 @@ fn last_init<V, E>(
         } else {
             None
         };
-        let (seq, place) = (step.seq, step.place);
-        let shown = ShownInit { seq, place, run, init, checkpoint };
-        return Ok(Some(LastInit::Shown(Box::new(shown))));
+        Some(Self { seq: record.seq, place: record.place, run, init, checkpoint })
     }
-
-    let Some(first) = steps.first() else { return Ok(None) };
-    let entry = parse(first)?;
-    if entry.instance != root {
-        return Err(collision(root, entry.instance, first.seq));
-    }
-    Ok(Some(LastInit::Trimmed(entry.run)))
 }
 
-/// Whether the last of a root's steps is a Suspend.
-fn is_suspended<V, E>(steps: &[StreamRecord]) -> Result<bool, Stop<V, E>> {
-    let last = steps.last().map(parse).transpose()?;
-    Ok(last.is_some_and(|last| matches!(last.body, Body::Suspend { .. })))
+/// Looks for the last Init of a root, from its `last` step backwards. Each step names its run, and the Init
+/// of a run has a tag of its own. So the steps between the two are not read.
+async fn last_init<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    last: &StreamRecord,
+) -> ProtocolResult<LastInit, O> {
+    let mut step = last.clone();
+    loop {
+        let entry = parse(&step)?;
+        let (instance, run) = (entry.instance, entry.run);
+        if let Some(shown) = ShownInit::of(root, &step, entry) {
+            return Ok(LastInit::Shown(Box::new(shown)));
+        }
+
+        let mut max = step.seq.prev();
+        if instance == root {
+            let init = ops.last(tag::init(run), max).await.map_err(Stop::Ops)?;
+            let Some(init) = init else { return Ok(LastInit::Trimmed(run)) };
+            max = init.seq;
+        }
+        step = match ops.latest(tag::step(root), max).await.map_err(Stop::Ops)? {
+            Some(earlier) => earlier,
+            None if instance == root => return Ok(LastInit::Trimmed(run)),
+            None => return Err(collision(root, instance, step.seq)),
+        };
+    }
+}
+
+/// Whether a step is a Suspend.
+fn is_suspend<V, E>(step: &StreamRecord) -> Result<bool, Stop<V, E>> {
+    Ok(matches!(parse(step)?.body, Body::Suspend { .. }))
 }
 
 /// How an instance has ended, if its last step is a Finish.
-pub(crate) async fn end_in_steps<O: Ops>(
+pub(crate) async fn end_in<O: Ops>(
     ops: &O,
     instance: InstanceId,
-    steps: &[StreamRecord],
+    last: &StreamRecord,
 ) -> ProtocolResult<Option<Ended<O::Value>>, O> {
-    let Some(last) = steps.last() else { return Ok(None) };
     let entry = parse(last)?;
     let Body::Finish { status, result, mut point, .. } = entry.body else { return Ok(None) };
     if entry.instance != instance {

@@ -37,7 +37,7 @@ impl<O: Ops> Attempt<O> {
     pub async fn is_told_at_end_of_round(&mut self, is_readable: bool) -> ProtocolResult<bool, O> {
         self.prepare_end_of_round().await?;
         let is_due = is_readable && self.cancellation().await? == Cancellation::Asked;
-        if !is_due && self.peek()?.is_none() {
+        if !is_due && self.peek().await?.is_none() {
             return Ok(false);
         }
 
@@ -52,7 +52,7 @@ impl<O: Ops> Attempt<O> {
     async fn prepare_end_of_round(&mut self) -> ProtocolResult<(), O> {
         self.end_batch().await?;
         self.check_may_wait()?;
-        if self.is_before_checkpoint() && self.peek()?.is_none() {
+        if self.is_before_checkpoint() && self.peek().await?.is_none() {
             self.pass_checkpoint()?;
         }
         self.ensure_init().await.map(drop)

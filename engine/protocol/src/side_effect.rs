@@ -48,7 +48,7 @@ impl<O: Ops> Attempt<O> {
 
         self.end_batch().await?;
         self.before_step().await?;
-        if self.peek()?.is_none() && !broken!(SideEffectBeforeInit) {
+        if self.peek().await?.is_none() && !broken!(SideEffectBeforeInit) {
             self.ensure_init().await?;
         }
 

@@ -9,7 +9,7 @@
 //!
 //! The protocols leave replay and adoption to this file.
 
-use std::collections::BTreeMap;
+mod known;
 
 use halfmoon_wire::{Condition, InstanceId, SeqNum, Tag, ValueId, tag, wait};
 
@@ -20,15 +20,7 @@ use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
 use crate::root::Identity;
 use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, budget, ids, queue};
-
-/// The steps that an attempt knows of its instance.
-#[derive(Default)]
-pub(crate) struct StepLog {
-    /// The known records, by their place among the steps.
-    records: BTreeMap<u64, StreamRecord>,
-    /// The place of the next step.
-    pub(crate) next: u64,
-}
+pub(crate) use known::StepLog;
 
 /// A step that the attempt has made or replayed.
 pub(crate) struct Step {
@@ -50,28 +42,6 @@ pub(crate) enum Logged {
     PlaceTaken,
     /// One of the step's own conditions failed, because of the record at this position in the log.
     ConditionFailed(SeqNum),
-}
-
-impl StepLog {
-    /// A log without known steps, whose next step gets the place `next`.
-    pub(crate) fn at(next: u64) -> Self {
-        Self { next, ..Self::default() }
-    }
-
-    /// Adds steps of the instance to the known ones.
-    pub(crate) fn learn(&mut self, records: impl IntoIterator<Item = StreamRecord>) {
-        self.records.extend(records.into_iter().map(|record| (record.place, record)));
-    }
-
-    /// Whether the record at the next place is known.
-    pub(crate) fn has_next(&self) -> bool {
-        self.records.contains_key(&self.next)
-    }
-
-    /// The known records from the next place on.
-    pub(crate) fn ahead(&self) -> impl Iterator<Item = &StreamRecord> {
-        self.records.range(self.next..).map(|(_, record)| record)
-    }
 }
 
 impl<O: Ops> Attempt<O> {
@@ -98,7 +68,7 @@ impl<O: Ops> Attempt<O> {
             // A root may have sent its Init in the background, and waits for the answer here. The answer may
             // be that another attempt's record came first. If that record is the next step, it is replayed.
             self.prepare_init_for_step().await?;
-            if self.peek()?.is_some() {
+            if self.peek().await?.is_some() {
                 continue;
             }
 
@@ -112,12 +82,13 @@ impl<O: Ops> Attempt<O> {
 
     /// Replays the next step, if it is recorded. A Finish at its place ends the attempt with `Stop::Ended`.
     pub(crate) async fn replay(&mut self) -> ProtocolResult<Option<Step>, O> {
-        let Some((seq, entry)) = self.peek()? else { return Ok(None) };
+        let Some((seq, entry)) = self.peek().await? else { return Ok(None) };
         if let Body::Finish { status, result, point, .. } = entry.body {
             let result = self.load(&Object::of_instance(self.identity.instance), &result).await?;
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
         }
         self.advance_past(seq);
+        self.log.release();
         Ok(Some(Step { seq, body: entry.body, by_other_attempt: true }))
     }
 
@@ -125,9 +96,13 @@ impl<O: Ops> Attempt<O> {
     ///
     /// An Init may stand among the steps as a record of its own. Such a record is not a step: this function
     /// notes the Init, and goes on to the next record.
-    pub(crate) fn peek(&mut self) -> ProtocolResult<Option<(SeqNum, Entry)>, O> {
+    pub(crate) async fn peek(&mut self) -> ProtocolResult<Option<(SeqNum, Entry)>, O> {
         let instance = self.identity.instance;
-        while let Some(record) = self.log.records.get(&self.log.next) {
+        while self.log.has_next() {
+            let Some(record) = self.log.in_memory(self.log.next) else {
+                Box::pin(self.read_next_step()).await?;
+                continue;
+            };
             let (seq, entry) = (record.seq, parse(record)?);
             let own_init = entry.init_of(instance);
             if entry.instance != instance && own_init.is_none() {
@@ -243,7 +218,7 @@ impl<O: Ops> Attempt<O> {
                 Ok(Logged::Step(Step { seq, body, by_other_attempt: false }))
             }
             AppendOutcome::Conflict { condition, winner } => match Some(condition) {
-                failed if failed == of_place => self.adopt(winner, body),
+                failed if failed == of_place => Box::pin(self.adopt(winner, body)).await,
                 failed if failed == of_cancel => Err(Stop::Cancelled),
                 _ if condition >= first_own => {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
@@ -265,14 +240,18 @@ impl<O: Ops> Attempt<O> {
 
     /// Takes note of the record that has the place of this step. The caller replays it, so it becomes the
     /// outcome of the step.
-    fn adopt(&mut self, winner: Option<StreamRecord>, body: Body) -> ProtocolResult<Logged, O> {
+    async fn adopt(
+        &mut self,
+        winner: Option<StreamRecord>,
+        body: Body,
+    ) -> ProtocolResult<Logged, O> {
         let place = self.log.next;
         let winner = winner.ok_or(Stop::Fault(Fault::Gap { place }))?;
-        self.log.learn([winner]);
+        self.log.learn(winner);
 
         // Only planted bugs take this branch.
         let keeps_own = broken!(AdoptedNothing) || broken!(AdoptedSeqnumOnly);
-        if keeps_own && let Some((seq, entry)) = self.peek()? {
+        if keeps_own && let Some((seq, entry)) = self.peek().await? {
             if self.log.next != place || matches!(entry.body, Body::Finish { .. }) {
                 return Ok(Logged::PlaceTaken);
             }
@@ -417,6 +396,34 @@ pub(crate) async fn load<O: Ops>(
             value.ok_or(Stop::SnapshotTooOld)
         }
     }
+}
+
+/// The last record among the steps of an instance, as the local index shows them now.
+pub(crate) fn last_step<O: Ops>(
+    ops: &O,
+    instance: InstanceId,
+) -> impl Future<Output = Result<Option<StreamRecord>, O::Error>> {
+    ops.latest(tag::step(instance), SeqNum::MAX)
+}
+
+/// Reads a sub-stream from its end, one record at a time, until `find` returns something. Only the records
+/// after the position `after` count.
+pub(crate) async fn find_last<O: Ops, T>(
+    ops: &O,
+    tag: Tag,
+    after: SeqNum,
+    find: impl Fn(&StreamRecord) -> ProtocolResult<Option<T>, O>,
+) -> ProtocolResult<Option<T>, O> {
+    let mut max = SeqNum::MAX;
+    while let Some(record) = ops.latest(tag, max).await.map_err(Stop::Ops)?
+        && record.seq > after
+    {
+        if let Some(found) = find(&record)? {
+            return Ok(Some(found));
+        }
+        max = record.seq.prev();
+    }
+    Ok(None)
 }
 
 /// Parses a record.

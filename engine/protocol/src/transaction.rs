@@ -144,7 +144,7 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         }
     };
 
-    match recorded(attempt, run.transaction)? {
+    match recorded(attempt, run.transaction).await? {
         Some(Recorded::Commit(cursor)) if !broken!(CommitCursorIgnored) => run.cursor = cursor,
         Some(Recorded::TooManyConflicts) => {
             attempt.replay().await?;
@@ -273,7 +273,7 @@ async fn commit<O: Ops>(
     run: Run,
 ) -> ProtocolResult<Commit, O> {
     loop {
-        match recorded(attempt, run.transaction)? {
+        match recorded(attempt, run.transaction).await? {
             Some(Recorded::Commit(cursor))
                 if cursor == frame.cursor || broken!(CommitCursorIgnored) =>
             {
@@ -293,8 +293,8 @@ async fn commit<O: Ops>(
         }
 
         attempt.prepare_init_for_step().await?;
-        if let Some((_, entry)) = attempt.peek()? {
-            match recorded(attempt, run.transaction)? {
+        if let Some((_, entry)) = attempt.peek().await? {
+            match outcome_in(&entry.body, run.transaction) {
                 Some(_) => continue,
                 None => return attempt.nondeterministic(&entry.body, "a transaction"),
             }
@@ -380,14 +380,21 @@ fn first_run<O: Ops>(attempt: &mut Attempt<O>) -> Run {
 }
 
 /// The outcome of this transaction, if the next step has it.
-fn recorded<O: Ops>(attempt: &mut Attempt<O>, number: u32) -> ProtocolResult<Option<Recorded>, O> {
-    let Some((_, entry)) = attempt.peek()? else { return Ok(None) };
-    if entry.body == (Body::TooManyConflicts { transaction: number }) {
-        return Ok(Some(Recorded::TooManyConflicts));
+async fn recorded<O: Ops>(
+    attempt: &mut Attempt<O>,
+    number: u32,
+) -> ProtocolResult<Option<Recorded>, O> {
+    Ok(attempt.peek().await?.and_then(|(_, entry)| outcome_in(&entry.body, number)))
+}
+
+/// The outcome of this transaction, if `step` has it.
+fn outcome_in(step: &Body, number: u32) -> Option<Recorded> {
+    if *step == (Body::TooManyConflicts { transaction: number }) {
+        return Some(Recorded::TooManyConflicts);
     }
-    let Body::Commit { transaction, cursor, .. } = entry.body else { return Ok(None) };
+    let Body::Commit { transaction, cursor, .. } = *step else { return None };
     let is_own = transaction == number || broken!(AnyCommitIsMine);
-    Ok(is_own.then_some(Recorded::Commit(cursor)))
+    is_own.then_some(Recorded::Commit(cursor))
 }
 
 /// Whether the run leaves no record, by rule T2.

@@ -18,7 +18,7 @@ use halfmoon_wire::{Condition, SeqNum, tag};
 
 use crate::ops::Value as _;
 use crate::payload::{Body, Waited};
-use crate::step_log::{Logged, parse};
+use crate::step_log::{Logged, find_last, parse};
 use crate::suspend::Suspension;
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, halfmoon_read};
 
@@ -77,7 +77,7 @@ impl<O: Ops> Attempt<O> {
                 continue;
             }
             self.ensure_init().await?;
-            if self.peek()?.is_some() {
+            if self.peek().await?.is_some() {
                 continue;
             }
 
@@ -176,10 +176,11 @@ impl<O: Ops> Attempt<O> {
     /// began was made for an earlier call with the same key, or is carried already.
     pub(crate) async fn read_inbox(&mut self) -> ProtocolResult<(), O> {
         let root = self.identity.root;
-        for letter in self.ops.stream(tag::inbox(root)).await.map_err(Stop::Ops)? {
-            if letter.seq > self.began && parse(&letter)?.instance == root {
-                self.carried.cancellation = self.carried.cancellation.max(Cancellation::Asked);
-            }
+        let own = find_last(&self.ops, tag::inbox(root), self.began, |letter| {
+            Ok((parse(letter)?.instance == root).then_some(Cancellation::Asked))
+        });
+        if let Some(asked) = own.await? {
+            self.carried.cancellation = self.carried.cancellation.max(asked);
         }
         Ok(())
     }

@@ -183,6 +183,10 @@ pub struct Deploy {
     /// The functions of the namespace that the deployment removes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removes: Vec<String>,
+    /// Whether only the functions and tables that exist after the deployment count towards the limits of the
+    /// cluster. Engines know this from the lane version [`TROUBLES`](halfmoon_wire::version::TROUBLES) on.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exact_limits: bool,
     /// The [variables](crate::variables) that are stored with the binary.
     #[serde(default, skip_serializing_if = "Variables::is_empty")]
     pub env: Variables,
@@ -604,6 +608,7 @@ mod tests {
             reach: Some(Reach(vec!["travel".into(), "bank.pay".into()])),
             time_s: Some(1_800_000_000),
             removes: vec!["d".into()],
+            exact_limits: true,
             manifest,
         };
 
@@ -636,6 +641,7 @@ mod tests {
             reach: None,
             time_s: None,
             removes: Vec::new(),
+            exact_limits: false,
             manifest,
         };
         let limits = |bytes: &[u8]| {

@@ -20,6 +20,7 @@
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod claims;
+mod limits;
 mod queues;
 mod releases;
 
@@ -40,12 +41,8 @@ use crate::names::{self, BadName};
 use crate::walls::Reach;
 use crate::{Queue, Record};
 pub use claims::{Claim, Owner};
+pub use limits::{CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX};
 pub use releases::{Changes, Release};
-
-/// The most functions of a cluster. A deployment beyond that is refused.
-pub const CLUSTER_FUNCTIONS_MAX: usize = 16 * 1024;
-/// The most tables of a cluster. A deployment beyond that is refused.
-pub const CLUSTER_TABLES_MAX: usize = 16 * 1024;
 
 /// A function as of a cursor.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -378,16 +375,7 @@ impl Registry {
         }
 
         self.check_stores(deploy)?;
-
-        // Functions and tables that exist already are counted twice. That only matters close to the limits.
-        let Deploy { manifest, .. } = deploy;
-        if self.functions.len().saturating_add(manifest.functions.len()) > CLUSTER_FUNCTIONS_MAX {
-            return Err(DeployError::Full { what: "functions", limit: CLUSTER_FUNCTIONS_MAX });
-        }
-        if self.tables.len().saturating_add(manifest.tables.len()) > CLUSTER_TABLES_MAX {
-            return Err(DeployError::Full { what: "tables", limit: CLUSTER_TABLES_MAX });
-        }
-        Ok(())
+        self.check_limits(deploy)
     }
 
     /// The function as of `cursor` (G1).
@@ -676,6 +664,7 @@ mod tests {
             reach: None,
             time_s: None,
             removes: Vec::new(),
+            exact_limits: false,
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
         };
         deploy.to_bytes().unwrap()

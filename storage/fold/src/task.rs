@@ -7,7 +7,7 @@ use halfmoon_wire::SeqNum;
 
 use crate::fold::FoldShare;
 use crate::key::Key;
-use crate::{DecodedSlice, Delete, Fold, Partition, Slice, Sweep};
+use crate::{Base, DecodedSlice, Delete, Fold, Partition, Slice, Sweep};
 
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
@@ -27,6 +27,15 @@ pub trait StoreContents {
         let cell = self.get(key)?;
         let len = cell.as_ref().map(|cell| cell.as_ref().len());
         Ok(cell.zip(len))
+    }
+
+    /// Whether there is a base with this key, and its object is not deleted. A store need not read the value
+    /// of the object for that.
+    ///
+    /// # Errors
+    /// If the store cannot be read.
+    fn has_object(&self, base: &[u8]) -> Result<bool, Self::Error> {
+        Ok(self.get(base)?.is_some_and(|stored| Base::has_value(stored.as_ref())))
     }
 
     /// The keys from `from` on and below `upto`, in order, at most `max`. No values are read.

@@ -111,6 +111,12 @@ impl<'a> Base<'a> {
         bytes
     }
 
+    /// Whether a stored base is that of an object which is not deleted.
+    #[must_use]
+    pub fn has_value(stored: &'a [u8]) -> bool {
+        Self::parse(stored).is_ok_and(|base| base.value != BaseValue::Deleted)
+    }
+
     /// Parses a stored base.
     pub fn parse(stored: &'a [u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(stored, "base");

@@ -203,6 +203,7 @@ fn a_binary_is_deployed_with_its_manifest() {
             reach: binary.reach,
             time_s: None,
             removes: Vec::new(),
+            exact_limits: false,
             manifest: binary.manifest,
         };
         reply

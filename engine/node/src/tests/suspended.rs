@@ -55,7 +55,7 @@ impl TestEngine {
         Self::deployed_in(world, app, REPAIRS)
     }
 
-    fn deployed_in(mut world: World, app: App, version: u16) -> Self {
+    pub(super) fn deployed_in(mut world: World, app: App, version: u16) -> Self {
         world.set_version(version);
         let mut engine =
             Self::in_world(world, app, PoolConfig::for_cores(2), (ENGINE, INCARNATION));

@@ -11,10 +11,12 @@ use super::program::Op::{Read, Transaction, Write};
 use super::program::TransactionBody::Increment;
 use super::program::{Op, Scenario, WantedCheckpoints, root_id};
 use super::scenarios::{A, B, S, X, case, root};
-use super::stage::{Stage, When};
-use crate::Object;
+use super::stage::{Never, Stage, When};
+use super::world::TestValue;
+use crate::broken::{self, Broken};
 use crate::ops::Append;
 use crate::payload::{Body, Entry, Stored};
+use crate::{Object, Stop};
 
 /// A program of one root with a key, and two attempts.
 fn alone(ops: &[Op]) -> Rc<Scenario> {
@@ -77,6 +79,26 @@ fn a_step_that_does_not_parse_is_a_fault() {
     plant(&stage, tag::step(root_id(0)), b"nonsense".to_vec());
     assert!(step(&stage, 0));
     assert!(violation(&stage).contains("does not parse"), "{}", violation(&stage));
+}
+
+#[test]
+fn a_record_that_gets_the_place_of_a_trimmed_step_is_not_replayed() {
+    let stop_with = |bug| {
+        broken::set(bug);
+        let stage = make_stage(&alone(&[Write(A, 1)]));
+        stage.0.borrow_mut().has_slow_replays = true;
+        while step(&stage, 0) {}
+        assert!(step(&stage, 1), "the second attempt knows of the step, and is about to read it");
+
+        let steps = tag::step(root_id(0));
+        stage.0.borrow_mut().world.streams.remove(&steps);
+        let later = Entry { instance: root_id(0), run: RunId(1), init: None, body: Body::Fence };
+        plant(&stage, steps, later.encode());
+        while step(&stage, 1) {}
+        violation(&stage)
+    };
+    assert!(stop_with(Some(Broken::StepOfLaterRun)).contains("in an earlier attempt"));
+    assert_eq!(stop_with(None), format!("root 0: {}", Stop::<TestValue, Never>::SnapshotTooOld));
 }
 
 /// Makes a new stage with a copy of the log of `stage`. Its roots run `functions` instead of the scenario's

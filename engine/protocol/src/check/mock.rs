@@ -249,17 +249,18 @@ impl Ops for Mock {
         Posted { mock: self.clone(), index: posts.len() - 1 }
     }
 
-    async fn stream_since(
-        &self,
-        tag: Tag,
-        is_first: fn(&StreamRecord) -> bool,
-    ) -> Result<Vec<StreamRecord>, Never> {
+    async fn latest(&self, tag: Tag, max: SeqNum) -> Result<Option<StreamRecord>, Never> {
         self.pause_for_collection().await;
-        let applied = self.applied_position();
-        let mut shown = self.stage.0.borrow().world.stream(tag);
-        shown.retain(|found| found.seq <= applied);
-        shown.drain(..shown.iter().rposition(is_first).unwrap_or(0));
-        Ok(self.noted(shown))
+        let found = self.stage.0.borrow().world.last(tag, max.min(self.applied_position()));
+        Ok(self.noted(found))
+    }
+
+    async fn at_place(&self, tag: Tag, place: u64) -> Result<Option<StreamRecord>, Never> {
+        if self.stage.0.borrow().has_slow_replays {
+            self.catch_up().await;
+        }
+        let found = self.stage.0.borrow().world.record_at(tag, place);
+        Ok(self.noted(found.filter(|found| found.seq <= self.applied_position())))
     }
 
     async fn first(&self, tag: Tag) -> Result<StreamRecord, Never> {

@@ -135,6 +135,8 @@ pub(crate) struct Scenario {
     pub(crate) renews: bool,
     /// Whether so much time passes between two records that a marker is due.
     pub(crate) is_slow: bool,
+    /// Whether other strands may go on before each step that an attempt reads. Its index then catches up.
+    pub(crate) has_slow_replays: bool,
     /// Whether the first attempt has too many answers for a checkpoint.
     pub(crate) is_full: bool,
     /// Whether no reply reaches its client, so that the results are kept.

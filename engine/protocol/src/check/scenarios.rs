@@ -123,6 +123,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         checkpoints: WantedCheckpoints { count: 0, from: 0 },
         renews: false,
         is_slow: false,
+        has_slow_replays: false,
         is_full: false,
         are_replies_lost: false,
         batching: &[],
@@ -167,6 +168,11 @@ impl Scenario {
     /// So much time passes between two records that markers are due.
     fn slow(self) -> Self {
         Self { is_slow: true, ..self.collected() }
+    }
+
+    /// Garbage is collected, and anything may happen before each step that an attempt reads.
+    fn with_slow_replays(self) -> Self {
+        Self { has_slow_replays: true, ..self.collected() }
     }
 
     /// Attempts make batches: the first one of each root as the first entry says, and so on.
@@ -548,6 +554,12 @@ fn garbage() -> Vec<Scenario> {
         )
         .collected(),
         case(
+            "garbage: a read after the last step",
+            &[&[Write(B, 1), Read(A)], &[Write(A, 3)]],
+            &[root(0, true, &[When::AtOnce, When::Init(root_id(0))]), lagging(1)],
+        )
+        .collected(),
+        case(
             "garbage: large values",
             &[&[Read(A), Write(B, 1), Read(B)], &[Write(A, 3), Write(B, 4)]],
             &[rivals(0), lagging(1)],
@@ -813,6 +825,19 @@ fn long_calls() -> Vec<Scenario> {
     let spawned = || root(1, true, &[When::Lagging, When::Init(root_id(1))]);
     vec![
         case("side effect: given up by a rival", &[&[LimitedEffect, Write(A, 1)]], &[rivals(0)]),
+        case(
+            "replay: the steps are trimmed meanwhile",
+            &[&[SideEffect, SideEffect]],
+            &[taken_over(true)],
+        )
+        .with_slow_replays(),
+        case(
+            "replay: the ends of calls in either order",
+            &[&[CallFirstOf(1, 2)], &[Write(A, 1)], &[Write(B, 2)]],
+            &[taken_over(false)],
+        )
+        .boki()
+        .interrupted(0),
         case("long: pieces of rivals", &[&[Write(X, 1), Suspend(1)], add], &[taken_over(false)])
             .with_finish(),
         case("long: pieces are collected", &[&[Suspend(1)], &[Suspend(2)], add], &[at_tail(0)])

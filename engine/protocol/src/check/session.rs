@@ -557,9 +557,14 @@ impl Session<'_> {
     }
 
     async fn side_effect(&mut self, attempt: &mut Attempt<Mock>, at: u8) -> Result<(), Stopped> {
+        let last_known = attempt.log.ahead().last();
         let value = match attempt.begin_side_effect(Some(&[at])).await? {
             SideEffect::Recorded(value) => value,
             SideEffect::Run => {
+                if last_known >= Some(attempt.log.next) {
+                    self.mock
+                        .violated("a side effect is sent, although its step was known".to_owned());
+                }
                 self.mock.pause().await;
                 let drawn = crate::Ops::nonce(self.mock).to_le_bytes();
                 let value = TestValue { bytes: drawn[..2].into(), large: self.scenario.large };

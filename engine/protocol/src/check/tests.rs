@@ -82,6 +82,11 @@ fn garbage_collection_changes_no_result_in_any_interleaving() {
 }
 
 #[test]
+fn a_replay_that_reads_step_after_step_holds_in_every_interleaving() {
+    all_hold("replay:");
+}
+
+#[test]
 fn batches_change_no_result_in_any_interleaving() {
     all_hold("batch:");
 }

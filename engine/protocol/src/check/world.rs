@@ -141,7 +141,7 @@ impl World {
     }
 
     /// The record at this place of a tag.
-    fn record_at(&self, tag: Tag, place: u64) -> Option<StreamRecord> {
+    pub(super) fn record_at(&self, tag: Tag, place: u64) -> Option<StreamRecord> {
         let stream = self.streams.get(&tag)?;
         let index = usize::try_from(place.checked_sub(stream.first)?).ok()?;
         let index = *stream.records.get(index)?;

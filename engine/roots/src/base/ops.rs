@@ -43,8 +43,6 @@ use posted::Sent;
 use reservation::EngineReservationIo;
 use room::received;
 
-/// How many positions of a tag are copied from the index at once. A loop may have millions.
-const POSITIONS_AT_ONCE: usize = 64;
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
 const OPERATION_WITHIN_NS: u64 = 10_000_000_000;
 /// A *put* is a write of a cell. This is the most objects of one tree that may have an unacknowledged put. At
@@ -314,6 +312,14 @@ fn stream_record(record: RecordRef<'_>, tag: Tag) -> StreamRecord {
     StreamRecord { seq: record.seq(), place: place.unwrap_or(0), payload: Arc::from(payload) }
 }
 
+/// A record that was read, or `None` if it is trimmed.
+fn unless_trimmed(read: Result<StreamRecord, OpsError>) -> Result<Option<StreamRecord>, OpsError> {
+    match read {
+        Err(error) if error.is_trimmed() => Ok(None),
+        read => read.map(Some),
+    }
+}
+
 /// Handles the result of a put. A worker must not change a value that it has handed over. If it did, it is
 /// killed.
 fn after_put(result: Result<(), StateError>, value: Option<&Value>) -> Result<(), OpsError> {
@@ -353,34 +359,26 @@ impl Ops for EngineOps {
         self.base.inline_max_bytes
     }
 
-    async fn stream_since(
-        &self,
-        tag: Tag,
-        is_first: fn(&StreamRecord) -> bool,
-    ) -> Result<Vec<StreamRecord>, OpsError> {
+    async fn latest(&self, tag: Tag, max: SeqNum) -> Result<Option<StreamRecord>, OpsError> {
         // As in `steps`, a tag whose records are all trimmed has none.
-        let (log, mut stream) = (&self.base.log, Vec::new());
-        let mut ahead = match log.tag_len(tag) {
-            0 => return Ok(stream),
-            _ => log.last_tag_positions(tag, SeqNum::MAX, POSITIONS_AT_ONCE),
-        };
-
-        while let Some(seq) = ahead.pop() {
-            match self.load(seq, tag).await {
-                Ok(found) => stream.push(found),
-                // This record is trimmed, and so are those before it.
-                Err(error) if error.is_trimmed() => break,
-                Err(error) => return Err(error),
-            }
-            if stream.last().is_some_and(is_first) {
-                break;
-            }
-            if ahead.is_empty() {
-                ahead = log.last_tag_positions(tag, seq.prev(), POSITIONS_AT_ONCE);
-            }
+        if self.base.log.tag_len(tag) == 0 {
+            return Ok(None);
         }
-        stream.reverse();
-        Ok(stream)
+        let Some(seq) = self.base.log.last_tag_positions(tag, max, 1).pop() else {
+            return Ok(None);
+        };
+        unless_trimmed(self.load(seq, tag).await)
+    }
+
+    async fn at_place(&self, tag: Tag, place: u64) -> Result<Option<StreamRecord>, OpsError> {
+        let log = &self.base.log;
+        let is_shown = |seq: &SeqNum| log.tag_len(tag) > 0 && *seq > log.index_start();
+        let Some(seq) = log.at(tag, place).filter(is_shown) else { return Ok(None) };
+
+        let began_ns = self.base.now_ns();
+        let loaded = self.load(seq, tag).await;
+        self.tree.rereading_ns.update(|ns| ns + (self.base.now_ns() - began_ns));
+        unless_trimmed(loaded)
     }
 
     async fn first(&self, tag: Tag) -> Result<StreamRecord, OpsError> {

@@ -46,6 +46,8 @@ pub(crate) struct Tree {
     pub(crate) flights: Flights,
     /// What has failed in the present attempt. The root's life gets this when the attempt is over.
     pub(crate) blame: RefCell<Option<Box<Blame>>>,
+    /// How long the session that is being polled has just waited for records of its earlier steps, in ns.
+    pub(crate) rereading_ns: Cell<u64>,
     /// When a callee has last ended, in ns.
     pub(crate) callee_ended_ns: Cell<u64>,
     /// Whether the root has started a child, in this run or an earlier one.

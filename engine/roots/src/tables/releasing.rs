@@ -13,7 +13,7 @@ use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Record, Registry, names, variables};
 use halfmoon_wire::limits::CONDITIONS_MAX;
-use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS};
+use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS, TROUBLES};
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
 
 use super::external;
@@ -109,6 +109,7 @@ pub(crate) async fn deploy(
         reach,
         time_s: None,
         removes: Vec::new(),
+        exact_limits: false,
         env: variables::of(&binary),
         manifest,
     };
@@ -207,6 +208,10 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
     if deploy.manifest.tables.iter().any(renews) {
         base.require_version(LINEAGES, "a dropped table is declared in another way").await?;
     }
+    if base.registry.borrow().needs_exact_limits(deploy) {
+        let what = "removed functions and tables stop counting towards the limits of the cluster";
+        base.require_version(TROUBLES, what).await?;
+    }
     if prune {
         base.require_version(REMOVALS, "functions are removed").await?;
     }
@@ -245,7 +250,9 @@ async fn release(
         let wanted = wanted(registry)?;
         let changes = registry.changes(&wanted);
         let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
-        let deploy = Deploy { time_s: Some((base.clock_ns)() / 1_000_000_000), removes, ..wanted };
+        let time_s = Some((base.clock_ns)() / 1_000_000_000);
+        let exact_limits = base.log.lane_version() >= TROUBLES;
+        let deploy = Deploy { time_s, removes, exact_limits, ..wanted };
 
         registry.check(&deploy).map_err(NotDone::refused)?;
         check_order(base, backlog, &deploy)?;

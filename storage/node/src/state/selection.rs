@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Base, BaseValue, Key, StoreContents};
+use halfmoon_fold::{Key, StoreContents};
 use halfmoon_wire::limits::STORED_KEY_MAX_BYTES;
 use halfmoon_wire::{Reader, Writer};
 use xxhash_rust::xxh3::xxh3_128;
@@ -80,9 +80,7 @@ impl Selection {
             Self::Bases { from, end } => {
                 Page::take(keys_in(store, from.to_vec(), end.to_vec()).map(|key| {
                     let key = key?;
-                    let stored = store.get(&key)?;
-                    let base = stored.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
-                    let exists = base.is_some_and(|base| base.value != BaseValue::Deleted);
+                    let exists = store.has_object(&key)?;
                     Ok((key, existence(exists)))
                 }))
             }

@@ -10,7 +10,7 @@ use halfmoon_channel::{Refusal, queues};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::payload::Launch;
-use halfmoon_protocol::{Fault, Ops as _, Stop};
+use halfmoon_protocol::{Fault, Stop};
 use halfmoon_registry::Function;
 use halfmoon_wire::{broken, tag};
 
@@ -108,10 +108,7 @@ impl Session {
         let mut earlier = self.remembered_way();
         if earlier.is_none() && self.may_have_other_version() {
             earlier = Box::pin(self.logged_way()).await?;
-            if earlier.is_none()
-                && needs_root
-                && Box::pin(self.may_be_unseen_callee(function)).await?
-            {
+            if earlier.is_none() && needs_root && self.may_be_unseen_callee(function) {
                 earlier = Some(Way::Callee);
             }
             // A call that is refused takes no number, so the log may show the one after it.
@@ -176,7 +173,7 @@ impl Session {
         if self.attempt.has_open_transaction() || is_forgotten {
             return Ok(None);
         }
-        Ok(match self.attempt.launch_of_next_call()? {
+        Ok(match self.attempt.launch_of_next_call().await? {
             Some(Launch::ChildOf(_)) => Some(Way::Child),
             Some(Launch::Plain | Launch::Delayed(_)) => Some(Way::Spawned),
             None => self.attempt.is_next_call_callee().await?.then_some(Way::Callee),
@@ -186,22 +183,22 @@ impl Session {
     /// Whether another engine may have begun the next call as a callee, before the root was resumed with this
     /// version. Such a callee may have sent a side effect, although it has no step. A choice from before lane
     /// version 9 has no starts that would tell.
-    async fn may_be_unseen_callee(&self, function: &str) -> Result<bool, Halt> {
+    fn may_be_unseen_callee(&self, function: &str) -> bool {
         let root = self.attempt.identity().root;
         let is_heir =
             self.calls.base.intents.borrow().find(root).is_some_and(|it| it.has_unseen_attempts);
         if !is_heir || self.plan.watch.has_progressed() {
-            return Ok(false);
+            return false;
         }
 
-        let began = self.attempt.began();
-        let choices = self.attempt.ops().stream(tag::resume(root)).await.map_err(Stop::Ops)?;
-        let choices = choices.iter().map(|choice| choice.seq).filter(|at| *at > began);
+        let (log, began, resume) = (&self.calls.base.log, self.attempt.began(), tag::resume(root));
+        let choices = if log.tag_len(resume) == 0 { Vec::new() } else { log.tag_positions(resume) };
+        let choices = choices.iter().copied().filter(|at| *at > began);
         let was_plain = |at| {
             self.find_callee(function, at).is_ok_and(|it| !it.spec.waits && it.spec.queue.is_none())
         };
-        Ok(choices.clone().next().is_some()
-            && choices.chain(self.attempt.deployments()).chain([began]).any(was_plain))
+        choices.clone().next().is_some()
+            && choices.chain(self.attempt.deployments()).chain([began]).any(was_plain)
     }
 
     /// Whether an earlier attempt of this run may have seen another deployment.

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use halfmoon_host::operation::Operation;
@@ -196,7 +196,7 @@ impl Watch {
         let (mut check_ns, mut held_up_before) = (self.deadline_ns.get(), tree.notes.held_up().0);
         loop {
             let mut check = base.executor.sleep_until(check_ns);
-            let done = poll_fn(|context| match Pin::new(&mut session).poll(context) {
+            let done = poll_fn(|context| match self.poll(tree, &mut session, context) {
                 Poll::Ready(done) => Poll::Ready(Some(done)),
                 Poll::Pending if self.is_earlier.take() => Poll::Ready(None),
                 Poll::Pending => Pin::new(&mut check).poll(context).map(|()| None),
@@ -219,6 +219,20 @@ impl Watch {
             }
             check_ns = moved_deadline_ns.min(look_ns).max(now_ns + CHECK_AGAIN_NS);
         }
+    }
+
+    /// Polls a session. The time in which it has waited for the records of its earlier steps does not count.
+    /// Otherwise, a long replay or a checkpoint could use up the time of every attempt.
+    fn poll<T>(
+        &self,
+        tree: &Tree,
+        session: &mut (impl Future<Output = T> + Unpin),
+        context: &mut Context<'_>,
+    ) -> Poll<T> {
+        tree.rereading_ns.set(0);
+        let polled = Pin::new(session).poll(context);
+        self.deadline_ns.update(|deadline_ns| deadline_ns + tree.rereading_ns.get());
+        polled
     }
 
     /// Whether a tree gets on. It does not if it only waits for workers, which its own callers may hold, or

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use fjall::Keyspace;
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Key, Partition, StoreContents};
+use halfmoon_fold::{Base, Key, Partition, StoreContents};
 use halfmoon_log::SegmentId;
 use halfmoon_wire::broken;
 
@@ -242,6 +242,13 @@ impl StoreContents for Parts {
         let Some(stored) = self.stored(key)? else { return Ok(None) };
         let len = self.large().value_len(key, &stored)?;
         Ok(Some((stored[..len.min(CELL_HEAD_BYTES)].into(), len)))
+    }
+
+    fn has_object(&self, base: &[u8]) -> fjall::Result<bool> {
+        // The length is kept with the key. Only an empty value is as short as a deletion.
+        let Some(len) = self.keyspace(base).size_of(base)? else { return Ok(false) };
+        Ok(len as usize > Base::HEAD_BYTES
+            || self.get(base)?.is_some_and(|it| Base::has_value(&it)))
     }
 
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use halfmoon_fold::key;
+use halfmoon_fold::{BaseValue, key};
 use halfmoon_wire::broken::{self, Broken};
 use halfmoon_wire::{NodeId, ObjectKey, SeqNum, ValueId};
 
@@ -110,4 +110,31 @@ fn damage_in_one_part_gives_up_the_store_and_all_parts_are_cleared() {
     drop(part);
     clear(dir.path()).unwrap();
     assert_eq!(open().all[1].synced, Synced::default());
+}
+
+#[test]
+fn a_list_of_bases_tells_deleted_objects_from_empty_and_long_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
+    let setup = StoreSetup::new(&config, Partition::new(2), Arc::new(Unheard));
+    let mut store = Store::open(dir.path(), &setup).unwrap();
+    let key_of = |number: u8| key::base(ObjectKey { table: "t", key: &[number] });
+
+    let document = vec![7; 30_000];
+    let values = [
+        BaseValue::Deleted,
+        BaseValue::Inline(&[]),
+        BaseValue::Inline(&document),
+        BaseValue::Large(ValueId(1)),
+    ];
+    let put = |(number, value)| Put {
+        rule: PutRule::Always,
+        ..Put::new(key_of(number), Base { seq: SeqNum(1), value }.encode().into())
+    };
+    store.apply((0..).zip(values).map(put).collect());
+    assert!(matches!(next_event(&store), KeyValueEvent::Applied));
+
+    let all = crate::Selection::Bases { from: key_of(0), end: key_of(9) };
+    let page = all.page(store.parts.as_ref().unwrap()).unwrap();
+    assert!(page.items.iter().map(|(_, exists)| exists.len()).eq([0, 1, 1, 1]));
 }
