@@ -17,7 +17,7 @@ pub(crate) const COMPLETIONS: u64 = 0;
 /// The token of the operation that waits for alarms.
 pub(crate) const ALARMS: u64 = 1;
 
-/// An epoll instance for each of the two tokens. When an adapter is closed, the kernel removes it from them.
+/// An epoll instance for each of the two tokens.
 pub(crate) struct EventPoll {
     completions: Arc<OwnedFd>,
     alarms: Arc<OwnedFd>,
@@ -37,6 +37,13 @@ impl EventPoll {
         let data = epoll::EventData::new_u64(0);
         epoll::add(&self.completions, device.events(), data, epoll::EventFlags::IN)?;
         epoll::add(&self.alarms, device.alarms(), data, epoll::EventFlags::IN)
+    }
+
+    /// Stops watching an adapter. Closing it is not enough: if the kernel has taken it away, the library keeps
+    /// its channel open, and that is readable for ever.
+    pub(crate) fn remove(&self, device: &Device) -> io::Result<()> {
+        epoll::delete(&self.completions, device.events())
+            .and(epoll::delete(&self.alarms, device.alarms()))
     }
 
     /// The operation for a token.

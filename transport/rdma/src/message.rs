@@ -94,6 +94,9 @@ pub(crate) enum Message {
     End(End),
     /// The sender cannot use RDMA for this lane. On a lane that uses RDMA, its link has failed.
     Refused,
+    /// The sender's link has failed because memory cannot be locked. This only follows the `Refused` on a lane
+    /// that uses RDMA, after which earlier releases read nothing.
+    NoMemory,
     /// The sender takes part in another trial, or pauses after a successful one.
     Busy,
     /// The receiver's word and note have arrived at the sender.
@@ -127,6 +130,7 @@ impl Message {
                 bytes
             }
             Self::Refused => vec![b'R'],
+            Self::NoMemory => vec![b'M'],
             Self::Busy => vec![b'L'],
             Self::Arrived => vec![b'A'],
             Self::Decided(Decision::Rdma) => vec![b'D', 1],
@@ -163,6 +167,7 @@ impl Message {
                 }))
             }
             [b'R'] => Some(Self::Refused),
+            [b'M'] => Some(Self::NoMemory),
             [b'L'] => Some(Self::Busy),
             [b'A'] => Some(Self::Arrived),
             [b'D', 1] => Some(Self::Decided(Decision::Rdma)),
@@ -201,6 +206,7 @@ mod tests {
             Message::End(end),
             Message::End(End { fabric, ..end }),
             Message::Refused,
+            Message::NoMemory,
             Message::Busy,
             Message::Arrived,
             Message::Decided(Decision::Rdma),

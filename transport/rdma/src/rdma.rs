@@ -159,17 +159,21 @@ impl LaneState {
         self.is_undecided() && deadline.is_some_and(|deadline| now > deadline)
     }
 
-    /// Whether the end of the TCP connection suggests that RDMA would fail again with this peer.
-    fn blames_rdma(&mut self) -> bool {
+    /// Why RDMA would fail again with this peer, if the end of the TCP connection suggests that.
+    fn why_rdma_fails(&mut self) -> Option<NoRdma> {
         let is_young = self.is_young();
-        let Some(conversation) = &mut self.conversation else { return false };
-        match self.phase {
+        let conversation = self.conversation.as_mut()?;
+        let has_failed = match self.phase {
             Phase::Undecided => negotiation::is_slow(conversation),
             // Such a peer does not say whether its link has failed, or whether it restarts.
             Phase::Up(_) if conversation.version == Some(Version::Notes) => is_young,
             Phase::Up(_) => matches!(conversation.receive(), Some(Ok(Message::Refused))),
             Phase::Closing { .. } | Phase::Ended(_) => false,
-        }
+        };
+        has_failed.then(|| match conversation.receive() {
+            Some(Ok(Message::NoMemory)) => NoRdma::Memory,
+            Some(_) | None => NoRdma::FailedBefore,
+        })
     }
 }
 
@@ -315,9 +319,17 @@ impl Rdma {
 
         let peer = self.tcp.addresses(lane).map(|(_, peer)| tracing::field::display(peer));
         tracing::warn!(%lane, peer, %reason, "a lane failed over RDMA");
+        let lacks_memory = *reason == DownReason::Lost(std::io::ErrorKind::OutOfMemory);
+        let why = if lacks_memory { NoRdma::Memory } else { NoRdma::FailedBefore };
+        let version = state.conversation.as_ref().and_then(|conversation| conversation.version);
         match &state.dialled_address {
-            Some(address) => self.trials.note_broken_lane(address, Instant::now()),
-            None if state.is_up() => self.send(lane, Message::Refused),
+            Some(address) => self.trials.note_lane_broken_by(why, address, Instant::now()),
+            None if state.is_up() => {
+                self.send(lane, Message::Refused);
+                if lacks_memory && version == Some(Version::Immediates) {
+                    self.send(lane, Message::NoMemory);
+                }
+            }
             None => {}
         }
     }
@@ -344,10 +356,10 @@ impl Rdma {
         self.tcp_lanes.remove(&lane);
 
         if let Some(mut state) = self.lanes.remove(&lane) {
-            if state.blames_rdma()
+            if let Some(why) = state.why_rdma_fails()
                 && let Some(address) = &state.dialled_address
             {
-                self.trials.note_broken_lane(address, Instant::now());
+                self.trials.note_lane_broken_by(why, address, Instant::now());
             }
             if let Phase::Closing { reason: own, .. } | Phase::Ended(own) = state.phase {
                 reason = own;

@@ -4,7 +4,8 @@
 //!
 //! - It refuses what exceeds the limits of its [`Profile`], and calls in the wrong state.
 //! - It drops packets that come before their receiver is connected, that are too large for the path, or that
-//!   have a wrong address or partition. It sends them again only after a timeout.
+//!   have a wrong address, partition, class or limit of hops. It sends them again only after a timeout.
+//! - It refuses a queue pair whose reports could overflow its completion queue.
 //! - It reads the bytes of a request as late as it can.
 //! - A processor sees a long write only with the next completion, and short ones at once.
 //!
@@ -12,24 +13,25 @@
 
 mod abi;
 mod model;
+mod port;
 
 use std::fs;
-use std::path::Path;
+use std::net::Ipv4Addr;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use halfmoon_reactor::SharedReactor;
 
-use crate::addresses::{DEVICE_FILES, DEVICES, Host};
+use crate::addresses::Host;
+use crate::library::{Library, Missing};
 use crate::{Choice, PortName, Rdma, Settings};
 pub use model::Counts;
 use model::Model;
+use port::Port;
 
 /// The name of the adapter. Its address is that of the loopback interface.
 pub const NAME: &str = "stand_in0";
-
-/// The address of the port in its InfiniBand subnet.
-const LID: u16 = 7;
 
 /// What differs between adapters.
 #[derive(Clone, Copy, Debug)]
@@ -100,46 +102,63 @@ impl Profile {
     fn is_ethernet(&self) -> bool {
         self.link_layer == "Ethernet"
     }
-
-    fn gid(&self) -> std::net::Ipv6Addr {
-        let gid = if self.is_ethernet() { "::ffff:127.0.0.1" } else { "fe80::2:c903:1:2" };
-        gid.parse().expect("both are addresses")
-    }
 }
 
-/// A machine with one adapter, whose packets come back to it.
+/// A network of two machines, each with one adapter. Lanes may also stay within a machine. Counts and faults
+/// are those of both adapters.
 #[derive(Clone)]
-pub struct StandIn(Arc<Machine>);
+pub struct StandIn(Arc<Network>);
 
-struct Machine {
+struct Network {
     profile: Profile,
-    sysfs: tempfile::TempDir,
+    /// The folder with the sysfs of each machine.
+    folder: tempfile::TempDir,
     model: Mutex<Model>,
     /// Each registration waits for this lock.
     registrations: Mutex<()>,
 }
 
 impl StandIn {
-    /// Makes the machine. A thread has one at a time.
+    /// Makes the network. A thread has one at a time.
     #[must_use]
     pub fn new(profile: Profile) -> Self {
-        let sysfs = tempfile::tempdir().expect("there is a folder for temporary files");
+        let folder = tempfile::tempdir().expect("there is a folder for temporary files");
         let model = Mutex::new(Model::new(profile));
-        let machine =
-            Self(Arc::new(Machine { profile, sysfs, model, registrations: Mutex::new(()) }));
-        machine.plug_in();
-        abi::install(&machine);
-        machine
+        let network =
+            Self(Arc::new(Network { profile, folder, model, registrations: Mutex::new(()) }));
+        network.plug_in();
+        abi::install(&network);
+        network
     }
 
-    /// A transport on this machine, with the settings that its adapter needs.
+    /// A transport on the first machine, with the settings that its adapter needs.
     #[must_use]
     pub fn transport(&self, reactor: SharedReactor, choice: Choice) -> Rdma {
+        Rdma::on(self.host(0, || Ok(&abi::LIBRARY)), reactor, choice).without_unix_sockets()
+    }
+
+    /// A transport on the second machine. It has to listen at [`Self::second_address`], because a connection
+    /// always comes from the address of the first.
+    #[must_use]
+    pub fn second_transport(&self, reactor: SharedReactor, choice: Choice) -> Rdma {
+        Rdma::on(self.host(1, || Ok(&abi::SECOND_LIBRARY)), reactor, choice).without_unix_sockets()
+    }
+
+    /// The address of the second machine.
+    #[must_use]
+    pub fn second_address(&self) -> Ipv4Addr {
+        self.model().ports[1].ip
+    }
+
+    fn host(&self, machine: usize, library: fn() -> Result<&'static Library, Missing>) -> Host {
         let has_address = self.0.profile.is_ethernet() || self.0.profile.ipoib.is_some();
-        let port = (!has_address).then(|| PortName { device: NAME.to_owned(), number: 1 });
-        let settings = Settings { port, ..Settings::default() };
-        let host = Host { library: || Ok(&abi::LIBRARY), sysfs: self.sysfs().into(), settings };
-        Rdma::on(host, reactor, choice).without_unix_sockets()
+        let number = self.model().ports[machine].number;
+        let port = (!has_address).then(|| PortName { device: NAME.to_owned(), number });
+        Host {
+            library,
+            sysfs: self.sysfs(machine),
+            settings: Settings { port, ..Settings::default() },
+        }
     }
 
     /// What the adapter has done so far.
@@ -151,6 +170,11 @@ impl StandIn {
     /// Lets the network drop packets with more bytes of data than this. With 0, it drops all.
     pub fn narrow_path_to(&self, bytes: usize) {
         self.model().path_bytes = bytes;
+    }
+
+    /// Lets the network carry only the packets of this service level and traffic class. At first, both are 0.
+    pub fn carry_only(&self, service_level: u8, traffic_class: u8) {
+        self.model().class = (service_level, traffic_class);
     }
 
     /// Lets processors see all writes in order, as they usually do on x86.
@@ -168,46 +192,31 @@ impl StandIn {
         self.0.registrations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds the adapter to the kernel's lists.
+    /// Adds the adapters to the kernel's lists.
     pub fn plug_in(&self) {
-        let write = |path: String, text: &str| {
-            let path = self.sysfs().join(path);
-            fs::create_dir_all(path.with_file_name(""))
-                .and_then(|()| fs::write(path, format!("{text}\n")))
-                .expect("temporary files can be written");
-        };
-        let (profile, port) = (self.0.profile, format!("{DEVICES}/{NAME}/ports/1"));
-
-        write(format!("{DEVICES}/{NAME}/device/vendor"), "0x0000");
-        write(format!("{port}/link_layer"), profile.link_layer);
-        // On Ethernet, each address is there twice.
-        for index in profile.gid_index.saturating_sub(1)..=profile.gid_index {
-            let is_routed = profile.is_ethernet() && index == profile.gid_index;
-            write(format!("{port}/gids/{index}"), &profile.gid().to_string());
-            write(
-                format!("{port}/gid_attrs/types/{index}"),
-                if is_routed { "RoCE v2" } else { "IB/RoCE v1" },
-            );
+        for (machine, port) in self.model().ports.iter().enumerate() {
+            port.list_in(&self.sysfs(machine), self.0.profile);
         }
-        for (index, key) in profile.pkeys.iter().enumerate() {
-            write(format!("{port}/pkeys/{index}"), &format!("{key:#06x}"));
-        }
-        if let Some(key) = profile.ipoib {
-            let gid = profile.gid().octets().map(|byte| format!("{byte:02x}")).join(":");
-            write("class/net/lo/address".to_owned(), &format!("00:00:10:49:{gid}"));
-            write("class/net/lo/pkey".to_owned(), &format!("{key:#06x}"));
-        }
-        write(format!("{DEVICE_FILES}/{NAME}/ibdev"), NAME);
     }
 
-    /// Takes the adapter off the kernel's lists. This can be done once.
+    /// Takes the adapters off the kernel's lists. They work until they are closed, as those made of software
+    /// do. This can be done once.
     pub fn unplug(&self) {
-        let (listed, removed) = (self.sysfs().join("class"), self.sysfs().join("removed"));
-        fs::rename(listed, removed).expect("the adapter is plugged in");
+        for sysfs in [self.sysfs(0), self.sysfs(1)] {
+            fs::rename(sysfs.join("class"), sysfs.join("removed"))
+                .expect("the adapter is plugged in");
+        }
     }
 
-    fn sysfs(&self) -> &Path {
-        self.0.sysfs.path()
+    /// Removes the adapters as the drivers of hardware do, which do not wait for programs. From then on,
+    /// nothing can be destroyed, and the descriptors of events are readable but give only errors.
+    pub fn take_away(&self) {
+        self.unplug();
+        self.model().take_away();
+    }
+
+    fn sysfs(&self, machine: usize) -> PathBuf {
+        self.0.folder.path().join(machine.to_string())
     }
 
     fn model(&self) -> MutexGuard<'_, Model> {

@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use halfmoon_transport::NoRdma;
+
 /// The pause before the first trial, so that an adapter that comes and goes is left alone.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
 
@@ -51,7 +53,8 @@ struct Peer {
     /// When a lane to the peer last came up over RDMA. `None` once [`Self::judge_last_lane`] has looked at
     /// that lane.
     up_since: Option<Instant>,
-    /// The times of the first and the last lane that have failed since RDMA last worked.
+    /// The times of the first and the last lane that have failed since one stayed up for [`PATIENCE`]. A lane
+    /// that only comes up shows little, and so does a trial: neither has registered much memory yet.
     failing: Option<(Instant, Instant)>,
     rdma: RdmaState,
 }
@@ -61,8 +64,9 @@ struct Peer {
 enum RdmaState {
     /// Nothing is known. The next lane shows whether RDMA works.
     Unknown,
-    /// A lane to the peer has failed over RDMA, and no trial has succeeded since.
-    Broken,
+    /// A lane to the peer has failed over RDMA, and no trial has succeeded since. Lanes over TCP give
+    /// this reason.
+    Broken(NoRdma),
     /// A trial has succeeded, and the next lane is not up yet.
     Proven,
 }
@@ -74,23 +78,33 @@ impl TrialSchedule {
 
     /// Whether lanes to an address use TCP at once, without a negotiation.
     pub(crate) fn avoids_rdma(&self, address: &str) -> bool {
-        self.peers.get(address).is_some_and(|peer| peer.rdma == RdmaState::Broken)
+        self.why_broken(address).is_some()
+    }
+
+    /// Why a lane to an address has failed over RDMA, unless a lane or a trial has succeeded since.
+    pub(crate) fn why_broken(&self, address: &str) -> Option<NoRdma> {
+        if let RdmaState::Broken(why) = self.peers.get(address)?.rdma { Some(why) } else { None }
     }
 
     /// Whether lanes to an address use TCP at once, even if the operator has asked for RDMA.
     pub(crate) fn keeps_failing(&self, address: &str) -> bool {
         let failing = self.peers.get(address).and_then(|peer| peer.failing);
-        failing.is_some_and(|(first, last)| last >= first + PATIENCE)
+        self.avoids_rdma(address) && failing.is_some_and(|(first, last)| last >= first + PATIENCE)
     }
 
     /// Notes that a lane to an address has failed over RDMA.
     pub(crate) fn note_broken_lane(&mut self, address: &str, now: Instant) {
+        self.note_lane_broken_by(NoRdma::FailedBefore, address, now);
+    }
+
+    /// The same, with the reason that later lanes give for using TCP.
+    pub(crate) fn note_lane_broken_by(&mut self, why: NoRdma, address: &str, now: Instant) {
         match self.peers.get_mut(address) {
             Some(peer) => peer.fail(now),
             None => self.add(address, now),
         }
         if let Some(peer) = self.peers.get_mut(address) {
-            peer.rdma = RdmaState::Broken;
+            peer.rdma = RdmaState::Broken(why);
             peer.failing = Some((peer.failing.map_or(now, |(first, _)| first), now));
         }
     }
@@ -103,7 +117,6 @@ impl TrialSchedule {
                 peer.failures = 0;
             }
             peer.up_since = Some(now);
-            peer.failing = None;
             peer.rdma = RdmaState::Unknown;
         }
     }
@@ -114,7 +127,7 @@ impl TrialSchedule {
             // RDMA has worked in the trial, and not for the lane itself.
             Some(peer) if peer.rdma == RdmaState::Proven => {
                 peer.fail(now);
-                peer.rdma = RdmaState::Broken;
+                peer.rdma = RdmaState::Broken(NoRdma::FailedBefore);
             }
             // A short pause, because messages of the peer about the last lane may still be under way.
             Some(peer) => peer.due = peer.due.max(now + BUSY_PAUSE),
@@ -152,7 +165,6 @@ impl TrialSchedule {
         if let Some(peer) = address.and_then(|address| self.peers.get_mut(address)) {
             peer.rdma = RdmaState::Proven;
             peer.due = now + PAUSE_MAX;
-            peer.failing = None;
         }
     }
 
@@ -176,6 +188,7 @@ impl TrialSchedule {
     pub(crate) fn forget_failures(&mut self, now: Instant) {
         for peer in self.peers.values_mut() {
             peer.failures = 0;
+            peer.failing = None;
             peer.due = now + PAUSE_MIN;
         }
     }
@@ -208,8 +221,11 @@ impl Peer {
     /// Returns whether the last lane over RDMA has lasted. Each lane is judged once, so this returns `false`
     /// if there was no lane since the last call.
     fn judge_last_lane(&mut self, now: Instant) -> bool {
-        let since = self.up_since.take();
-        since.is_some_and(|since| now.saturating_duration_since(since) >= LASTING)
+        let time_up = self.up_since.take().map(|since| now.saturating_duration_since(since));
+        if time_up >= Some(PATIENCE) {
+            self.failing = None;
+        }
+        time_up >= Some(LASTING)
     }
 
     /// Notes a failure, and puts off the next trial.
@@ -282,6 +298,25 @@ mod tests {
         trials.note_tcp_lane("a", now);
         assert!(trials.avoids_rdma("a"));
         assert_eq!(pause(&trials, now), 120);
+    }
+
+    #[test]
+    fn lanes_that_fail_soon_after_they_are_up_use_up_the_patience() {
+        let mut now = Instant::now();
+        let mut trials = TrialSchedule::new(now);
+        let short = PATIENCE / 2;
+        for (time_up, uses_tcp) in
+            [(short, false), (short, false), (short, true), (short, true), (PATIENCE, false)]
+        {
+            trials.note_rdma_lane("a", now);
+            now += time_up;
+            trials.note_broken_lane("a", now);
+            assert_eq!(trials.keeps_failing("a"), uses_tcp);
+            if uses_tcp {
+                trials.note_success(Some("a"), now);
+                assert!(!trials.keeps_failing("a"), "a trial gives RDMA one more lane");
+            }
+        }
     }
 
     #[test]

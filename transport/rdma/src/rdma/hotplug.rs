@@ -99,6 +99,9 @@ impl Rdma {
 
         for device in removed {
             tracing::warn!(device = device.name(), "an RDMA device was removed, so its lanes end");
+            if let Some(Err(error)) = self.events.as_ref().map(|events| events.remove(&device)) {
+                tracing::warn!(%error, "events of a removed RDMA device are still received");
+            }
             self.end_lanes_of(&device);
             self.exposures.forget_device(&device);
             self.copies.forget_device(&device);

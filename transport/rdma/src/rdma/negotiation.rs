@@ -120,14 +120,14 @@ impl Rdma {
         if let Some(conversation) = &mut state.conversation {
             conversation.begin(peer_region, greeting, Instant::now() + time);
         }
-        let has_failed = state.dialled_address.as_ref().is_some_and(|address| match self.choice {
-            Choice::Rdma => self.trials.keeps_failing(address),
-            Choice::Auto | Choice::Tcp => self.trials.avoids_rdma(address),
+        let failure = state.dialled_address.as_ref().and_then(|address| {
+            let is_patient = self.choice == Choice::Rdma && !self.trials.keeps_failing(address);
+            self.trials.why_broken(address).filter(|_| !is_patient)
         });
         let version = self.version;
         self.talk(lane, |conversation, tcp| conversation.send_version(tcp, lane, version));
 
-        let refusal = self.no_adapter.or(has_failed.then_some(NoRdma::FailedBefore));
+        let refusal = self.no_adapter.or(failure);
         if let Some(why) = refusal.or_else(|| self.add_link(lane).err()) {
             self.refuse(lane, why);
         }
@@ -335,7 +335,11 @@ impl Rdma {
                 self.why_tcp.entry(lane).or_insert(why);
                 self.apply_decision(lane, Decision::Tcp);
             }
-            Message::Refused | Message::Busy | Message::Arrived | Message::Decided(_) => {
+            Message::Refused
+            | Message::NoMemory
+            | Message::Busy
+            | Message::Arrived
+            | Message::Decided(_) => {
                 self.fail_lane(lane, DownReason::Corrupt);
             }
         }

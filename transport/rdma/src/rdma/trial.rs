@@ -85,8 +85,8 @@ impl Rdma {
                 self.links.remove(lane);
             }
             Message::Refused => self.fail_trial(lane, self.why_unproven(lane, NoRdma::PeerCannot)),
-            // Only the side that dialled decides.
-            Message::Decided(_) => {}
+            // Only the side that dialled decides, and no trial has `NoMemory`.
+            Message::Decided(_) | Message::NoMemory => {}
         }
     }
 
@@ -103,7 +103,11 @@ impl Rdma {
                 }
             }
             // The trial is over on this side, or the message is one that only this side sends.
-            Message::Decided(_) | Message::Arrived | Message::Busy | Message::Refused => {}
+            Message::Decided(_)
+            | Message::Arrived
+            | Message::Busy
+            | Message::Refused
+            | Message::NoMemory => {}
         }
     }
 

@@ -9,10 +9,11 @@ use std::time::{Duration, Instant};
 use halfmoon_transport::memory;
 use rdma_sys::ibv_qp_state::{IBV_QPS_ERR, IBV_QPS_INIT, IBV_QPS_RESET, IBV_QPS_RTR, IBV_QPS_RTS};
 use rdma_sys::{
-    ibv_qp_attr, ibv_qp_attr_mask as Mask, ibv_qp_cap, ibv_sge, ibv_wc_status as status,
+    ibv_access_flags, ibv_qp_attr, ibv_qp_attr_mask as Mask, ibv_qp_cap, ibv_sge,
+    ibv_wc_status as status,
 };
 
-use super::{LID, Profile};
+use super::{Port, Profile};
 use crate::message::FULL_MEMBER;
 use crate::work::{Failure, Finished, Outcome, RemoteKey};
 
@@ -43,6 +44,11 @@ pub struct Counts {
 /// All objects have their numbers from one counter. That of a region is also its key.
 pub(super) struct Model {
     profile: Profile,
+    /// The port of each machine.
+    pub(super) ports: [Port; 2],
+    /// The service level and the traffic class that the network carries.
+    pub(super) class: (u8, u8),
+    pub(super) is_taken_away: bool,
     pub(super) counts: Counts,
     pub(super) path_bytes: usize,
     pub(super) short_bytes: usize,
@@ -73,6 +79,7 @@ pub(super) struct Queue {
 
 #[derive(Default)]
 pub(super) struct Pair {
+    machine: usize,
     domain: u32,
     pub(super) queue: u32,
     /// An alarm is one byte, written here.
@@ -81,6 +88,9 @@ pub(super) struct Pair {
     /// The free places in the send queue.
     send_room: u32,
     receives_max: usize,
+    /// The most reports that it can have in its completion queue.
+    reports_max: usize,
+    takes_writes: bool,
     pub(super) inline_bytes: u32,
     pkey: u16,
     /// The other end. 0 if its address is wrong.
@@ -114,6 +124,9 @@ impl Model {
     pub(super) fn new(profile: Profile) -> Self {
         Self {
             profile,
+            ports: Port::both(profile),
+            class: (0, 0),
+            is_taken_away: false,
             counts: Counts::default(),
             path_bytes: usize::MAX,
             short_bytes: SHORT_BYTES,
@@ -142,6 +155,7 @@ impl Model {
 
     pub(super) fn add_pair(
         &mut self,
+        machine: usize,
         domain: u32,
         queue: u32,
         limits: ibv_qp_cap,
@@ -150,7 +164,17 @@ impl Model {
         if self.profile.inline_bytes.is_some_and(|most| limits.max_inline_data > most) {
             return None;
         }
+        let reports_max = (limits.max_send_wr + limits.max_recv_wr) as usize;
+        let others = self.pairs.values().filter(|pair| pair.queue == queue);
+        if others.map(|pair| pair.reports_max).sum::<usize>() + reports_max
+            > self.queues[&queue].room
+        {
+            return None;
+        }
+
         let pair = Pair {
+            machine,
+            reports_max,
             domain,
             queue,
             alarms: Some(alarms),
@@ -173,21 +197,21 @@ impl Model {
         mask: u32,
     ) -> Option<()> {
         let (profile, path) = (self.profile, &new.ah_attr);
-        let pair = self.pair(number);
+        let arrives = self.leads_to_peer(number, new, peer_gid);
+        let pair = self.pairs.get_mut(&number)?;
+        let port = &self.ports[pair.machine];
         let demanded = match (pair.state, new.qp_state) {
-            (IBV_QPS_RESET, IBV_QPS_INIT) => {
-                pair.pkey = *profile.pkeys.get(usize::from(new.pkey_index))?;
+            (IBV_QPS_RESET, IBV_QPS_INIT) if new.port_num == port.number => {
+                pair.takes_writes =
+                    new.qp_access_flags & ibv_access_flags::IBV_ACCESS_REMOTE_WRITE.0 != 0;
+                pair.pkey = *port.pkeys.get(usize::from(new.pkey_index))?;
                 Mask::IBV_QP_PKEY_INDEX | Mask::IBV_QP_PORT | Mask::IBV_QP_ACCESS_FLAGS
             }
-            (IBV_QPS_INIT, IBV_QPS_RTR) => {
+            (IBV_QPS_INIT, IBV_QPS_RTR) if path.port_num == port.number => {
                 let is_global = path.is_global == 1;
-                if new.path_mtu > profile.mtu || profile.needs_global_header && !is_global {
+                if new.path_mtu > port.mtu || profile.needs_global_header && !is_global {
                     return None;
                 }
-                let has_gids =
-                    path.grh.sgid_index == profile.gid_index && peer_gid == profile.gid().octets();
-                let arrives =
-                    (!is_global || has_gids) && (profile.is_ethernet() || path.dlid == LID);
                 pair.peer = if arrives { new.dest_qp_num } else { 0 };
                 (pair.packet_bytes, pair.first_expected) = (128 << new.path_mtu, new.rq_psn);
                 let mask = Mask::IBV_QP_AV
@@ -205,6 +229,29 @@ impl Model {
             _ => return None,
         };
         (mask == (demanded | Mask::IBV_QP_STATE).0).then(|| pair.state = new.qp_state)
+    }
+
+    /// Whether packets with these attributes get from a queue pair to the one that they name.
+    fn leads_to_peer(&self, number: u32, new: &ibv_qp_attr, peer_gid: [u8; 16]) -> bool {
+        let Some(peer) = self.pairs.get(&new.dest_qp_num) else { return false };
+        let (from, to) = (&self.ports[self.pairs[&number].machine], &self.ports[peer.machine]);
+        let (path, (service_level, traffic_class)) = (&new.ah_attr, self.class);
+
+        // On Ethernet, packets pass a router.
+        let is_header_right = (path.grh.sgid_index, peer_gid) == (from.gid_index, to.gid.octets())
+            && path.grh.traffic_class == traffic_class
+            && (path.grh.hop_limit > 1 || !self.profile.is_ethernet());
+        (path.dlid, path.sl) == (to.lid, service_level) && (path.is_global == 0 || is_header_right)
+    }
+
+    /// Ends all that programs have on the adapters, and makes their descriptors readable.
+    pub(super) fn take_away(&mut self) {
+        self.is_taken_away = true;
+        self.regions.clear();
+        let alarms = self.pairs.values().filter_map(|pair| pair.alarms.as_deref());
+        for mut pipe in self.queues.values().map(|queue| &*queue.events).chain(alarms) {
+            pipe.write_all(&[0]).ok();
+        }
     }
 
     pub(super) fn post_receive(&mut self, number: u32, id: u64, into: ibv_sge) -> Option<()> {
@@ -313,7 +360,9 @@ impl Model {
 
     fn write(&mut self, number: u32, to: RemoteKey, bytes: Vec<u8>) -> Result<(), u32> {
         let peer = self.pair(number).peer;
-        if self.find(peer, to, bytes.len()).is_none_or(|(region, _)| !region.is_for_peers) {
+        if !self.pairs[&peer].takes_writes
+            || self.find(peer, to, bytes.len()).is_none_or(|(region, _)| !region.is_for_peers)
+        {
             if let Some(mut alarms) = self.pair(peer).alarms.as_deref() {
                 alarms.write_all(&[0]).ok();
             }

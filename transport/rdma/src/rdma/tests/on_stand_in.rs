@@ -6,8 +6,9 @@ use super::*;
 use crate::message::Fabric;
 use crate::stand_in::{Profile, StandIn};
 use crate::trial_schedule::PATIENCE;
+use crate::work::Failure;
 
-/// A node that listens, and a peer that dials it.
+/// A node that listens, and a peer on another machine that dials it.
 struct Pair {
     machine: StandIn,
     peer: Node,
@@ -26,9 +27,9 @@ fn over_tcp(at_peer: NoRdma, at_node: NoRdma) -> [Option<Carrier>; 2] {
 impl Pair {
     fn new(profile: Profile) -> Self {
         let machine = StandIn::new(profile);
-        let [peer, mut node] =
-            [(); 2].map(|()| Node::with(|reactor| machine.transport(reactor, Choice::Auto)));
-        let address = node.transport.listen("127.0.0.1:0").unwrap();
+        let peer = Node::with(|reactor| machine.transport(reactor, Choice::Auto));
+        let mut node = Node::with(|reactor| machine.second_transport(reactor, Choice::Auto));
+        let address = node.transport.listen(&format!("{}:0", machine.second_address())).unwrap();
         let none = LaneId::new(0, u32::MAX);
         Self { machine, peer, node, address, to_node: none, to_peer: none }
     }
@@ -75,6 +76,57 @@ impl Pair {
     fn await_word(&mut self, memory: &HeapMemory, index: usize, word: u64) {
         self.run_until("a word", |_| memory.words()[index].load(Ordering::Acquire) == word.to_le());
     }
+}
+
+#[test]
+fn machines_whose_ports_differ_talk_in_the_class_of_their_settings() {
+    for profile in [Profile::MLX5, Profile::MLX5_IPOIB, Profile::MLX4_INFINIBAND, Profile::IRDMA] {
+        let mut pair = Pair::new(profile);
+        pair.machine.carry_only(3, 104);
+        for node in [&mut pair.peer, &mut pair.node] {
+            let settings = &mut node.transport.host.settings;
+            (settings.service_level, settings.traffic_class) = (3, 104);
+        }
+        assert_eq!(pair.dial(), OVER_RDMA, "{profile:?}");
+        assert_lane_works(&mut pair.peer, pair.to_node, &mut pair.node, pair.to_peer);
+        assert_lane_works(&mut pair.node, pair.to_peer, &mut pair.peer, pair.to_node);
+    }
+}
+
+#[test]
+fn a_report_that_comes_just_before_its_queue_is_armed_keeps_the_node_awake() {
+    let mut pair = Pair::new(Profile::MLX5);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let (_, region) = pair.expose();
+    let queues = pair.node.transport.links.queues.clone();
+
+    // The first report may still make an event. The second one makes none.
+    for word in [1, 2] {
+        pair.node.transport.poll(&mut Vec::new());
+        queues.borrow_mut().take_events(&pair.node.transport.devices[0]);
+        assert!(!queues.borrow_mut().ready());
+        pair.write(region, word);
+        pair.peer.transport.flush();
+        pair.peer.turn();
+    }
+    assert!(queues.borrow_mut().arm(), "the node would sleep, and nothing would wake it");
+}
+
+#[test]
+fn a_late_report_of_a_link_does_not_reach_the_next_one_in_its_slot() {
+    let mut pair = Pair::new(Profile::MLX5);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let gone = pair.node.link(pair.to_peer).id();
+    pair.node.transport.close(pair.to_peer, DownReason::Closed);
+    pair.run_until_down();
+    assert_eq!((pair.dial(), pair.to_peer.slot()), (OVER_RDMA, gone.lane_slot()));
+
+    let outcome = Outcome::Failed(Failure { status: IBV_WC_REM_ACCESS_ERR, vendor: 0 });
+    let report = Finished { id: gone.sending(), outcome };
+    pair.node.transport.links.queues.borrow_mut().finished.push(report);
+    pair.node.turn();
+    assert_eq!(pair.node.transport.last_failure(), None);
+    assert_lane_works(&mut pair.peer, pair.to_node, &mut pair.node, pair.to_peer);
 }
 
 #[test]
@@ -241,7 +293,49 @@ fn memory_that_cannot_be_locked_ends_on_tcp() {
     let large = Arc::new(HeapMemory::new(32 << 20));
     pair.node.transport.expose(large, Access::Lane(pair.to_peer)).unwrap();
     pair.run_until_down();
-    assert_eq!(pair.dial(), over_tcp(NoRdma::FailedBefore, NoRdma::PeerCannot));
+    assert_eq!(pair.dial(), over_tcp(NoRdma::Memory, NoRdma::PeerCannot));
+}
+
+#[test]
+fn a_node_that_is_told_to_use_rdma_gives_up_if_a_staging_region_cannot_be_locked() {
+    for is_at_peer in [false, true] {
+        let mut pair = Pair::new(Profile::MLX5);
+        pair.peer.transport.choice = Choice::Rdma;
+        pair.machine.limit_registrations_to(8 << 20);
+        pair.peer.transport.trials.note_broken_lane(&pair.address, Instant::now() - PATIENCE);
+        assert_eq!(pair.dial(), OVER_RDMA);
+
+        let (node, lane) = if is_at_peer {
+            (&mut pair.peer, pair.to_node)
+        } else {
+            (&mut pair.node, pair.to_peer)
+        };
+        node.transport.expose(Arc::new(HeapMemory::new(32 << 20)), Access::Lane(lane)).unwrap();
+        pair.run_until_down();
+        let carriers = pair.dial();
+        println!("seen: {carriers:?}");
+        assert_eq!(carriers, over_tcp(NoRdma::Memory, NoRdma::PeerCannot));
+    }
+}
+
+#[test]
+fn nothing_wakes_a_node_or_holds_its_memory_after_a_hardware_adapter_is_taken_away() {
+    let mut pair = Pair::new(Profile::MLX5);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let (memory, _) = pair.expose();
+    pair.machine.take_away();
+    pair.run_until_down();
+    pair.run_until("the release of the adapter", |pair| pair.machine.counts().open == 0);
+
+    let is_woken = |_: &u32| {
+        pair.node.turn();
+        pair.node.reactor.borrow().has_done(pair.node.transport.user)
+    };
+    let (wakes, holders) = ((0..100).filter(is_woken).count(), Arc::strong_count(&memory) - 1);
+    println!("seen: {wakes} events in 100 turns, and {holders} holders of the memory");
+    // One event of each kind may have been under way.
+    assert!(wakes <= 2 && holders == 0);
+    assert_eq!(pair.dial(), over_tcp(NoRdma::NoDevice, NoRdma::NoDevice));
 }
 
 #[test]
