@@ -39,8 +39,8 @@ impl EventPoll {
         epoll::add(&self.alarms, device.alarms(), data, epoll::EventFlags::IN)
     }
 
-    /// Stops watching an adapter. Closing it is not enough: if the kernel has taken it away, the library keeps
-    /// its channel open, and that is readable for ever.
+    /// Stops watching an adapter. Closing it is not enough: if the kernel has taken it away, the library
+    /// keeps its channel open, and that is readable for ever.
     pub(crate) fn remove(&self, device: &Device) -> io::Result<()> {
         epoll::delete(&self.completions, device.events())
             .and(epoll::delete(&self.alarms, device.alarms()))

@@ -94,8 +94,8 @@ pub(crate) enum Message {
     End(End),
     /// The sender cannot use RDMA for this lane. On a lane that uses RDMA, its link has failed.
     Refused,
-    /// The sender's link has failed because memory cannot be locked. This only follows the `Refused` on a lane
-    /// that uses RDMA, after which earlier releases read nothing.
+    /// The sender's link has failed because memory cannot be locked. This only follows the `Refused` on a
+    /// lane that uses RDMA, after which earlier releases read nothing.
     NoMemory,
     /// The sender takes part in another trial, or pauses after a successful one.
     Busy,

@@ -134,7 +134,7 @@ fn a_list_of_bases_tells_deleted_objects_from_empty_and_long_ones() {
     store.apply((0..).zip(values).map(put).collect());
     assert!(matches!(next_event(&store), KeyValueEvent::Applied));
 
-    let all = crate::Selection::Bases { from: key_of(0), end: key_of(9) };
+    let all = Selection::Bases { from: key_of(0), end: key_of(9) };
     let page = all.page(store.parts.as_ref().unwrap()).unwrap();
     assert!(page.items.iter().map(|(_, exists)| exists.len()).eq([0, 1, 1, 1]));
 }
