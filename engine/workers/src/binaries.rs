@@ -142,7 +142,8 @@ impl Binaries {
         directory.sync_all().map_err(io_error(&path))
     }
 
-    /// Writes to a file that has no name. Nothing is flushed, because the log may be on the same disk. Blocks.
+    /// Writes to a file that has no name. Nothing is flushed, because the log may be on the same disk.
+    /// Blocks.
     pub fn check_disk(&self) -> Result<(), StoreError> {
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let file = rustix::fs::open(&self.scratch, flags, Mode::WUSR);

@@ -1,5 +1,5 @@
-//! Judges the engines that are alive, but cannot work. Each engine tells its [`Fitness`]. An eviction is always
-//! safe, so these rules only decide whether it helps.
+//! Judges the engines that are alive, but cannot work. Each engine tells its [`Fitness`]. An eviction is
+//! always safe, so these rules only decide whether it helps.
 //!
 //! - **F1.** An engine that stays stuck is evicted.
 //! - **F2.** A trouble counts only if another engine was fit for all of that time. Engines notice a shared

@@ -1,5 +1,5 @@
-//! Faults that stay, and that end no process: links that are cut in part or one way, and disks that half work.
-//! [`progress`](super::progress) judges what the cluster makes of them.
+//! Faults that stay, and that end no process: links that are cut in part or one way, and disks that half
+//! work. [`progress`](super::progress) judges what the cluster makes of them.
 
 use halfmoon_wire::NodeId;
 
@@ -146,8 +146,10 @@ impl World {
         let is_cut = |from, to| troubles.contains(&Trouble::Cut { from, to });
         let are_linked = |one, other| !is_cut(one, other) && !is_cut(other, one);
         let is_sound = |machine: &usize| {
-            let hits = |it: &Trouble| matches!(it, Trouble::Disk(hit, _) | Trouble::Engine(hit, _) if hit == machine);
-            !troubles.iter().any(hits)
+            troubles.iter().all(|trouble| match trouble {
+                Trouble::Disk(hit, _) | Trouble::Engine(hit, _) => hit != machine,
+                Trouble::Cut { .. } => true,
+            })
         };
         let work_together = |nodes: &[usize]| {
             nodes.iter().all(|one| is_sound(one) && nodes.iter().all(|it| are_linked(*one, *it)))

@@ -90,8 +90,8 @@ struct Options {
     /// etcd goes back, is full, and is wiped
     #[arg(long, group = "case")]
     snapshots: bool,
-    /// Instead of faults from a seed: links and disks that half work, and stay so. Calls have to go on, and the
-    /// status has to name the node
+    /// Instead of faults from a seed: links and disks that half work, and stay so. Calls have to go on, and
+    /// the status has to name the node
     #[arg(long, group = "case")]
     lasting: bool,
     /// Instead of faults from a seed: begin with this program of an earlier release, and upgrade one node

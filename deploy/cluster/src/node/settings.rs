@@ -115,10 +115,10 @@ pub struct NodeSettings {
         value_parser = clap::builder::BoolishValueParser::new())]
     pub collect: bool,
 
-    /// Seconds for which a stopping engine fails /readyz, but still takes calls. A load balancer has to notice
-    /// the stop in this time.
-    #[arg(long, default_value_t = seconds(halfmoon_engine::STOP_NOTICE_DEFAULT), env = "HALFMOON_STOP_NOTICE_S",
-        value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(DRAIN_S))]
+    /// Seconds for which a stopping engine fails /readyz, but still takes calls. A load balancer has to
+    /// notice the stop in this time.
+    #[arg(long, default_value_t = seconds(halfmoon_engine::STOP_NOTICE_DEFAULT), value_name = "SECONDS",
+        env = "HALFMOON_STOP_NOTICE_S", value_parser = clap::value_parser!(u32).range(DRAIN_S))]
     pub stop_notice_s: u32,
 
     /// Seconds that a stopping engine gives running invocations to end. Another engine finishes those that

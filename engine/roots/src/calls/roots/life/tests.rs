@@ -163,8 +163,10 @@ pub(crate) fn every_event_in_every_stage_keeps_the_rules() {
 
             let events = watched.events();
             for next in events.iter().map(|event| watched.after(event)).chain([begun]) {
-                let Watched { life, now_ns, limits, has_finish, has_failed } = &next;
-                if seen.insert(format!("{life:?} {now_ns} {limits:?} {has_finish} {has_failed}")) {
+                let Watched { life, now_ns, limits, has_finish, has_failed, has_machine_failed } =
+                    &next;
+                let past = (has_finish, has_failed, has_machine_failed);
+                if seen.insert(format!("{life:?} {now_ns} {limits:?} {past:?}")) {
                     let stage = std::mem::discriminant(&life.stage);
                     stages.extend((!stages.contains(&stage)).then_some(stage));
                     lives.push(next);
