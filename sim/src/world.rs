@@ -340,9 +340,9 @@ impl World {
         }
 
         let machines = storage.len() + sequencers.len() + engines.len();
-        let phase = Phase::Faults { until: plan.settle_ns + plan.faults_ns };
         Self {
             env,
+            phase: Phase::Faults { until: plan.settle_ns + plan.faults_ns },
             plan,
             due: BinaryHeap::new(),
             scheduled: 0,
@@ -359,7 +359,6 @@ impl World {
             pacing: Random::new(seed, Concern::Clock, u64::MAX - 1),
             counts: Counts::default(),
             trace: seed,
-            phase,
             epochs_before_cut: None,
         }
     }

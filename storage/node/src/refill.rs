@@ -96,6 +96,7 @@ struct Peer {
 
 /// The stage that a refill has reached with the first peer.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a node has one refill")]
 enum Stage {
     /// The peer has failed, or was not asked yet.
     Waiting,

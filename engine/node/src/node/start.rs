@@ -136,7 +136,6 @@ impl Node {
             secrets_key: config.secrets_key.clone(),
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
-        let began = set_up(&engine, machine);
 
         let commands = Commands::new(move || waker.wake());
         let context = Context {
@@ -163,6 +162,7 @@ impl Node {
             .map_err(system("start a thread"))?;
 
         Ok(Self {
+            began: set_up(&engine, machine),
             pause: pause_if_restored_so(&config, &engine)?,
             config,
             reactor,
@@ -173,7 +173,6 @@ impl Node {
             commands,
             gateway: Some(gateway),
             constants,
-            began,
             publication,
             successor,
             is_restarted: machine.last_trouble.is_some(),
