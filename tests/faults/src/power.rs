@@ -6,8 +6,9 @@
 //! shows that each device really forgets unflushed writes, and keeps flushed ones.
 //!
 //! Then a whole cluster is tested. Its clients make *reservations* in a test application, and no acknowledged
-//! reservation may be lost.
+//! reservation may be lost. Neither may a write to the large values that another client overwrites.
 
+mod documents;
 mod reservations;
 mod throttle;
 mod writer;
@@ -24,6 +25,7 @@ use crate::process::ProcessTree;
 use crate::run::{Tally, target};
 use crate::volume::{Volume, VolumeKind};
 use crate::{Program, build};
+use documents::Documents;
 use reservations::{Acknowledged, client};
 use throttle::{Throttle, UNLIMITED_BYTES_PER_S};
 use writer::{FILE, Mode};
@@ -124,7 +126,7 @@ fn kill_cluster(program: &Path, kills: u32) -> anyhow::Result<String> {
 
     let throttle = Throttle::new(&volume.mount_point())?;
     for round in 1..=kills {
-        acknowledged.reserve_until_crash(dev, 20, |processes| {
+        acknowledged.reserve_until_crash(dev, 20, None, |processes| {
             throttle.set(SLOW_BYTES_PER_S)?;
             processes.process_ids().iter().for_each(|process| throttle.add(process));
             std::thread::sleep(SLOW_BEFORE_KILL);
@@ -217,7 +219,7 @@ fn expect_nothing_missing(audit: Audit) -> anyhow::Result<String> {
     );
     Ok(format!(
         "all nodes at once lost power {losses} times; {acknowledged} reservations acknowledged, 0 \
-         missing"
+         missing; large values read back, and kept segments were freed"
     ))
 }
 
@@ -253,18 +255,26 @@ fn cut_cluster_power(
     let cluster = Cluster::new(program, volume.mount_point().join("cluster"))?;
     let mut dev = cluster.start()?;
     client(&dev.gateways).deploy(functions)?;
+    // The cluster that does not flush only has to show that a lost reservation is noticed.
+    let flushes = program == functions;
+    let mut documents =
+        flushes.then(|| Documents::until_segment_is_freed(&cluster, &dev.gateways)).transpose()?;
 
     let mut audit = Audit::default();
     for round in 1..=losses {
         // The number of answers differs each time, so the power is cut at different points of the load.
         let answers = 20 + 13 * (round as usize % 7);
-        acknowledged.reserve_until_crash(dev, answers, |processes| volume.lose_power(processes))?;
+        acknowledged.reserve_until_crash(dev, answers, documents.as_mut(), |processes| {
+            volume.lose_power(processes)
+        })?;
         volume.restore()?;
         (audit.losses, audit.acknowledged) = (round, acknowledged.len());
 
         let restarted = cluster.start().and_then(|dev| {
             cluster.wait_until_whole()?;
-            Ok((acknowledged.count_missing(&dev.gateways)?, dev))
+            let missing = acknowledged.count_missing(&dev.gateways)?;
+            documents.iter().try_for_each(|documents| documents.check(&dev.gateways))?;
+            Ok((missing, dev))
         });
         match restarted {
             Ok((0, restarted)) => dev = restarted,

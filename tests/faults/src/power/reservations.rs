@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_bench::apps::audit::ClientAnswer;
 
+use super::documents::Documents;
 use crate::cluster::Dev;
 use crate::gateways::{END_WITHIN, Gateways};
 use crate::process::ProcessTree;
@@ -47,11 +48,12 @@ impl Acknowledged {
     }
 
     /// Runs clients that make reservations. Once they have `answers` answers, calls `crash` with the
-    /// cluster's processes. The clients keep sending during the crash.
+    /// cluster's processes. The clients keep sending during the crash. One more overwrites the `documents`.
     pub(super) fn reserve_until_crash(
         &mut self,
         dev: Dev,
         answers: usize,
+        documents: Option<&mut Documents>,
         crash: impl FnOnce(ProcessTree) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let Dev { processes, gateways } = dev;
@@ -75,6 +77,9 @@ impl Acknowledged {
         std::thread::scope(|scope| {
             for _ in 0..CLIENTS {
                 scope.spawn(run_client);
+            }
+            if let Some(documents) = documents {
+                scope.spawn(|| documents.write_until_crash(&gateways));
             }
 
             let began = Instant::now();
