@@ -6,9 +6,10 @@
 
 use std::sync::mpsc::SyncSender;
 
-use fjall::{AbstractTree as _, PersistMode};
+use fjall::PersistMode;
 
 use super::embedded::{Embedded, MergedBy};
+use super::hidden;
 use crate::limits::{
     STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES, STORE_BUFFER_SHARE, STORE_FULL_BUFFERS_MAX,
     STORE_JOURNAL_PIECE_BYTES,
@@ -25,7 +26,7 @@ pub(super) struct Buffers {
 
 impl Buffers {
     pub(super) fn new(embedded: &Embedded, stagger: Stagger, new_files: SyncSender<()>) -> Self {
-        let share = embedded.database.cache_capacity() / STORE_BUFFER_SHARE;
+        let share = hidden::cache_bytes(&embedded.database) / STORE_BUFFER_SHARE;
         let bytes = match embedded.merged_by {
             MergedBy::Database => STORE_BUFFER_BYTES,
             MergedBy::Node => share.clamp(STORE_BUFFER_BYTES, STORE_BUFFER_MAX_BYTES),
@@ -46,13 +47,13 @@ impl Buffers {
         }
 
         for keyspace in [&embedded.cells, &embedded.values] {
-            if keyspace.tree.active_memtable().size() < self.full_bytes {
+            if hidden::current_buffer_bytes(keyspace) < self.full_bytes {
                 continue;
             }
-            while keyspace.tree.sealed_memtable_count() >= STORE_FULL_BUFFERS_MAX {
+            while hidden::full_buffers(keyspace) >= STORE_FULL_BUFFERS_MAX {
                 embedded.wait_a_moment()?;
             }
-            keyspace.rotate_memtable()?;
+            hidden::begin_next_buffer(keyspace)?;
             // If the thread has not taken the last message yet, it needs no second one.
             self.new_files.try_send(()).ok();
         }
@@ -65,6 +66,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::mpsc::sync_channel;
 
+    use fjall::AbstractTree as _;
     use halfmoon_wire::NodeId;
 
     use super::super::embedded::PartTask;

@@ -4,16 +4,44 @@
 mod frame;
 
 use std::cell::OnceCell;
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 use std::path::Path;
+use std::sync::{Arc, MutexGuard};
 
 pub(super) use fjall::LsmError;
-use fjall::{AbstractTree as _, AnyTree, Keyspace, Snapshot, UserKey, UserValue};
+use fjall::{AbstractTree as _, AnyTree, Database, Keyspace, Snapshot, UserKey, UserValue};
+use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{Guard as _, IterGuardImpl};
 
+use super::embedded::{CHECK_EVERY, Embedded};
+use super::levels::{Levels, Step};
 pub(super) use frame::Frame;
 
-// Write buffers.
+/// The most checks whether the readers of old files have ended. The checks take at least a second in all.
+const READER_CHECKS_MAX: usize = 100;
+
+/// The number of snapshots that the embedded database closes before it checks which old files it can delete.
+const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
+
+// Memory and write buffers.
+
+pub(super) fn cache_bytes(database: &Database) -> u64 {
+    database.cache_capacity()
+}
+
+/// The bytes of all buffers that are not written yet.
+pub(super) fn buffered_bytes(database: &Database) -> u64 {
+    database.write_buffer_size()
+}
+
+pub(super) fn current_buffer_bytes(keyspace: &Keyspace) -> u64 {
+    keyspace.tree.active_memtable().size()
+}
+
+/// No buffer is written while this lock is held.
+pub(super) fn lock_buffers(keyspace: &Keyspace) -> MutexGuard<'_, ()> {
+    keyspace.tree.get_flush_lock()
+}
 
 /// The number of full buffers that are not written yet.
 pub(super) fn full_buffers(keyspace: &Keyspace) -> usize {
@@ -32,6 +60,69 @@ pub(super) fn begin_next_buffer(keyspace: &Keyspace) -> fjall::Result<()> {
 
 // Merges.
 
+/// The number of table files in level 0.
+pub(super) fn unmerged_files(keyspace: &Keyspace) -> usize {
+    keyspace.l0_table_count()
+}
+
+/// A number that changes with the files of a keyspace, and their levels.
+pub(super) fn levels(keyspace: &Keyspace) -> (u64, Levels) {
+    let version = keyspace.tree.current_version();
+    let bytes = std::array::from_fn(|level| version.level(level).map_or(0, |it| it.size()));
+    (version.id(), Levels { bytes, buffers: version.l0().table_count() })
+}
+
+/// Makes a step that the node has chosen.
+pub(super) fn make(step: Step, embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+    let strategy: Arc<dyn CompactionStrategy> = match step {
+        Step::Merge { from, into } => Arc::new(PullDown(from, into)),
+        Step::Move { from, into } => Arc::new(MoveDown(from, into)),
+        Step::Small => Arc::new(Leveled::default()),
+    };
+    // A file is deleted with its last handle. If the database had that, all reads would wait meanwhile.
+    let _old_files = keyspace.tree.current_version();
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?;
+    delete_old_files(embedded, keyspace)
+}
+
+/// Makes the step that the database would choose.
+pub(super) fn make_own_step(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    let strategy = keyspace.config.compaction_strategy.clone();
+    Ok(keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?)
+}
+
+/// Merges all table files. No other merge runs meanwhile.
+pub(super) fn merge_all(keyspace: &Keyspace) -> fjall::Result<()> {
+    keyspace.major_compact()
+}
+
+/// Deletes the files that a merge has replaced. They have to stay for readers that began before its end, so
+/// the merge waits for them. If a reader takes too long, the files stay until the database writes a table.
+pub(super) fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
+    let readers = &embedded.database.supervisor.snapshot_tracker;
+    let last_change = readers.get().saturating_sub(1);
+
+    for _ in 0..READER_CHECKS_MAX {
+        // The database checks for readers only when it writes a table, or has closed many snapshots. So open
+        // and close that many, to make it check now.
+        for _ in 0..SNAPSHOTS_BETWEEN_CHECKS {
+            drop(embedded.database.snapshot());
+        }
+        if readers.get_seqno_safe_to_gc() >= last_change {
+            break;
+        }
+        std::thread::sleep(CHECK_EVERY);
+    }
+
+    // All readers began after the change that the database calls safe. If nothing was written since the
+    // merge, that change is the merge itself.
+    let oldest_reader = readers.get_seqno_safe_to_gc() + 1;
+    keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_reader)?;
+    Ok(())
+}
+
 pub(super) fn is_merging(keyspace: &Keyspace) -> bool {
     match &keyspace.tree {
         AnyTree::Standard(tree) => tree.is_compacting(),
@@ -40,6 +131,30 @@ pub(super) fn is_merging(keyspace: &Keyspace) -> bool {
 }
 
 // Files.
+
+/// The bytes of the keys and the short values.
+pub(super) fn table_bytes(keyspace: &Keyspace) -> u64 {
+    keyspace.tree.current_version().iter_levels().map(|level| level.size()).sum()
+}
+
+/// The bytes of the files of long values.
+pub(super) fn long_bytes(keyspace: &Keyspace) -> u64 {
+    keyspace.tree.current_version().blob_files.on_disk_size()
+}
+
+/// The bytes of the long values whose keys are in these levels.
+pub(super) fn long_bytes_named_in(
+    keyspace: &Keyspace,
+    levels: RangeInclusive<u8>,
+) -> fjall::Result<u64> {
+    let (version, mut named) = (keyspace.tree.current_version(), 0);
+    for level in levels.filter_map(|level| version.level(level.into())) {
+        for table in level.iter().flat_map(|run| run.iter()) {
+            named += table.referenced_blob_bytes()?;
+        }
+    }
+    Ok(named)
+}
 
 /// A file of a keyspace. The database does not delete it while this exists.
 pub(super) enum HeldFile {

@@ -9,11 +9,12 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
-use fjall::{AbstractTree as _, Keyspace};
+use fjall::Keyspace;
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Base, StoreContents as _};
 
-use super::embedded::{CHECK_EVERY, Change, Embedded};
+use super::embedded::{Change, Embedded};
+use super::hidden::{self, delete_old_files, table_bytes};
 use crate::limits::{
     STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE, STORE_GARBAGE_BYTES,
     STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR, STORE_MERGE_REST_MAX,
@@ -45,12 +46,6 @@ const SHORT_MAX_BYTES: usize = 64;
 /// Other cells and bases may replace long ones, too. One in this many is looked up, and stands for the rest.
 /// It is a prime, so that a pattern in the writes seldom hides from it.
 const SAMPLED_ONE_IN: u64 = 61;
-
-/// The most checks whether the readers of old files have ended. The checks take at least a second in all.
-const READER_CHECKS_MAX: usize = 100;
-
-/// The number of snapshots that the embedded database closes before it checks which old files it can delete.
-const SNAPSHOTS_BETWEEN_CHECKS: usize = 10_000;
 
 impl GarbageCounter {
     pub(super) const fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
@@ -143,11 +138,9 @@ fn freed_bytes(embedded: &Embedded, (key, new): Change<'_>) -> fjall::Result<u64
 /// The database makes one step of merging for each buffer that it writes, and stops all writes at 30 unmerged
 /// ones. If its last step has merged other files, no further step would ever come.
 pub(super) fn catch_up(embedded: &Embedded) -> fjall::Result<()> {
-    let readers = &embedded.database.supervisor.snapshot_tracker;
     for keyspace in [&embedded.cells, &embedded.values] {
-        while keyspace.tree.l0_run_count() > STORE_UNMERGED_MAX {
-            let strategy = keyspace.config.compaction_strategy.clone();
-            keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?;
+        while hidden::unmerged_buffers(keyspace) > STORE_UNMERGED_MAX {
+            hidden::make_own_step(embedded, keyspace)?;
             // The step does nothing if the database is merging the same files.
             embedded.wait_a_moment()?;
         }
@@ -185,11 +178,6 @@ pub(super) fn pause_after(took: Duration, stagger: Stagger) -> Duration {
     Duration::from_millis(stagger.below(longest_ms)).max(rest)
 }
 
-/// The bytes of the keys and the short values.
-pub(super) fn table_bytes(keyspace: &Keyspace) -> u64 {
-    keyspace.tree.current_version().iter_levels().map(|level| level.size()).sum()
-}
-
 /// Merges the tables of a keyspace, unless they are large. The database writes no tables during a merge, so
 /// this must not take long.
 fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
@@ -202,14 +190,14 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
 
     // The first merge only finds out how many bytes of deleted values each file has. Each further merge frees
     // a part of them.
-    keyspace.major_compact()?;
+    hidden::merge_all(keyspace)?;
     let mut last_garbage = u64::MAX;
     loop {
         let garbage = keyspace.fragmented_blob_bytes();
         if garbage == 0 {
             break;
         }
-        keyspace.major_compact()?;
+        hidden::merge_all(keyspace)?;
         if garbage >= last_garbage {
             break;
         }
@@ -219,34 +207,9 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
     delete_old_files(embedded, keyspace)
 }
 
-/// Deletes the files that a merge has replaced. They have to stay for readers that began before its end, so
-/// the merge waits for them. If a reader takes too long, the files stay until the database writes a table.
-pub(super) fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
-    let readers = &embedded.database.supervisor.snapshot_tracker;
-    let last_change = readers.get().saturating_sub(1);
-
-    for _ in 0..READER_CHECKS_MAX {
-        // The database checks for readers only when it writes a table, or has closed many snapshots. So open
-        // and close that many, to make it check now.
-        for _ in 0..SNAPSHOTS_BETWEEN_CHECKS {
-            drop(embedded.database.snapshot());
-        }
-        if readers.get_seqno_safe_to_gc() >= last_change {
-            break;
-        }
-        std::thread::sleep(CHECK_EVERY);
-    }
-
-    // All readers began after the change that the database calls safe. If nothing was written since the
-    // merge, that change is the merge itself.
-    let oldest_reader = readers.get_seqno_safe_to_gc() + 1;
-    keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_reader)?;
-    Ok(())
-}
-
 #[cfg(test)]
 mod tests {
-    use fjall::Readable as _;
+    use fjall::{AbstractTree as _, Readable as _};
 
     use super::*;
 

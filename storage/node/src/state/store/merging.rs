@@ -4,18 +4,17 @@
 //! On request, the part is also *cleaned*: everything is merged down into the last level, which removes
 //! deleted values. Only a merge that has all keys of a file of long values can rewrite that file.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use fjall::{AbstractTree as _, Keyspace};
-use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
+use fjall::Keyspace;
 
 use super::embedded::{CHECK_EVERY, Embedded};
+use super::hidden::{self, make};
 use super::levels::{LAST, Levels, Step};
-use super::merge::{delete_old_files, pause_after};
+use super::merge::pause_after;
 use super::room::{Merged, rewritten_bytes, try_merge};
 use crate::error::room;
 use crate::limits::{
@@ -73,8 +72,8 @@ enum Cleaning {
 /// Waits until few written buffers are unmerged. Fails if a merge has failed.
 pub(super) fn wait_for_merges(embedded: &Embedded) -> fjall::Result<()> {
     let is_behind = |keyspace: &Keyspace| {
-        keyspace.tree.l0_run_count() > STORE_UNMERGED_MAX
-            || keyspace.l0_table_count() > UNMERGED_FILES_MAX
+        hidden::unmerged_buffers(keyspace) > STORE_UNMERGED_MAX
+            || hidden::unmerged_files(keyspace) > UNMERGED_FILES_MAX
     };
     while !embedded.brake.has_ended_merges() {
         if !is_behind(&embedded.cells) && !is_behind(&embedded.values) {
@@ -161,9 +160,7 @@ impl Merges {
     /// Notes which steps have ended, and begins those that are due. The disk has `room` free bytes.
     fn go_on(&mut self, room: u64) -> fjall::Result<()> {
         self.end_steps()?;
-        let version = self.keyspace.tree.current_version();
-        let bytes = std::array::from_fn(|level| version.level(level).map_or(0, |it| it.size()));
-        let levels = Levels { bytes, buffers: version.l0().table_count() };
+        let (version, levels) = hidden::levels(&self.keyspace);
 
         let cleaned_level = self.next_to_clean(&levels);
         for from in (0..=LAST).rev() {
@@ -177,7 +174,7 @@ impl Merges {
 
         let bytes = levels.bytes_in(0..=LAST);
         let is_cramped = self.may_try() && bytes > self.small_bytes && bytes >= room / 2;
-        if is_cramped && self.small_step_at.replace(version.id()) != Some(version.id()) {
+        if is_cramped && self.small_step_at.replace(version) != Some(version) {
             self.begin(Step::Small, 0, Some(room), false)?;
         }
         Ok(())
@@ -290,19 +287,6 @@ impl Merges {
         }
         Ok(())
     }
-}
-
-fn make(step: Step, embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
-    let strategy: Arc<dyn CompactionStrategy> = match step {
-        Step::Merge { from, into } => Arc::new(PullDown(from, into)),
-        Step::Move { from, into } => Arc::new(MoveDown(from, into)),
-        Step::Small => Arc::new(Leveled::default()),
-    };
-    // A file is deleted with its last handle. If the database had that, all reads would wait meanwhile.
-    let _old_files = keyspace.tree.current_version();
-    let readers = &embedded.database.supervisor.snapshot_tracker;
-    keyspace.tree.compact(strategy, readers.get_seqno_safe_to_gc())?;
-    delete_old_files(embedded, keyspace)
 }
 
 #[cfg(test)]

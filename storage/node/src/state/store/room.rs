@@ -11,11 +11,11 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fs, io};
 
-use fjall::{AbstractTree as _, Keyspace};
+use fjall::Keyspace;
 use halfmoon_wire::broken;
 
 use super::embedded::{Embedded, MergedBy};
-use super::merge::table_bytes;
+use super::hidden::{self, table_bytes};
 use super::writeback::DIRECTORIES;
 use crate::error::room;
 use crate::limits::{
@@ -58,7 +58,7 @@ pub(super) fn largest_merge(keyspace: &Keyspace, merged_by: MergedBy) -> u64 {
     if merged_by == MergedBy::Database && tables > STORE_MERGED_MAX_BYTES {
         return STORE_MERGED_MAX_BYTES;
     }
-    let long = keyspace.tree.current_version().blob_files.on_disk_size();
+    let long = hidden::long_bytes(keyspace);
     tables + share(long, (1.0 - STORE_STALE_SHARE) * STORE_REWRITTEN_SHARE)
 }
 
@@ -67,16 +67,11 @@ pub(super) fn rewritten_bytes(
     keyspace: &Keyspace,
     levels: RangeInclusive<u8>,
 ) -> fjall::Result<u64> {
-    let (version, stale) = (keyspace.tree.current_version(), keyspace.fragmented_blob_bytes());
+    let stale = keyspace.fragmented_blob_bytes();
     if stale == 0 || broken!(LongValuesUnclaimed) {
         return Ok(0);
     }
-    let mut named = 0;
-    for level in levels.filter_map(|level| version.level(level.into())) {
-        for table in level.iter().flat_map(|run| run.iter()) {
-            named += table.referenced_blob_bytes()?;
-        }
-    }
+    let named = hidden::long_bytes_named_in(keyspace, levels)?;
     let in_stale_files = share(stale, (1.0 - STORE_STALE_SHARE) / STORE_STALE_SHARE);
     Ok(share(named.min(in_stale_files), STORE_REWRITTEN_SHARE))
 }
@@ -111,7 +106,7 @@ pub(super) fn try_merge(
     room: u64,
     merge: impl FnOnce() -> fjall::Result<()>,
 ) -> fjall::Result<Merged> {
-    let floor = embedded.room.floor_bytes() + embedded.database.write_buffer_size();
+    let floor = embedded.room.floor_bytes() + hidden::buffered_bytes(&embedded.database);
     let before = list_files(keyspace)?;
     TRIAL.set(Some((embedded.path.clone(), floor.min(room / 2))));
     let result = merge();
@@ -121,12 +116,11 @@ pub(super) fn try_merge(
 
     // The database would delete the files only when it is opened again. While the lock is held, it writes no
     // buffer. So each other new file is in its current version.
-    let _lock = keyspace.tree.get_flush_lock();
-    let version = keyspace.tree.current_version();
-    let [tables, blobs] = DIRECTORIES;
+    let _lock = hidden::lock_buffers(keyspace);
     let mut kept = before;
-    kept.extend(version.iter_tables().map(|table| (tables, table.id())));
-    kept.extend(version.blob_files.list_ids().map(|id| (blobs, *id)));
+    for (directory, ids) in DIRECTORIES.into_iter().zip(hidden::file_numbers(keyspace)) {
+        kept.extend(ids.into_iter().map(|id| (directory, id)));
+    }
     for (directory, id) in list_files(keyspace)?.difference(&kept) {
         fs::remove_file(keyspace.path().join(directory).join(id.to_string()))?;
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::embedded::Embedded;
-use super::hidden::unmerged_buffers;
+use super::hidden::{buffered_bytes, unmerged_buffers};
 use super::journals;
 use super::room::largest_merge;
 use crate::StoreSize;
@@ -28,7 +28,7 @@ impl SizeGauge {
         let unmerged = unmerged_buffers(cells).max(unmerged_buffers(values));
         self.bytes.store(cells.disk_space() + values.disk_space(), Ordering::Relaxed);
         self.unmerged_buffers.store(unmerged as u64, Ordering::Relaxed);
-        self.buffered_bytes.store(database.write_buffer_size(), Ordering::Relaxed);
+        self.buffered_bytes.store(buffered_bytes(database), Ordering::Relaxed);
         self.journal_bytes.store(journals::bytes_on_disk(path), Ordering::Relaxed);
         let merge_bytes = largest_merge(cells, *merged_by).max(largest_merge(values, *merged_by));
         self.merge_bytes.store(merge_bytes, Ordering::Relaxed);

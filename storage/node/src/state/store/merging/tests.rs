@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use fjall::AbstractTree as _;
 use halfmoon_wire::broken::{self, Broken};
 
 use super::super::embedded::{Caches, MergedBy};
