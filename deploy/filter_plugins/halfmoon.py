@@ -92,7 +92,7 @@ def needed_first(cluster: dict[str, Any], stopping: list[int]) -> list[str]:
 def addresses_of(name: str) -> list[str]:
     """The addresses that a name has on this machine. There are none if only SSH knows the name."""
     try:
-        return sorted({str(found[4][0]) for found in socket.getaddrinfo(name, None)})
+        return sorted({str(found[4][0]) for found in socket.getaddrinfo(str(name), None)})
     except (OSError, UnicodeError):
         return []
 
