@@ -233,7 +233,7 @@ fn a_failed_flush_stops_the_node_and_its_records_are_not_acknowledged() {
 }
 
 #[test]
-fn a_node_without_room_for_a_segment_stops_and_says_what_to_do() {
+fn a_node_without_room_for_a_segment_says_so_and_does_not_end() {
     let dir = tempfile::tempdir().unwrap();
     let mut node = Node::open(dir.path(), 1);
     let mut sequencer = Sequencer::open(1, &mut node);
@@ -243,6 +243,10 @@ fn a_node_without_room_for_a_segment_stops_and_says_what_to_do() {
     // The next segment's file is written to a device that is always full.
     let new = dir.path().join("node-1/log/pool/new");
     std::os::unix::fs::symlink("/dev/full", new).unwrap();
+    let lacks_room = |bytes: &Vec<u8>| {
+        let Ok(Message::Status(status)) = Message::parse(bytes) else { return false };
+        status.store.is_some_and(|store| store.troubles.shortage == Shortage::Dire)
+    };
     // Send one message in each turn, because all of them together do not fit into the lane.
     let mut next = 10;
     run_until(&mut [&mut node], &mut [&mut sequencer.peer], |nodes, peers| {
@@ -251,10 +255,10 @@ fn a_node_without_room_for_a_segment_stops_and_says_what_to_do() {
             peers[0].send(&Message::Stream { epoch: Epoch(1), first, records: &bytes });
             next += 100;
         }
-        nodes[0].error.is_some()
+        assert!(nodes[0].error.is_none(), "{:?}", nodes[0].error);
+        peers[0].send(&Message::AskStatus);
+        next >= 6000 && peers[0].inbox.iter().any(lacks_room)
     });
-    let error = node.error.take().unwrap();
-    assert!(error.to_string().contains("make room"), "{error}");
 
     let mut acknowledged = 9;
     for bytes in &sequencer.peer.inbox {
