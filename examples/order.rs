@@ -7,20 +7,20 @@ use halfmoon::{App, Ctx, JsonFunction, JsonTable, Result, Table};
 const SEATS: JsonTable<String> = JsonTable::new("seats");
 const REMINDERS: JsonTable<String> = JsonTable::new("reminders");
 const PAYMENTS: JsonTable<String> = JsonTable::new("payments");
-const ORDER: JsonFunction<String, String> = JsonFunction::new("order");
+const ORDER: JsonFunction<(String, String), String> = JsonFunction::new("order");
 const FREE_SEAT: JsonFunction<String> = JsonFunction::new("free_seat");
 
-fn order(ctx: &mut Ctx, seat: String) -> Result<String> {
+fn order(ctx: &mut Ctx, (order_id, seat): (String, String)) -> Result<String> {
     SEATS.put(ctx, &seat, "held")?;
     FREE_SEAT.undo(ctx, &seat)?;
 
     let deadline = ctx.after(Duration::from_secs(3 * 24 * 3600))?;
-    if PAYMENTS.promise(ctx, &seat, deadline)?.is_none() {
-        REMINDERS.put(ctx, &seat, "please pay")?;
-        PAYMENTS.promise(ctx, &seat, None)?;
+    if PAYMENTS.promise(ctx, &order_id, deadline)?.is_none() {
+        REMINDERS.put(ctx, &order_id, "please pay")?;
+        PAYMENTS.promise(ctx, &order_id, None)?;
     }
 
-    PAYMENTS.delete(ctx, &seat)?;
+    PAYMENTS.delete(ctx, &order_id)?;
     SEATS.put(ctx, &seat, "sold")?;
     Ok("sold".to_owned())
 }

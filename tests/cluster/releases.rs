@@ -77,7 +77,7 @@ fn a_call_that_waits_ends_although_its_function_is_removed() {
     let data = scratch.path("data");
     let dev = start(&data);
     let version = json(&dev, &["deploy", &example("order")])["version"].clone();
-    let order = ["invoke", "order", r#""1A""#, "--key", "first"];
+    let order = ["invoke", "order", r#"["o1", "1A"]"#, "--key", "first"];
     let start_order = |dev: &Dev| json(dev, &[&order[..], &["--async"]].concat())["id"].clone();
     let id = start_order(&dev);
     block_on(until_state(&dev, id.as_str().unwrap(), "waiting"));
@@ -91,13 +91,13 @@ fn a_call_that_waits_ends_although_its_function_is_removed() {
 
     let dev = restart(dev, &data);
     assert!(
-        refusal(&dev, &["invoke", "order", r#""1A""#, "--key", "other"])
+        refusal(&dev, &["invoke", "order", r#"["o1", "1A"]"#, "--key", "other"])
             .contains("no such function")
     );
     assert_eq!(start_order(&dev), id, "a repeated request finds its call");
     let waiting = json(&dev, &["invocations", "--state", "waiting"]).to_string();
     assert!(waiting.contains(id.as_str().unwrap()), "it stays listed: {waiting}");
-    run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
+    run(&dev, &["table", "resolve", "payments", "o1", r#""paid""#]);
     assert_eq!(run(&dev, &order), "\"sold\"\n");
 
     until_deleted(&dev, 1);

@@ -29,8 +29,8 @@ pub async fn until_state(dev: &Dev, id: &str, state: &str) {
 
 /// Starts an order, and returns its id once it waits.
 async fn order(dev: &Dev, seat: &str) -> String {
-    let reply =
-        post(dev.engines[0], "/v1/functions/order/start", &[], &format!("{seat:?}")).await.unwrap();
+    let input = format!(r#"["o{seat}", "{seat}"]"#);
+    let reply = post(dev.engines[0], "/v1/functions/order/start", &[], &input).await.unwrap();
     let started: Value = serde_json::from_slice(&reply.body).unwrap();
     let id = started["id"].as_str().unwrap().to_owned();
     until_state(dev, &id, "waiting").await;
@@ -68,7 +68,7 @@ fn orders_survive_a_switch_a_new_version_and_kills_while_they_wait() {
         assert_eq!(listed.matches("in default/payments").count(), 3, "{listed}");
         until("the count", async || run(&dev, &["status"]).contains("suspended: 3 waiting")).await;
 
-        run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
+        run(&dev, &["table", "resolve", "payments", "o1A", r#""paid""#]);
         run(&dev, &["invocations", "cancel", &cancelled]);
         run(&dev, &["invocations", "cancel", "--force", &forced]);
         for (id, seat, state) in
@@ -107,7 +107,7 @@ fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
         let said = text(&restore(&backups, &trial, &["--paused"]).stdout);
         assert!(said.contains("unfinished calls: 2, schedules: 0. They go on after"), "{said}");
         let dev = Dev::start_with(&trial, &["--engines", "2"]);
-        run(&dev, &["table", "resolve", "payments", "1A", r#""paid""#]);
+        run(&dev, &["table", "resolve", "payments", "o1A", r#""paid""#]);
         let due = json(&dev, &["invoke", "seat", "1A", "--at", "2001-02-03T04:05:06+07:00"]);
         let due = due["id"].as_str().unwrap();
         until_state(&dev, due, "waiting").await;
