@@ -27,7 +27,7 @@ pub(crate) enum OpsError {
     /// The same for a put that was never sent. Unlike after all other errors, it has not taken effect.
     #[error("{0}")]
     Unsent(String),
-    /// The disks have no room for an operation, so it was not begun. This counts like [`Self::Store`].
+    /// The disks have no room for an operation, so it was not begun.
     #[error("{0}")]
     NoRoom(String),
     /// The same for the first effect of a root. Its request is refused.

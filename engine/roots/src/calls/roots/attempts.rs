@@ -26,7 +26,7 @@ use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::gates::{Arrival, Gate};
-use super::life::{CALLER_TIMEOUT_NS, Event, Past, Setback};
+use super::life::{Event, Past, Setback};
 use super::moves::{self, Pressed, wait_until_pressed};
 use super::rest::wait_for_forced_cancel;
 use super::restart::{hand_callers_on, started_after};
@@ -879,8 +879,7 @@ fn after_error(error: &OpsError) -> Next {
     } else if let OpsError::NoRoomToBegin(why) = error {
         Next::After(Setback::QueueFull(why.clone()))
     } else if let OpsError::NoRoom(why) = error {
-        // After so long a pause, the callers are told at once, and the root is suspended.
-        Next::After(Setback::Failed { error: why.clone(), after_ns: Some(2 * CALLER_TIMEOUT_NS) })
+        Next::After(Setback::NoRoom(why.clone()))
     } else {
         Next::After(Setback::failed(error))
     }

@@ -19,6 +19,8 @@
 //! - L6. A request to cancel ends a rest once. It gives a parked root one attempt, and no new limits.
 //! - L7. A trouble of the engine's machine is no failure either. But the root rests as after one, so that it
 //!   is suspended, and another engine can wake it.
+//! - L8. A wait for room on the disks never parks a root. However long it takes, it counts as one failure:
+//!   a suspended root can show an error only with a failure.
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -40,6 +42,8 @@ pub(crate) const CALLER_TIMEOUT_NS: u64 = 5_000_000_000;
 const FRESH_STARTS_MAX: u32 = 64;
 /// The least rest after a trouble of the engine's machine, in ns. It is long enough for a suspension.
 const MACHINE_REST_NS: u64 = 2_000_000_000;
+/// The time between two looks for room on the disks, in ns. So callers are told at once.
+const ROOM_REST_NS: u64 = 2 * CALLER_TIMEOUT_NS;
 
 /// The life of one root.
 #[derive(Clone, Default, Debug)]
@@ -183,6 +187,8 @@ pub(super) enum Setback {
     QueueFull(String),
     /// The engine's machine cannot start a worker.
     Machine(String),
+    /// The disks have no room for the next operation.
+    NoRoom(String),
     /// The engine is stopping, and begins no more attempts.
     Stopping,
     /// Every attempt would fail like this one, so the root is parked, and a person has to look at it.
@@ -376,6 +382,11 @@ impl Life {
             }
             Setback::QueueFull(why) => return self.settle(Doubt::QueueFull { why }),
             Setback::Machine(why) => return self.settle(Doubt::Machine { why }),
+            Setback::NoRoom(why) => {
+                self.tally.failures = Failures::default();
+                let unlimited = Circumstances { limits: Limits::NONE, ..now };
+                return self.after_failure(why, Some(ROOM_REST_NS), unlimited);
+            }
             Setback::Stopping => return self.leave(Action::Stop),
             Setback::Fault(_) if self.has_finish() => self.stage = Stage::Due,
             Setback::Fault(error) => return self.park(error),

@@ -128,7 +128,7 @@ pub(super) fn can_be_dropped(base: &Base, root: &Root) -> bool {
 async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Option<Exit> {
     let (id, attempt) = (root.id, root.attempts());
     match &setback {
-        Setback::Failed { error, .. } => note_failure(calls, root, error),
+        Setback::Failed { error, .. } | Setback::NoRoom(error) => note_failure(calls, root, error),
         Setback::Outage(why) | Setback::Machine(why) | Setback::SharedWorker { why, .. } => {
             tracing::info!(root = %id, attempt, why, "an attempt was cut short");
         }
@@ -143,6 +143,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
     if let Setback::Failed { error: why, .. }
     | Setback::Outage(why)
     | Setback::Machine(why)
+    | Setback::NoRoom(why)
     | Setback::SharedWorker { why, .. }
     | Setback::Fault(why) = &setback
     {

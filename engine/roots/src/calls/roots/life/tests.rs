@@ -201,6 +201,21 @@ fn a_resumed_root_gets_all_of_its_attempts_again() {
 }
 
 #[test]
+fn a_wait_for_room_parks_no_root() {
+    let mut watched = Watched::new(limits(r#"{"name":"f","max_attempts":1,"retry_for_ms":1}"#));
+    for _ in 0..3 {
+        assert!(watched.life.begin_attempt());
+        let circumstances = watched.circumstances();
+        watched.life.next(Event::BrokeOff(Setback::NoRoom("full".to_owned()), circumstances));
+        let action = watched.life.next(Event::Settled { has_effects: true, circumstances });
+        assert_eq!((action, watched.life.failures(0).0), (Some(Action::TellRetrying), 1));
+
+        watched.now_ns = watched.life.due_ns().unwrap();
+        watched.life.next(Event::Time(watched.now_ns));
+    }
+}
+
+#[test]
 fn a_root_fails_if_it_starts_over_too_often_without_a_new_init() {
     let (mut life, circumstances) =
         (Life::default(), Watched::new(Limits::of(None)).circumstances());
