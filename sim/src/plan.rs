@@ -721,6 +721,7 @@ impl Plan {
                 keep_results_ns,
                 trimmed_entries: 0,
             },
+            replacements: usize::from(random.chance(150_000)),
             ..Self::log(random)
         }
     }

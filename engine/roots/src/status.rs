@@ -226,7 +226,10 @@ fn storage_problems((node, troubles): (NodeId, StoreTroubles)) -> impl Iterator<
     let all = [
         (shortage > Shortage::None, "lacks room on its disk"),
         (has_damaged_values, "has damaged values"),
-        (copy_stands_still, "copies the state, and its copy stands still"),
+        (
+            copy_stands_still,
+            "copies the state, and its copy stands still; check its disk, and its links to the other members",
+        ),
     ];
     all.into_iter()
         .filter(|(has, _)| *has)

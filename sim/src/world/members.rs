@@ -165,10 +165,26 @@ impl World {
     }
 
     pub(super) fn begin_replacing(&mut self) {
-        if self.members.left > 0 {
+        if self.members.left > 0 && self.plan.lasting_faults.is_none() {
             let first = self.plan.settle_ns + self.chaos.below(self.plan.faults_ns / 2);
             self.schedule(first, Event::Replace);
         }
+    }
+
+    /// Makes the replacement of a run with lasting faults, if it has one. Returns the new member's machine.
+    pub(super) fn replace_calmly(&mut self) -> Option<usize> {
+        let (mut machines, new) = (self.members.machines.clone(), *self.members.spares.last()?);
+        machines[self.chaos.index(self.members.machines.len())] = new;
+        let nodes: Vec<_> = machines.iter().map(|at| self.node_of(*at)).collect();
+        cluster::propose_members(&self.env.meta, &nodes).ok()?;
+        self.install_members(machines);
+        self.members.all_have_state = false;
+        Some(new)
+    }
+
+    /// Whether the member on this machine has copied all of the state.
+    pub(super) fn has_state(&self, machine: usize) -> bool {
+        cluster::read(&self.env.meta).is_ok_and(|info| info.has_state(self.node_of(machine)))
     }
 
     /// Takes the next step towards the next replacement, and schedules the one after it.
@@ -371,6 +387,7 @@ impl World {
     pub(super) fn crash_during_copy_completion(&mut self, machine: usize) -> bool {
         let Some(index) = self.storage_index(machine) else { return false };
         let dies = self.plan.replacements > 0
+            && self.plan.lasting_faults.is_none()
             && self.has_faults()
             && self.storage[index].drive().is_completing_copy()
             && self.chaos.chance(CRASH_DURING_COPY_COMPLETION_CHANCE);

@@ -33,6 +33,8 @@ pub(super) struct Progress {
     troubles: Vec<Trouble>,
     began_at: u64,
     epochs_before: u64,
+    /// The machine of a member that has joined when the troubles began.
+    new_member: Option<usize>,
     replies: Counter,
     trimmed: Counter,
 }
@@ -66,6 +68,9 @@ impl World {
         if self.judge_progress(&mut progress) {
             self.judge_outcome(&progress);
             self.phase = Phase::Faults { until: now };
+            if self.plan.replacements > 0 {
+                self.schedule(now, Event::Replace);
+            }
             progress.troubles.into_iter().for_each(|trouble| self.end_trouble(trouble));
         } else {
             self.progress = Some(progress);
@@ -76,7 +81,11 @@ impl World {
     fn begin_troubles(&mut self) -> Progress {
         self.judge_no_blame();
         let causes = 0..self.plan.lasting_faults.unwrap_or(0);
-        let troubles: Vec<_> = causes.flat_map(|_| self.draw_troubles()).collect();
+        let new_member = self.replace_calmly();
+        let troubles: Vec<_> = match new_member {
+            Some(new) => self.draw_troubles_of_copy(new),
+            None => causes.flat_map(|_| self.draw_troubles()).collect(),
+        };
         tracing::info!(?troubles, "faults begin, and stay");
         troubles.iter().for_each(|trouble| self.begin_trouble(*trouble));
         // Beside a member with another trouble, damage would leave no sound quorum.
@@ -87,7 +96,14 @@ impl World {
 
         let (began_at, epochs_before) = (self.env.now(), self.epochs());
         let counter = Counter { value: 0, moved_at: began_at };
-        Progress { troubles, began_at, epochs_before, replies: counter, trimmed: counter }
+        Progress {
+            troubles,
+            began_at,
+            epochs_before,
+            new_member,
+            replies: counter,
+            trimmed: counter,
+        }
     }
 
     /// Returns whether the troubles can show no more.
@@ -103,7 +119,10 @@ impl World {
         if troubles.is_empty() {
             self.judge_no_blame();
         }
-        if stands_still {
+        // The state is small, so a copy that takes this long stands still.
+        let copy_stands_still = now >= began_at + STANDSTILL_NS
+            && progress.new_member.is_some_and(|new| !self.has_state(new));
+        if stands_still || copy_stands_still {
             let is_cause = |it: &String| troubles.iter().any(|trouble| self.names(it, *trouble));
             if !self.problems().iter().any(is_cause) {
                 self.report(NAMED, troubles);

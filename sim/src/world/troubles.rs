@@ -89,6 +89,16 @@ impl World {
         }
     }
 
+    /// Draws troubles that may hold up the copy of a new member.
+    pub(super) fn draw_troubles_of_copy(&mut self, new: usize) -> Vec<Trouble> {
+        if self.chaos.chance(400_000) {
+            let trouble = DiskTrouble::ALL[self.chaos.index(DiskTrouble::ALL.len())];
+            return vec![Trouble::Disk(new, trouble)];
+        }
+        let sources = self.some_of((0..self.plan.members).collect());
+        self.draw_cuts(new, &sources)
+    }
+
     /// At least one of these machines.
     fn some_of(&mut self, mut machines: Vec<usize>) -> Vec<usize> {
         let (first, last) = (self.chaos.index(machines.len()), self.chaos.index(machines.len()));
@@ -118,7 +128,8 @@ impl World {
             Trouble::Disk(machine, trouble) => {
                 let mut profile = self.plan.disk.clone();
                 trouble.worsen(&mut profile);
-                self.storage[machine].drive().set_profile(profile);
+                let index = self.storage_index(machine).expect("a member has a storage node");
+                self.storage[index].drive().set_profile(profile);
             }
             Trouble::Engine(machine, trouble) => {
                 self.engines[machine - self.plan.engine_machines().start]
@@ -180,7 +191,8 @@ impl World {
                     says(
                         one,
                         &["cannot be reached", &format!("does not answer {}", self.name(other))],
-                    ) || is_sequencer && says(one, &["no active sequencer answers"])
+                    ) || self.is_storage(other) && says(one, &["links to the other members"])
+                        || is_sequencer && says(one, &["no active sequencer answers"])
                 })
             }
             Trouble::Disk(machine, trouble) => says(machine, trouble.phrases()),

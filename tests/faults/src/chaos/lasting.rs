@@ -15,8 +15,9 @@ use crate::run::must_run;
 /// Each sentence that blames a node has one of these phrases.
 const BLAMES: [&str; 4] = ["storage node ", "sequencer", "cannot commit", "cannot start"];
 
-/// The rate of a disk that cannot keep up, in bits per second.
-const SLOW_BITS_PER_S: u64 = 16_000;
+/// The rate of a disk that cannot keep up, in bits per second. The writes under way end at this rate, so a
+/// slower disk would stay slow for minutes after the fault.
+const SLOW_BITS_PER_S: u64 = 200_000;
 
 /// This many requests have to be answered during a fault.
 const ANSWERS_MIN: usize = 20;
