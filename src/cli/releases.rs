@@ -17,7 +17,8 @@ pub(crate) struct New {
     #[arg(long, conflicts_with = "sdk")]
     pub(crate) python: bool,
 
-    /// A git URL of Halfmoon, or the folder ffi/sdk of a clone [default: the project gets a copy of the SDK].
+    /// A git URL of Halfmoon, a clone, or another project whose copy of the SDK this one shares [default: the
+    /// project or its workspace gets a copy].
     #[arg(long, value_parser = paths::path())]
     pub(crate) sdk: Option<PathBuf>,
 }
@@ -52,6 +53,11 @@ pub(crate) struct Deploy {
     /// Remove the functions that earlier versions of this program had, and this one lacks.
     #[arg(long)]
     pub(crate) prune: bool,
+
+    /// Deploy nothing. Replay a sample of the waiting and parked calls on the program, and say which could
+    /// move to it. The exit code is 1 if any could not.
+    #[arg(long)]
+    pub(crate) check: bool,
 
     /// An environment variable for the workers of this deployment; may be repeated. It is not encrypted, so
     /// use `halfmoon secret` for keys.

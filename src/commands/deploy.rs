@@ -1,5 +1,7 @@
 //! `halfmoon deploy`: makes the functions of a binary available. Also `versions`, `rollback` and `undeploy`.
 
+mod check;
+
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -11,7 +13,7 @@ use halfmoon_workers::manifest_reader;
 
 use crate::cli::{Deploy, Rollback, Target, Undeploy};
 use crate::client::{print_answer, send, wait_for_start};
-use crate::commands::python;
+use crate::commands::{print, python};
 
 pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     let binary = if python::is_source(&options.binary) {
@@ -36,6 +38,9 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     };
     let request = Request::deploy(binary.clone(), &query).program(&program_name(&options.binary));
     let request = options.env.iter().map(String::as_str).fold(request, Request::env);
+    if options.check {
+        return check::run(&options.target, &request.check());
+    }
     let send_to = |version| {
         print_answer(&options.target, request.clone().needs_lane_version(version), describe)
     };
@@ -47,13 +52,35 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
     }
 
     match sent {
-        Ok(()) => Ok(ExitCode::SUCCESS),
+        Ok(()) => {
+            mention_older_calls(&options.target, options.namespace.as_deref().unwrap_or("default"));
+            Ok(ExitCode::SUCCESS)
+        }
         Err(error)
             if is_too_old(&error) || matches!(error.downcast_ref(), Some(Error::Answered(_))) =>
         {
             anyhow::bail!("{} is not deployed: {error}", options.binary.display())
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Names the replaced versions of a namespace that still have calls.
+fn mention_older_calls(target: &Target, namespace: &str) {
+    if target.json {
+        return;
+    }
+    let Ok(Versions { versions }) = send(target, &Request::versions().with_calls()) else {
+        return print(
+            "the calls of earlier versions are not counted; `halfmoon versions` does that",
+        );
+    };
+    for kept in versions.iter().filter(|kept| kept.namespace == namespace) {
+        let is_replaced = kept.current_for.len() < kept.functions.len().max(1);
+        if let Some(calls @ 1..) = kept.calls.filter(|_| is_replaced) {
+            let plural = if calls == 1 { "" } else { "s" };
+            print(&format!("version {} still has {calls} call{plural}", short(&kept.version)));
+        }
     }
 }
 
@@ -95,6 +122,7 @@ pub(crate) fn rollback(options: &Rollback) -> anyhow::Result<ExitCode> {
     // A second `rollback` without a version would undo the first one. So the error names the version.
     print_answer(target, Request::rollback(&query), describe)
         .with_context(|| format!("rollback to {}", short(&query.version)))?;
+    mention_older_calls(target, namespace);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -122,26 +150,29 @@ pub(crate) fn undeploy(options: &Undeploy) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn versions(target: &Target) -> anyhow::Result<ExitCode> {
-    print_answer(target, Request::versions(), |Versions { versions }| {
+    print_answer(target, Request::versions().with_calls(), |Versions { versions }| {
         if versions.is_empty() {
             return vec![
                 "no functions yet; add some with `halfmoon deploy ./your-binary`".to_owned(),
             ];
         }
 
-        let row = |[namespace, version, time, functions]: [&str; 4]| {
-            format!("{namespace:<20} {version:<16}  {time:<20}  {functions}").trim_end().to_owned()
+        let row = |[namespace, version, time, calls, functions]: [&str; 5]| {
+            format!("{namespace:<20} {version:<16}  {time:<20}  {calls:>7}  {functions}")
+                .trim_end()
+                .to_owned()
         };
         let describe =
-            |KeptVersion { namespace, version, deployed, current_for, .. }: &KeptVersion| {
+            |KeptVersion { namespace, version, deployed, calls, current_for, .. }: &KeptVersion| {
                 row([
                     namespace,
                     short(version),
                     deployed.as_deref().unwrap_or_default(),
+                    &calls.map_or("?".to_owned(), |calls| calls.to_string()),
                     &current_for.join(", "),
                 ])
             };
-        let heading = row(["NAMESPACE", "VERSION", "DEPLOYED", "CURRENT FOR"]);
+        let heading = row(["NAMESPACE", "VERSION", "DEPLOYED", "CALLS", "CURRENT FOR"]);
         std::iter::once(heading).chain(versions.iter().map(describe)).collect()
     })?;
     Ok(ExitCode::SUCCESS)

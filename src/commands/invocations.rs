@@ -24,6 +24,7 @@ use crate::client::{print_answer, send};
 
 /// How many characters of an error a list shows.
 const ERROR_CHARS_MAX: usize = 100;
+const GOES_ON: &str = "goes on; `halfmoon invocations show` tells how it ends";
 
 pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
     match &options.command {
@@ -64,8 +65,13 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
             request_for_each(
                 &ids_of(named)?,
                 &named.target,
-                |id| Request::resume(id, &query),
-                outcome_text,
+                |id| Request::resume(id, &query).answer_as::<api::HandledInvocation>(),
+                |resumed| {
+                    resumed
+                        .warning
+                        .iter()
+                        .fold(GOES_ON.to_owned(), |text, it| text + "\nnote: " + it)
+                },
             )
         }
     }
@@ -271,11 +277,11 @@ fn describe(invocation: &Invocation) -> Vec<String> {
 
 /// Sends the same request, such as `cancel`, for each named invocation. If one fails, the others are still
 /// sent.
-fn request_for_each<T>(
+fn request_for_each<T, Text: std::fmt::Display>(
     ids: &[String],
     target: &Target,
     request: impl Fn(&str) -> Request<T>,
-    text: impl Fn(&T) -> &'static str,
+    text: impl Fn(&T) -> Text,
 ) -> anyhow::Result<ExitCode> {
     let mut errors = Vec::new();
     for id in ids {
@@ -291,7 +297,7 @@ fn request_for_each<T>(
 /// Describes the state of an invocation after a request to change it.
 fn outcome_text(invocation: &Invocation) -> &'static str {
     let Progress::Finished { end, .. } = &invocation.progress else {
-        return "goes on; `halfmoon invocations show` tells how it ends";
+        return GOES_ON;
     };
     match end {
         Ok(_) => "had ended",

@@ -10,10 +10,6 @@ use anyhow::{Context as _, ensure};
 use crate::cli::New;
 use crate::commands::print;
 
-const ABOUT_COPY: &str = "
-`vendor/halfmoon` is a copy of the SDK. Commit it, so that others can build the project. To upgrade, replace
-it with the folder that a later `halfmoon new` makes.
-";
 /// The program. As an example of the SDK, it is built and tested with it.
 const MAIN: &str = include_str!("../../ffi/sdk/examples/start.rs");
 /// The same in Python, and its test. They are linted and tested with the Python SDK.
@@ -55,14 +51,16 @@ fn files<const N: usize>(files: [(&str, String); N]) -> Files {
 }
 
 fn in_rust(name: &str, options: &New) -> anyhow::Result<Files> {
-    let (sdk, of_sdk) = sdk::source(options.sdk.as_deref(), &options.directory)?;
+    let workspace = sdk::workspace_of(&options.directory);
+    let sdk = sdk::source(options.sdk.as_deref(), &options.directory, workspace.as_deref())?;
+    let alone = workspace.is_none().then(own_workspace).unwrap_or_default();
     let own = files([
-        ("Cargo.toml", manifest(name, &sdk)),
-        ("README.md", readme(name) + if of_sdk.is_empty() { "" } else { ABOUT_COPY }),
+        ("Cargo.toml", manifest(name, &sdk.dependency) + &alone),
+        ("README.md", readme(name) + &sdk.copy.as_deref().map(about_copy).unwrap_or_default()),
         (".gitignore", "/target\n".to_owned()),
         ("src/main.rs", MAIN.to_owned()),
     ]);
-    Ok([own, of_sdk].concat())
+    Ok([own, sdk.files].concat())
 }
 
 fn in_python(name: &str) -> Files {
@@ -115,11 +113,27 @@ serde = {{ version = "1", features = ["derive"] }}
 
 [dev-dependencies]
 halfmoon = {{ {sdk}, features = ["testing"] }}
-
-# The project also builds inside another workspace.
-[workspace]
-exclude = ["vendor"]
 "#
+    )
+}
+
+fn own_workspace() -> String {
+    format!(
+        r#"
+# Remove this table to make the project a member of the workspace around it.
+[workspace]
+exclude = ["{}"]
+"#,
+        sdk::COPY
+    )
+}
+
+fn about_copy(folder: &str) -> String {
+    format!(
+        "
+`{folder}` is a copy of the SDK. Commit it, so that others can build the project. To upgrade, replace
+it with the folder that a later `halfmoon new` makes.
+"
     )
 }
 

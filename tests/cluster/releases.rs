@@ -122,3 +122,35 @@ fn a_new_project_names_the_sdk_and_overwrites_nothing() {
     assert!(text(&new("shop").stderr).contains("has files already"));
     assert!(text(&new("1st \"shop\"").stderr).contains("is no name"));
 }
+
+#[test]
+fn new_projects_share_one_sdk_in_a_workspace_or_by_an_option() {
+    let scratch = Scratch::new();
+    std::fs::write(scratch.path("Cargo.toml"), "[workspace]\nmembers = [\"services/*\"]\n")
+        .unwrap();
+    let sdk_of = |name: &str, options: &[&str]| {
+        let project = scratch.path(name);
+        assert!(
+            halfmoon(&[&["new", project.to_str().unwrap()], options].concat()).status.success()
+        );
+        let mut cargo = std::process::Command::new(env!("CARGO"));
+        let read = cargo
+            .args(["metadata", "--no-deps", "--offline"])
+            .current_dir(&project)
+            .output()
+            .unwrap();
+        assert!(read.status.success(), "{}", text(&read.stderr));
+
+        let manifest: toml::Table =
+            std::fs::read_to_string(project.join("Cargo.toml")).unwrap().parse().unwrap();
+        project
+            .join(manifest["dependencies"]["halfmoon"]["path"].as_str().unwrap())
+            .canonicalize()
+            .unwrap()
+    };
+    assert_eq!(sdk_of("services/shop", &[]), sdk_of("services/desk", &[]));
+    assert_eq!(
+        sdk_of("shop", &[]),
+        sdk_of("desk", &["--sdk", scratch.path("shop").to_str().unwrap()])
+    );
+}

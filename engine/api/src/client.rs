@@ -1,5 +1,6 @@
 //! A client that sends typed requests to one of several engines.
 
+mod call;
 mod credentials;
 mod error;
 mod release;
@@ -22,6 +23,8 @@ pub struct Client {
     servers: Vec<http::Client>,
     /// The index of the server that is tried first.
     preferred: AtomicUsize,
+    /// The namespace of the functions that [`Self::call`] gets without one.
+    namespace: Option<String>,
 }
 
 impl Client {
@@ -39,7 +42,7 @@ impl Client {
     #[doc(hidden)]
     pub fn of_servers(servers: impl IntoIterator<Item = Server>) -> Self {
         let servers = servers.into_iter().map(http::Client::new).collect();
-        Self { servers, preferred: AtomicUsize::new(0) }
+        Self { servers, preferred: AtomicUsize::new(0), namespace: None }
     }
 
     /// Sends a request, and waits for its answer. The engines are tried one after the other, each with the

@@ -83,6 +83,38 @@ pub struct Deployment {
     pub env: BTreeMap<String, String>,
 }
 
+/// What a program would make of the unfinished calls of its functions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct DeployCheck {
+    /// The BLAKE3 hash of the binary, in hexadecimal digits.
+    pub version: String,
+    /// The number of calls that wait, or are parked.
+    pub suspended: u64,
+    /// The number of calls that are on an engine. None of them is in the sample.
+    pub running: u64,
+    /// Whether there are more calls than the engine has counted.
+    pub more: bool,
+    /// The sample: up to 1000 of the suspended calls.
+    pub calls: Vec<CheckedCall>,
+}
+
+/// A call that was replayed on a program.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct CheckedCall {
+    /// The call's id.
+    pub id: String,
+    /// The call's function.
+    pub function: String,
+    /// Where the program differs. Without this, the call could move to it.
+    pub differs: Option<String>,
+    /// Whether the call has recorded results whose arguments cannot be compared.
+    pub uncompared: bool,
+}
+
 /// A function is removed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -99,6 +131,16 @@ pub struct Undeployed {
 pub struct Runtimes {
     /// Their names, such as `python3.12`.
     pub runtimes: Vec<String>,
+}
+
+/// The query of a list of versions.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct VersionsQuery {
+    /// Counts the calls of each version, which may take some seconds. The list then also has the versions
+    /// that are kept only for their calls, with no more than their namespace and hash.
+    pub calls: bool,
 }
 
 /// The versions that the caller may see. The latest deployment comes first.
@@ -138,6 +180,9 @@ pub struct KeptVersion {
     /// Whether the binary has a public webhook. A rollback to it then needs the right `publish`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_public_webhook: bool,
+    /// The number of its calls that have not ended, if the request asks for that, and all could be counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub calls: Option<u64>,
 }
 
 /// A function, as its binary declares it.
@@ -216,6 +261,9 @@ pub struct Function {
     /// Whether the function is a webhook, whose input is an HTTP request.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_webhook: bool,
+    /// Whether only other functions and its schedule can start the function.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_private: bool,
 }
 
 /// The schedules that the caller may see.

@@ -267,6 +267,9 @@ pub struct HandledInvocation {
     /// The error that a request for this invocation alone would have got, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<Problem>,
+    /// After a resume: what the engine cannot check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The invocations of all engines.

@@ -53,8 +53,3 @@ pub use problem::{ErrorAnswer, ErrorCode, Problem};
 
 /// The description of the API in the format OpenAPI 3.1, as JSON. Engines serve it at [`path::OPENAPI`].
 pub const OPENAPI: &str = include_str!("../openapi.json");
-
-/// The page about the API. A doctest compiles its example.
-#[cfg(doctest)]
-#[doc = include_str!("../../../docs/operating/http.md")]
-struct Page;

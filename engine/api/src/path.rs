@@ -32,6 +32,8 @@ pub const DISMISS: &str = "/v1/invocations/{id}/dismiss";
 pub const RETRY: &str = "/v1/invocations/{id}/retry";
 /// `POST`: deploys the functions of a binary.
 pub const DEPLOY: &str = "/v1/deploy";
+/// `POST`: tries the unfinished calls on a binary, and deploys nothing.
+pub const DEPLOY_CHECK: &str = "/v1/deploy/check";
 /// `POST`: deploys an earlier version again.
 pub const ROLLBACK: &str = "/v1/rollback";
 /// `POST`: removes a function.

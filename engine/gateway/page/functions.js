@@ -15,7 +15,7 @@ const NAMING_MAX = 3;
 export async function functions() {
   const [{ functions }, { versions }, may] = await Promise.all([
     get("Functions", "v1/functions"),
-    get("Versions", "v1/versions"),
+    get("Versions", "v1/versions", { calls: "true" }),
     rights(),
   ]);
 
@@ -26,22 +26,26 @@ export async function functions() {
     ["Retries", retries],
     ["At once", (of) => of.concurrency || "a fair share"],
     ["Runs as", (of) => of.runs_as + (of.read_only ? ", read-only" : ""), "long"],
-    ["", (of) => (of.is_webhook ? badge("quiet", "webhook") : may.includes("invoke") && starter(of.name))],
+    ["", (of) => starter(of, may)],
   ]);
   const kept = table(versions, "There is no version.", [
     ["Program", programOf, "long"],
     ["Version", (of) => code(short(of.version))],
     ["Namespace", (of) => of.namespace],
     ["Deployed", (of) => of.deployed && time(of.deployed)],
-    ["Size", (of) => size(of.bytes)],
+    ["Size", (of) => of.bytes > 0 && size(of.bytes)],
+    ["Calls", (of) => String(of.calls ?? "not counted")],
     ["Current for", (of) => of.current_for.join(", "), "long"],
     ["", (of) => rollback(of, may)],
   ]);
   return [heading("Functions"), section(null, deployed), section("Versions", kept)];
 }
 
-/** @type {(name: string) => HTMLElement} */
-const starter = (name) => button("Start", () => start(name));
+/** @type {(of: Schemas["Function"], may: string[]) => import("./dom.js").Child} */
+function starter(of, may) {
+  if (of.is_webhook || of.is_private) return badge("quiet", of.is_webhook ? "webhook" : "private");
+  return may.includes("invoke") && button("Start", () => start(of.name));
+}
 
 /**
  * The name of a version's program. If its deployment has given none, its first functions stand for it.
@@ -70,6 +74,7 @@ function retries({ retry_for_ms: ms, max_attempts: attempts }) {
 /** @type {(kept: Schemas["KeptVersion"], may: string[]) => import("./dom.js").Child} */
 function rollback(kept, may) {
   const { namespace, version, functions = [], current_for: current } = kept;
+  if (kept.bytes === 0) return badge("quiet", "kept for its calls");
   if (current.length === functions.length) return badge("good", "in use");
   if (kept.has_public_webhook && !may.includes("publish")) return null;
 

@@ -162,6 +162,10 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
                        all nodes speak lane version 7";
             Problem::bad_request(why).into_response()
         }
+        Invoked::Private => {
+            let why = "the function is private: only other functions and its schedule can start it";
+            Problem::new(ErrorCode::Forbidden, why).into_response()
+        }
         Invoked::WithoutKey(why) => Problem::bad_request(why).into_response(),
         Invoked::Unknown(similar) => unknown_function(&similar).into_response(),
         Invoked::Overloaded(why) => Problem::overloaded(why).into_response(),
@@ -201,6 +205,14 @@ fn returned(result: Bytes) -> Response {
     *response.headers_mut() = HeaderMap::with_capacity(HEADERS_OF_RESULT);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
+}
+
+/// The answer to a resume, with a warning for the person who has asked for it.
+pub(super) fn resumed_with(id: InstanceId, warning: &str) -> Response {
+    let mut resumed =
+        serde_json::json!(Invocation { id: id.to_string(), progress: Progress::Unfinished });
+    resumed["warning"] = warning.into();
+    invocation(id, Invoked::Running).map(|_| format!("{resumed}\n").into())
 }
 
 /// Answers that an invocation goes on, and where its client can ask for the result.

@@ -41,7 +41,8 @@ pub(super) const DEPLOY_WITHIN: Duration = Duration::from_secs(120);
 /// A file that is removed when this is dropped.
 struct TemporaryBinary(PathBuf);
 
-pub(super) async fn deploy(
+/// Handles a deployment, or its check.
+pub(super) async fn deploy<const ONLY_CHECKS: bool>(
     State(context): State<Arc<Context>>,
     Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
@@ -97,6 +98,9 @@ pub(super) async fn deploy(
 
     let (reach, prune) = (caller.reach(), query.prune);
     let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
+    if ONLY_CHECKS {
+        return check(&context, deploy, unpacked, deadline).await;
+    }
     let command = |reply| Command::Deploy(Box::new(deploy), reply);
     let released = ask_until(&context, deadline, command).await.map_err(Unanswered::of_change)?;
     let released = released.map_err(not_deployed)?;
@@ -108,6 +112,32 @@ pub(super) async fn deploy(
         }
     }
     Ok(answer_with(released))
+}
+
+/// Lets the engine try its unfinished calls on a binary, which only this engine's disk gets.
+async fn check(
+    context: &Context,
+    deploy: DeployBinary,
+    unpacked: Option<Unpacked>,
+    deadline: Instant,
+) -> Result<Response, Problem> {
+    // The end of a check deletes the binaries of all others.
+    static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+    let _turn = tokio::time::timeout_at(deadline.into(), TURN.lock())
+        .await
+        .map_err(|_| Problem::overloaded("other checks are under way here"))?;
+
+    let (binaries, version, binary) =
+        (context.binaries.clone(), deploy.version, Arc::clone(&deploy.binary));
+    let store = move || match unpacked {
+        Some(unpacked) => binaries.store_unpacked(version, &unpacked),
+        None => binaries.store(version, &binary),
+    };
+    blocking(store).await?.map_err(|error| Problem::unavailable(error.to_string()))?;
+
+    let checked =
+        ask_until(context, deadline, |reply| Command::CheckDeploy(Box::new(deploy), reply)).await?;
+    Ok(answer::document(StatusCode::OK, &checked.map_err(not_deployed)?))
 }
 
 /// The answer to a deployment or a rollback that is made.

@@ -195,6 +195,11 @@ async fn try_resume(
 
     match ask_to_change(context, |reply| Command::Resume(id, choice, reply)).await? {
         Resumed::Yes => Ok(answer::invocation(id, Invoked::Running)),
+        Resumed::Uncompared => {
+            let warning = "some recorded steps do not say what they are about, so their arguments cannot be \
+                           compared. The new version gets their results by their order alone";
+            Ok(answer::resumed_with(id, warning))
+        }
         Resumed::NotDone(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
         Resumed::Runs => Err(not_parked(if let RootStatus::Waiting { what, .. } = status {
             format!("{id} {what}, and goes on by itself")

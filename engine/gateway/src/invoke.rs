@@ -212,6 +212,7 @@ async fn parse(
         webhook: None,
         id,
         keyed: key.is_some(),
+        is_retry: false,
         known_ids,
         function,
         input,

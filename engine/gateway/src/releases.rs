@@ -8,7 +8,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use halfmoon_api::functions::{RollbackQuery, Undeployed};
+use halfmoon_api::functions::{RollbackQuery, Undeployed, VersionsQuery};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_roots::command::{Command, Rollback};
 use halfmoon_wire::FunctionName;
@@ -28,8 +28,13 @@ const VERSION_DIGITS: std::ops::RangeInclusive<usize> = 4..=64;
 pub(super) async fn versions(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
+    query: Result<Query<VersionsQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
+    let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
     let mut list = ask_for_list(&context, Command::ListVersions).await?;
+    if query.calls {
+        list = ask_until(&context, Instant::now() + DEPLOY_WITHIN, Command::CountCalls).await?;
+    }
     list.versions.retain(|version| caller.check_namespace(&version.namespace).is_ok());
     Ok(answer::document(StatusCode::OK, &list))
 }

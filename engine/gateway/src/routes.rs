@@ -58,7 +58,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 42] = [
+pub(super) const ROUTES: [Route; 43] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -76,7 +76,8 @@ pub(super) const ROUTES: [Route; 42] = [
     route(POST, path::DISMISS, InNamespace(Right::Cancel), || post(invocations::dismiss)),
     route(POST, path::CANCEL_MANY, InNamespace(Right::Admin), || post(invocations::cancel_many)),
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
-    route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy)),
+    route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy::<false>)),
+    route(POST, path::DEPLOY_CHECK, InNamespace(Right::Deploy), || post(deploy::deploy::<true>)),
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
     route(POST, path::UNDEPLOY, InNamespace(Right::Deploy), || post(releases::undeploy)),
     route(GET, path::VERSIONS, InNamespace(Right::Deploy), || get(releases::versions)),

@@ -77,6 +77,7 @@ pub(super) async fn run(
     let invoke = Invoke {
         id,
         keyed,
+        is_retry: false,
         known_ids: Vec::new(),
         function: function.clone(),
         input: webhook::Request { body: body.bytes, ..head }.encode(),
@@ -264,6 +265,7 @@ fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
         | Invoked::KeyReused
         | Invoked::BeyondTail { .. }
         | Invoked::WithoutKey(_)
+        | Invoked::Private
         | Invoked::CannotDelay => {}
     }
     outcome

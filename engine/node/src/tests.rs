@@ -33,6 +33,7 @@ mod overload;
 mod providers;
 mod queues;
 mod refusals;
+mod releases;
 mod replays;
 mod rounds;
 mod sagas;
@@ -384,11 +385,12 @@ impl TestEngine {
 
     /// Ends this engine without a message to the others. Another one takes its place in the same cluster.
     fn replaced_by(self, me: (NodeId, Incarnation)) -> Self {
-        let Self { mut world, inner, workers, app, directory, .. } = self;
+        let Self { mut world, inner, workers, app, directory, control, .. } = self;
         inner.executor().clear();
         drop((inner, workers, directory));
         world.replace_engine(me);
         let mut engine = Self::in_world(world, app, PoolConfig::for_cores(2), me);
+        engine.control.apps.swap(&control.apps);
         engine.catch_up();
         engine
     }
@@ -492,7 +494,8 @@ impl TestEngine {
     /// Puts a request to cancel a root into the log, as another engine does. This engine may not know the
     /// root yet.
     fn cancel_unseen(&mut self, id: InstanceId) {
-        let entry = Entry { instance: id, run: RunId(0), init: None, body: Body::Cancel };
+        let entry =
+            Entry { instance: id, run: RunId(0), init: None, question: None, body: Body::Cancel };
         self.append_at(tag::cancel(id), 0, &entry);
     }
 
@@ -518,7 +521,8 @@ impl TestEngine {
     fn resume_with(&mut self, id: InstanceId, choice: Option<Choice>) {
         let (reply, resumed) = oneshot::channel();
         self.carry_out(Command::Resume(id, choice, reply));
-        assert_eq!(self.answer(resumed), Resumed::Yes);
+        let resumed = self.answer(resumed);
+        assert!(matches!(resumed, Resumed::Yes | Resumed::Uncompared), "{resumed:?}");
     }
 
     fn list(&mut self, filter: Filter) -> Listing {
@@ -554,6 +558,7 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
         webhook: None,
         id,
         keyed: true,
+        is_retry: false,
         known_ids: Vec::new(),
         function,
         input: input.to_vec(),

@@ -25,6 +25,7 @@ use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
 use crate::ops::Value;
+use crate::payload::Question;
 use crate::payload::{Body, Launch, Lineage, Provenance};
 use crate::root::{self, Identity};
 use crate::step_log::{StepLog, last_step};
@@ -111,6 +112,9 @@ pub struct Attempt<O: Ops> {
     /// at which the root began. It also keeps time from going backwards across a checkpoint.
     pub(crate) earliest_now_ns: u64,
 
+    /// The question of the present operation, and whether a recorded step has to answer it.
+    pub(crate) question: Option<(Question, bool)>,
+
     // Batches.
     pub(crate) batching: Batching,
     pub(crate) batch: Batch,
@@ -173,6 +177,7 @@ impl<O: Ops> Attempt<O> {
             first_began: None,
             carried: Carried::default(),
             is_shielded: false,
+            question: None,
             batching: Batching::Off,
             batch: Batch::None,
             after_batch: None,
@@ -598,6 +603,17 @@ impl<O: Ops> Attempt<O> {
     pub async fn finish_cancelled(self: Box<Self>) -> ProtocolResult<Ending<O>, O> {
         let nothing = self.ops.inline(&[]);
         finish::finish(self, Status::Cancelled, nothing).await
+    }
+
+    /// Sets the question of the steps that follow. If `is_compared`, a recorded step has to answer it (S4).
+    pub fn set_question(&mut self, question: Option<Question>, is_compared: bool) {
+        self.question = question.map(|question| (question, is_compared));
+    }
+
+    /// The position at which the function reads now.
+    #[must_use]
+    pub fn reads_at(&self) -> SeqNum {
+        self.transaction.as_ref().map_or(self.point.cursor, |open| open.frame.cursor)
     }
 
     pub(crate) fn is_root(&self) -> bool {

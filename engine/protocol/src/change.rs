@@ -24,7 +24,8 @@ pub(crate) async fn append<O: Ops>(
 ) -> ProtocolResult<Option<SeqNum>, O> {
     let mut tags = Vec::new();
     add_tags_of(&body, &mut tags);
-    let payload = Entry { instance: InstanceId(0), run: RunId(0), init: None, body }.encode();
+    let payload =
+        Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body }.encode();
 
     match ops.append(Append { tags, conditions, horizon, payload }).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(seq) => Ok(Some(seq)),

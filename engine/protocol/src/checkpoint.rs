@@ -452,7 +452,7 @@ impl<O: Ops> Attempt<O> {
 
         let woken = self.first_began.map(|declared_at| Woken { declared_at, writes: Vec::new() });
         let body = Body::Checkpoint { began: self.began, resume_seq, history: kept, woken };
-        let entry = Entry { instance: root, run, init: Some(init), body };
+        let entry = Entry { instance: root, run, init: Some(init), question: None, body };
         let append = Append {
             tags: vec![tag::step(root), tag::init(run), tag::intent()],
             conditions: vec![
@@ -573,7 +573,7 @@ impl<O: Ops> Attempt<O> {
             | Body::Rival => {}
         }
 
-        Ok(Some(self.entry(body)))
+        Ok(Some(Entry { question: entry.question, ..self.entry(body) }))
     }
 }
 

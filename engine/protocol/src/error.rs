@@ -81,6 +81,18 @@ pub enum Fault {
         /// The side effect of this attempt, in words.
         now: Box<str>,
     },
+    /// Another version has made a step with other arguments.
+    #[error(
+        "step {place} is {what} that another version has made with other arguments. If both mean the same \
+         work, `resume --accept-inputs` lets the earlier one count for it. `resume --version recorded` goes \
+         on with the version that the call began with"
+    )]
+    OtherQuestion {
+        /// The place among the instance's steps.
+        place: u64,
+        /// The kind of the step.
+        what: &'static str,
+    },
     /// This version of a function cannot go on with a call that another one has begun. The text says why,
     /// and what a person can do.
     #[error("{0}")]

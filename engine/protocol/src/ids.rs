@@ -130,6 +130,12 @@ pub fn run_after(before: RunId, horizon: SeqNum) -> RunId {
     RunId(Hasher::new("halfmoon checkpoint").u128(before.0).u64(horizon.0).id())
 }
 
+/// The name from which the random numbers of an instance follow in this round.
+#[must_use]
+pub const fn in_round(known_as: InstanceId, round: u64) -> InstanceId {
+    InstanceId(known_as.0.wrapping_add(round as u128))
+}
+
 /// The run from which the names in the next round follow, if those of this round follow from `before`.
 pub(crate) fn next_round(before: RunId) -> RunId {
     RunId(Hasher::new("halfmoon round").u128(before.0).id())
@@ -234,7 +240,7 @@ pub fn input_value_id(run: RunId) -> ValueId {
 
 /// The random bytes of draw number `index` of an instance. `seed` is that of its root.
 #[must_use]
-pub(crate) fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8; 32] {
+pub fn draw(seed: Option<Seed>, instance: InstanceId, index: u64) -> [u8; 32] {
     let mut hasher = Hasher::new("halfmoon draw");
     hasher.u128(instance.0).u64(index);
     if let Some(seed) = seed {

@@ -55,6 +55,11 @@ pub struct Intents {
 }
 
 impl Intents {
+    /// The ids of all unfinished roots.
+    pub fn roots(&self) -> impl Iterator<Item = InstanceId> {
+        self.roots.keys().copied()
+    }
+
     /// Notes the first Init of `root`, which is in the record at `init`. `owner` has appended the record, and
     /// `horizon` is the record's horizon.
     pub fn note_init(&mut self, root: InstanceId, owner: Owner, horizon: SeqNum, init: SeqNum) {

@@ -6,9 +6,9 @@
 //! - L2. A Wake and a checkpoint leave the pieces. Each attempt reads them at its initial cursor.
 //! - L3. The root's Finish deletes them, however the root ends.
 
-use halfmoon_wire::ValueId;
 use halfmoon_wire::limits::PIECES_MAX;
 use halfmoon_wire::wait::{self, Carried, digest};
+use halfmoon_wire::{InstanceId, SeqNum, ValueId};
 
 use crate::change::Writes;
 use crate::ops::Value as _;
@@ -22,16 +22,7 @@ const BEGINNING_BYTES: usize = 64;
 impl<O: Ops> Attempt<O> {
     /// The encoded journals with which this root was woken (L2).
     pub async fn woken_journals(&self) -> ProtocolResult<Vec<u8>, O> {
-        let mut journals = self.carried.journals.clone();
-        for (object, wanted) in self.pieces().zip(&self.carried.pieces) {
-            let piece = halfmoon_read::read_at(self, &object, self.identity.horizon).await?;
-            let piece = piece.map(|piece| piece.to_vec()).unwrap_or_default();
-            if digest(Some(&piece)) != *wanted {
-                return Err(Fault::SnapshotLost { root: self.identity.root }.into());
-            }
-            journals.extend(piece);
-        }
-        Ok(journals)
+        read_journals(&self.ops, self.identity.root, &self.carried, self.identity.horizon).await
     }
 
     /// Puts journals into what a Suspend carries. If they have more than `piece_bytes`, they are cut into
@@ -72,4 +63,24 @@ impl<O: Ops> Attempt<O> {
         let root = self.identity.root;
         (0..).take(self.carried.pieces.len()).map(move |number| wait::piece(root, number))
     }
+}
+
+/// The encoded journals that a root carries, with its pieces as they are at the position `at`.
+pub async fn read_journals<O: Ops>(
+    ops: &O,
+    root: InstanceId,
+    carried: &Carried,
+    at: SeqNum,
+) -> ProtocolResult<Vec<u8>, O> {
+    let mut journals = carried.journals.clone();
+    for (number, wanted) in (0..).zip(&carried.pieces) {
+        let piece = halfmoon_read::last_written(ops, &wait::piece(root, number), at).await?;
+        let piece =
+            piece.and_then(|piece| piece.value).map(|piece| piece.to_vec()).unwrap_or_default();
+        if digest(Some(&piece)) != *wanted {
+            return Err(Fault::SnapshotLost { root }.into());
+        }
+        journals.extend(piece);
+    }
+    Ok(journals)
 }

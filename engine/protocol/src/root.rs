@@ -378,7 +378,7 @@ pub async fn cancel<O: Ops>(
         Cancel::AtOnce => (tag::cancel(root), Body::Cancel),
         Cancel::AtWait => (tag::inbox(root), Body::Ask),
     };
-    let entry = Entry { instance: root, run: RunId(0), init: None, body };
+    let entry = Entry { instance: root, run: RunId(0), init: None, question: None, body };
     let awake_at = if broken!(LetterToSleeper) { SeqNum::MAX } else { awake_at };
 
     for tries in 0..=CANCEL_TRIES_MAX {
@@ -432,8 +432,13 @@ pub async fn choose_version<O: Ops>(
         }
         None => None,
     };
-    let entry =
-        Entry { instance: root, run: RunId(0), init: None, body: Body::Resume { current, starts } };
+    let entry = Entry {
+        instance: root,
+        run: RunId(0),
+        init: None,
+        question: None,
+        body: Body::Resume { current, starts },
+    };
     let append = Append {
         tags: vec![tag::resume(root)],
         conditions: Vec::new(),

@@ -11,6 +11,7 @@
 //!   of that is still free. Otherwise, a slow attempt would delete those of the next round.
 //! - K5. A function that has yet to be told of a cancel is told in place of that Suspend, by the step of a
 //!   wait. Otherwise, no cancel would end a loop that never waits.
+//! - K6. A root without a line enters one with the Wake of its next round, as a delayed start does (L1).
 
 use halfmoon_wire::wait::{Cancellation, Rest};
 use halfmoon_wire::{Condition, InstanceId, tag};
@@ -27,7 +28,7 @@ impl Identity {
     /// The name from which the instance's random numbers follow (K2).
     #[must_use]
     pub const fn name_in_round(&self) -> InstanceId {
-        InstanceId(self.known_as.0.wrapping_add(self.lineage.round as u128))
+        ids::in_round(self.known_as, self.lineage.round)
     }
 }
 

@@ -6,6 +6,8 @@
 //!   winner's record as the outcome of its own step. Adoption comes before any other reason to refuse the
 //!   step: the loser adopts the record even if its root was cancelled.
 //! - S3. The cursor after a step is the record's position in the log, so it is equal in all attempts.
+//! - S4. A step with a [question](crate::payload::Question) is not replayed for another one. This rule only
+//!   stops attempts.
 //!
 //! The protocols leave replay and adoption to this file.
 
@@ -86,6 +88,15 @@ impl<O: Ops> Attempt<O> {
         if let Body::Finish { status, result, point, .. } = entry.body {
             let result = self.load(&Object::of_instance(self.identity.instance), &result).await?;
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
+        }
+        if let (Some(recorded), Some((now, true))) = (entry.question, self.question)
+            && !recorded.answers(now)
+        {
+            return Err(Fault::OtherQuestion {
+                place: self.log.next,
+                what: entry.body.description(),
+            }
+            .into());
         }
         self.advance_past(seq);
         self.log.release();
@@ -196,7 +207,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut tags = Vec::with_capacity(4 + body.listed_writes().len());
         tags.push(tag::step(identity.instance));
-        let mut entry = self.entry(body);
+        let mut entry = Entry { question: self.question.map(|asked| asked.0), ..self.entry(body) };
         if carries_init {
             let init = entry.init.insert(self.first_init().await?);
             tags.extend([tag::init(self.identity.run), tag::intent()]);
@@ -277,7 +288,13 @@ impl<O: Ops> Attempt<O> {
 
     /// The payload of a record of this instance.
     pub(crate) const fn entry(&self, body: Body) -> Entry {
-        Entry { instance: self.identity.instance, run: self.identity.run, init: None, body }
+        Entry {
+            instance: self.identity.instance,
+            run: self.identity.run,
+            init: None,
+            question: None,
+            body,
+        }
     }
 
     /// Prepares a value for a record. A small value goes into the record itself. A large one goes into the

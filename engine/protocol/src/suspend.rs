@@ -30,6 +30,7 @@ use crate::change::Writes;
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
 use crate::payload::{Body, Entry, Init, Launch, Stored, Waited, Woken};
+pub use crate::pieces::read_journals;
 use crate::queue::{self, Paced};
 use crate::step_log::{Logged, store, tags_of};
 use crate::{
@@ -372,5 +373,5 @@ async fn wake_record<O: Ops>(
         history: store(ops, INPUT_INLINE_MAX_BYTES, &own, id, &history).await?,
         woken: Some(Woken { declared_at: image.declared_at, writes }),
     };
-    Ok(Entry { instance: root, run, init: Some(init), body })
+    Ok(Entry { instance: root, run, init: Some(init), question: None, body })
 }

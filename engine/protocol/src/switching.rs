@@ -263,7 +263,7 @@ async fn import<O: Ops>(
     assert_rule!(checks_table, "X6, X9: an import is refused once its table has changed");
 
     let body = Body::Import { object: object.clone(), value };
-    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, body };
+    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
     let nothing_after = |tag: &Tag| Condition::NothingAfter { tag: *tag, after: upto };
     let append = Append {
         tags: vec![object.tag()],

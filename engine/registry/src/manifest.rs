@@ -2,7 +2,7 @@
 
 use halfmoon_channel::RunsAs;
 pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
-use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, SEEDS, WAITING};
+use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, QUESTIONS, SEEDS, WAITING};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
@@ -80,6 +80,9 @@ pub struct FunctionSpec {
     /// Whether the history of each call is kept.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub history: bool,
+    /// Whether only other functions and its schedule may start the function.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub private: bool,
     /// Whether the function is in a bundle. The engine sets this, whatever a program says.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub interpreted: bool,
@@ -304,6 +307,7 @@ impl Manifest {
     pub fn needs(&self) -> Option<(u16, &'static str)> {
         let webhooks = || self.functions.iter().filter_map(|spec| spec.webhook.as_deref());
         let newest_first = [
+            (self.functions.iter().any(|spec| spec.private), QUESTIONS, "functions are private"),
             (self.has_queues(), LINEAGES, "functions are in queues"),
             (
                 webhooks().any(|it| it.key_field().is_some()),
@@ -346,6 +350,10 @@ impl Manifest {
         for function in &self.functions {
             check_limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
             check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
+            if function.private && function.webhook.is_some() {
+                let why = "it is private, so no request could reach it".to_owned();
+                return Err(ManifestError::Webhook(function.name.clone(), why));
+            }
             if let Some(Err(why)) = function.webhook.as_ref().map(|webhook| webhook.check()) {
                 return Err(ManifestError::Webhook(function.name.clone(), why));
             }
@@ -478,6 +486,12 @@ mod version {
     use super::Version;
 
     impl Version {
+        /// The first bytes, which tell the versions of one call apart.
+        #[must_use]
+        pub fn short(self) -> u64 {
+            self.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
+        }
+
         /// The version of no binary.
         pub const NONE: Self = Self([0; 32]);
 
@@ -572,6 +586,7 @@ mod tests {
             r#"{"functions":[{"name":"a","timeout_ms":999999999}]}"#,
             r#"{"functions":[{"name":"a","retry_for_ms":9999999999}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q.r"}}]}"#,
+            r#"{"functions":[{"name":"a","private":true,"webhook":{}}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q","at_once":0}}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q"},"read_only":true}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q"},"webhook":{}}]}"#,

@@ -1,6 +1,7 @@
 //! The top floor: the calls on one engine, and what each applied record of the log changes for them.
 
 pub(crate) mod admission;
+pub(crate) mod checking;
 pub(crate) mod health;
 pub mod history;
 pub(crate) mod listing;
@@ -13,6 +14,7 @@ pub(crate) mod seats;
 mod session;
 pub(crate) mod sleepers;
 mod takeovers;
+pub(crate) mod usage;
 pub mod webhooks;
 
 use std::cell::{Cell, RefCell};
@@ -72,6 +74,8 @@ pub(crate) struct Calls {
     paused: RefCell<Option<Pause>>,
     /// The suspended roots of the cluster.
     pub(crate) sleepers: Sleepers,
+    /// How many roots each version has had lately.
+    usage: usage::Usage,
     /// What the roots in queues need besides.
     pub(crate) queues: Queues,
     /// The schedules whose planned time has passed without a run.
@@ -145,6 +149,7 @@ impl Calls {
             queues: Queues::default(),
             paused: RefCell::default(),
             sleepers: Sleepers::default(),
+            usage: usage::Usage::default(),
             overdue: Overdue::default(),
         }
     }

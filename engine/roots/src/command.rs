@@ -5,7 +5,7 @@ mod queue;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use halfmoon_api::functions::{Functions, Schedules, Versions};
+use halfmoon_api::functions::{DeployCheck, Functions, Schedules, Versions};
 use halfmoon_api::queues::{Queues, QueuesQuery};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
@@ -23,7 +23,9 @@ pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
     Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait, Waves,
 };
-use crate::calls::{Calls, listing, queues, requests, roots, schedules, sleepers, webhooks};
+use crate::calls::{
+    Calls, checking, listing, queues, requests, roots, schedules, sleepers, usage, webhooks,
+};
 use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
@@ -86,6 +88,8 @@ pub enum Command {
     Adopt(String, halfmoon_api::tables::AdoptQuery, oneshot::Sender<Result<u32, NotDone>>),
     /// Make a binary's functions available.
     Deploy(Box<DeployBinary>, oneshot::Sender<Deployed>),
+    /// Try suspended roots on a binary that the engine's host has, and deploy nothing.
+    CheckDeploy(Box<DeployBinary>, oneshot::Sender<Result<DeployCheck, NotDone>>),
     /// Deploy an earlier version again.
     Rollback(Rollback, oneshot::Sender<Deployed>),
     /// Remove a function.
@@ -96,6 +100,8 @@ pub enum Command {
     ListSecrets(String, oneshot::Sender<Result<Secrets, String>>),
     /// List the versions that are kept.
     ListVersions(oneshot::Sender<Versions>),
+    /// List those, and all others that have unfinished roots, each with their number.
+    CountCalls(oneshot::Sender<Versions>),
     /// List the functions in their current versions.
     ListFunctions(oneshot::Sender<Functions>),
     /// List the schedules. The error says why that is not possible now.
@@ -196,6 +202,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::Deploy(binary, reply) => {
             answer_later(engine, reply, releasing::deploy(base, calls, *binary));
         }
+        Command::CheckDeploy(binary, reply) => {
+            answer_later(engine, reply, checking::check(calls, *binary))
+        }
         Command::Rollback(rollback, reply) => {
             answer_later(engine, reply, releasing::roll_back(base, calls, rollback));
         }
@@ -211,6 +220,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&m
         Command::ListVersions(reply) => {
             reply.send(status::versions(&base)).ok();
         }
+        Command::CountCalls(reply) => answer_later(engine, reply, async move {
+            status::versions_with(&base, usage::count(&calls).await)
+        }),
         Command::ListFunctions(reply) => {
             reply.send(status::functions(&base)).ok();
         }

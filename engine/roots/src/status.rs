@@ -15,6 +15,7 @@ use halfmoon_wire::{FunctionName, NodeId, SeqNum, Shortage, StoreTroubles};
 
 use crate::base::Base;
 use crate::base::tree::Awaited;
+use crate::calls::usage::Counts;
 use crate::calls::{Calls, sleepers};
 use crate::command::Released;
 use crate::engine::Engine;
@@ -99,11 +100,32 @@ pub(crate) fn versions(base: &Base) -> Versions {
             program: manifest.program.clone(),
             functions: manifest.functions.iter().map(|spec| spec.name.clone()).collect(),
             has_public_webhook: manifest.public_webhook().is_some(),
+            calls: None,
         }
     };
 
     let mut versions: Vec<KeptVersion> = registry.releases().map(describe).collect();
     versions.sort_by_key(|version| std::cmp::Reverse(version.cursor));
+    Versions { versions }
+}
+
+/// The same with the number of their roots. Those that are kept only for their roots come last.
+pub(crate) fn versions_with(base: &Base, Counts { by_version, are_complete }: Counts) -> Versions {
+    let Versions { mut versions } = versions(base);
+    // If some roots are not counted, no version is known to have none.
+    versions.iter_mut().for_each(|kept| kept.calls = are_complete.then_some(0));
+    for ((namespace, version), calls) in by_version {
+        let (version, calls) = (version.to_string(), are_complete.then_some(calls));
+        match versions
+            .iter_mut()
+            .find(|kept| kept.namespace == namespace && kept.version == version)
+        {
+            Some(kept) => kept.calls = calls,
+            None => {
+                versions.push(KeptVersion { namespace, version, calls, ..KeptVersion::default() })
+            }
+        }
+    }
     Versions { versions }
 }
 
@@ -121,6 +143,7 @@ pub(crate) fn functions(base: &Base) -> Functions {
         runs_as: function.spec.runs_as.name().to_owned(),
         reach: registry.reach(function, SeqNum::MAX).map(|reach| reach.0.clone()),
         is_webhook: function.spec.webhook.is_some(),
+        is_private: function.spec.private,
     });
     Functions { functions: functions.collect() }
 }

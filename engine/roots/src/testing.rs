@@ -123,6 +123,7 @@ impl TestEngine {
             webhook: None,
             id: InstanceId(self.last_request.get()),
             keyed: false,
+            is_retry: false,
             known_ids: Vec::new(),
             function: name(function),
             input: input.to_vec(),

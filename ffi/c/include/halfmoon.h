@@ -172,6 +172,10 @@ int32_t hm_app_batched(hm_app *app, bool batched);
  * The default is false. */
 int32_t hm_app_history(hm_app *app, bool history);
 
+/* Says whether only other functions and schedules may start a function. This applies to functions
+ * that are added after this call. The default is false. */
+int32_t hm_app_private(hm_app *app, bool is_private);
+
 /* Lets the function that is added next run by itself, at the times of a cron expression such as
  * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);

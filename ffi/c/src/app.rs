@@ -60,6 +60,8 @@ pub struct hm_app {
     batched: bool,
     /// Whether the history of each call is kept. This applies to functions that are added from now on.
     history: bool,
+    /// Whether functions are private. This applies to functions that are added from now on.
+    is_private: bool,
     /// The secret with the address of a store. This applies to tables that are added from now on.
     store: Option<String>,
     /// The cron expression and the time zone for the next function.
@@ -114,6 +116,7 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         waits: false,
         batched: false,
         history: false,
+        is_private: false,
         store: None,
         schedule: None,
         webhook: None,
@@ -220,6 +223,16 @@ pub unsafe extern "C" fn hm_app_history(app: *mut hm_app, history: bool) -> i32 
     // SAFETY: as in `hm_app_table`.
     let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
     app.history = history;
+    HM_OK
+}
+
+/// Says whether only other functions and schedules may start a function. This applies to functions
+/// that are added after this call. The default is false.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_private(app: *mut hm_app, is_private: bool) -> i32 {
+    // SAFETY: as in `hm_app_table`.
+    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
+    app.is_private = is_private;
     HM_OK
 }
 
@@ -386,6 +399,9 @@ pub unsafe extern "C" fn hm_app_function(
     }
     if options.concurrency != 0 {
         added = added.concurrency(options.concurrency);
+    }
+    if app.is_private {
+        added = added.private();
     }
     if app.history {
         added = added.history();

@@ -92,6 +92,16 @@ impl ErrorKind {
     }
 }
 
+/// Whether the error of a function that has made no operation says that its input does not parse. All
+/// released SDKs say it in these words, so the rule for such inputs also holds for their programs.
+#[must_use]
+pub fn is_unfit_input(error: &[u8]) -> bool {
+    let after_name =
+        error.strip_prefix(b"the input of ").and_then(|it| it.splitn(2, |it| *it == b' ').nth(1));
+    error.starts_with(b"the value is not a valid ")
+        || after_name.is_some_and(|it| it.starts_with(b"is not valid: "))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -45,6 +45,7 @@ pub(crate) struct Hub {
     pub(crate) takes_effect_names: bool,
     /// Whether the engine knows limits of steps.
     pub(crate) knows_step_limits: bool,
+    pub(crate) knows_releases: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -111,6 +112,7 @@ impl Hub {
             may_skip_effect_begin: Layout::may_skip_effect_begin(&mapping),
             takes_effect_names: Layout::takes_effect_names(&mapping),
             knows_step_limits: Layout::knows_step_limits(&mapping),
+            knows_releases: Layout::knows_releases(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

@@ -48,6 +48,9 @@ const NAMED_EFFECTS_VERSION: u32 = 5;
 /// the same way.
 const STEP_LIMITS_VERSION: u32 = 6;
 
+/// The same for the operations from `AboutNext` on.
+const RELEASES_VERSION: u32 = 7;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -180,7 +183,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(STEP_LIMITS_VERSION),
+            u64::from(RELEASES_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -208,6 +211,11 @@ impl Layout {
     /// Whether the engine that wrote this header knows limits of steps.
     pub(crate) fn knows_step_limits(mapping: &Mapping) -> bool {
         Self::knows(mapping, STEP_LIMITS_VERSION)
+    }
+
+    /// Whether the engine that wrote this header knows the operations from `AboutNext` on.
+    pub(crate) fn knows_releases(mapping: &Mapping) -> bool {
+        Self::knows(mapping, RELEASES_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

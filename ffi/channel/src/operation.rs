@@ -171,6 +171,15 @@ pub enum OperationOf<Name, Key, Value> {
         /// Whether it has done so by a panic.
         has_panicked: bool,
     },
+    /// Says what the side effect that follows is about. Another version gets its result only if it says the
+    /// same. → `Done`.
+    AboutNext {
+        /// A hash of the arguments.
+        digest: u64,
+    },
+    /// Asks whether a release has replaced this version, as of the data that the function sees. This is not
+    /// recorded. → `Done` if so, otherwise `Absent`.
+    IsReplaced,
 }
 
 /// The outcome of an operation.
@@ -238,6 +247,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::LimitNext(_)
             | Self::KeyNextSpawn { .. }
             | Self::Ending { .. }
+            | Self::AboutNext { .. }
+            | Self::IsReplaced
             | Self::Shield => None,
         }
     }
@@ -295,6 +306,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             },
             Self::LimitNext(limits) => OperationOf::LimitNext(limits),
             Self::Shield => OperationOf::Shield,
+            Self::AboutNext { digest } => OperationOf::AboutNext { digest },
+            Self::IsReplaced => OperationOf::IsReplaced,
             Self::KeyNextSpawn { key } => OperationOf::KeyNextSpawn { key: to_key(key) },
             Self::Ending { undos, has_failed, has_panicked } => {
                 OperationOf::Ending { undos, has_failed, has_panicked }
@@ -358,6 +371,8 @@ impl<'a> Operation<'a> {
             Self::Ending { undos, has_failed, has_panicked } => {
                 to.0.u8(27).u32(undos).u8(has_failed.into()).u8(has_panicked.into())
             }
+            Self::AboutNext { digest } => to.0.u8(28).u64(digest),
+            Self::IsReplaced => to.0.u8(29),
         };
         Ok(())
     }
@@ -415,6 +430,8 @@ impl<'a> Operation<'a> {
                 has_failed: from.0.flag()?,
                 has_panicked: from.0.flag()?,
             },
+            28 => Self::AboutNext { digest: from.0.u64()? },
+            29 => Self::IsReplaced,
             other => return from.invalid_value(other),
         })
     }

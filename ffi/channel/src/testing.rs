@@ -620,6 +620,8 @@ impl FakeEngine {
             OwnedOperation::Secret { .. }
                 | OwnedOperation::LimitNext(_)
                 | OwnedOperation::KeyNextSpawn { .. }
+                | OwnedOperation::AboutNext { .. }
+                | OwnedOperation::IsReplaced
                 | OwnedOperation::Shield
         ) {
             return self.execute(attempt, operation);

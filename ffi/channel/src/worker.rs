@@ -392,6 +392,12 @@ impl Sender {
         self.hub.knows_step_limits
     }
 
+    /// Whether the engine knows the operations from [`Operation::AboutNext`] on.
+    #[must_use]
+    pub fn knows_releases(&self) -> bool {
+        self.hub.knows_releases
+    }
+
     /// Sends an operation. Returns the id of its answer.
     pub fn ask(&self, operation: &Operation<'_>) -> Result<u64, WorkerError> {
         self.hub.ask(self.slot, operation)

@@ -96,6 +96,8 @@ impl Parts {
             Operation::Secret { name: "key" },
             Operation::LimitNext(StepLimits { max_attempts: 3, retry_for_ms: 4, timeout_ms: 5 }),
             Operation::Shield,
+            Operation::AboutNext { digest: 7 },
+            Operation::IsReplaced,
             Operation::KeyNextSpawn { key: b"key" },
             Operation::Ending { undos: 3, has_failed: true, has_panicked: false },
             Operation::NotUndone { function: "refund", input: Data::Inline(b"in"), error: b"no" },

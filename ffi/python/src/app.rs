@@ -36,6 +36,7 @@ struct FunctionSettings {
     waits: bool,
     batched: bool,
     history: bool,
+    private: bool,
     schedule: Option<(String, String)>,
     webhook: Option<WebhookSettings>,
     queue: Option<QueueSettings>,
@@ -120,6 +121,7 @@ fn function(settings: FunctionSettings) -> Function {
         (settings.waits, Function::waits),
         (settings.batched, Function::batched),
         (settings.history, Function::history),
+        (settings.private, Function::private),
     ] {
         function = if is_set { set(function) } else { function };
     }

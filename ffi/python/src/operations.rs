@@ -86,6 +86,42 @@ impl Operations {
         self.0.get().begin(async move |mut it| it.ctx.write(&table, key, value).await)
     }
 
+    fn note_read(&self, table: &str, key: &[u8], value: &[u8]) -> PyResult<()> {
+        self.0.get().with_runner(|it| it.note_read(table, key, value))
+    }
+
+    fn note_unreadable(&self, why: &str) -> PyResult<()> {
+        self.0.get().with_runner(|it| it.note_unreadable(why))
+    }
+
+    fn note_call_by_name(&self) -> PyResult<()> {
+        self.0.get().with_runner(embed::Runner::note_call_by_name)
+    }
+
+    fn value_at_risk(&self, table: Text, key: Bytes, json: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.value_at_risk(&table, &key, &json).await)
+    }
+
+    /// `rewrite` reads JSON by the table's type, and writes it again. It may raise any exception.
+    fn keep_fields(
+        &self,
+        table: &str,
+        key: &[u8],
+        stored: &[u8],
+        json: &[u8],
+        rewrite: &Bound<'_, PyAny>,
+    ) -> PyResult<Vec<u8>> {
+        let nonsense = embed::NONSENSE.trim_matches(['[', ']']);
+        let ignores = |probe: &[u8]| {
+            let again =
+                rewrite.call1((probe,)).ok().and_then(|again| again.extract::<Bytes>().ok());
+            again.is_some_and(|again| !String::from_utf8_lossy(&again).contains(nonsense))
+        };
+        embed::keep_fields(stored, json, &ignores).or_else(|why| {
+            Err(exception(self.0.get().with_runner(|it| it.end_before_loss(table, key, &why))?))
+        })
+    }
+
     fn draft(&self, len: usize) -> PyResult<Step> {
         self.0.get().begin(async move |mut it| it.ctx.draft(len).await.map(Draft::new))
     }
@@ -218,9 +254,12 @@ impl Operations {
         self.0.get().with_runner(|it| it.time_limit_of_next())
     }
 
-    fn begin_side_effect(&self, name: Bytes) -> PyResult<Step> {
+    fn begin_side_effect(&self, name: Bytes, subject: Option<Bytes>) -> PyResult<Step> {
         self.0.get().begin(async move |mut it| {
             it.ctx.name_next_effect(name);
+            if let Some(subject) = subject {
+                it.ctx.about_next_effect(subject);
+            }
             Ok(it.begin_side_effect().await?.map(Copied))
         })
     }

@@ -1,7 +1,8 @@
 """Random sagas, and random acts of people who repair them, in a cluster.
 
 Each saga runs once for each kind of the functions that it calls, and releases change that kind. All have to
-end done, wholly undone, or listed as in doubt, and nothing may happen twice.
+end done, wholly undone, or listed as in doubt, and nothing may happen twice. Other releases add, rename or
+remove a field. No call may end because of that, and no replaced version may erase a field.
 `engine/node/src/tests/equivalence.rs` does the same in Rust.
 """
 
@@ -24,6 +25,10 @@ BATCH = 10
 SAGAS = int(os.environ.get("HALFMOON_SAGAS", BATCH))
 FIRST_SAGA = int(os.environ.get("HALFMOON_FIRST_SAGA", "0"))
 TROUBLES = ["slow", "silent", "no refunds"]
+ACTS = ["cancel", "cancel", "cancel many", "release", "rollback", "prune", "retype", "retype"]
+PLACES = ["VALUE", "INPUT", "RESULT"]
+CHANGES = ["added", "renamed", "removed"]
+PROMISES = hm.Table("promises", bool)
 
 
 class Provider(ThreadingTCPServer):
@@ -88,7 +93,7 @@ class Handler(StreamRequestHandler):
             self.wfile.write(b"+" if is_made else b"-")
 
 
-def release(cluster: Cluster, shift: int, has_pay: bool = True) -> hm.Client:
+def release(cluster: Cluster, shift: int, *forms: str, has_pay: bool = True) -> hm.Client:
     bundle = cluster.data.parent / f"{shift}-{has_pay}.zip"
     if not bundle.exists():
         source = cluster.data.parent / "app" / "kinds.py"
@@ -96,15 +101,18 @@ def release(cluster: Cluster, shift: int, has_pay: bool = True) -> hm.Client:
         text = (APPS / "kinds.py").read_text().replace("SHIFT = 0", f"SHIFT = {shift}")
         source.write_text(text.replace("HAS_PAY = True", f"HAS_PAY = {has_pay}"))
         subprocess.run([sys.executable, "-m", "halfmoon.bundle", source, bundle], check=True)
-    return cluster.deploy(bundle, "default", "--prune")
+    return cluster.deploy(bundle, "default", "--prune", *(f"--env={it}" for it in forms))
 
 
 def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
     """Returns the flaws in the books."""
     client, luck = release(cluster, 0), random.Random(first)
     sagas: list[dict[str, str]] = []
+    loops = {}
     for number in range(first, first + BATCH):
         order = {"port": provider.server_address[1], "notes_first": luck.random() < 0.3}
+        order["extra"] = {"number": 0, "note": ""}
+        loops[str(number)] = client.start("remind", order | {"name": str(number), "variant": 0})
         sagas.append({})
         for variant in range(3):
             name = f"{number}.{variant}"
@@ -118,7 +126,7 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
         return [id for saga in luck.sample(sagas, 3) for id in saga.values()]
 
     # A request may come too late for some of its calls.
-    for act in luck.sample(["cancel", "cancel", "cancel many", "release", "rollback", "prune"], 6):
+    for act in luck.sample(ACTS, len(ACTS)):
         if act == "cancel":
             # Each request waits a while for the end of its call.
             with ThreadPoolExecutor(BATCH) as pool:
@@ -128,16 +136,24 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
         else:
             if act == "rollback":
                 cluster.run("rollback")
+            elif act == "retype":
+                release(cluster, 0, f"{luck.choice(PLACES)}={luck.choice(CHANGES)}")
+                for name in luck.sample(list(loops), 4):
+                    client.resolve(PROMISES, name, True)
             else:
                 release(cluster, luck.randrange(1, 3), has_pay=act == "release")
             cluster.run("invocations", "resume", "--version=current", *some())
 
+    release(cluster, luck.randrange(1, 3), *(f"{place}=mended" for place in PLACES))
+    for name in [*provider.troubles, *loops]:
+        client.call("block", name)
     provider.is_mended.set()
-    release(cluster, luck.randrange(1, 3))
-    versions = itertools.cycle(["current", "recorded"])
+    for name in loops:
+        client.resolve(PROMISES, name, True)
+    choices = itertools.cycle(["--accept-inputs", "--version=recorded"])
 
     def have_ended() -> bool:
-        cluster.run("invocations", "resume", "--state=parked", f"--version={next(versions)}")
+        cluster.run("invocations", "resume", "--state=parked,retrying", next(choices))
         return not cluster.ask("invocations")["invocations"]
 
     until(have_ended)
@@ -151,6 +167,13 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
         except hm.Fail as failure:
             end = str(failure)
         ends[id] = (name, end)
+
+    assert all(call.result(timeout=TIMEOUT_S) is None for call in loops.values())
+    for name, end in [*ends.values(), *((name, "done") for name in loops)]:
+        account = client.call("block", name)
+        assert "is not valid" not in end, name
+        assert account.get("blocked"), name
+        assert end != "done" or account["number"] == 2, name
 
     def are_doubts_listed() -> bool:
         failed = cluster.ask("invocations", "--state=failed", "--limit=1000")["invocations"]

@@ -162,6 +162,7 @@ pub struct Function {
     pub(crate) waits: bool,
     pub(crate) is_batched: bool,
     pub(crate) keeps_history: bool,
+    pub(crate) is_private: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
     /// Whether the planned time of a schedule can be the function's input, as far as that is known.
@@ -204,6 +205,7 @@ impl Function {
             waits: false,
             is_batched: false,
             keeps_history: false,
+            is_private: false,
             schedule: None,
             takes_planned_time: || true,
             stand_in: None,
@@ -256,6 +258,12 @@ impl Function {
     #[must_use]
     pub fn history(self) -> Self {
         Self { keeps_history: true, ..self }
+    }
+
+    /// Lets only other functions and its schedule start the function. A client's request gets 403.
+    #[must_use]
+    pub fn private(self) -> Self {
+        Self { is_private: true, ..self }
     }
 
     /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time

@@ -15,6 +15,8 @@ pub use halfmoon_channel::{ErrorKind, WorkerError, WorkerSide, connect_from_env}
 use halfmoon_channel::{Incoming, Invocation, RunsAs, Slot, TaskSide, webhook};
 
 use crate::app::Handler;
+#[cfg(feature = "json")]
+pub use crate::json::fields::{NONSENSE, keep_fields};
 use crate::link::{Link, Port};
 pub use crate::mailbox::ROOM_PAUSE;
 use crate::mailbox::{self, Mailbox, Timer};
@@ -123,6 +125,7 @@ impl Runner {
         let Invocation { function, instance, attempt, time_limit_ms, input } = invocation;
         let ops = &mut self.ctx.ops;
         ops.begin(instance, attempt, time_limit_ms);
+        ops.link.flaws.uses_handles = true;
 
         let mut sides = Vec::new();
         if let Some(declared) = self.threads.app.find(&function) {
@@ -195,6 +198,40 @@ impl Runner {
     /// Ends a run of a transaction's body. Returns `None` if the body has to run again.
     pub async fn end_transaction(&mut self, result: Result<()>) -> Result<Option<()>> {
         self.ctx.ops.end_transaction(std::mem::take(&mut self.writes), result).await
+    }
+}
+
+/// What the other language needs to keep the rules for changed types.
+#[cfg(feature = "json")]
+impl Runner {
+    /// Notes that the function names a callee by a text, which may come from its input.
+    pub const fn note_call_by_name(&mut self) {
+        self.ctx.ops.link.flaws.uses_handles = false;
+    }
+
+    /// Notes that a stored value or a result does not fit its type.
+    pub fn note_unreadable(&mut self, why: &str) {
+        self.ctx.ops.link.flaws.note_unreadable(&why);
+    }
+
+    /// Notes that the function has read an object as JSON. One that does not exist is empty.
+    pub fn note_read(&mut self, table: &str, key: &[u8], value: &[u8]) {
+        self.ctx.ops.remembered.note(table, key, value, |_| false);
+    }
+
+    /// What the function has read of an object, if this JSON needs [`keep_fields`] before it replaces that.
+    pub async fn value_at_risk(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        json: &[u8],
+    ) -> Result<Option<Vec<u8>>> {
+        Ok(self.ctx.ops.value_at_risk(table, key, json).await?.map(|(value, _)| value))
+    }
+
+    /// Ends the attempt with the error of [`keep_fields`].
+    pub fn end_before_loss(&mut self, table: &str, key: &[u8], why: &str) -> Error {
+        self.ctx.ops.end_before_loss(table, key, why)
     }
 }
 

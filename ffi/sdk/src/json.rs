@@ -1,5 +1,11 @@
 //! Handlers, values and calls as JSON.
 
+mod exact;
+pub(crate) mod fields;
+pub(crate) mod stored;
+#[cfg(test)]
+mod tests;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -8,6 +14,7 @@ use crate::ops::Ops;
 #[cfg(feature = "async")]
 use crate::{AsyncCtx, AsyncTxn};
 use crate::{Ctx, Error, Result, Txn, Value};
+pub(crate) use exact::{encode, encode_stored};
 
 /// The byte-order mark that some editors and Windows put before UTF-8 text.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -97,33 +104,9 @@ pub(crate) fn takes_planned_time<In: DeserializeOwned>() -> bool {
     planned_time::<In>("2030-01-01T00:00:00+00:00").is_some()
 }
 
-/// Parses the value of an object. The error names the object.
-pub(crate) fn parse_stored<T: DeserializeOwned>(
-    value: Option<Value>,
-    table: &str,
-    key: &[u8],
-) -> Result<Option<T>> {
-    value.map(|value| parse_object(&value, table, key)).transpose()
-}
-
-pub(crate) fn parse_object<T: DeserializeOwned>(
-    value: &[u8],
-    table: &str,
-    key: &[u8],
-) -> Result<T> {
-    serde_json::from_slice(value).map_err(|why| Error::Form {
-        wanted: "JSON value of this type",
-        why: format!("table {table}, key {:?}: {why}", String::from_utf8_lossy(key)),
-    })
-}
-
-pub(crate) fn encode(value: &impl Serialize) -> Result<Vec<u8>> {
-    Ok(serde_json::to_vec(value)?)
-}
-
 /// The record of a side effect that has happened: its result, or why that has no JSON.
 fn record_of(result: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(result).unwrap_or_else(|why| [NO_JSON, why.to_string().as_bytes()].concat())
+    encode(result).unwrap_or_else(|why| [NO_JSON, why.to_string().as_bytes()].concat())
 }
 
 fn parse_record<T: DeserializeOwned>(ops: &mut Ops, record: &[u8]) -> Result<T> {
@@ -134,9 +117,11 @@ fn parse_record<T: DeserializeOwned>(ops: &mut Ops, record: &[u8]) -> Result<T> 
     parsed.map_err(|why| ops.end_after_effect(&why))
 }
 
-/// A value together with its JSON.
-pub(crate) fn with_json<T: Serialize>(value: T) -> Result<(T, Vec<u8>)> {
-    encode(&value).map(|json| (value, json))
+impl Ops {
+    /// Parses the result of a call.
+    pub(crate) fn parse_result<T: DeserializeOwned>(&mut self, result: &Value) -> Result<T> {
+        result.json().inspect_err(|why| self.link.flaws.note_unreadable(why))
+    }
 }
 
 impl Value {
@@ -163,7 +148,7 @@ impl Ctx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read(table, &key)?, table, key.as_ref())
+        ready(self.ops.read_json(table, key.as_ref()))
     }
 
     /// Reads an object as it is now, like [`Ctx::read_latest`].
@@ -172,7 +157,7 @@ impl Ctx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read_latest(table, &key)?, table, key.as_ref())
+        ready(self.ops.read_latest_json(table, key.as_ref()))
     }
 
     /// Writes an object.
@@ -182,7 +167,8 @@ impl Ctx {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        self.write(table, key, encode(value)?)
+        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?))?;
+        self.write(table, key, json)
     }
 
     /// Replaces an object by the result of `change`, like [`Ctx::update`]. Returns the new value. If the old
@@ -191,11 +177,9 @@ impl Ctx {
         &mut self,
         table: &str,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Option<T>) -> T,
+        change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
-        let key = key.as_ref();
-        let change = |old| with_json(change(parse_stored(old, table, key)?));
-        Ok(ready(self.ops.update(table, key, change))?.0)
+        ready(self.ops.update_json(table, key.as_ref(), change))
     }
 
     /// Calls a function and waits for its result.
@@ -204,7 +188,8 @@ impl Ctx {
         function: &str,
         input: &impl Serialize,
     ) -> Result<T> {
-        self.call(function, encode(input)?)?.json()
+        let result = self.call(function, encode(input)?)?;
+        self.ops.parse_result(&result)
     }
 
     /// Starts a function without waiting for it, like [`Ctx::spawn`].
@@ -242,7 +227,7 @@ impl Txn<'_> {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read(table, &key)?, table, key.as_ref())
+        ready(self.ops.read_json(table, key.as_ref()))
     }
 
     /// Writes an object when the transaction commits.
@@ -252,7 +237,8 @@ impl Txn<'_> {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        self.write(table, key, encode(value)?)
+        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?))?;
+        self.write(table, key, json)
     }
 }
 
@@ -265,7 +251,7 @@ impl AsyncCtx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read(table, &key).await?, table, key.as_ref())
+        self.ops.read_json(table, key.as_ref()).await
     }
 
     /// Reads an object as it is now, like [`AsyncCtx::read_latest`].
@@ -274,7 +260,7 @@ impl AsyncCtx {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read_latest(table, &key).await?, table, key.as_ref())
+        self.ops.read_latest_json(table, key.as_ref()).await
     }
 
     /// Writes an object.
@@ -284,7 +270,8 @@ impl AsyncCtx {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        self.write(table, key, encode(value)?).await
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?).await?;
+        self.write(table, key, json).await
     }
 
     /// Replaces an object by the result of `change`, like [`Ctx::update_json`].
@@ -292,11 +279,9 @@ impl AsyncCtx {
         &mut self,
         table: &str,
         key: impl AsRef<[u8]>,
-        mut change: impl FnMut(Option<T>) -> T,
+        change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
-        let key = key.as_ref();
-        let change = |old| with_json(change(parse_stored(old, table, key)?));
-        Ok(self.ops.update(table, key, change).await?.0)
+        self.ops.update_json(table, key.as_ref(), change).await
     }
 
     /// Calls a function and waits for its result.
@@ -305,7 +290,8 @@ impl AsyncCtx {
         function: &str,
         input: &impl Serialize,
     ) -> Result<T> {
-        self.call(function, encode(input)?).await?.json()
+        let result = self.call(function, encode(input)?).await?;
+        self.ops.parse_result(&result)
     }
 
     /// Starts a function without waiting for it, like [`AsyncCtx::spawn`].
@@ -341,7 +327,7 @@ impl AsyncTxn<'_> {
         table: &str,
         key: impl AsRef<[u8]>,
     ) -> Result<Option<T>> {
-        parse_stored(self.read(table, &key).await?, table, key.as_ref())
+        self.ops.read_json(table, key.as_ref()).await
     }
 
     /// Writes an object when the transaction commits.
@@ -351,6 +337,7 @@ impl AsyncTxn<'_> {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        self.write(table, key, encode(value)?).await
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?).await?;
+        self.write(table, key, json).await
     }
 }

@@ -68,6 +68,7 @@ mod mailbox;
 mod manifest;
 mod ops;
 mod queue;
+mod repair;
 mod serve;
 #[cfg(feature = "async")]
 mod tasks;
@@ -83,6 +84,8 @@ pub use app::{App, AppError, Function, Order, Prefer, Protocol, Table};
 pub use ctx::AsyncCtx;
 pub use ctx::Ctx;
 pub use error::{Error, Result};
+#[cfg(feature = "client")]
+pub use halfmoon_api as api;
 pub use halfmoon_channel::DESCRIBE_ENV;
 pub use halfmoon_channel::limits;
 pub use halfmoon_channel::scan::Page;
@@ -140,4 +143,7 @@ mod pages {
 
     #[doc = include_str!("../../../docs/recipes.md")]
     struct Recipes;
+
+    #[doc = include_str!("../../../docs/operating/http.md")]
+    struct Http;
 }

@@ -13,11 +13,12 @@ use std::time::{Duration, Instant};
 use halfmoon_channel::limits::{OUTSTANDING_MAX, VALUE_MAX_BYTES};
 use halfmoon_channel::{
     AllocError, Answer, Data, Draft, EndReason, Finish, Incoming, Invocation, Level, Operation,
-    Sender, Slot, WorkerError, WorkerSide,
+    Refusal, Sender, Slot, WorkerError, WorkerSide,
 };
 
 #[cfg(feature = "async")]
 use crate::mailbox::Port as TaskPort;
+use crate::repair::Flaws;
 use crate::{Error, Result};
 
 /// How long a function waits for room in the arena while other functions of its process hold that room.
@@ -114,6 +115,7 @@ pub(crate) struct Link {
     retry: Option<Retry>,
     /// When the last side effect was recorded, if no operation was sent since.
     effect_recorded_at: Option<Instant>,
+    pub(crate) flaws: Flaws,
 }
 
 /// Why a function has to be attempted again, and after how long.
@@ -134,6 +136,7 @@ impl Link {
             end_reason: None,
             retry: None,
             effect_recorded_at: None,
+            flaws: Flaws::NONE,
         }
     }
 
@@ -177,6 +180,11 @@ impl Link {
     /// Whether the engine knows limits of steps, and all that came with them.
     pub(crate) fn knows_step_limits(&self) -> bool {
         self.port.sender().knows_step_limits()
+    }
+
+    /// Whether the engine compares what side effects are about, and tells whether a version is replaced.
+    pub(crate) fn knows_releases(&self) -> bool {
+        self.port.sender().knows_releases()
     }
 
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
@@ -245,6 +253,7 @@ impl Link {
 
     fn ask(&mut self, operation: &Operation<'_>, mut draft: Option<Draft>) -> Result<u64> {
         self.effect_recorded_at = None;
+        self.flaws.note_operation();
         let is_write = matches!(operation, Operation::Write { .. });
         if let Some(draft) = &mut draft
             && is_write
@@ -346,7 +355,12 @@ impl Link {
         loop {
             if let Some(answer) = self.answers.remove(&id) {
                 return match answer {
-                    Answer::Refused { code, text } => Err(Error::Refused { code, text }),
+                    Answer::Refused { code, text } => {
+                        if matches!(code, Refusal::UnknownTable | Refusal::UnknownFunction) {
+                            self.flaws.note_unknown_name(&text);
+                        }
+                        Err(Error::Refused { code, text })
+                    }
                     Answer::Ended(reason) => Err(Error::Ended(reason)),
                     answer => Ok(answer),
                 };

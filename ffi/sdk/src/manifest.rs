@@ -54,7 +54,7 @@ fn function(function: &Function) -> String {
     });
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -65,6 +65,7 @@ fn function(function: &Function) -> String {
         if function.waits { ",\"waits\":true" } else { "" },
         if function.is_batched { ",\"batched\":true" } else { "" },
         if function.keeps_history { ",\"history\":true" } else { "" },
+        if function.is_private { ",\"private\":true" } else { "" },
         schedule.unwrap_or_default(),
         function.webhook.as_ref().map(webhook).unwrap_or_default(),
         function.queue.as_ref().map(queue).unwrap_or_default(),

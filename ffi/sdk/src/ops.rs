@@ -31,7 +31,10 @@ use std::time::Duration;
 
 use halfmoon_channel::{Answer, Refusal};
 
+#[cfg(feature = "json")]
+use crate::json::stored::Remembered;
 use crate::link::Link;
+use crate::repair::Flaws;
 use crate::{Error, Function, Limits, Result};
 
 /// One attempt of an invocation.
@@ -51,6 +54,8 @@ pub(crate) struct Ops {
     pub(crate) written_tables: Option<Vec<String>>,
     /// The name that the function has given to its next side effect.
     effect_name: Option<Vec<u8>>,
+    /// A hash of what that side effect is about.
+    effect_digest: Option<u64>,
     /// Whether this attempt has begun a side effect.
     has_begun_effect: bool,
     /// Whether the function has asked for a side effect that has no outcome yet.
@@ -63,6 +68,8 @@ pub(crate) struct Ops {
     next_limits: Limits,
     /// What decides the kind of the function's error.
     met: errors::Met,
+    #[cfg(feature = "json")]
+    pub(crate) remembered: Remembered,
 }
 
 impl Ops {
@@ -78,12 +85,15 @@ impl Ops {
             stand_in: None,
             written_tables: None,
             effect_name: None,
+            effect_digest: None,
             has_begun_effect: false,
             is_in_effect: false,
             spawn_key: None,
             undos: Vec::new(),
             next_limits: Limits::new(),
             met: errors::Met::NOTHING,
+            #[cfg(feature = "json")]
+            remembered: Remembered::NOTHING,
         }
     }
 
@@ -93,13 +103,14 @@ impl Ops {
         self.attempt = attempt;
         self.time_limit = (time_limit_ms != 0).then(|| Duration::from_millis(time_limit_ms));
         self.unjoined = unjoined::Unjoined::NONE;
-        self.effect_name = None;
+        (self.effect_name, self.effect_digest) = (None, None);
         self.has_begun_effect = false;
         self.is_in_effect = false;
         self.spawn_key = None;
         self.undos.clear();
         self.next_limits = Limits::new();
         self.met = errors::Met::NOTHING;
+        self.link.flaws = Flaws::NONE;
     }
 
     /// Takes over the settings of the function that is about to run.

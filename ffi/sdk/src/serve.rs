@@ -6,14 +6,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use halfmoon_channel::{
-    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, broken,
-    connect_from_env,
+    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
 };
 
 use crate::app::Handler;
 use crate::link::{Link, Port, ready};
 use crate::ops::Ops;
-use crate::value::RESULT;
 use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
 
 /// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
@@ -223,10 +221,12 @@ pub(crate) async fn conclude(
     ops: &mut Ops,
     mut outcome: RunOutcome,
 ) -> Result<Option<String>, WorkerError> {
-    if let Ok(Err(error @ Error::Form { wanted: RESULT, .. })) = &mut outcome
-        && !broken!(UnreadableResultUndoes)
+    #[cfg(feature = "json")]
     {
-        *error = Error::retry(format!("a call has succeeded, but {error}"));
+        ops.remembered = crate::json::stored::Remembered::NOTHING;
+    }
+    if let Ok(Err(error)) = outcome {
+        outcome = Ok(Err(ops.unless_flaw(error)));
     }
     if ops.may_be_stopped(&outcome) && Box::pin(ops.is_stopped(&outcome)).await? {
         outcome = Ok(Err(Error::Cancelled));

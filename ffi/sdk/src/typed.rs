@@ -55,7 +55,12 @@ pub struct Scope<'a> {
     transaction: Option<&'a mut Writes>,
 }
 
-impl Scope<'_> {
+impl<'a> Scope<'a> {
+    const fn new(ops: &'a mut Ops, transaction: Option<&'a mut Writes>) -> Self {
+        ops.link.flaws.uses_handles = true;
+        Self { ops, transaction }
+    }
+
     /// Writes an object, or deletes it.
     async fn write(self, table: &str, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let write = match value {
@@ -79,7 +84,7 @@ impl AnyCtx for Ctx {
     }
 
     fn scope(&mut self) -> Scope<'_> {
-        Scope { ops: &mut self.ops, transaction: None }
+        Scope::new(&mut self.ops, None)
     }
 }
 
@@ -91,7 +96,7 @@ impl AnyCtx for Txn<'_> {
     }
 
     fn scope(&mut self) -> Scope<'_> {
-        Scope { ops: self.ops, transaction: Some(&mut self.writes) }
+        Scope::new(self.ops, Some(&mut self.writes))
     }
 }
 
@@ -107,7 +112,7 @@ impl AnyCtx for AsyncCtx {
     }
 
     fn scope(&mut self) -> Scope<'_> {
-        Scope { ops: &mut self.ops, transaction: None }
+        Scope::new(&mut self.ops, None)
     }
 }
 
@@ -120,6 +125,6 @@ impl AnyCtx for AsyncTxn<'_> {
     }
 
     fn scope(&mut self) -> Scope<'_> {
-        Scope { ops: self.ops, transaction: Some(&mut self.writes) }
+        Scope::new(self.ops, Some(&mut self.writes))
     }
 }

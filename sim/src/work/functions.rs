@@ -412,6 +412,7 @@ impl Client {
             webhook: None,
             id,
             keyed: true,
+            is_retry: false,
             known_ids: Vec::new(),
             function: program.function(),
             input: program.input(),
@@ -453,7 +454,7 @@ impl Client {
             | Invoked::KnownAs(_)
             | Invoked::Parked { .. }
             | Invoked::WithoutKey(_)
-            | Invoked::CannotDelay
+            | Invoked::Private | Invoked::CannotDelay
             | Invoked::BeyondTail { .. } => {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }

@@ -3,7 +3,7 @@
 //! payroll fails if a wage was not paid as it was told.
 #![expect(clippy::wildcard_enum_match_arm, reason = "any other answer is unexpected")]
 
-use halfmoon_channel::ErrorKind;
+use halfmoon_channel::{ErrorKind, Refusal};
 use halfmoon_host::operation::Operation;
 use halfmoon_wire::payload::Waited;
 use halfmoon_wire::wait::child;
@@ -27,6 +27,10 @@ pub(super) async fn payroll(caller: &Caller, table: u8) -> ProgramResult<Reply> 
     let input = |employee: u8| [&[table, employee][..], &drawn].concat();
     let has_bug = caller.version() & 1 == 0;
     let employees = if caller.version() & 6 == 0 { [1, 0, 2] } else { [0, 1, 2] };
+
+    if drawn[1] % 4 == 0 {
+        return pay_by_bank(caller, waits, employees, has_bug).await;
+    }
 
     let mut paid = Vec::new();
     for employee in employees {
@@ -54,6 +58,37 @@ pub(super) async fn payroll(caller: &Caller, table: u8) -> ProgramResult<Reply> 
         if entries != i64::from(paid.contains(&employee)) * (1 + i64::from(is_told)) {
             let told = format!("{paid:?} were paid; cancelled: {is_told}");
             return Err(Stopped::Failed(format!("{employee} has {entries} entries, but {told}")));
+        }
+    }
+    Ok(waits.end(Vec::new()))
+}
+
+/// Pays by side effects, each of which says whom it is about. No receipt may be that of another employee.
+async fn pay_by_bank(
+    caller: &Caller,
+    waits: Waits<'_>,
+    employees: [u8; 3],
+    has_bug: bool,
+) -> ProgramResult<Reply> {
+    for employee in employees {
+        if has_bug && employee == 2 {
+            return Err(Stopped::Retry(BUG.to_owned()));
+        }
+        caller.ask_without_result(Operation::AboutNext { digest: employee.into() }).await?;
+        let mut answer = caller.ask(Operation::SideEffectBegin).await?;
+        if answer == Answer::Go {
+            answer =
+                caller.ask(Operation::SideEffectDone { result: vec![employee].into() }).await?;
+        }
+        match answer {
+            Answer::Value(receipt) if receipt != [employee] => {
+                return Err(Stopped::Failed(format!(
+                    "{employee} has got the receipt of {receipt:?}"
+                )));
+            }
+            Answer::Done | Answer::Value(_) => {}
+            Answer::Refused { code: Refusal::Cancelled, .. } => break,
+            other => return Err(unexpected(other)),
         }
     }
     Ok(waits.end(Vec::new()))

@@ -47,6 +47,10 @@ pub(super) fn handle_all(
     } else {
         let handled = || all.invocations.iter().filter(|one| one.error.is_none());
         handled().for_each(|one| print(&format!("{} {done}", one.id)));
+        let warnings: Vec<_> = handled().filter_map(|one| one.warning.as_ref()).collect();
+        if let Some(first) = warnings.first() {
+            print(&format!("note for {} of them: {}", warnings.len(), printable(first)));
+        }
         print(&format!("{} {done}", handled().count()));
     }
     anyhow::ensure!(troubles.is_empty(), "{}", troubles.join("\n"));

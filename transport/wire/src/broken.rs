@@ -630,6 +630,30 @@ rules! {
     NoRehearsal,
     /// A call whose input is not known may get any input from another version.
     UnknownInputPasses,
+    /// A step in the log answers another version, whatever that asks.
+    QuestionNotLogged,
+    /// A suspended root forgets the questions of its steps.
+    QuestionsNotCarried,
+    /// A version has to repeat its own arguments.
+    OwnQuestionsCompared,
+    /// A replaced version erases the fields that it does not know.
+    ReplacedErasesFields,
+    /// The current version keeps such fields, too.
+    CurrentKeepsFields,
+    /// A call ends if another version cannot parse its input.
+    UnfitInputEnds,
+    /// An error that has to wait for a repair is a result once it is wrapped.
+    WrappedErrorEnds,
+    /// The refusal of a handle that is not declared is replayed after the repair.
+    UndeclaredStaysRefused,
+    /// A number that JSON does not have is written as `null`.
+    NanWritten,
+    /// A hash map is written in its own order.
+    MapsUnsorted,
+    /// A loop stays outside of the queue that a release has given it.
+    RoundSkipsQueue,
+    /// A client may call a private function.
+    PrivateIsPublic,
     /// A release changes the keys of a queue although a root has entered since its check.
     ReleaseMissesEntry,
     /// A root enters a line although a release has changed the keys since it has found that line.

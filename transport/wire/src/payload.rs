@@ -3,6 +3,7 @@
 //! A payload has the full names of the objects and instances that it is about. Two names may have the same
 //! tag, so a reader that finds a record through a tag also compares the names.
 
+mod question;
 mod terms;
 
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
@@ -11,6 +12,7 @@ use crate::{
     DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
     tag,
 };
+pub use question::Question;
 pub use terms::{Role, Terms};
 
 /// The name of a payload in error messages.
@@ -109,6 +111,7 @@ fn skim(payload: &[u8]) -> Result<(InstanceId, Option<SkimmedInit>, Body), Decod
     let mut reader = Reader::skimming(payload, WHAT);
     let (instance, _run) = (reader.instance()?, reader.run()?);
     let root = reader.option(|reader| Init::decode(reader).map(|init| init.skimmed()))?;
+    Question::decode(&mut reader)?;
     let body = Body::decode(&mut reader)?;
     reader.finish().map(|()| (instance, root, body))
 }
@@ -371,6 +374,8 @@ pub struct Entry {
     /// The root's Init. It is either in the root's first step, or in a record of its own. A checkpoint has an
     /// Init, too, and a Finish may repeat the Init.
     pub init: Option<Init>,
+    /// What the function has asked for, if the record is a step whose body does not show that.
+    pub question: Option<Question>,
     /// What the record says.
     pub body: Body,
 }
@@ -779,6 +784,9 @@ impl Entry {
         let mut out = Writer(&mut bytes);
         out.u128(self.instance.0).u128(self.run.0);
         out.option(self.init.as_ref(), |out, init| init.encode(out));
+        if let Some(question) = self.question {
+            question.encode(&mut out);
+        }
         self.body.encode(&mut out);
         bytes
     }
@@ -801,6 +809,7 @@ impl Entry {
             instance: reader.instance()?,
             run: reader.run()?,
             init: reader.option(Init::decode)?,
+            question: Question::decode(&mut reader)?,
             body: Body::decode(&mut reader)?,
         };
         reader.finish()?;

@@ -86,6 +86,9 @@ pub const SHARED_CHECKSUMS: u16 = 9;
 /// From this version on, nodes tell what keeps them from working.
 pub const TROUBLES: u16 = 10;
 
+/// From this version on, a step may have a question, and a function may be private.
+pub const QUESTIONS: u16 = 10;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {

@@ -71,7 +71,7 @@ const PACKAGES: &[Package] = &[
         &["halfmoon-wire", "halfmoon-transport", "halfmoon-reactor", "halfmoon-tcp"],
     ),
     package("halfmoon-channel", Unsafe { files: 2 }, &["halfmoon-wire", "halfmoon-transport"]),
-    package("halfmoon", Impure, &["halfmoon-channel"]),
+    package("halfmoon", Impure, &["halfmoon-api", "halfmoon-channel"]),
     package("halfmoon-c", Unsafe { files: 3 }, &["halfmoon", "halfmoon-channel"]),
     package("halfmoon-connections", Impure, &[]),
     package("halfmoon-postgres", Impure, &["halfmoon", "halfmoon-connections"]),

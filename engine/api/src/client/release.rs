@@ -19,6 +19,8 @@ const OF_0_2: u16 = 6;
 pub(super) const OF_0_3: u16 = 7;
 /// The lane version of 0.4.0.
 pub(super) const OF_0_4: u16 = 8;
+/// The lane version of 0.6.0.
+pub(super) const OF_0_6: u16 = 10;
 
 impl http::Client {
     /// Checks that the engine knows a lane version. An engine that has once passed is not asked again.

@@ -8,12 +8,12 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::release::{OF_0_3, OF_0_4};
+use super::release::{OF_0_3, OF_0_4, OF_0_6};
 use super::{Error, NotSent};
 use crate::access::Access;
 use crate::functions::{
-    DeployQuery, Deployment, Functions, ProgramQuery, RollbackQuery, Runtimes, Schedules,
-    Undeployed, Versions,
+    DeployCheck, DeployQuery, Deployment, Functions, ProgramQuery, RollbackQuery, Runtimes,
+    Schedules, Undeployed, Versions, VersionsQuery,
 };
 use crate::history::History;
 use crate::http::{self, Call, Reply};
@@ -290,6 +290,13 @@ impl Request<Deployment> {
         Self { path: with_query(&self.path, &query), ..self }
     }
 
+    /// Deploys nothing, and replays a sample of the unfinished calls on the binary of a new deployment.
+    pub fn check(self) -> Request<DeployCheck> {
+        let query = self.path.find('?').map_or("", |start| &self.path[start..]);
+        Request { path: [path::DEPLOY_CHECK, query].concat(), ..self.answer_as() }
+            .needs_lane_version(OF_0_6)
+    }
+
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
     pub fn rollback(query: &RollbackQuery) -> Self {
         Self::new(Method::POST, with_query(path::ROLLBACK, query), json).timeout(DEPLOY_WITHIN)
@@ -321,6 +328,12 @@ impl Request<Versions> {
     /// Lists the versions that are kept.
     pub fn versions() -> Self {
         Self::new(Method::GET, path::VERSIONS.to_owned(), json)
+    }
+
+    /// Counts the unfinished calls of each version, too. Engines before 0.6.0 do not.
+    pub fn with_calls(self) -> Self {
+        Self { path: with_query(&self.path, &VersionsQuery { calls: true }), ..self }
+            .timeout(MANY_WITHIN)
     }
 }
 

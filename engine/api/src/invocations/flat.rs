@@ -61,6 +61,9 @@ pub(crate) struct FlatInvocation {
     /// If finished: the result, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     result_bytes: Option<Vec<u8>>,
+    /// In the answer to a resume: what the engine cannot check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
 }
 
 impl From<Invocation> for FlatInvocation {

@@ -301,3 +301,38 @@ async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
         tokio::join!(client.send(&request), engines).0.unwrap();
     }
 }
+
+#[tokio::test]
+async fn a_call_is_sent_with_its_key_until_it_has_ended() {
+    let error = |code: &str| format!(r#"{{"error":{{"code":"{code}","message":""}}}}"#);
+    let running = ("202 Accepted", r#"{"id":"a","status":"running"}"#.to_owned());
+    let (away, refused) = (("503 Away", error("unavailable")), ("403 No", error("forbidden")));
+    for (answers, wanted) in [
+        (
+            vec![
+                away.clone(),
+                ("502 Proxy", String::new()),
+                running.clone(),
+                ("200 OK", "7".to_owned()),
+            ],
+            "Ok(b\"7\")",
+        ),
+        (vec![running.clone(), ("422 No", error("function_failed"))], "Err(Answered"),
+        (vec![away, refused.clone()], "Err(Answered"),
+        (vec![running, refused], "Err(Unknown"),
+    ] {
+        let (listener, address) = listen().await;
+        let serve = async {
+            for (head, body) in &answers {
+                let request = answer(&listener, head, body).await;
+                assert!(
+                    request.contains("/shop.f/") && request.contains("idempotency-key: k"),
+                    "{request}"
+                );
+            }
+        };
+        let client = Client::from(address).namespace("shop");
+        let result = format!("{:?}", tokio::join!(client.call("f", "k", ""), serve).0);
+        assert!(result.starts_with(wanted), "{answers:?}: {result}");
+    }
+}

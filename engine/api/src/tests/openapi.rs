@@ -480,6 +480,14 @@ fn add_deployments(document: &mut Document) {
         .errors(&[DeployRefused, Unknown, Overloaded])
         .add();
     document
+        .request(("post", path::DEPLOY_CHECK), "deploy_check", "deploy", "Try calls on a binary")
+        .query::<DeployQuery>()
+        .variables()
+        .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
+        .answer::<crate::functions::DeployCheck>(200, "The sample. Nothing is deployed.")
+        .errors(&[DeployRefused, Overloaded])
+        .add();
+    document
         .request(("post", path::ROLLBACK), "rollback", "deploy", "Deploy an earlier version again")
         .query::<RollbackQuery>()
         .answer::<Deployment>(200, "The deployment is durable.")
@@ -493,6 +501,7 @@ fn add_deployments(document: &mut Document) {
         .add();
     document
         .request(("get", path::VERSIONS), "versions", "deploy", "List the versions that are kept")
+        .query::<crate::functions::VersionsQuery>()
         .answer::<Versions>(200, "The versions.")
         .add();
     document
@@ -503,6 +512,9 @@ fn add_deployments(document: &mut Document) {
         .request(("get", path::FUNCTIONS), "functions", "deploy", "List the deployed functions")
         .answer::<Functions>(200, "The functions.")
         .add();
+}
+
+fn add_declarations(document: &mut Document) {
     document
         .request(("get", path::SCHEDULES), "schedules", "deploy", "List the schedules")
         .answer::<Schedules>(200, "The schedules.")
@@ -616,6 +628,7 @@ fn generate() -> Value {
     add_invocations(&mut document);
     add_searches(&mut document);
     add_deployments(&mut document);
+    add_declarations(&mut document);
     add_secrets(&mut document);
     add_webhooks(&mut document);
     add_engine(&mut document);

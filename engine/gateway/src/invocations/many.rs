@@ -47,6 +47,9 @@ enum Act {
 /// The ids of invocations that may be handled at the same time, each with what is done to it.
 type Wave = Vec<(String, Act)>;
 
+/// The outcome for one invocation. A success may have a warning.
+type Done = Result<Option<String>, halfmoon_api::Problem>;
+
 pub(crate) async fn resume_many(
     State(context): State<Arc<Context>>,
     selection: Result<Query<Selection>, QueryRejection>,
@@ -144,29 +147,28 @@ async fn handle_all(
                 |(id, act)| tokio::spawn(handle(Arc::clone(context), id, act, requester.clone()));
             let tasks: Vec<_> = some.iter().cloned().map(start).collect();
             for ((id, _), task) in some.iter().zip(tasks) {
-                let stopped = |_| Some(Problem::unsure_of_change("this engine is stopping").error);
-                let error = task.await.unwrap_or_else(stopped);
-                handled.invocations.push(HandledInvocation { id: id.clone(), error });
+                let stopped = |_| Err(Problem::unsure_of_change("this engine is stopping").error);
+                let done = task.await.unwrap_or_else(stopped);
+                let (warning, error) =
+                    done.map_or_else(|error| (None, Some(error)), |warning| (warning, None));
+                handled.invocations.push(HandledInvocation { id: id.clone(), error, warning });
             }
         }
     }
     answer::document(StatusCode::OK, &handled)
 }
 
-/// Handles one invocation. Returns the error, if there is one.
-async fn handle(
-    context: Arc<Context>,
-    id: String,
-    act: Act,
-    requester: Requester,
-) -> Option<halfmoon_api::Problem> {
+/// Handles one invocation.
+async fn handle(context: Arc<Context>, id: String, act: Act, requester: Requester) -> Done {
     match act {
-        Act::Dismiss => error_of(try_dismiss(&context, &id, &requester).await).await,
+        Act::Dismiss => outcome_of(try_dismiss(&context, &id, &requester).await).await,
         Act::ResumeFailed(version) => resume_failed(&context, &id, version, &requester).await,
         Act::Resume(version) => {
-            error_of(try_resume(&context, &id, version, &requester).await).await
+            outcome_of(try_resume(&context, &id, version, &requester).await).await
         }
-        Act::Cancel { force } => error_of(try_cancel(&context, &id, force, &requester).await).await,
+        Act::Cancel { force } => {
+            outcome_of(try_cancel(&context, &id, force, &requester).await).await
+        }
     }
 }
 
@@ -177,23 +179,24 @@ async fn resume_failed(
     id: &str,
     version: Option<ResumeVersion>,
     requester: &Requester,
-) -> Option<halfmoon_api::Problem> {
+) -> Done {
     let mut tries = 0;
     loop {
         tries += 1;
-        let error = error_of(try_resume(context, id, version.clone(), requester).await).await?;
+        let done = outcome_of(try_resume(context, id, version.clone(), requester).await).await;
+        let Err(error) = done else { return done };
         let is_last = tries == RESUME_TRIES_MAX;
         match progress_of(context, id, requester).await {
-            Some(Progress::Finished { .. } | Progress::Waiting { .. }) => return None,
+            Some(Progress::Finished { .. } | Progress::Waiting { .. }) => return Ok(None),
             Some(Progress::Running { trouble: None, .. })
                 if is_last && error.code == ErrorCode::NotParked =>
             {
-                return None;
+                return Ok(None);
             }
             Some(Progress::Running { .. } | Progress::Retrying { .. }) if !is_last => {
                 tokio::time::sleep(RESUME_PAUSE).await;
             }
-            Some(_) | None => return Some(error),
+            Some(_) | None => return Err(error),
         }
     }
 }
@@ -206,18 +209,14 @@ async fn progress_of(context: &Context, id: &str, requester: &Requester) -> Opti
     serde_json::from_slice(&body).ok().map(|Invocation { progress, .. }| progress)
 }
 
-async fn error_of(answer: Result<Response, Problem>) -> Option<halfmoon_api::Problem> {
-    match answer {
-        Ok(response) if response.status().is_success() => None,
-        Ok(response) => {
-            // The body is in memory already.
-            let status = response.status();
-            let body = axum::body::to_bytes(response.into_body(), usize::MAX).await;
-            let parsed = serde_json::from_slice::<ErrorAnswer>(&body.unwrap_or_default());
-            let other =
-                |_| Problem::new(ErrorCode::Unknown, format!("its engine answered {status}")).error;
-            Some(parsed.map_or_else(other, |answer| answer.error))
-        }
-        Err(problem) => Some(problem.error),
+async fn outcome_of(answer: Result<Response, Problem>) -> Done {
+    let response = answer.map_err(|problem| problem.error)?;
+    let status = response.status();
+    // The body is in memory already.
+    let body = axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
+    if status.is_success() {
+        return Ok(serde_json::from_slice(&body).ok().and_then(|it: HandledInvocation| it.warning));
     }
+    let other = |_| Problem::new(ErrorCode::Unknown, format!("its engine answered {status}")).error;
+    Err(serde_json::from_slice::<ErrorAnswer>(&body).map_or_else(other, |answer| answer.error))
 }

@@ -56,8 +56,9 @@ impl TestEngine {
 
 #[test]
 fn force_ends_a_call_whatever_its_stream_has() {
-    let step_of =
-        |instance| Entry { instance, run: RunId(7), init: None, body: Body::Rival }.encode();
+    let step_of = |instance| {
+        Entry { instance, run: RunId(7), init: None, question: None, body: Body::Rival }.encode()
+    };
     for kind in ["a second Init", "a foreign step", "nonsense"] {
         let provider = Provider::slow();
         let mut engine = TestEngine::with_waits(app_with(provider.function("f").waits()));
@@ -112,7 +113,9 @@ fn force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_g
         let (image, nonsense) = (wait::image(id), Stored::Inline(b"nonsense".to_vec()));
         let (tags, body) =
             ([image.tag(), tag::waits()], Body::Change { writes: vec![(image, Some(nonsense))] });
-        let damage = Entry { instance: InstanceId(0), run: RunId(0), init: None, body }.encode();
+        let damage =
+            Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body }
+                .encode();
         engine.world.log.borrow_mut().put(RecordKind::Data, Origin::default(), &tags, &damage);
         assert!(engine.end_or_parking(id).unwrap_err().contains("cancel --force"));
         if is_trimmed {

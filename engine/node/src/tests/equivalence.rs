@@ -2,22 +2,29 @@
 //! functions that it calls, and releases change that kind. An audit of the provider's books demands the same
 //! of all: the saga is done, wholly undone, or listed as in doubt, and nothing has happened twice.
 //!
+//! Other releases add, rename or remove a field in values, inputs or results. No call may end because of
+//! that, and no replaced version may erase a field.
+//!
 //! `HALFMOON_SAGAS` sets the number of sagas, and `HALFMOON_FIRST_SAGA` the first one's seed.
+
+mod types;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use halfmoon::{App, Ctx, Error, Function, Limits, Result, Uuid};
-use halfmoon_roots::command::{Choice, Command, Ended, RootStatus, State};
+use halfmoon::{App, Ctx, Error, JsonFunction, Limits, Result, Uuid};
+use halfmoon_roots::command::{Choice, Command, Ended, Retry, RootStatus, State};
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::wait::digest;
+use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::kinds::{Kind, LONG};
-use super::{BINARY, Gate, TestEngine, assert_found};
+use super::{BINARY, Gate, TestEngine, assert_found, keyed, returned};
+use types::{ACCOUNTS, Added, First, Form, Mended, ROUNDS, Removed, Renamed};
 
 const SAGAS_DEFAULT: u64 = 24;
 /// The virtual time after which a saga counts as stuck, in ns. Most need less than a second.
@@ -25,6 +32,21 @@ const END_WITHIN_NS: u64 = 20_000_000_000;
 const UNFINISHED: [State; 4] = [State::Running, State::Waiting, State::Retrying, State::Parked];
 /// The pause that the provider asks for. It is so short that a call stays on its engine.
 const PAUSE: Duration = Duration::from_millis(200);
+
+type Program = fn(&Arc<Provider>, Option<Kind>) -> App;
+const FIRST: Program = Provider::app::<First, First, First>;
+const MENDED: Program = Provider::app::<Mended, Mended, Mended>;
+const RETYPED: [Program; 9] = [
+    Provider::app::<Added, First, First>,
+    Provider::app::<Renamed, First, First>,
+    Provider::app::<Removed, First, First>,
+    Provider::app::<First, Added, First>,
+    Provider::app::<First, Renamed, First>,
+    Provider::app::<First, Removed, First>,
+    Provider::app::<First, First, Added>,
+    Provider::app::<First, First, Renamed>,
+    Provider::app::<First, First, Removed>,
+];
 
 /// A function that makes payments, one after another.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +84,10 @@ enum Act {
     ResumeAll(Choice),
     /// Deploys the called functions with this kind, and resumes all calls.
     Release(Kind),
+    /// Deploys the program with this index in [`RETYPED`].
+    Retype(usize),
+    /// Lets the loops go on.
+    Remind,
     Rollback,
     /// Removes the function that pays.
     Prune,
@@ -93,11 +119,12 @@ struct Provider {
 }
 
 impl Provider {
-    fn send(&self, ctx: &mut Ctx, payment: u8, request: Request) -> Result<Vec<u8>> {
+    fn send(&self, ctx: &mut Ctx, payment: u8, request: Request) -> Result<()> {
         let key = ctx.uuid()?;
+        ctx.about_next_effect([payment, request as u8]);
         match &*ctx.try_side_effect(|| self.answer(payment, request, key))? {
             b"declined" => Err(Error::expected("declined")),
-            _ => Ok(Vec::new()),
+            _ => Ok(()),
         }
     }
 
@@ -130,18 +157,22 @@ impl Provider {
     }
 
     /// The program whose called functions have this kind. `None`: it lacks the one that pays.
-    fn app(self: &Arc<Self>, kind: Option<Kind>) -> App {
+    fn app<Account: Form, In: Form, Out: Form>(self: &Arc<Self>, kind: Option<Kind>) -> App {
         let (saga, paying, refunding) = (self.saga, Arc::clone(self), Arc::clone(self));
-        let pay = Function::new("pay", move |ctx, payment| {
-            paying.send(ctx, payment[0], Request::Reserve)?;
-            paying.send(ctx, payment[0], Request::Charge)
+        let handle = JsonFunction::<In, Out>::new;
+        let pay = handle("pay").declare(move |ctx, mut payment| {
+            paying.send(ctx, *payment.number(), Request::Reserve)?;
+            paying.send(ctx, *payment.number(), Request::Charge).map(|()| Out::default())
         });
-        let refund =
-            Function::new("refund", move |ctx, it| refunding.send(ctx, it[0], Request::Refund));
-        let relay = Function::new("relay", |ctx, payment| Ok(ctx.call("pay", payment)?.to_vec()));
-        let app = App::new()
+        let refund = handle("refund").declare(move |ctx, mut payment| {
+            refunding.send(ctx, *payment.number(), Request::Refund).map(|()| Out::default())
+        });
+        let relay = handle("relay").declare(move |ctx, payment| handle("pay").call(ctx, payment));
+        let buy =
+            JsonFunction::new("f").declare(move |ctx, _: In| saga.run::<Account, In, Out>(ctx));
+        let app = types::beside_saga::<Account, In>()
             .function_with(Kind::Waits.of(relay))
-            .function_with(Kind::Waits.of(Function::new("f", move |ctx, _| saga.run(ctx))))
+            .function_with(Kind::Waits.of(buy))
             .function_with(kind.unwrap_or(Kind::Plain).of(refund));
         kind.map(|kind| kind.of(pay.max_attempts(1))).into_iter().fold(app, App::function_with)
     }
@@ -177,23 +208,25 @@ impl Provider {
 }
 
 impl Saga {
-    fn run(self, ctx: &mut Ctx) -> Result<Vec<u8>> {
+    fn run<Account: Form, In: Form, Out: Form>(self, ctx: &mut Ctx) -> Result<()> {
+        let [callee, refund] = [self.callee, "refund"].map(JsonFunction::<In, Out>::new);
         for payment in 0..self.payments {
             if self.notes_first {
-                ctx.undo("refund", [payment]);
+                refund.undo(ctx, In::of(payment))?;
             }
             if self.has_limits {
                 ctx.limit_next(Limits::new().retry_for(100 * LONG));
             }
             match self.leaves_last && payment + 1 == self.payments {
-                true => drop(ctx.begin_call(self.callee, [payment])?),
-                false => drop(ctx.call(self.callee, [payment])?),
+                true => drop(callee.begin(ctx, In::of(payment))?),
+                false => drop(callee.call(ctx, In::of(payment))?),
             }
             if !self.notes_first {
-                ctx.undo("refund", [payment]);
+                refund.undo(ctx, In::of(payment))?;
             }
+            types::make_entry::<Account>(ctx, ACCOUNTS[0])?;
         }
-        Ok(Vec::new())
+        Ok(())
     }
 }
 
@@ -225,7 +258,14 @@ fn draw(seed: u64) -> (Saga, Vec<Act>) {
         8 => Act::Kill,
         other => Act::Release(Kind::ALL[usize::from(other - 9)]),
     });
-    (saga, acts.collect())
+    let mut acts = Vec::from_iter(acts);
+    for _ in 0..below(4) {
+        let after =
+            [Act::ResumeAll(Choice::Current), Act::Remind, Act::Trim][usize::from(below(3))];
+        let place = usize::from(below(u8::MAX)) % (acts.len() + 1);
+        acts.splice(place..place, [Act::Retype(below(9).into()), after]);
+    }
+    (saga, acts)
 }
 
 impl TestEngine {
@@ -246,6 +286,42 @@ impl TestEngine {
         ids.into_iter().for_each(|id| self.request(|reply| Command::Cancel(id, reply)));
     }
 
+    /// Gives each account a field that only the mended release knows. Returns them as they were.
+    fn block_accounts(&mut self, key: &str) -> [Value; 2] {
+        ACCOUNTS.map(|name| {
+            let before = self.call(keyed(
+                "block",
+                &format!("{key} {name}"),
+                json!(name).to_string().as_bytes(),
+            ));
+            serde_json::from_slice(returned(&before).unwrap()).unwrap()
+        })
+    }
+
+    /// Resumes the calls that fail, with this choice and their own versions in turn, until all have ended.
+    fn repair_all(&mut self, id: InstanceId, choice: Choice) {
+        let mut resumes = BTreeMap::<_, usize>::new();
+        self.until("the end of all calls", |engine| {
+            engine.rounds(10);
+            let left: Vec<_> =
+                engine.ids_in(&UNFINISHED).into_iter().map(|id| (id, engine.status(id))).collect();
+            assert!(engine.world.now_ns < END_WITHIN_NS, "calls do not end: {left:#?}");
+            for (id, status) in &left {
+                let is_flaw =
+                    |it: &Retry| it.next_in_ms.is_some() && !it.error.contains("no answer");
+                let has_flaw = matches!(status, RootStatus::Retrying(it) if is_flaw(it));
+                if has_flaw || matches!(status, RootStatus::Parked { .. }) {
+                    let count = *resumes.entry(*id).and_modify(|count| *count += 1).or_default();
+                    assert!(count < 20, "a call stays parked: {left:#?}");
+                    engine.request(|reply| {
+                        Command::Resume(*id, Some([choice, Choice::Recorded][count % 2]), reply)
+                    });
+                }
+            }
+            matches!(engine.status(id), RootStatus::Ended { .. }) && left.is_empty()
+        });
+    }
+
     fn resume_all(&mut self, states: &[State], choice: Choice) {
         for id in self.ids_in(states) {
             self.request(|reply| Command::Resume(id, Some(choice), reply));
@@ -256,8 +332,11 @@ impl TestEngine {
 fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
     let (books, has_had_trouble, is_mended, slowness) = Default::default();
     let provider = Arc::new(Provider { saga, books, has_had_trouble, is_mended, slowness });
-    let mut engine = TestEngine::with_waits(provider.app(Some(kind)));
-    let (id, mut kills) = (engine.start(), 0);
+    let mut engine = TestEngine::with_waits(FIRST(&provider, Some(kind)));
+    let calls = [("remind", "a"), ("remind", "b"), ("f", "key")];
+    let [loops @ .., id] =
+        calls.map(|(function, key)| engine.start_json(function, key, &json!(First::of(1))));
+    let mut kills = 0;
     engine.until("the trouble", |_| provider.has_had_trouble.load(Ordering::SeqCst));
     if saga.trouble == Trouble::Silent && !saga.has_limits {
         engine.until("the parking", |engine| engine.inner.unfinished() == 0);
@@ -272,13 +351,13 @@ fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
             }
             Act::ResumeAll(choice) => engine.resume_all(&UNFINISHED, choice),
             Act::Release(kind) => {
-                engine.deploy(&provider.app(Some(kind)).manifest(), None, &[number]);
+                engine.release(FIRST(&provider, Some(kind)), &[number]);
                 engine.resume_all(&UNFINISHED, Choice::Current);
             }
             Act::Rollback => engine.deploy(&engine.app.manifest(), None, BINARY),
-            Act::Prune => drop(
-                engine.deploy_with(&provider.app(None).manifest(), None, &[number], true).unwrap(),
-            ),
+            Act::Prune => engine.release(FIRST(&provider, None), &[number]),
+            Act::Retype(index) => engine.release(RETYPED[index](&provider, Some(kind)), &[number]),
+            Act::Remind => drop(engine.resolve("promises", b"")),
             Act::Trim if engine.may_trim() => engine.trim_once_suspended(),
             Act::Kill if kills == 0 => (engine, kills) = (engine.killed(), 1),
             Act::Trim | Act::Kill => {}
@@ -286,22 +365,25 @@ fn run_and_audit(saga: Saga, acts: &[Act], kind: Kind) {
         engine.go_on_for(PAUSE / 4);
     }
 
+    let is_retyped = acts.iter().any(|act| matches!(act, Act::Retype(_)));
+    if is_retyped {
+        engine.release(MENDED(&provider, Some(kind)), b"mended");
+        engine.block_accounts("first");
+    }
     provider.is_mended.store(true, Ordering::SeqCst);
     provider.slowness.open();
-    let mut choices = [Choice::Current, Choice::Recorded].into_iter().cycle().take(20);
-    engine.until("the end of all calls", |engine| {
-        engine.rounds(10);
-        if engine.world.now_ns > END_WITHIN_NS {
-            let left: Vec<_> =
-                engine.ids_in(&UNFINISHED).into_iter().map(|id| (id, engine.status(id))).collect();
-            panic!("calls do not end: {left:#?}");
-        }
-        if !engine.ids_in(&[State::Parked]).is_empty() {
-            engine.resume_all(&[State::Parked], choices.next().expect("a call stays parked"));
-        }
-        matches!(engine.status(id), RootStatus::Ended { .. })
-            && engine.ids_in(&UNFINISHED).is_empty()
-    });
+    engine.resolve("promises", b"");
+    engine
+        .repair_all(id, if is_retyped { Choice::CurrentWithOtherInputs } else { Choice::Current });
+
+    let of_accounts = [(&[id][..], saga.payments), (&loops, 2 * ROUNDS)];
+    for (account, (calls, entries)) in engine.block_accounts("last").iter().zip(of_accounts) {
+        let ends: Vec<_> = calls.iter().map(|id| engine.end_of(*id)).collect();
+        assert!(!format!("{ends:?}").contains("not a valid"), "a type has ended a call: {ends:?}");
+        assert!(!is_retyped || account["blocked"] == true, "a field is erased: {account}");
+        let are_done = ends.iter().all(|end| matches!(end, Ended::Returned(_)));
+        assert!(!are_done || account["number"] == entries, "not {entries} entries: {account}");
+    }
 
     let (end, listed) = (engine.end_of(id), engine.count_listed());
     if let Some(flaw) = provider.flaw(&end, listed, kills) {
@@ -353,7 +435,17 @@ fn each_planted_bug_is_found() {
             trouble,
         }
     }
-    let bugs: [(Broken, fn()); 3] = [
+    let bugs: [(Broken, fn()); 5] = [
+        (Broken::ReplacedErasesFields, || {
+            run_and_audit(with(Trouble::Slow), &[Act::Retype(0)], Kind::Plain)
+        }),
+        (Broken::UnfitInputEnds, || {
+            run_and_audit(
+                with(Trouble::Slow),
+                &[Act::Retype(4), Act::Remind, Act::Trim],
+                Kind::Plain,
+            );
+        }),
         (Broken::DeclarationDecides, || {
             run_and_audit(
                 with(Trouble::Silent),

@@ -12,7 +12,7 @@ use halfmoon_roots::command::{
 use halfmoon_wire::broken::Broken;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::REPAIRS;
+use halfmoon_wire::version::QUESTIONS;
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -40,7 +40,7 @@ fn order() -> App {
 impl TestEngine {
     /// An engine in a cluster whose nodes all know suspended roots.
     pub(super) fn with_waits(app: App) -> Self {
-        Self::with_version(app, REPAIRS)
+        Self::with_version(app, QUESTIONS)
     }
 
     /// An engine in a cluster in which this lane version is active.
@@ -52,7 +52,7 @@ impl TestEngine {
     pub(super) fn with_long_values(app: App) -> Self {
         let mut world = World::new();
         (0..3).for_each(|node| world.node(node).staging_bytes = 2 * PIECE_BYTES);
-        Self::deployed_in(world, app, REPAIRS)
+        Self::deployed_in(world, app, QUESTIONS)
     }
 
     pub(super) fn deployed_in(mut world: World, app: App, version: u16) -> Self {
@@ -314,7 +314,7 @@ fn a_failed_root_with_a_rival_is_not_suspended() {
     engine.append_at(
         tag::rivals(run),
         0,
-        &Entry { instance: id, run, init: None, body: Body::Rival },
+        &Entry { instance: id, run, init: None, question: None, body: Body::Rival },
     );
 
     gate.open();

@@ -44,7 +44,13 @@ fn violation(stage: &Stage) -> String {
 fn a_step_of_another_instance_under_the_same_tag_is_a_fault() {
     let stage = make_stage(&alone(&[Write(A, 1)]));
     assert!(step(&stage, 0), "the first attempt starts");
-    let other = Entry { instance: root_id(7), run: RunId(1), init: None, body: Body::Fence };
+    let other = Entry {
+        instance: root_id(7),
+        run: RunId(1),
+        init: None,
+        question: None,
+        body: Body::Fence,
+    };
     plant(&stage, tag::step(root_id(0)), other.encode());
     assert!(step(&stage, 0), "the attempt meets the record by a conflict");
     assert!(violation(&stage).contains("tag collision"), "{}", violation(&stage));
@@ -64,7 +70,7 @@ fn a_write_of_another_object_under_the_same_tag_is_passed_over() {
     let other = Object { table: "another".to_owned(), key: b"k".to_vec() };
     let value = Some(Stored::Inline(vec![9, 9, 9, 9]));
     let body = Body::Write { object: other, value };
-    let entry = Entry { instance: root_id(7), run: RunId(1), init: None, body };
+    let entry = Entry { instance: root_id(7), run: RunId(1), init: None, question: None, body };
     plant(&stage, tag::object("a", b"k"), entry.encode());
 
     while step(&stage, 1) {}
@@ -92,7 +98,13 @@ fn a_record_that_gets_the_place_of_a_trimmed_step_is_not_replayed() {
 
         let steps = tag::step(root_id(0));
         stage.0.borrow_mut().world.streams.remove(&steps);
-        let later = Entry { instance: root_id(0), run: RunId(1), init: None, body: Body::Fence };
+        let later = Entry {
+            instance: root_id(0),
+            run: RunId(1),
+            init: None,
+            question: None,
+            body: Body::Fence,
+        };
         plant(&stage, steps, later.encode());
         while step(&stage, 1) {}
         violation(&stage)

@@ -4,6 +4,7 @@
 //! they have a function in common.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use halfmoon_wire::registry::UNUSED_MAX;
 use halfmoon_wire::{FunctionName, SeqNum};
@@ -48,6 +49,37 @@ impl Registry {
             function.name.namespace() == namespace && tables.any(|declared| declared.name == table)
         };
         self.functions().find(declares).map(|function| &function.name)
+    }
+
+    /// Whether a function's version is replaced at `cursor`. That includes a function that is left behind.
+    #[must_use]
+    pub fn is_replaced(&self, function: &Function, cursor: SeqNum) -> bool {
+        let (namespace, version) = (function.name.namespace(), function.version);
+        if self.function(&function.name, cursor).is_none_or(|then| then.version != version) {
+            return true;
+        }
+        let release = self.releases.get(&(namespace.to_owned(), version));
+        let siblings = release.iter().flat_map(|release| &release.deploy.manifest.functions);
+        self.deployment_at(cursor) > release.map(|release| release.seq)
+            && siblings
+                .filter_map(|spec| {
+                    self.function(&FunctionName::new(namespace, &spec.name).ok()?, cursor)
+                })
+                .any(|sibling| sibling.version != version)
+    }
+
+    /// Whether a function has had another version at any of these positions.
+    #[must_use]
+    pub fn has_had_other_version(
+        &self,
+        function: &Function,
+        during: RangeInclusive<SeqNum>,
+    ) -> bool {
+        let all = self.functions.get(&function.name).into_iter().flatten();
+        let later = all.filter(|(seq, _)| during.contains(seq)).map(|(_, later)| later);
+        later
+            .chain(self.function(&function.name, *during.start()))
+            .any(|it| it.version != function.version)
     }
 
     /// How a deployment would change the functions.

@@ -27,9 +27,13 @@
 //! - J10. The journals of earlier releases have no starts. Before another version replays them, the root's
 //!   own version *rehearses* them: it gets their answers, and nothing is carried out. An input that this does
 //!   not bring out counts as different from any other.
+//! - J11. Beside its entries, a journal keeps the [questions] of its side effects and transactions.
+//! - J12. An attempt that ends at the refusal of a name which is not declared leaves no entry for that. The
+//!   same version gets the refusal again, and a mended one must not.
 
 mod handover;
 mod kept;
+mod questions;
 mod recorder;
 mod starts;
 #[cfg(test)]
@@ -45,6 +49,7 @@ use halfmoon_wire::{DecodeError, Reader, Writer};
 
 pub(crate) use handover::Extent;
 pub(crate) use kept::{CallResult, Journals, Pin, Slot};
+pub(crate) use questions::Asking;
 pub(crate) use recorder::{Recorder, Replay};
 pub(crate) use starts::{Difference, Start, Way};
 
@@ -142,6 +147,11 @@ impl Kind {
         }
     }
 
+    /// Whether such an operation may have a question (J11).
+    const fn has_question(self) -> bool {
+        matches!(self, Self::SideEffect | Self::End)
+    }
+
     /// Whether such an operation changes nothing, so that another version of a function may do without it.
     const fn only_looks(self) -> bool {
         matches!(self, Self::Read | Self::Now)
@@ -152,8 +162,6 @@ impl Asked {
     /// What a journal notes of an operation. `None`: it has no entry. `effect_name` is the name of the side
     /// effect that is under way.
     pub(crate) fn of(operation: &Operation, effect_name: Option<&[u8]>) -> Option<Self> {
-        let of_object =
-            |table: &str, key: &[u8]| hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key));
         let (kind, names) = match operation {
             Operation::Read { table, key } => (Kind::Read, of_object(table, key)),
             Operation::ReadMany { table, keys } => {
@@ -183,6 +191,8 @@ impl Asked {
             | Operation::LimitNext(_)
             | Operation::KeyNextSpawn { .. }
             | Operation::Ending { .. }
+            | Operation::AboutNext { .. }
+            | Operation::IsReplaced
             | Operation::Shield => return None,
         };
         Some(Self { kind, names })
@@ -192,6 +202,10 @@ impl Asked {
     fn answers(self, now: Self) -> bool {
         self == now || (self == Self { kind: Kind::SideEffect, names: 0 } && now.kind == self.kind)
     }
+}
+
+fn of_object(table: &str, key: &[u8]) -> u64 {
+    hash(Some(table.as_bytes())).rotate_left(1) ^ hash(Some(key))
 }
 
 fn hash(name: Option<&[u8]>) -> u64 {

@@ -11,6 +11,7 @@ use halfmoon_wire::{InstanceId, SeqNum};
 
 use super::Base;
 use super::horizons::Horizon;
+use super::journal::Journals;
 use super::ops::{EngineOps, Halt};
 
 /// A look at the tables of the system, as they are at the end of the applied log. It holds the log from there
@@ -33,6 +34,18 @@ impl Look {
     /// Reads the image of a root, if the root is suspended.
     pub(crate) async fn find(&self, root: InstanceId) -> Result<Option<Asleep>, Halt> {
         Box::pin(suspend::find(&self.ops, root, self.at())).await
+    }
+
+    /// Reads the journals of a root that this look has found.
+    pub(crate) async fn journals(&self, image: &Image) -> Result<Journals, Halt> {
+        let bytes =
+            Box::pin(suspend::read_journals(&self.ops, image.init.root, &image.carried, self.at()))
+                .await?;
+        let mut journals = Journals::default();
+        journals
+            .begin_run(image.run, &bytes)
+            .map_err(|source| Fault::Corrupt { seq: self.at(), source })?;
+        Ok(journals)
     }
 
     /// Like [`Self::show`], without the input and the journals. So many such images may be kept at once.

@@ -60,6 +60,8 @@ pub struct Invoke {
     pub caller: Caller,
     /// The webhook for which the input was made, if it is the request to one.
     pub webhook: Option<Box<WebhookSpec>>,
+    /// Whether an operator repeats a call that has failed. Only such a request may name a private function.
+    pub is_retry: bool,
 }
 
 /// The answer to [`Invoke`].
@@ -106,6 +108,8 @@ pub enum Invoked {
     },
     /// The start cannot be delayed, because of the namespace's protocol, or because some node is too old.
     CannotDelay,
+    /// The function is private.
+    Private,
     /// The function is in a queue, and the input has no key. The text says why.
     WithoutKey(String),
     /// There is no such function. The field has the names of similar ones.
@@ -211,6 +215,8 @@ pub enum Choice {
 pub enum Resumed {
     /// The next attempt is made now.
     Yes,
+    /// Likewise, but another version gets results of side effects whose arguments cannot be compared.
+    Uncompared,
     /// None of the root's attempts here has failed, so there is nothing to resume.
     Runs,
     /// The root's function waits, and the request names no version.

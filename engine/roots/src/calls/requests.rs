@@ -141,7 +141,7 @@ pub(crate) async fn resume(calls: &Rc<Calls>, id: InstanceId, choice: Option<Cho
 
     loop {
         let root = calls.roots.borrow().get(&id).cloned();
-        let Some(root) = root else { return sleepers::resume(&calls.base, id, choice).await };
+        let Some(root) = root else { return sleepers::resume(calls, id, choice).await };
         let _turn = root.change.acquire().await;
         // The root may have been suspended meanwhile, and even woken again.
         if calls.roots.borrow().get(&id).is_some_and(|now| Rc::ptr_eq(now, &root)) {

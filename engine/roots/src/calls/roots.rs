@@ -43,7 +43,7 @@ pub(crate) use surplus::suspend_queued;
 pub(crate) use suspension::relieve_log;
 pub(crate) use turns::start_at_rate;
 pub(crate) use unsuccessful::Unsuccessful;
-pub(crate) use versions::resume;
+pub(crate) use versions::{answer_to_move, resume};
 
 /// Requests may have the idempotency key of a root, but another input. They wait until the log says which
 /// request the key belongs to. At most this many of them may wait for one root.

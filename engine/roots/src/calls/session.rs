@@ -14,9 +14,11 @@ mod growth;
 mod joins;
 mod load;
 mod operations;
+mod releases;
 mod starts;
 mod steps;
 mod stores;
+pub(crate) mod trial;
 mod unjoined;
 mod waits;
 mod watch;
@@ -44,7 +46,7 @@ use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 use crate::base::Base;
 use crate::base::flights::InFlight;
 use crate::base::hold::{Activity, Advice};
-use crate::base::journal::{Extent, Recorder, Slot};
+use crate::base::journal::{Asking, Extent, Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
 use crate::base::tree::{Awaited, Precedence, Tree};
@@ -183,6 +185,7 @@ struct Session {
     next_limits: StepLimits,
     /// The idempotency key that it has set for its next operation.
     next_key: Option<Vec<u8>>,
+    asking: Asking,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// Whether a batch would be open if all tables were under `halfmoon-read`.
@@ -307,6 +310,7 @@ async fn run_on_worker(
         flight: None,
         next_limits: StepLimits::NONE,
         next_key: None,
+        asking: Asking::default(),
         last_written: None,
         would_batch: false,
         tables_read: crate::base::meter::TableSet::EMPTY,
@@ -451,6 +455,8 @@ impl Session {
                     id,
                     operation @ (Operation::LimitNext(_)
                     | Operation::KeyNextSpawn { .. }
+                    | Operation::AboutNext { .. }
+                    | Operation::IsReplaced
                     | Operation::Shield),
                 ) => {
                     self.take_notice(id, operation)?;
@@ -475,6 +481,10 @@ impl Session {
     /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
     fn note_answered(&mut self, kind: Work, own_steps: u32) {
         (self.next_limits, self.next_key) = (StepLimits::NONE, None);
+        self.attempt.set_question(None, false);
+        if self.begun_effect.is_none() {
+            self.asking.forget_subject();
+        }
         self.note_reached();
         self.weigh();
         self.note_if_told();
@@ -570,7 +580,10 @@ impl Session {
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
-            Finished::Failed(error) => Err(self.children.with_doubt(error)),
+            Finished::Failed(error) => {
+                self.check_input_fits(&error).map_err(AttemptLost::Stop)?;
+                Err(self.children.with_doubt(error))
+            }
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
             }

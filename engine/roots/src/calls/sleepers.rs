@@ -56,6 +56,8 @@ pub(crate) struct Sleepers {
     pages: RefCell<Pages>,
     census: RefCell<Census>,
     entrances: entries::Entrances,
+    /// Held while a resume reads journals, because many resumes come at once, and journals may be long.
+    reading: tokio::sync::Mutex<()>,
     pub(crate) callers: RefCell<Callers>,
     pub(crate) leftovers: RefCell<Leftovers>,
     /// Tells the task that wakes roots that there may be something to do.

@@ -56,6 +56,23 @@ pub struct DeployBinary {
     pub prune: bool,
 }
 
+impl DeployBinary {
+    fn record(&self, registry: &Registry) -> Deploy {
+        Deploy {
+            namespace: self.namespace.clone(),
+            version: self.version,
+            bytes: self.binary.len() as u64,
+            protocol: self.protocol.or(registry.namespace(&self.namespace)).unwrap_or_default(),
+            reach: self.reach.clone(),
+            time_s: None,
+            removes: Vec::new(),
+            exact_limits: false,
+            env: variables::of(&self.binary),
+            manifest: self.manifest.clone(),
+        }
+    }
+}
+
 /// A request to deploy an earlier version again, and to remove the functions that it leaves behind.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Rollback {
@@ -93,26 +110,13 @@ pub(crate) async fn deploy(
     backlog: Rc<dyn Backlog>,
     binary: DeployBinary,
 ) -> Deployed {
-    let DeployBinary { namespace, protocol, reach, manifest, version, binary, prune } = binary;
+    let DeployBinary { version, prune, .. } = binary;
     base.check_room(Growth::Binary).map_err(NotDone::Busy)?;
     if !base.deployments.are_known() {
         tail_lease::renew(&base).await?;
     }
 
-    let protocol_in =
-        |registry: &Registry| protocol.or(registry.namespace(&namespace)).unwrap_or_default();
-    let wanted = Deploy {
-        namespace: namespace.clone(),
-        version,
-        bytes: binary.len() as u64,
-        protocol: protocol_in(&base.registry.borrow()),
-        reach,
-        time_s: None,
-        removes: Vec::new(),
-        exact_limits: false,
-        env: variables::of(&binary),
-        manifest,
-    };
+    let wanted = binary.record(&base.registry.borrow());
     prepare_for(&base, &wanted, prune).await?;
 
     // Once the safe point has passed the position at which a binary was stored, storage nodes may delete the
@@ -121,15 +125,29 @@ pub(crate) async fn deploy(
     let held = base.hold(base.log.applied());
     let deadline_ns = base.now_ns() + BINARY_WITHIN_NS;
     base.state
-        .put_binary(version.0, &binary, held.get(), deadline_ns)
+        .put_binary(version.0, &binary.binary, held.get(), deadline_ns)
         .await
         .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))?;
 
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
-    release(&base, &*backlog, horizon, prune, |registry| {
-        Ok(Deploy { protocol: protocol_in(registry), ..wanted.clone() })
-    })
-    .await
+    release(&base, &*backlog, horizon, prune, |registry| Ok(binary.record(registry))).await
+}
+
+/// The deployment of a binary, or why it would be refused now.
+pub(crate) fn check(
+    base: &Base,
+    backlog: &dyn Backlog,
+    binary: &DeployBinary,
+) -> Result<Deploy, NotDone> {
+    let registry = base.registry.borrow();
+    let mut wanted = binary.record(&registry);
+    // A deployment would first switch or claim these tables.
+    wanted.manifest.tables.retain(|table| {
+        table.store.is_none()
+            && !(table.transactional
+                && registry.has_table(&names::table(&wanted.namespace, &table.name)))
+    });
+    complete(base, backlog, &registry, wanted, binary.prune).map(|(deploy, _)| deploy)
 }
 
 /// Deploys a version again whose binary is kept.
@@ -247,15 +265,7 @@ async fn release(
 ) -> Deployed {
     let mut last = None;
     let appended = append_to_registry(base, horizon, |registry| {
-        let wanted = wanted(registry)?;
-        let changes = registry.changes(&wanted);
-        let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
-        let time_s = Some((base.clock_ns)() / 1_000_000_000);
-        let exact_limits = base.log.lane_version() >= TROUBLES;
-        let deploy = Deploy { time_s, removes, exact_limits, ..wanted };
-
-        registry.check(&deploy).map_err(NotDone::refused)?;
-        check_order(base, backlog, &deploy)?;
+        let (deploy, changes) = complete(base, backlog, registry, wanted(registry)?, prune)?;
         let mut unused = registry.unused_after(&deploy, base.deployments.versions_kept);
         keep_for_waiters(base, backlog, &mut unused, |name| {
             name.namespace() == deploy.namespace
@@ -267,6 +277,25 @@ async fn release(
     let cursor = appended.await?;
     let (deploy, changes) = last.expect("a record was made before it was appended");
     Ok(Released { cursor, deploy, changes })
+}
+
+/// Completes the record of a deployment, and checks it.
+fn complete(
+    base: &Base,
+    backlog: &dyn Backlog,
+    registry: &Registry,
+    wanted: Deploy,
+    prune: bool,
+) -> Result<(Deploy, Changes), NotDone> {
+    let changes = registry.changes(&wanted);
+    let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
+    let time_s = Some((base.clock_ns)() / 1_000_000_000);
+    let exact_limits = base.log.lane_version() >= TROUBLES;
+    let deploy = Deploy { time_s, removes, exact_limits, ..wanted };
+
+    registry.check(&deploy).map_err(NotDone::refused)?;
+    check_order(base, backlog, &deploy)?;
+    Ok((deploy, changes))
 }
 
 /// Refuses a deployment after which the calls of one key could overlap, or pass each other.

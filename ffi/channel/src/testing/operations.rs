@@ -175,6 +175,9 @@ impl FakeEngine {
                 attempt.next_key = Some(key);
                 OwnedOutcome::Done
             }
+            // This engine has only one version.
+            OwnedOperation::AboutNext { .. } => OwnedOutcome::Done,
+            OwnedOperation::IsReplaced => OwnedOutcome::Absent,
             OwnedOperation::Shield => self.shield(attempt),
             OwnedOperation::NextRound { input } => self.end_round(attempt, input),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),

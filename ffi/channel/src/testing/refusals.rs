@@ -178,6 +178,8 @@ impl FakeEngine {
             | OwnedOperation::LimitNext(_)
             | OwnedOperation::KeyNextSpawn { .. }
             | OwnedOperation::Ending { .. }
+            | OwnedOperation::AboutNext { .. }
+            | OwnedOperation::IsReplaced
             | OwnedOperation::Shield
             | OwnedOperation::Secret { .. } => Ok(()),
         }

@@ -32,6 +32,8 @@ class Options(TypedDict, total=False):
     """Writes return before they are durable, so that many share one flush."""
     history: bool
     """The steps of each call are kept, and not only those of calls that wait or fail."""
+    private: bool
+    """Only other functions and its schedule can start the function. A client's request gets 403."""
     isolated: bool
     """Each call gets a process of its own."""
     timeout: Duration
@@ -73,6 +75,7 @@ class Handler:
     read_only: bool = False
     batched: bool = False
     history: bool = False
+    private: bool = False
     isolated: bool = False
     timeout: timedelta | None = None
     retry_for: timedelta | None = None

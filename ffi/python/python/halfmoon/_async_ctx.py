@@ -10,10 +10,11 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, cast, overload
 from uuid import UUID
 
-from halfmoon._attempt import Attempt, Turn
+from halfmoon._attempt import Attempt, Turn, printable
 from halfmoon._codec import is_structure
 from halfmoon._effects import Effect
 from halfmoon._errors import Fail, Misuse, NextRound, Retry, Unreadable
+from halfmoon._subjects import subject_of
 from halfmoon._types import (
     EPOCH,
     Changed,
@@ -56,9 +57,43 @@ class Handle:
         with self._turn:
             return await self._attempt.do(begin(*args, **kwargs))
 
+    def _decode(self, table: Table[T], key: Key, data: bytes | None) -> T | None:
+        try:
+            value = table._decode(key, data)
+        except Retry as error:
+            self._operations.note_unreadable(printable(str(error)))
+            raise
+        if table._codec.decode is not bytes:
+            self._operations.note_read(table.name, key_bytes(key), data or b"")
+        return value
+
+    async def _encode(self, table: Table[T], key: Key, value: T) -> bytes:
+        """A replaced version keeps the fields of the object that it does not know."""
+        encode, decode = table._codec
+        data, place = encode(value), (table.name, key_bytes(key))
+        if decode is bytes or b"{" not in data:
+            return data
+        stored = await self._do(self._operations.value_at_risk, *place, data)
+        if stored is None:
+            return data
+        return self._operations.keep_fields(*place, stored, data, lambda it: encode(decode(it)))
+
+    def _callee(self, function: Function[Any, Any] | str) -> Function[Any, Any]:
+        if isinstance(function, str):
+            with self._turn:
+                self._operations.note_call_by_name()
+        return function_of(function)
+
+    def _result(self, function: Function[Any, Out], data: bytes) -> Out:
+        try:
+            return function._result(data)
+        except Unreadable as error:
+            self._operations.note_unreadable(printable(str(error)))
+            raise
+
     async def read(self, table: Table[T], key: Key) -> T | None:
         """Reads an object."""
-        return table._decode(key, await self._do(self._operations.read, table.name, key_bytes(key)))
+        return self._decode(table, key, await self._do(self._operations.read, table.name, key_bytes(key)))
 
     async def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
         """Reads objects of one table at once. Returns their values in the order of the keys."""
@@ -66,7 +101,7 @@ class Handle:
             raise TypeError("read_many takes several keys, such as a list; read takes one")
         listed = list(keys)
         values = await self._do(self._operations.read_many, table.name, [key_bytes(key) for key in listed])
-        return [table._decode(key, data) for key, data in zip(listed, values, strict=True)]
+        return [self._decode(table, key, data) for key, data in zip(listed, values, strict=True)]
 
     @overload
     async def call(self, function: Function[In, Out], input: In) -> Out: ...
@@ -77,9 +112,9 @@ class Handle:
 
         A function that waits or is in a queue becomes a child, so only a function that waits can call it.
         """
-        callee = function_of(function)
+        callee = self._callee(function)
         result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
-        return callee._result(result)
+        return self._result(callee, result)
 
     async def now_ns(self) -> int:
         """The time of the call's last step, in ns since 1970."""
@@ -95,7 +130,7 @@ class AsyncTxn(Handle):
 
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object when the transaction commits."""
-        data = table._codec.encode(value)
+        data = await self._encode(table, key, value)
         await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
 
     async def delete(self, table: Table[Any], key: Key) -> None:
@@ -140,7 +175,9 @@ class AsyncCtx(Handle):
 
     async def read_latest(self, table: Table[T], key: Key) -> T | None:
         """Reads an object as it is now."""
-        return table._decode(key, await self._do(self._operations.read_latest, table.name, key_bytes(key)))
+        return self._decode(
+            table, key, await self._do(self._operations.read_latest, table.name, key_bytes(key))
+        )
 
     async def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
         """Reads the bytes of an object without a copy: `with await ctx.view(table, key) as data:`."""
@@ -148,7 +185,8 @@ class AsyncCtx(Handle):
 
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object."""
-        await self._do(self._operations.write, table.name, key_bytes(key), table._codec.encode(value))
+        data = await self._encode(table, key, value)
+        await self._do(self._operations.write, table.name, key_bytes(key), data)
 
     async def draft(self, length: int) -> memoryview:
         """Allocates memory in which to build a long value."""
@@ -213,7 +251,7 @@ class AsyncCtx(Handle):
     async def begin_call(self, function: str, input: object) -> Pending[Any]: ...
     async def begin_call(self, function: Function[Any, Any] | str, input: object) -> Pending[Any]:
         """Begins to call a function, and does not wait for its end."""
-        callee = function_of(function)
+        callee = self._callee(function)
         data = callee._input.encode(input)
         return Pending(callee, await self._do(self._operations.begin_call, callee.name, data))
 
@@ -234,7 +272,7 @@ class AsyncCtx(Handle):
 
         results = await self._do(self._operations.join_all, [call._call for call in calls])
         return [
-            result if isinstance(result, Fail) else call._function._result(result)
+            result if isinstance(result, Fail) else self._result(call._function, result)
             for call, result in zip(calls, results, strict=True)
         ]
 
@@ -244,7 +282,7 @@ class AsyncCtx(Handle):
     async def call_all(self, function: str, inputs: Iterable[object]) -> list[Any]: ...
     async def call_all(self, function: Function[Any, Any] | str, inputs: Iterable[object]) -> list[Any]:
         """Calls a function with each input at once. When all have ended, the first error is raised."""
-        callee = function_of(function)
+        callee = self._callee(function)
         results = await self.join_all([await self.begin_call(callee, input) for input in inputs])
         # This raises a cancel that is among the results.
         await self.join_all([])
@@ -261,7 +299,7 @@ class AsyncCtx(Handle):
         self, function: Function[Any, Any] | str, input: object, *, key: str | None = None
     ) -> int:
         """Starts a function exactly once, without waiting for its end."""
-        return await self._spawn(function_of(function), input, key, None)
+        return await self._spawn(self._callee(function), input, key, None)
 
     @overload
     async def spawn_at(
@@ -275,7 +313,7 @@ class AsyncCtx(Handle):
         self, time: datetime, function: Function[Any, Any] | str, input: object, *, key: str | None = None
     ) -> int:
         """Starts a function exactly once, but not before `time`."""
-        return await self._spawn(function_of(function), input, key, to_ns(time))
+        return await self._spawn(self._callee(function), input, key, to_ns(time))
 
     async def _spawn(
         self, callee: Function[Any, Any], input: object, key: str | None, at_ns: int | None
@@ -293,7 +331,7 @@ class AsyncCtx(Handle):
     def undo(self, function: str, input: object) -> None: ...
     def undo(self, function: Function[Any, Any] | str, input: object) -> None:
         """Notes a call that is made if this function fails."""
-        callee = function_of(function)
+        callee = self._callee(function)
         with self._turn:
             self._operations.undo(callee.name, callee._input.encode(input))
 
@@ -314,7 +352,9 @@ class AsyncCtx(Handle):
     async def secret(self, name: str) -> Secret:
         """The value of a secret of this function's namespace."""
         if self._effect_turn is None:
-            return Secret(await self._do(self._operations.secret, name))
+            value = await self._do(self._operations.secret, name)
+            self._attempt.secrets.update((value, value.strip()))
+            return Secret(value)
         # A secret is no step, so the tasks or threads of a side effect may ask for it in any order.
         async with self._effect_turn:
             return Secret(await self._attempt.do(self._operations.secret(name)))
@@ -347,7 +387,7 @@ class AsyncCtx(Handle):
     async def side_effect(self, effect: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T: ...
     async def side_effect(self, effect: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Calls `effect`, unless its result is recorded. If it is not `async`, it must not block."""
-        named = Effect(effect)
+        named = Effect(effect, *args, **kwargs)
 
         async def run() -> bytes:
             result = effect(*args, **kwargs)
@@ -360,8 +400,11 @@ class AsyncCtx(Handle):
         attempt = self._attempt
         with self._turn:
             # Y2. With its name, a side effect cannot get the result of another one.
+            subject = subject_of(*effect.call, attempt.secrets)
+            if subject is None and self._effect_name:
+                subject = b""
             name, self._effect_name = self._effect_name or effect.name, None
-            record = await attempt.do(self._operations.begin_side_effect(key_bytes(name)))
+            record = await attempt.do(self._operations.begin_side_effect(key_bytes(name), subject))
             if record is None:
                 self._effect_turn = attempt.new_lock()
                 try:
@@ -434,7 +477,7 @@ class AsyncCtx(Handle):
             table, key, seen = condition
             wanted[index] = (table.name, key, data)
             try:
-                value = table._decode(key, data)
+                value = self._decode(table, key, data)
             except Retry as error:
                 # An object or an array may be from another version, with which the call can be resumed.
                 if data and is_structure(data):
@@ -470,7 +513,7 @@ class AsyncCtx(Handle):
         async def body(txn: AsyncTxn) -> T:
             first = await txn._do(self._operations.read, table.name, key_bytes(key))
             if first is not None:
-                return cast("T", table._decode(key, first))
+                return cast("T", self._decode(table, key, first))
             await txn.write(table, key, value)
             return value
 

@@ -69,6 +69,8 @@ class Attempt:
         self.operations = _native.Operations(native)
         # Two operations have overlapped. That may depend on timing, so the attempt has no result.
         self.misuse: Misuse | None = None
+        # The values of the secrets that the function has read.
+        self.secrets: set[bytes] = set()
         self._has_loop = has_loop
         self._waiters: list[asyncio.Future[None]] = []
 
@@ -109,7 +111,7 @@ class Attempt:
         """Y3. Ends the attempt because of an exception that is no result, so that another one is made."""
         if isinstance(error, Retry):
             self.native.retry(
-                _printable(str(error)), None if error.after is None else to_timedelta(error.after)
+                printable(str(error)), None if error.after is None else to_timedelta(error.after)
             )
         elif isinstance(error, Ended | asyncio.CancelledError):
             self.native.retry(repr(error), None)
@@ -127,9 +129,9 @@ class Attempt:
             step = self.native.finish("returned", outcome)
         elif isinstance(outcome, Fail):
             how = "expected" if outcome._is_expected else "failed"
-            step = self.native.finish(how, _printable(str(outcome)).encode())
+            step = self.native.finish(how, printable(str(outcome)).encode())
         elif isinstance(outcome, InDoubt):
-            step = self.native.finish("in doubt", _printable(str(outcome)).encode())
+            step = self.native.finish("in doubt", printable(str(outcome)).encode())
         elif isinstance(outcome, NextRound):
             step = self.native.finish("next round", outcome.input)
         else:
@@ -167,7 +169,7 @@ def describe(error: BaseException) -> str:
     text = "".join(report.format()).rstrip()
     for prefix in _hidden_prefixes:
         text = text.replace(prefix, "")
-    return _printable(text)
+    return printable(text)
 
 
 def shorten(text: str) -> str:
@@ -182,5 +184,5 @@ def shorten(text: str) -> str:
     return whole.decode(errors="ignore")
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     return text.encode(errors="backslashreplace").decode()

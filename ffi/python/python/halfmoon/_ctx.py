@@ -27,7 +27,6 @@ from halfmoon._types import (
     T,
     Table,
     Until,
-    function_of,
 )
 
 if TYPE_CHECKING:
@@ -62,7 +61,7 @@ class Txn:
     def call(self, function: str, input: object) -> Any: ...
     def call(self, function: Function[Any, Any] | str, input: object) -> Any:
         """Calls a function that takes part in the transaction."""
-        return ready(self._inner.call(function_of(function), input))
+        return ready(self._inner.call(self._inner._callee(function), input))
 
     def now_ns(self) -> int:
         """The time of the transaction's snapshot, in ns since 1970."""
@@ -191,7 +190,7 @@ class Ctx:
 
         A function that waits or is in a queue becomes a child, so only a function that waits can call it.
         """
-        return ready(self._inner.call(function_of(function), input))
+        return ready(self._inner.call(self._inner._callee(function), input))
 
     @overload
     def begin_call(self, function: Function[In, Out], input: In) -> Pending[Out]: ...
@@ -199,7 +198,7 @@ class Ctx:
     def begin_call(self, function: str, input: object) -> Pending[Any]: ...
     def begin_call(self, function: Function[Any, Any] | str, input: object) -> Pending[Any]:
         """Begins to call a function, and does not wait for its end. So several functions can run at once."""
-        return ready(self._inner.begin_call(function_of(function), input))
+        return ready(self._inner.begin_call(self._inner._callee(function), input))
 
     def join(self, call: Pending[Out]) -> Out:
         """Waits for the result of a call. From then on, this function sees what the callee wrote."""
@@ -219,7 +218,7 @@ class Ctx:
     def call_all(self, function: str, inputs: Iterable[object]) -> list[Any]: ...
     def call_all(self, function: Function[Any, Any] | str, inputs: Iterable[object]) -> list[Any]:
         """Calls a function with each input at once. When all have ended, the first error is raised."""
-        return ready(self._inner.call_all(function_of(function), inputs))
+        return ready(self._inner.call_all(self._inner._callee(function), inputs))
 
     @overload
     def spawn(self, function: Function[In, Any], input: In, *, key: str | None = None) -> int: ...
@@ -232,7 +231,7 @@ class Ctx:
         already, nothing is started, and the id is that of this call. If that has another input, `Refused` is
         raised.
         """
-        return ready(self._inner.spawn(function_of(function), input, key=key))
+        return ready(self._inner.spawn(self._inner._callee(function), input, key=key))
 
     @overload
     def spawn_at(
@@ -244,7 +243,7 @@ class Ctx:
         self, time: datetime, function: Function[Any, Any] | str, input: object, *, key: str | None = None
     ) -> int:
         """Starts a function as `spawn` does, but not before `time`. It runs the version deployed then."""
-        return ready(self._inner.spawn_at(time, function_of(function), input, key=key))
+        return ready(self._inner.spawn_at(time, self._inner._callee(function), input, key=key))
 
     @overload
     def undo(self, function: Function[In, Any], input: In) -> None: ...
@@ -256,7 +255,7 @@ class Ctx:
         If this function raises `Fail` or `InDoubt`, these calls are made first, the last one first. No cancel
         reaches them, and one that fails is listed as a failed call.
         """
-        self._inner.undo(function_of(function), input)
+        self._inner.undo(self._inner._callee(function), input)
 
     # The world outside
 
@@ -321,10 +320,11 @@ class Ctx:
 
         The result is decoded by the return type of `effect`, or as plain JSON if it has none. The name of
         `effect` is recorded, too. If a later attempt has another name at this place, the call is parked.
+        So it is if another version gives other plain arguments. Only a hash of them is recorded.
 
         If the result cannot be recorded, `effect` is not called again, and each attempt ends here.
         """
-        named = Effect(effect)
+        named = Effect(effect, *args, **kwargs)
 
         async def run() -> bytes:
             result = effect(*args, **kwargs)

@@ -26,7 +26,8 @@ CODECS_MAX = 1024
 class Effect:
     """The name of a side effect, and the encoding of its result. Both follow from its function."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        self.call = (function, args, kwargs)
         while isinstance(function, functools.partial):
             function = function.func
         self.name: str = getattr(function, "__qualname__", type(function).__qualname__)

@@ -106,6 +106,11 @@ impl Met {
 }
 
 impl Ops {
+    /// This error of the function, or one that lets its call wait for a [repair](crate::repair).
+    pub(crate) fn unless_flaw(&self, error: Error) -> Error {
+        self.link.flaws.judge(error, !self.undos.is_empty())
+    }
+
     /// Whether a cancel may stop the function where it has ended. That is where it fails, or has failed in an
     /// earlier attempt.
     pub(crate) fn may_be_stopped(&self, outcome: &RunOutcome) -> bool {

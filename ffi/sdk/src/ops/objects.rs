@@ -110,6 +110,8 @@ impl Ops {
 
     /// Sends the deletion of an object. [`Self::wait_until_done`] waits for its answer.
     pub(crate) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
+        #[cfg(feature = "json")]
+        self.remembered.note(table, key, &[], |_| false);
         self.link.send(&Operation::Write { table, key, value: None }).await
     }
 

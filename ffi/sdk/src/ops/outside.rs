@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use halfmoon_channel::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
+use halfmoon_channel::wait::digest;
 use halfmoon_channel::{Answer, Operation, TooLong};
 
 use super::{Ops, unexpected};
@@ -32,6 +33,24 @@ impl Uuid {
         let variant = 0x2 << 62;
         let fixed_bits = (0xf << 76) | (0x3 << 62);
         Self((bits & !fixed_bits) | version | variant)
+    }
+}
+
+/// In JSON, a UUID is its text.
+#[cfg(feature = "json")]
+impl serde::Serialize for Uuid {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+#[cfg(feature = "json")]
+impl<'de> serde::Deserialize<'de> for Uuid {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        let uuid = u128::from_str_radix(&text.replace('-', ""), 16).map(Self).ok();
+        uuid.filter(|uuid| uuid.to_string().eq_ignore_ascii_case(&text))
+            .ok_or_else(|| serde::de::Error::custom(format!("{text:?} is no UUID")))
     }
 }
 
@@ -94,7 +113,7 @@ impl Ops {
     /// Returns the id of the request; `None` if there is no need to ask.
     pub(super) async fn ask_for_side_effect(&mut self) -> Result<Option<u64>> {
         self.has_begun_effect = true;
-        let name = self.effect_name.take();
+        let (name, digest) = (self.effect_name.take(), self.effect_digest.take());
         if let Some(len) = name.as_ref().map(Vec::len).filter(|len| *len > KEY_MAX_BYTES) {
             // This does not depend on the engine, so all attempts get the error.
             return Err(
@@ -102,6 +121,10 @@ impl Ops {
             );
         }
         self.send_limits().await?;
+        if let Some(digest) = digest.filter(|_| self.link.knows_releases()) {
+            let id = self.link.send(&Operation::AboutNext { digest }).await?;
+            self.link.forget(id);
+        }
         self.is_in_effect = true;
         let begin = match name.as_deref() {
             Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
@@ -215,6 +238,16 @@ impl Ctx {
         self
     }
 
+    /// Says what the next side effect or SQL step is about, such as its payee and its amount. Only a hash is
+    /// recorded, in the step that has the result.
+    ///
+    /// Another version of the function gets that result only if it says the same. Otherwise, the call is
+    /// parked. Unlike with a [name](Ctx::name_next_effect), `resume --accept-inputs` can then let it pass.
+    pub fn about_next_effect(&mut self, subject: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.effect_digest = Some(digest(Some(subject.as_ref())) as u64);
+        self
+    }
+
     /// Does something to the world outside, or takes something from it, and records the result.
     ///
     /// Once the result is recorded, no attempt runs `effect` again, and this call returns the recorded
@@ -286,6 +319,12 @@ impl AsyncCtx {
     /// Gives the next side effect a name, like [`Ctx::name_next_effect`].
     pub fn name_next_effect(&mut self, name: impl AsRef<[u8]>) -> &mut Self {
         self.ops.effect_name = Some(name.as_ref().to_vec());
+        self
+    }
+
+    /// Says what the next side effect or SQL step is about, like [`Ctx::about_next_effect`].
+    pub fn about_next_effect(&mut self, subject: impl AsRef<[u8]>) -> &mut Self {
+        self.ops.effect_digest = Some(digest(Some(subject.as_ref())) as u64);
         self
     }
 

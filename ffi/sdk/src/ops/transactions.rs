@@ -80,6 +80,7 @@ impl Ops {
         // If a write has failed, so has the body. The first failure counts.
         let written = writes.settle(self).await;
         let result = result.and_then(|value| written.map(|()| value));
+        let result = result.map_err(|error| self.unless_flaw(error));
 
         if self.link.end_reason().is_some() {
             return result.map(Some);
@@ -106,14 +107,18 @@ impl Ops {
         &mut self,
         table: &str,
         key: &[u8],
-        mut change: impl FnMut(Option<Value>) -> Result<(T, Vec<u8>)>,
+        mut change: impl AsyncFnMut(&mut Self, Option<Value>) -> Result<(T, Vec<u8>)>,
     ) -> Result<(T, Vec<u8>)> {
         loop {
             let begin = self.link.send(&Operation::TxnBegin).await?;
             let old = self.read(table, key).await;
             self.wait_until_done(begin).await?;
 
-            let sent = match old.and_then(&mut change) {
+            let changed = match old {
+                Ok(old) => change(self, old).await,
+                Err(error) => Err(error),
+            };
+            let sent = match changed {
                 Ok(new) => self.begin_write(table, key, &new.1).await.map(|write| (new, write)),
                 Err(error) => Err(error),
             };
@@ -141,7 +146,7 @@ impl Ctx {
         key: impl AsRef<[u8]>,
         mut change: impl FnMut(Option<&[u8]>) -> Vec<u8>,
     ) -> Result<Vec<u8>> {
-        let change = |old: Option<Value>| Ok(((), change(old.as_deref())));
+        let change = async |_: &mut Ops, old: Option<Value>| Ok(((), change(old.as_deref())));
         Ok(ready(self.ops.update(table, key.as_ref(), change))?.1)
     }
 
@@ -221,7 +226,7 @@ impl AsyncCtx {
         key: impl AsRef<[u8]>,
         mut change: impl FnMut(Option<&[u8]>) -> Vec<u8>,
     ) -> Result<Vec<u8>> {
-        let change = |old: Option<Value>| Ok(((), change(old.as_deref())));
+        let change = async |_: &mut Ops, old: Option<Value>| Ok(((), change(old.as_deref())));
         Ok(self.ops.update(table, key.as_ref(), change).await?.1)
     }
 

@@ -87,7 +87,7 @@ impl Ops {
         Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(at_ns))
     }
 
-    async fn wait(
+    pub(crate) async fn wait(
         &mut self,
         conditions: &[Until<'_>],
         deadline: Option<SystemTime>,

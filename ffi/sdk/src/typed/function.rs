@@ -10,6 +10,8 @@ use serde::de::DeserializeOwned;
 use super::{AnyCtx, FunctionCtx, Like};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
+#[cfg(feature = "client")]
+use crate::api;
 use crate::json::{encode, takes_planned_time};
 use crate::ops::calls::CallKind;
 use crate::{Ctx, Error, Function, Pending, Result, Until};
@@ -118,7 +120,10 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
         Out: DeserializeOwned,
     {
         let input = encode(&input);
-        C::answer(async move { ctx.scope().ops.call(self.name, &input?).await?.json() })
+        C::answer(async move {
+            let result = ctx.scope().ops.call(self.name, &input?).await?;
+            ctx.scope().ops.parse_result(&result)
+        })
     }
 
     /// Begins a call, and does not wait for its end. So several calls can run at once.
@@ -161,6 +166,26 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
         Err(Error::next_round(self.encode_input(input)?))
     }
 
+    /// Calls the function from outside of the cluster, once for each `key`, as [`api::Client::call`] does.
+    #[cfg(feature = "client")]
+    pub async fn invoke(
+        self,
+        client: &api::Client,
+        key: &str,
+        input: impl Like<In>,
+    ) -> Result<Out, api::Error>
+    where
+        Out: DeserializeOwned,
+    {
+        let unsent = |why: Error| api::Error::NotSent(api::NotSent::Malformed(why.to_string()));
+        let input = encode(&input).map_err(unsent)?;
+        let result = client.call(self.name, key, input).await?;
+        self.decode_result(&result).map_err(|why| api::Error::Unknown {
+            why: format!("the call has succeeded, but {why}"),
+            id: None,
+        })
+    }
+
     /// The body of a client's request to the function.
     pub fn encode_input(self, input: impl Like<In>) -> Result<Vec<u8>> {
         encode(&input)
@@ -178,7 +203,10 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
 impl<Out: DeserializeOwned + 'static> JsonCall<Out> {
     /// Waits for the result. From then on, the caller sees what the callee wrote.
     pub fn join<C: FunctionCtx>(self, ctx: &mut C) -> C::Answer<'_, Out> {
-        C::answer(async move { ctx.scope().ops.join(self.pending).await?.json() })
+        C::answer(async move {
+            let result = ctx.scope().ops.join(self.pending).await?;
+            ctx.scope().ops.parse_result(&result)
+        })
     }
 
     /// Waits for the results of several calls, as [`Ctx::join_all`] does.
@@ -189,7 +217,7 @@ impl<Out: DeserializeOwned + 'static> JsonCall<Out> {
         let pending: Vec<_> = calls.into_iter().map(|call| call.pending).collect();
         C::answer(async move {
             let results = ctx.scope().ops.join_all(pending).await?;
-            Ok(results.into_iter().map(|result| result?.json()).collect())
+            Ok(results.into_iter().map(|result| ctx.scope().ops.parse_result(&result?)).collect())
         })
     }
 

@@ -6,18 +6,23 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
 use super::{AnyCtx, FunctionCtx, Like};
 #[cfg(doc)]
 use crate::Ctx;
-use crate::json::{encode, parse_object, parse_stored, with_json};
-use crate::{Error, Result, Table, Until, Value};
+use crate::json::encode_stored;
+use crate::json::stored::parse_object;
+use crate::ops::Ops;
+use crate::{Error, Level, Result, Table, Until, Value};
 
 /// A table whose values are `T` as JSON.
 ///
 /// A stored value may not be a `T`, because another version of the program has written it. That is not the
 /// result of the call. The attempt fails with [`Error::Retry`], so the call can be resumed with a version
-/// that reads the value.
+/// that reads the value. That also holds if the function wraps the error.
+///
+/// If a call of a replaced version writes an object that it has read, the fields that `T` lacks are kept.
 pub struct JsonTable<T> {
     name: &'static str,
     values: PhantomData<fn() -> T>,
@@ -52,8 +57,11 @@ impl<T> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
         value: impl Like<T>,
     ) -> C::Answer<'a, ()> {
-        let value = encode(&value);
-        C::answer(async move { ctx.scope().write(self.name, key.as_ref(), Some(&value?)).await })
+        let value = encode_stored(&value);
+        C::answer(async move {
+            let json = ctx.scope().ops.with_unknown_fields(self.name, key.as_ref(), value?).await?;
+            ctx.scope().write(self.name, key.as_ref(), Some(&json)).await
+        })
     }
 
     /// Deletes an object. It is no error if the object does not exist.
@@ -78,7 +86,10 @@ impl<T> JsonTable<T> {
             let keys: Result<_, _> = page.keys.into_iter().map(String::from_utf8).collect();
             keys.map(|keys| TextPage { keys, next: page.next }).map_err(|why| {
                 let key = why.as_bytes().escape_ascii();
-                Error::retry(format!("table {}: the key \"{key}\" is not text", self.name))
+                unreadable(
+                    ctx.scope().ops,
+                    format!("table {}: the key \"{key}\" is not text", self.name),
+                )
             })
         })
     }
@@ -97,8 +108,8 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
     ) -> C::Answer<'a, Option<T>> {
         C::answer(async move {
-            let key = key.as_ref();
-            self.parse(ctx.scope().ops.read(self.name, key).await?, key)
+            let value = ctx.scope().ops.read(self.name, key.as_ref()).await?;
+            self.parse(ctx.scope().ops, key.as_ref(), value)
         })
     }
 
@@ -113,7 +124,7 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
             values
                 .into_iter()
                 .zip(keys)
-                .map(|(value, key)| self.parse(value, key.as_ref()))
+                .map(|(value, key)| self.parse(ctx.scope().ops, key.as_ref(), value))
                 .collect()
         })
     }
@@ -125,8 +136,8 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
     ) -> C::Answer<'a, Option<T>> {
         C::answer(async move {
-            let key = key.as_ref();
-            self.parse(ctx.scope().ops.read_latest(self.name, key).await?, key)
+            let value = ctx.scope().ops.read_latest(self.name, key.as_ref()).await?;
+            self.parse(ctx.scope().ops, key.as_ref(), value)
         })
     }
 
@@ -143,11 +154,17 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
     {
         C::answer(async move {
             let (scope, key) = (ctx.scope(), key.as_ref());
-            let mut change = |old| with_json(change(self.parse(old, key)?));
+            let mut change = async |ops: &mut Ops, old| {
+                let new = change(self.parse(ops, key, old)?);
+                ops.with_unknown_fields(self.name, key, encode_stored(&new)?)
+                    .await
+                    .map(|json| (new, json))
+            };
             if scope.transaction.is_none() {
                 return Ok(scope.ops.update(self.name, key, change).await?.0);
             }
-            let (new, json) = change(scope.ops.read(self.name, key).await?)?;
+            let old = scope.ops.read(self.name, key).await?;
+            let (new, json) = change(scope.ops, old).await?;
             scope.write(self.name, key, Some(&json)).await.map(|()| new)
         })
     }
@@ -161,11 +178,14 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         C::answer(async move {
             let value = ctx.scope().ops.read(self.name, key.as_ref()).await?;
             let changed = Until::changed(self.name, key, value.as_deref());
-            Ok((self.parse(value, key.as_ref())?, changed))
+            Ok((self.parse(ctx.scope().ops, key.as_ref(), value)?, changed))
         })
     }
 
     /// Waits for a promise, as [`Ctx::promise`] does. Returns `None` if the deadline comes first.
+    ///
+    /// If somebody gives the promise a wrong text, number or boolean, the call logs that, and waits until
+    /// `halfmoon table put` corrects it.
     pub fn promise<C: FunctionCtx>(
         self,
         ctx: &'a mut C,
@@ -174,8 +194,30 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
     ) -> C::Answer<'a, Option<T>> {
         let deadline = deadline.into();
         C::answer(async move {
-            let key = key.as_ref();
-            self.parse(ctx.scope().ops.promise(self.name, key, deadline).await?, key)
+            let (ops, key) = (ctx.scope().ops, key.as_ref());
+            let Some(first) = ops.promise(self.name, key, deadline).await? else { return Ok(None) };
+            let mut value = Some(first);
+            loop {
+                match value
+                    .as_deref()
+                    .map(|bytes| (ops.parse_stored(self.name, key, Some(bytes)), bytes))
+                {
+                    Some((Ok(parsed), _)) => return Ok(parsed),
+                    // It may be from another version, with which the call can be resumed.
+                    Some((Err(why), bytes)) if is_structure(bytes) => {
+                        return Err(unreadable(ops, why));
+                    }
+                    Some((Err(why), _)) => {
+                        let text =
+                            format!("{why}; the call waits until `halfmoon table put` corrects it");
+                        ops.link.log(Level::Error, &text)?;
+                    }
+                    None => {}
+                }
+                // The answer has come, so the deadline is met.
+                let corrected = Until::changed(self.name, key, value.as_deref());
+                value = ops.wait(&[corrected], None).await?.and_then(|(_, value)| value);
+            }
         })
     }
 
@@ -186,16 +228,28 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
         value: impl Like<T>,
     ) -> C::Answer<'a, T> {
-        let value = encode(&value);
+        let value = encode_stored(&value);
         C::answer(async move {
             let first = ctx.scope().ops.resolve(self.name, key.as_ref(), &value?).await?;
-            parse_object(&first, self.name, key.as_ref()).map_err(Error::retry)
+            parse_object(&first, self.name, key.as_ref())
+                .map_err(|why| unreadable(ctx.scope().ops, why))
         })
     }
 
-    fn parse(self, value: Option<Value>, key: &[u8]) -> Result<Option<T>> {
-        parse_stored(value, self.name, key).map_err(Error::retry)
+    fn parse(self, ops: &mut Ops, key: &[u8], value: Option<Value>) -> Result<Option<T>> {
+        ops.parse_stored(self.name, key, value.as_deref()).map_err(|why| unreadable(ops, why))
     }
+}
+
+/// The error for something stored that another version may read.
+fn unreadable(ops: &mut Ops, why: impl fmt::Display) -> Error {
+    ops.link.flaws.note_unreadable(&why);
+    Error::retry(why)
+}
+
+/// Whether bytes are an object or an array in JSON.
+fn is_structure(bytes: &[u8]) -> bool {
+    serde_json::from_slice::<&RawValue>(bytes).is_ok_and(|json| json.get().starts_with(['{', '[']))
 }
 
 impl<T> Clone for JsonTable<T> {

@@ -63,7 +63,9 @@ impl Client {
             }
         };
         let resumed = self.ask(|reply| Command::Resume(root, Some(choice), reply)).await?;
-        if resumed == Resumed::Yes && self.work.ledger.borrow().waits().has_late_choice(root) {
+        if matches!(resumed, Resumed::Yes | Resumed::Uncompared)
+            && self.work.ledger.borrow().waits().has_late_choice(root)
+        {
             self.work.report(CHOICE_HOLDS, format!("{root} sleeps on without {choice:?}"));
         }
         Some(())

@@ -133,7 +133,8 @@ fn bodies() -> Vec<Body> {
 
 /// A record with each body, once without an Init and once with one.
 fn entries() -> impl Iterator<Item = Entry> {
-    let entry = |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, body };
+    let entry =
+        |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, question: None, body };
     let plain = bodies().into_iter().map(move |body| entry(None, body));
     plain.chain(bodies().into_iter().map(move |body| entry(Some(init(1)), body)))
 }
@@ -195,7 +196,8 @@ fn a_flipped_byte_is_an_error_or_another_record_but_never_a_panic() {
 
 #[test]
 fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
-    let entry = |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, body };
+    let entry =
+        |init, body| Entry { instance: InstanceId(1), run: RunId(2), init, question: None, body };
     let begun = |root| Begun { root: InstanceId(root), ticket: (root == 1).then_some(TICKET) };
     let inits = |roots: [Option<u128>; 2]| Intent::Inits(roots.map(|root| root.map(begun)));
     let read = |entry: Entry| intent(&entry.encode()).unwrap();
@@ -222,8 +224,12 @@ fn records_with_the_tag_intent_say_which_roots_begin_and_end() {
 
 #[test]
 fn the_kind_of_a_record_follows_from_its_body() {
-    let kind_of =
-        |body| kind(&Entry { instance: InstanceId(1), run: RunId(2), init: None, body }.encode());
+    let kind_of = |body| {
+        kind(
+            &Entry { instance: InstanceId(1), run: RunId(2), init: None, question: None, body }
+                .encode(),
+        )
+    };
     assert_eq!(kind_of(Body::Fence), Some(Kind::Fence));
     assert_eq!(kind_of(Body::Init), Some(Kind::Init));
     assert_eq!(kind_of(Body::Begin), Some(Kind::Step));

@@ -8,6 +8,7 @@
 //!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
 //!            slot u128 | 5                          the instance before may have sent a side effect (J7)
 //!            slot u128 | 6 | count u32 | starts     the starts of the instance before (J8)
+//!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    its questions (J11)
 //! ```
 
 use std::borrow::Cow;
@@ -20,10 +21,11 @@ use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
-use halfmoon_wire::version::{LINEAGES, REPAIRS};
+use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS};
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
+use super::questions::Questions;
 use super::starts::Starts;
 use super::{Extent, JOURNALS_MAX_BYTES, Journal, Start};
 
@@ -45,6 +47,7 @@ pub(super) struct Unended {
     /// The id that the function was told.
     pub(super) known_as: InstanceId,
     pub(super) journal: Journal,
+    pub(super) questions: Questions,
     /// The secrets that the function has read, by their names.
     pub(super) secrets: BTreeMap<String, ReadSecret>,
     /// Whether the operation after the last entry was begun, and may have had an effect.
@@ -191,12 +194,25 @@ impl Journals {
         self.inputs_accepted_at == declared_at
     }
 
+    /// Whether another version would get a recorded result for any arguments (J11).
+    pub(crate) fn lack_questions(&self, names_count: bool) -> bool {
+        let others =
+            self.woken.keys().chain(self.callees.keys()).filter_map(|slot| self.unended(*slot));
+        self.root.iter().chain(others).any(|it| it.questions.miss_any_of(&it.journal, names_count))
+    }
+
+    /// Whether an earlier attempt has begun a callee that has not ended.
+    pub(crate) fn is_under_way(&self, slot: Slot) -> bool {
+        self.unended(slot).is_some()
+    }
+
+    fn unended(&self, slot: Slot) -> Option<&Unended> {
+        if let Some(Kept::Unended(unended)) = self.callee(slot) { Some(unended) } else { None }
+    }
+
     /// Whether a function is to be stopped (J7).
     pub(crate) fn have_stop(&self) -> bool {
-        let callees = self.callees.values().filter_map(|kept| match kept {
-            Kept::Unended(unended) => Some(unended),
-            Kept::Ended(_) | Kept::LongResult => None,
-        });
+        let callees = self.callees.keys().filter_map(|slot| self.unended(*slot));
         self.root.iter().chain(callees).any(|unended| unended.stop().is_some())
     }
 
@@ -363,6 +379,10 @@ impl Journals {
         if has_starts && self.lane_version >= REPAIRS {
             Start::encode_all(self.starts.of(slot), out.u128(slot.0).u8(6));
         }
+        let has_questions = !unended.questions.is_empty() && !broken!(QuestionsNotCarried);
+        if has_questions && self.lane_version >= QUESTIONS {
+            unended.questions.encode(out.u128(slot.0).u8(7));
+        }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
@@ -385,6 +405,7 @@ impl Unended {
         Self {
             known_as,
             journal,
+            questions: Questions::default(),
             secrets: BTreeMap::new(),
             lacks_effect: false,
             reached: None,
@@ -467,6 +488,13 @@ fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
             }
             6 => {
                 starts.decode(slot, &mut reader)?;
+                continue;
+            }
+            7 => {
+                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
+                    return Err(reader.invalid_value(7));
+                };
+                unended.questions = Questions::decode(&mut reader)?;
                 continue;
             }
             kind @ (1 | 2) => {

@@ -5,9 +5,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use halfmoon_channel::Refusal;
 use halfmoon_channel::tries::Tries;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::payload::Question;
 use halfmoon_wire::{InstanceId, broken};
 
 use super::kept::{ReadSecret, Unended};
@@ -34,12 +36,18 @@ pub(crate) struct Recorder {
     before_transaction: Option<(usize, u32, bool)>,
     /// The same before the batch that the log does not have yet (J4).
     before_batch: Option<(usize, u32, bool)>,
+    /// The same before the last operation, if that has named something which is not declared (J12).
+    before_unknown: Option<(usize, u32, bool)>,
     /// The call or spawn that has no answer yet (J8).
     start: Option<Start>,
     /// The way of that call or spawn, if it is replayed.
     replayed_way: Option<Way>,
     /// The number of calls and spawns that have an answer.
     starts: usize,
+    /// The question of the operation that has no answer yet, unless it is replayed (J11).
+    question: Option<Question>,
+    /// The number of side effects and transactions that have an answer.
+    questions: u32,
 }
 
 /// What the journal of a woken instance says about an operation.
@@ -62,12 +70,19 @@ impl Recorder {
         let ahead = journals.woken(slot).map(|woken| Bytes::copy_from_slice(&woken.journal.bytes));
         let secrets = journals.woken(slot).map(|woken| woken.secrets.clone()).unwrap_or_default();
         let tries = journals.woken(slot).map(|woken| woken.tries).unwrap_or_default();
+        let questions =
+            journals.woken(slot).map(|woken| woken.questions.clone()).unwrap_or_default();
         let own_max = if slot == Slot::ROOT { usize::MAX } else { CALLEE_MAX_BYTES };
 
         Self {
             all: Rc::clone(all),
             slot,
-            own: Unended { secrets, tries, ..Unended::new(known_as, Journal::default()) },
+            own: Unended {
+                secrets,
+                tries,
+                questions,
+                ..Unended::new(known_as, Journal::default())
+            },
             max_bytes: journals.max_bytes.min(own_max),
             ahead: ahead.unwrap_or_default(),
             asked: None,
@@ -76,6 +91,9 @@ impl Recorder {
             before_batch: None,
             start: None,
             starts: 0,
+            question: None,
+            questions: 0,
+            before_unknown: None,
             replayed_way: None,
         }
     }
@@ -88,7 +106,8 @@ impl Recorder {
         }
         let has_entry = |asked: &Asked| asked.kind != Kind::Join || self.is_in_transaction();
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
-        (self.start, self.replayed_way) = (None, None);
+        (self.start, self.replayed_way, self.question) = (None, None, None);
+        self.before_unknown.take_if(|_| self.asked.is_some());
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
         let mut entries = self.ahead.clone();
@@ -145,6 +164,13 @@ impl Recorder {
         Ok(())
     }
 
+    /// Notes the question of the operation that was asked for. Returns whether its entry answers that, if it
+    /// has one (J11).
+    pub(crate) fn begin_question(&mut self, now: Question) -> bool {
+        self.question = self.ahead_after.is_none().then_some(now);
+        self.own.questions.find(self.questions).is_none_or(|recorded| recorded.answers(now))
+    }
+
     fn earlier_start(&self) -> Option<Start> {
         self.start.and_then(|_| self.all.borrow().starts.of(self.slot).get(self.starts).copied())
     }
@@ -189,6 +215,7 @@ impl Recorder {
         let (Asked { kind: Kind::Stop, names }, _, rest) = next else { return None };
         let recorded = u32::try_from(names).ok().filter(|recorded| *recorded <= undos)?;
         self.ahead = self.ahead.slice_ref(rest);
+        self.before_unknown = None;
         self.own.journal.push_stop(recorded);
         Some(if broken!(StopWithOwnUndos) { undos } else { recorded })
     }
@@ -294,6 +321,16 @@ impl Recorder {
         }
 
         let journal = &mut self.own.journal;
+        if asked.kind.has_question() {
+            if let Some(question) = self.question.take().filter(|_| !journal.is_cut) {
+                self.own.questions.push(self.questions, question);
+            }
+            self.questions += 1;
+        }
+        if let Some(Recorded::Refused(Refusal::UnknownTable | Refusal::UnknownFunction, _)) = answer
+        {
+            self.before_unknown = Some((journal.bytes.len(), journal.len, journal.is_cut));
+        }
         if (asked.kind, answer) == (Kind::Begin, Some(Recorded::Done)) {
             self.before_transaction = Some((journal.bytes.len(), journal.len, journal.is_cut));
         } else if answer == Some(Recorded::Committed) {
@@ -355,6 +392,9 @@ impl Recorder {
 
 impl Drop for Recorder {
     fn drop(&mut self) {
+        if let Some(before) = self.before_unknown.filter(|_| !broken!(UndeclaredStaysRefused)) {
+            self.cut_to(before);
+        }
         self.cut_transaction();
         if let Some(before) = self.before_batch.filter(|_| !broken!(JournalHasLostBatch)) {
             self.cut_to(before);
@@ -372,6 +412,7 @@ impl Drop for Recorder {
         let woken = all.woken(self.slot).filter(|woken| woken.journal.len == journal.len);
         self.own.may_have_sent |= woken.is_some_and(|woken| woken.may_have_sent);
         let secrets = std::mem::take(&mut self.own.secrets);
-        all.keep(self.slot, Unended { journal, secrets, ..self.own });
+        let questions = std::mem::take(&mut self.own.questions);
+        all.keep(self.slot, Unended { journal, secrets, questions, ..self.own });
     }
 }

@@ -84,7 +84,7 @@ impl Start {
         version: Version,
     ) -> Self {
         let input = hash(Some(input)) ^ hash(key).rotate_left(1);
-        Self { way, function: hash(Some(function.as_bytes())), input, version: short(version) }
+        Self { way, function: hash(Some(function.as_bytes())), input, version: version.short() }
     }
 
     /// A start of which a journal tells only the way, and the hash of the function's name.
@@ -95,7 +95,7 @@ impl Start {
     /// Whether a version has to repeat this start exactly.
     pub(super) fn binds(self, version: Version) -> bool {
         self.way != Way::Refused
-            && ![RELEASED, short(version)].contains(&self.version)
+            && ![RELEASED, version.short()].contains(&self.version)
             && !broken!(InputsNotCompared)
     }
 
@@ -114,7 +114,7 @@ impl Start {
 
     /// Lets a version pass with any input. The recorded input stays, so the earlier version still passes.
     pub(super) fn accept(&mut self, version: Version) {
-        self.version = short(version);
+        self.version = version.short();
     }
 
     /// Lets any version make another start in this one's place.
@@ -128,10 +128,6 @@ impl Start {
             out.u8(*way as u8).u64(*function).u64(*input).u64(*version);
         }
     }
-}
-
-fn short(version: Version) -> u64 {
-    version.0.first_chunk().copied().map_or(0, u64::from_le_bytes)
 }
 
 impl Starts {

@@ -109,6 +109,9 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
             (removed.clone(), Some(unknown))
         }
     };
+    if function.spec.private && !invoke.is_retry && !broken!(PrivateIsPublic) {
+        refusal = refusal.or(Some(Invoked::Private));
+    }
     let mut queuing = None;
     if function.spec.queue.is_some() && refusal.is_none() {
         match Box::pin(turns::prepare(calls, root, &invoke, &function)).await {
@@ -409,7 +412,9 @@ fn carry_over_failures(calls: &Calls, root: &Root, carried: &wait::Failures) {
 fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<Value> {
     let registry = base.registry.borrow();
     let deployed = registry.function(&request.function, cursor);
-    match deployed.filter(|_| !broken!(OldBinaryAsked)) {
+    let may_run =
+        |function: &&Function| !function.spec.private || request.version != Version::NONE.0;
+    match deployed.filter(may_run).filter(|_| !broken!(OldBinaryAsked)) {
         Some(function @ Function { version, spec, .. }) => {
             let lineage = Lineage { declared_at: None, ..request.lineage };
             let queuing = match version.0 != request.version && request.launch == Launch::Plain {

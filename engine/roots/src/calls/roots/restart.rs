@@ -223,6 +223,7 @@ async fn same_request(
         webhook: None,
         id,
         keyed: true,
+        is_retry: true,
         known_ids: Vec::new(),
         function: beginning.init.function.clone(),
         input: input.bytes().to_vec(),

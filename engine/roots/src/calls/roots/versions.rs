@@ -9,13 +9,13 @@ use halfmoon_protocol::{Attempt, Fault, Stop};
 use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::version::REPAIRS;
-use halfmoon_wire::{SeqNum, broken, tag};
+use halfmoon_wire::{FunctionName, SeqNum, broken, tag};
 
 use super::attempts::{is_inherited, plan_of};
 use super::life::Event;
 use super::rest::{is_cancelled, wait_for_forced_cancel};
 use super::{Root, Sight};
-use crate::base::journal::{Extent, Slot};
+use crate::base::journal::{Extent, Journals, Slot};
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::tree::Tree;
 use crate::base::{Base, NotDone, tail_lease};
@@ -50,9 +50,11 @@ fn function_of(base: &Base, attempt: &Attempt<EngineOps>) -> Option<Function> {
     let (identity, registry) = (attempt.identity(), base.registry.borrow());
     let declared = registry.function(&identity.function, attempt.positions().declared_at);
     let own = registry.function_in(&identity.function, Version(identity.version));
+    // A request that was refused may become a root, if the call that it repeats expires at that moment.
+    let public = declared.filter(|function| !function.spec.private);
     // A root that is resumed after its function was removed has only its own version.
     let function =
-        if attempt.chosen_version().is_some() { declared.or(own) } else { own.or(declared) };
+        if attempt.chosen_version().is_some() { declared.or(own) } else { own.or(public) };
     function.cloned()
 }
 
@@ -135,12 +137,33 @@ pub(crate) async fn resume(calls: &Rc<Calls>, root: &Root, choice: Option<Choice
         Choice::CurrentWithOtherInputs => true,
         Choice::Recorded => root.sight.get().is_chosen,
     };
+    let last = root.tree.trail.borrow().version;
+    let resumed = match changes_version && choice != Choice::Recorded {
+        true => {
+            answer_to_move(&calls.base, &root.function_name(), last, &root.tree.journals.borrow())
+        }
+        false => Resumed::Yes,
+    };
     if changes_version && let Err(why) = log_choice(&calls.base, root, choice).await {
         return Resumed::NotDone(why);
     }
 
     root.wake(calls, Event::Resumed);
-    Resumed::Yes
+    resumed
+}
+
+/// The answer if a root with these journals goes on with the current version, after the version `last`.
+pub(crate) fn answer_to_move(
+    base: &Base,
+    function: &FunctionName,
+    last: Option<Version>,
+    journals: &Journals,
+) -> Resumed {
+    let registry = base.registry.borrow();
+    match registry.function(function, SeqNum::MAX).filter(|now| Some(now.version) != last) {
+        Some(now) if journals.lack_questions(!now.spec.interpreted) => Resumed::Uncompared,
+        Some(_) | None => Resumed::Yes,
+    }
 }
 
 /// Puts a choice into the log, so that an heir runs the same version, and compares the same starts (J9).

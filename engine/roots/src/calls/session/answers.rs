@@ -120,6 +120,26 @@ impl RecordedWorker {
         }
         has_room
     }
+
+    /// Gives the function the answer in an entry. Returns false for a call, whose result is kept elsewhere.
+    pub(super) fn reply_recorded(&self, id: u64, entry: &[u8]) -> Result<bool, WorkerLost> {
+        let reply = |answer| self.reply(id, &answer);
+        let reply_value =
+            |bytes: &[u8], kind| self.reply_value(id, &bytes.to_vec().into(), kind).map(drop);
+
+        match Recorder::answer_in(entry) {
+            None | Some(Recorded::Begun) => return Ok(false),
+            Some(Recorded::Done) => reply(Answer::Done),
+            Some(Recorded::Absent) => reply(Answer::Absent),
+            Some(Recorded::Committed) => reply(Answer::Committed),
+            Some(Recorded::Time(time_ns)) => reply(Answer::Time(time_ns)),
+            Some(Recorded::Instance(id)) => reply(Answer::Instance(id)),
+            Some(Recorded::Refused(code, text)) => reply(Answer::Refused { code, text }),
+            Some(Recorded::Value(bytes)) => reply_value(bytes, ValueAnswer::Value),
+            Some(Recorded::CalleeFailed(bytes)) => reply_value(bytes, ValueAnswer::CalleeFailed),
+        }?;
+        Ok(true)
+    }
 }
 
 impl Session {
@@ -131,6 +151,9 @@ impl Session {
             let asked = Asked::of(operation, effect_name);
             (recorder.ask(asked, self.plan.is_version_chosen), asked)
         });
+        if let None | Some((Replay::New | Replay::Entry(_), _)) = replay {
+            self.put_question(operation)?;
+        }
         if let Some((replay @ (Replay::New | Replay::Entry(_)), _)) = &replay {
             self.compare_start(operation)?;
             self.worker.journal(|recorder| {
@@ -170,7 +193,7 @@ impl Session {
                     }
                     _ => {}
                 }
-                let is_answered = self.reply_recorded(id, &entry)?;
+                let is_answered = self.worker.reply_recorded(id, &entry)?;
                 if is_answered && matches!(asked.kind, Kind::Call | Kind::Spawn) {
                     self.note_replayed_call();
                 }
@@ -196,27 +219,6 @@ impl Session {
     pub(super) fn repeats_wait(&self) -> bool {
         let carried = self.attempt.carried();
         !carried.journals.is_empty() && carried.failures.attempts == 0
-    }
-
-    /// Gives the function the answer in an entry. Returns false for a call, whose result is kept elsewhere.
-    fn reply_recorded(&self, id: u64, entry: &[u8]) -> Result<bool, WorkerLost> {
-        let reply = |answer| self.worker.reply(id, &answer);
-        let reply_value = |bytes: &[u8], kind| {
-            self.worker.reply_value(id, &bytes.to_vec().into(), kind).map(drop)
-        };
-
-        match Recorder::answer_in(entry) {
-            None | Some(Recorded::Begun) => return Ok(false),
-            Some(Recorded::Done) => reply(Answer::Done),
-            Some(Recorded::Absent) => reply(Answer::Absent),
-            Some(Recorded::Committed) => reply(Answer::Committed),
-            Some(Recorded::Time(time_ns)) => reply(Answer::Time(time_ns)),
-            Some(Recorded::Instance(id)) => reply(Answer::Instance(id)),
-            Some(Recorded::Refused(code, text)) => reply(Answer::Refused { code, text }),
-            Some(Recorded::Value(bytes)) => reply_value(bytes, ValueAnswer::Value),
-            Some(Recorded::CalleeFailed(bytes)) => reply_value(bytes, ValueAnswer::CalleeFailed),
-        }?;
-        Ok(true)
     }
 
     /// Checks that a function which ends has done all that its journal has.
@@ -267,6 +269,8 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::LimitNext(_)
         | Operation::KeyNextSpawn { .. }
         | Operation::Ending { .. }
+        | Operation::AboutNext { .. }
+        | Operation::IsReplaced
         | Operation::Shield
         | Operation::Now
         | Operation::Random
@@ -275,7 +279,7 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
 }
 
 /// An operation of the kind `now` as its function has written it, where the journal has another one.
-fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> String {
+pub(super) fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation has a name")]
     let name = match operation {
         Operation::Call { function, .. }
@@ -292,7 +296,7 @@ fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> String {
     format!("{}{name}{other}", now.description())
 }
 
-fn differs(number: u32, recorded: Kind, now: &str) -> crate::base::ops::Halt {
+pub(super) fn differs(number: u32, recorded: Kind, now: &str) -> crate::base::ops::Halt {
     Stop::Fault(Fault::NotDeterministic {
         place: number.into(),
         recorded: recorded.description(),

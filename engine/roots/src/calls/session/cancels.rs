@@ -56,6 +56,10 @@ impl Session {
             self.next_limits = limits;
         } else if let Operation::KeyNextSpawn { key } = notice {
             self.next_key = Some(key);
+        } else if let Operation::AboutNext { digest } = notice {
+            self.asking.note_subject(digest);
+        } else if let Operation::IsReplaced = notice {
+            return self.reply_if_replaced(id);
         } else if !broken!(UndoNotShielded) {
             self.plan.watch.is_undoing.set(true);
             self.worker.steps.note_undoing();

@@ -97,6 +97,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::LimitNext(_)
         | Operation::KeyNextSpawn { .. }
         | Operation::Ending { .. }
+        | Operation::AboutNext { .. }
+        | Operation::IsReplaced
         | Operation::Shield
         | Operation::Now
         | Operation::Random

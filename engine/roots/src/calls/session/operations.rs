@@ -66,9 +66,11 @@ impl Session {
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
-            Operation::LimitNext(_) | Operation::KeyNextSpawn { .. } | Operation::Shield => {
-                Ok(self.take_notice(id, operation)?)
-            }
+            Operation::LimitNext(_)
+            | Operation::KeyNextSpawn { .. }
+            | Operation::AboutNext { .. }
+            | Operation::IsReplaced
+            | Operation::Shield => Ok(self.take_notice(id, operation)?),
             Operation::Ending { undos, has_failed, has_panicked } => {
                 Box::pin(self.take_ending(id, undos, has_failed, has_panicked)).await
             }

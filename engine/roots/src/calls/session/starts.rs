@@ -25,16 +25,7 @@ const SHOWN_MAX_BYTES: usize = 80;
 impl Session {
     /// Stops the attempt if the operation is a call or a spawn, and another version has made another one.
     pub(super) fn compare_start(&self, operation: &Operation) -> Result<(), Unanswered> {
-        #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation starts a function")]
-        let (way, function, input) = match operation {
-            Operation::Call { function, input } | Operation::CallBegin { function, input } => {
-                (Way::Callee, function, input)
-            }
-            Operation::Spawn { function, input } | Operation::SpawnAt { function, input, .. } => {
-                (Way::Spawned, function, input)
-            }
-            _ => return Ok(()),
-        };
+        let Some((way, function, input)) = start_in(operation) else { return Ok(()) };
         if self.tree.journals.borrow().extent == Extent::UntilStart
             && !broken!(OutdatedAttemptGoesOn)
         {
@@ -63,24 +54,7 @@ impl Session {
             };
         };
 
-        let (input, verb) = (input.bytes(), if way == Way::Spawned { "spawns" } else { "calls" });
-        let input = String::from_utf8_lossy(&input[..input.len().min(SHOWN_MAX_BYTES)]);
-        let earlier = match difference {
-            Difference::Way if way == Way::Spawned => "has made a call",
-            Difference::Way => "has made a spawn",
-            Difference::Function => "has named another function",
-            Difference::Input => {
-                "has given another input. If both mean the same work, `resume --accept-inputs` lets the \
-                 earlier one count for it"
-            }
-            Difference::Unknown => {
-                "has given an input that is not known any more. If both mean the same work, `resume \
-                 --accept-inputs` lets the earlier one count for it"
-            }
-        };
-        Err(self
-            .at_start(format!("{verb} {function} with `{input}`, where another version {earlier}"))
-            .into())
+        Err(self.at_start(other_start(way, function, input, difference)).into())
     }
 
     /// Checks that a function which ends has repeated the calls and spawns of other versions.
@@ -224,6 +198,45 @@ impl Session {
         let place = number.map(|number| format!("at its call or spawn number {number}, "));
         parked(format!("{}{} {what}", place.unwrap_or_default(), self.plan.function.name))
     }
+}
+
+/// The way, the function and the input of a call or a spawn.
+#[expect(clippy::wildcard_enum_match_arm, reason = "no other operation starts a function")]
+pub(super) fn start_in(operation: &Operation) -> Option<(Way, &str, &Value)> {
+    match operation {
+        Operation::Call { function, input } | Operation::CallBegin { function, input } => {
+            Some((Way::Callee, function, input))
+        }
+        Operation::Spawn { function, input } | Operation::SpawnAt { function, input, .. } => {
+            Some((Way::Spawned, function, input))
+        }
+        _ => None,
+    }
+}
+
+/// Says how a start differs from that of another version.
+pub(super) fn other_start(
+    way: Way,
+    function: &str,
+    input: &Value,
+    difference: Difference,
+) -> String {
+    let (input, verb) = (input.bytes(), if way == Way::Spawned { "spawns" } else { "calls" });
+    let input = String::from_utf8_lossy(&input[..input.len().min(SHOWN_MAX_BYTES)]);
+    let earlier = match difference {
+        Difference::Way if way == Way::Spawned => "has made a call",
+        Difference::Way => "has made a spawn",
+        Difference::Function => "has named another function",
+        Difference::Input => {
+            "has given another input. If both mean the same work, `resume --accept-inputs` lets the \
+             earlier one count for it"
+        }
+        Difference::Unknown => {
+            "has given an input that is not known any more. If both mean the same work, `resume \
+             --accept-inputs` lets the earlier one count for it"
+        }
+    };
+    format!("{verb} {function} with `{input}`, where another version {earlier}")
 }
 
 fn parked(why: String) -> Halt {

@@ -131,6 +131,8 @@ impl Steps {
             | Operation::LimitNext(_)
             | Operation::KeyNextSpawn { .. }
             | Operation::Ending { .. }
+            | Operation::AboutNext { .. }
+            | Operation::IsReplaced
             | Operation::Shield
             | Operation::NotUndone { .. }
             | Operation::NextRound { .. }

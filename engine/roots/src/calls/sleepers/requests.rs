@@ -17,8 +17,9 @@ use halfmoon_wire::{InstanceId, broken};
 use super::keys::{end_of, list};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look, NotDone, tail_lease};
-use crate::calls::Calls;
 use crate::calls::messages::{Choice, Resolve, Resolved, Resumed};
+use crate::calls::roots::answer_to_move;
+use crate::calls::{Calls, usage};
 
 /// How often a request is tried while other records get in its way.
 const TRIES_MAX: u32 = 16;
@@ -115,19 +116,20 @@ pub(crate) fn can_be_told(base: &Base, init: &Init) -> bool {
 }
 
 /// Makes the next attempt of a suspended root start now. `choice` is the version that the attempt runs.
-pub(crate) async fn resume(base: &Rc<Base>, id: InstanceId, choice: Option<Choice>) -> Resumed {
+pub(crate) async fn resume(calls: &Calls, id: InstanceId, choice: Option<Choice>) -> Resumed {
     // Deployments that went through another engine a moment ago count, too.
-    if let Err(error) = tail_lease::renew(base).await {
+    if let Err(error) = tail_lease::renew(&calls.base).await {
         return Resumed::NotDone(error.into());
     }
-    try_resume(base, id, choice).await.unwrap_or_else(|stop| Resumed::NotDone(stop.into()))
+    try_resume(calls, id, choice).await.unwrap_or_else(|stop| Resumed::NotDone(stop.into()))
 }
 
 async fn try_resume(
-    base: &Rc<Base>,
+    calls: &Calls,
     id: InstanceId,
     choice: Option<Choice>,
 ) -> Result<Resumed, Halt> {
+    let base = &calls.base;
     let (look, last_deployment) = (Look::new(base), base.deployments.last.get());
     let Some(asleep) = look.find(id).await? else { return Ok(Resumed::NotHere) };
     let image = &asleep.image;
@@ -151,8 +153,16 @@ async fn try_resume(
     // Before that lane version, no image has inputs to compare.
     let accepts_inputs =
         choice == Some(Choice::CurrentWithOtherInputs) && base.log.lane_version() >= REPAIRS;
+    let mut resumed = Resumed::Yes;
+    if current == Some(true) {
+        let _alone = calls.sleepers.reading.lock().await;
+        let last =
+            usage::version_of(base, &image.init.function, image.init.version, image.chosen_version);
+        resumed =
+            answer_to_move(base, &image.init.function, Some(last), &look.journals(image).await?);
+    }
     Ok(match look.wake(base, asleep, Reason::Resumed { current, accepts_inputs }).await? {
-        Woke::Yes => Resumed::Yes,
+        Woke::Yes => resumed,
         Woke::Early | Woke::Lost => Resumed::NotDone(NotDone::unavailable(
             "the next attempt has just begun; send the request again",
         )),

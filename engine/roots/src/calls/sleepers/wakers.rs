@@ -10,8 +10,9 @@ use halfmoon_host::budget::Account;
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::suspend::{self, Reason, Woke};
 use halfmoon_protocol::{Stop, watch};
+use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::payload::Stored;
+use halfmoon_wire::payload::{Init, Stored};
 use halfmoon_wire::wait::line::LineMark;
 use halfmoon_wire::wait::{self, Due, Image, Queue, Ready, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
@@ -321,8 +322,8 @@ impl Look {
     }
 }
 
-/// Lets a root whose function has not begun run what is deployed at the position `at`. A delayed start enters
-/// the queue that its function has there.
+/// Lets a root whose function has not begun run what is deployed at the position `at`. A delayed start or a
+/// round enters the queue that its function has there.
 ///
 /// If the function is removed, a waiter runs its last version, so that the line goes on. The attempts of any
 /// other root fail.
@@ -339,6 +340,8 @@ pub(crate) fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) 
         (image.init.lineage.declared_at, image.init.lineage.spawns_at) = (last_at, last_at);
     } else if let (Stored::Inline(input), 0) = (&image.init.input, image.init.lineage.round) {
         image.init.queuing = function.and_then(|function| queues::place_anyhow(function, input));
+    } else if let Some(function) = function.filter(|_| !broken!(RoundSkipsQueue)) {
+        enter_with_round(function, &mut image.init);
     }
     match function {
         Some(function) => {
@@ -352,4 +355,19 @@ pub(crate) fn take_deployed_version(base: &Base, image: &mut Image, at: SeqNum) 
         image.init.lineage.caused_at.get_or_insert(image.declared_at);
     }
     (image.declared_at, image.chosen_version) = (at, None);
+}
+
+/// Gives the next round of a loop its line, unless it has one (K6 in the protocols). If an ancestor holds
+/// that line, the loop runs in that one's place: it would otherwise wait for ever.
+fn enter_with_round(function: &Function, init: &mut Init) {
+    if init.ticket().is_none()
+        && let Stored::Inline(input) = &init.input
+        && let Some(mut queuing) = queues::place_anyhow(function, input)
+    {
+        queuing.above.extend(init.queuing.iter().flat_map(|before| before.above.clone()));
+        if !queuing.above.iter().any(|(held, _)| queuing.ticket.is_some_and(|it| it.line == *held))
+        {
+            init.queuing = Some(queuing);
+        }
+    }
 }

@@ -151,7 +151,8 @@ impl Run {
             _ => Some(Stored::Inline(self.bytes(len))),
         };
         let (tags, body) = ([TagPlace::new(object.tag(), 0)], Body::Write { object, value });
-        let entry = Entry { instance: InstanceId(1), run: RunId(1), init: None, body };
+        let entry =
+            Entry { instance: InstanceId(1), run: RunId(1), init: None, question: None, body };
 
         let mut bytes = Vec::new();
         NewRecord {

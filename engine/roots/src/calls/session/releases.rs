@@ -1,0 +1,93 @@
+//! What a session does because its program has several versions.
+
+use halfmoon_channel::{Outcome as Answer, is_unfit_input};
+use halfmoon_host::WorkerLost;
+use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::Fault;
+use halfmoon_protocol::payload::{Launch, Question};
+use halfmoon_wire::broken;
+use halfmoon_wire::version::QUESTIONS;
+
+use super::callees::cut_text;
+use super::{Cancel, Session};
+use crate::base::journal::Recorder;
+use crate::base::ops::Halt;
+
+impl Session {
+    /// Gives the question of an operation to the protocols and the journal (S4 and J11 there). Stops the
+    /// attempt if the journal has the answer to another one.
+    pub(super) fn put_question(&mut self, operation: &Operation) -> Result<(), Halt> {
+        let in_journal = self.worker.journal(|recorder| recorder.is_in_transaction());
+        let is_in_transaction = in_journal.unwrap_or_else(|| self.attempt.has_open_transaction());
+        let digest = self.asking.digest(operation, is_in_transaction, in_journal.is_some());
+        let Some(digest) = digest.filter(|_| self.calls.base.log.lane_version() >= QUESTIONS)
+        else {
+            return Ok(());
+        };
+
+        let now = Question { digest, version: self.plan.function.version.short() };
+        let accepts =
+            self.tree.journals.borrow().are_inputs_accepted(self.plan.positions.declared_at);
+        self.attempt.set_question((!broken!(QuestionNotLogged)).then_some(now), !accepts);
+        let fault = self.worker.journal(|recorder| other_question(recorder, now)).flatten();
+        fault.filter(|_| !accepts).map_or(Ok(()), |fault| Err(fault.into()))
+    }
+
+    /// Tells the function whether its version is replaced. That decides which bytes it writes, so all
+    /// attempts get the same answer. A write that the journal has is not made again.
+    pub(super) fn reply_if_replaced(&self, id: u64) -> Result<(), WorkerLost> {
+        let at = self.attempt.reads_at().max(self.plan.positions.declared_at);
+        let is_replaced = self.calls.base.registry.borrow().is_replaced(&self.plan.function, at)
+            && !self.has_entries_ahead()
+            && !broken!(ReplacedErasesFields)
+            || broken!(CurrentKeepsFields);
+        self.worker.shared().reply(id, &if is_replaced { Answer::Done } else { Answer::Absent })
+    }
+
+    /// Parks the root if the function has failed to parse an input that was meant for another version.
+    pub(super) fn check_input_fits(&self, error: &Value) -> Result<(), Halt> {
+        if self.has_operated || broken!(UnfitInputEnds) {
+            return Ok(());
+        }
+        let error = error.bytes();
+        if !is_unfit_input(&error) || !self.may_have_input_of_other_version() {
+            return Ok(());
+        }
+        // Such a call has done nothing in this round, so there is nothing to undo.
+        if self.plan.cancel == Cancel::Asked
+            && !self.plan.is_version_chosen
+            && !self.has_entries_ahead()
+        {
+            return Err(Halt::Cancelled);
+        }
+        let why = format!(
+            "{}. Another version of {} has accepted the call. Roll back, or deploy a version that reads the \
+             input, and resume the call",
+            cut_text(&String::from_utf8_lossy(&error)),
+            self.plan.function.name
+        );
+        Err(Fault::OtherCall(why.into()).into())
+    }
+
+    fn may_have_input_of_other_version(&self) -> bool {
+        if !self.is_root() {
+            let is_under_way = |slot| self.tree.journals.borrow().is_under_way(slot);
+            return self.plan.is_version_chosen && self.plan.slot.is_none_or(is_under_way);
+        }
+
+        let identity = self.attempt.identity();
+        let lineage = identity.lineage;
+        let is_first_of_child = matches!(identity.launch, Launch::ChildOf(_)) && lineage.round == 0;
+        let made_at = if is_first_of_child { lineage.declared_at } else { lineage.caused_at };
+        let since = made_at.unwrap_or(self.attempt.first_began())..=self.plan.positions.declared_at;
+        self.calls.base.registry.borrow().has_had_other_version(&self.plan.function, since)
+    }
+}
+
+/// Gives a recorder the question of the operation that was asked for. Returns the fault, if there is one.
+pub(super) fn other_question(recorder: &mut Recorder, now: Question) -> Option<Fault> {
+    let what = recorder.asked()?.description();
+    (!recorder.begin_question(now))
+        .then(|| Fault::OtherQuestion { place: recorder.entries().into(), what })
+}

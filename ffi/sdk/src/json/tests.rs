@@ -1,0 +1,105 @@
+//! What is special about serde's types. `tests/releases.toml` has the cases for all languages.
+#![expect(clippy::disallowed_types, reason = "programs have hash maps")]
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::fields::{has_all_shapes, keep_fields};
+use super::{encode, encode_stored};
+use crate::Uuid;
+
+#[derive(Serialize, Deserialize)]
+struct Policy {
+    #[serde(alias = "settled")]
+    paid: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    note: Option<Value>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "is")]
+enum State {
+    Open {
+        #[serde(flatten)]
+        policy: Policy,
+    },
+    Closed,
+}
+
+/// What a replaced version writes after this change.
+fn rewritten<T: Serialize + DeserializeOwned>(stored: &str, change: fn(&mut T)) -> Option<String> {
+    let mut value = serde_json::from_str(stored).ok()?;
+    change(&mut value);
+    let (stored, new) = (stored.as_bytes(), encode(&value).ok()?);
+    let kept = keep_fields(stored, &new, &|json| serde_json::from_slice::<T>(json).is_ok()).ok();
+    assert!(!has_all_shapes(stored, &new) || kept.as_ref() == Some(&new));
+    String::from_utf8(kept?).ok()
+}
+
+#[test]
+fn only_unknown_fields_are_kept_whatever_the_attributes_are() {
+    let stored = r#" { "settled": 0, "note": {"a": 1}, "id": 1.10 } "#;
+    let cleared = rewritten::<Policy>(stored, |it| *it = Policy { paid: 1, note: None });
+    assert_eq!(cleared.unwrap(), r#"{"paid":1,"id":1.10}"#);
+
+    let stored = r#"{"is":"Open","paid":0,"note":2,"id":1}"#;
+    assert_eq!(rewritten::<State>(stored, |_| {}).unwrap(), stored);
+    assert_eq!(rewritten(stored, |it| *it = State::Closed).unwrap(), r#"{"is":"Closed","id":1}"#);
+    assert_eq!(rewritten(stored, |it| *it = json!({})).unwrap(), "{}");
+}
+
+#[test]
+fn a_field_follows_its_element_or_the_write_is_refused() {
+    type Lists = BTreeMap<char, Vec<Policy>>;
+    let stored = r#"{"a":[{"paid":1,"id":1},{"paid":2}]}"#;
+    let reversed = rewritten::<Lists>(stored, |it| it.values_mut().for_each(|list| list.reverse()));
+    assert_eq!(reversed.unwrap(), r#"{"a":[{"paid":2},{"paid":1,"id":1}]}"#);
+    let moved = |it: &mut Lists| *it = [('b', it.remove(&'a').unwrap())].into();
+    assert_eq!(rewritten(stored, moved), None);
+}
+
+#[test]
+fn a_long_map_takes_few_probes() {
+    let stored = json!(
+        (0..20_000).map(|key| (key, json!({ "paid": 0, "id": key }))).collect::<BTreeMap<_, _>>()
+    );
+    let kept =
+        rewritten::<BTreeMap<u32, Policy>>(&stored.to_string(), |it| it.retain(|key, _| *key == 7));
+    assert_eq!(kept.unwrap(), r#"{"7":{"paid":0,"id":7}}"#);
+}
+
+#[test]
+fn json_gives_back_what_it_got_or_refuses_it() {
+    let numbers: Vec<f64> = (1..1000).map(|number| f64::from(number) / 107.0).collect();
+    let value = (numbers, u128::MAX, Uuid(7), Some(Some(0.1_f32)));
+    assert_eq!(value, serde_json::from_slice(&encode_stored(&value).unwrap()).unwrap());
+
+    let nested = |depth| (0..depth).fold(json!(0), |inner, _| json!([inner]));
+    assert_eq!(
+        serde_json::from_slice::<Value>(&encode(&nested(127)).unwrap()).unwrap(),
+        nested(127)
+    );
+    let refused = [
+        encode(&nested(128)),
+        encode(&[Some(f32::INFINITY)]),
+        encode(&HashMap::from([(1, Ok::<_, ()>(f64::NAN))])),
+        encode_stored(&Some(None::<u8>)),
+    ];
+    for error in refused.map(Result::unwrap_err) {
+        assert!(error.to_string().contains("can be read back"), "{error}");
+    }
+}
+
+#[test]
+fn only_collections_without_an_order_are_sorted() {
+    let hashed =
+        || (0..20).map(|key| (key, (0..20).collect::<HashSet<_>>())).collect::<HashMap<_, _>>();
+    assert_eq!(encode(&hashed()).unwrap(), encode(&hashed()).unwrap());
+
+    let policy = Policy { paid: 1, note: Some(json!(2)) };
+    let ordered = (BTreeMap::from([(9, [2, 1]), (10, [0, 0])]), State::Open { policy });
+    assert_eq!(encode(&ordered).unwrap(), serde_json::to_vec(&ordered).unwrap());
+}
