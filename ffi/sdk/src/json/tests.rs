@@ -1,5 +1,4 @@
 //! What is special about serde's types. `tests/releases.toml` has the cases for all languages.
-#![expect(clippy::disallowed_types, reason = "programs have hash maps")]
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
