@@ -61,7 +61,7 @@ impl<O: Ops> Attempt<O> {
         &mut self,
         wait: &Wait,
         mut now_ns: u64,
-        suspension: impl Fn() -> Option<Suspension>,
+        suspension: impl Fn() -> Result<Option<Suspension>, E>,
         mut tells: impl AsyncFnMut(SeqNum) -> Result<bool, E>,
     ) -> Result<Waited, E> {
         self.end_batch().await?;
@@ -89,7 +89,7 @@ impl<O: Ops> Attempt<O> {
             };
             let (outcome, conditions) = match found {
                 Some(found) => found,
-                None => match suspension() {
+                None => match suspension()? {
                     Some(suspension) => {
                         self.suspend_at_wait(wait, at, suspension).await?;
                         continue;

@@ -92,6 +92,9 @@ impl ErrorKind {
     }
 }
 
+/// The words with which the SDK refuses a value that would not be read back as it is.
+pub const EXACT_JSON: &str = "JSON value that can be read back";
+
 /// Whether the error of a function that has made no operation says that its input does not parse. All
 /// released SDKs say it in these words, so the rule for such inputs also holds for their programs.
 #[must_use]

@@ -48,7 +48,7 @@ pub use arena::{AllocError, Arena, BadBuffer, Buffer};
 pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
-pub use error_kind::{ErrorKind, is_unfit_input};
+pub use error_kind::{EXACT_JSON, ErrorKind, is_unfit_input};
 #[doc(hidden)]
 pub use halfmoon_wire::broken;
 pub use halfmoon_wire::{many, names, scan, wait};

@@ -180,6 +180,12 @@ pub enum OperationOf<Name, Key, Value> {
     /// Asks whether a release has replaced this version, as of the data that the function sees. This is not
     /// recorded. → `Done` if so, otherwise `Absent`.
     IsReplaced,
+    /// Lets the attempt fail where the wait that follows would suspend the call. So the call is listed until
+    /// somebody corrects an object. → `Done`, or `Absent` if no correction can come.
+    FailNextWait {
+        /// The error, at most as long as a key.
+        why: Key,
+    },
 }
 
 /// The outcome of an operation.
@@ -246,6 +252,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::Secret { .. }
             | Self::LimitNext(_)
             | Self::KeyNextSpawn { .. }
+            | Self::FailNextWait { .. }
             | Self::Ending { .. }
             | Self::AboutNext { .. }
             | Self::IsReplaced
@@ -308,6 +315,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Shield => OperationOf::Shield,
             Self::AboutNext { digest } => OperationOf::AboutNext { digest },
             Self::IsReplaced => OperationOf::IsReplaced,
+            Self::FailNextWait { why } => OperationOf::FailNextWait { why: to_key(why) },
             Self::KeyNextSpawn { key } => OperationOf::KeyNextSpawn { key: to_key(key) },
             Self::Ending { undos, has_failed, has_panicked } => {
                 OperationOf::Ending { undos, has_failed, has_panicked }
@@ -373,6 +381,7 @@ impl<'a> Operation<'a> {
             }
             Self::AboutNext { digest } => to.0.u8(28).u64(digest),
             Self::IsReplaced => to.0.u8(29),
+            Self::FailNextWait { why } => return to.kind(30).key(why),
         };
         Ok(())
     }
@@ -432,6 +441,7 @@ impl<'a> Operation<'a> {
             },
             28 => Self::AboutNext { digest: from.0.u64()? },
             29 => Self::IsReplaced,
+            30 => Self::FailNextWait { why: from.key()? },
             other => return from.invalid_value(other),
         })
     }

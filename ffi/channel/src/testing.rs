@@ -620,6 +620,7 @@ impl FakeEngine {
             OwnedOperation::Secret { .. }
                 | OwnedOperation::LimitNext(_)
                 | OwnedOperation::KeyNextSpawn { .. }
+                | OwnedOperation::FailNextWait { .. }
                 | OwnedOperation::AboutNext { .. }
                 | OwnedOperation::IsReplaced
                 | OwnedOperation::Shield

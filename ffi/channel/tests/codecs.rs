@@ -98,6 +98,7 @@ impl Parts {
             Operation::Shield,
             Operation::AboutNext { digest: 7 },
             Operation::IsReplaced,
+            Operation::FailNextWait { why: b"why" },
             Operation::KeyNextSpawn { key: b"key" },
             Operation::Ending { undos: 3, has_failed: true, has_panicked: false },
             Operation::NotUndone { function: "refund", input: Data::Inline(b"in"), error: b"no" },

@@ -6,13 +6,10 @@
 //! and fail for another reason. So a flaw counts if the function fails before its next operation, or quotes
 //! it.
 
-use halfmoon_channel::broken;
+use halfmoon_channel::{EXACT_JSON, broken};
 
 use crate::Error;
 use crate::value::RESULT;
-
-/// What an [`Error::Form`] has wanted of a value that would not be read back as it is.
-pub(crate) const EXACT_JSON: &str = "JSON value that can be read back";
 
 /// The flaws that an attempt has met.
 pub(crate) struct Flaws {

@@ -379,6 +379,47 @@ fn a_loop_enters_its_new_queue_with_its_next_round() {
 }
 
 #[test]
+fn a_refused_value_is_the_result_of_a_call_that_has_left_no_trace() {
+    let function = Function::new("f", |ctx, input| {
+        match input {
+            b"" => ctx.write_json("promises", "p", &f64::NAN)?,
+            _ => ctx.transaction(|txn| txn.write_json("promises", "p", &f64::NAN))?,
+        }
+        Ok(Vec::new())
+    });
+    let mut engine = TestEngine::with_waits(app_with(function));
+    for input in ["", "in a transaction"] {
+        let answer = engine.call(keyed("f", &format!("key {input}"), input.as_bytes()));
+        let Invoked::Ended { ended: Ended::Failed(error), .. } = answer else {
+            panic!("{answer:?}")
+        };
+        assert!(error.ends_with("no NaN"));
+    }
+    engine.until_nothing_is_left();
+}
+
+#[test]
+fn a_mistyped_promise_parks_its_call_until_it_is_corrected() {
+    const ANSWERS: JsonTable<Vec<bool>> = JsonTable::new("promises");
+    let function = Function::new("f", |ctx, _| {
+        assert_eq!(ANSWERS.promise(ctx, "p", None)?, Some(vec![true]));
+        Ok(Vec::new())
+    });
+    let app = app_with(Kind::Waits.of(function).max_attempts(1))
+        .function("put", |ctx, value| ctx.write("promises", "p", value).map(|()| Vec::new()));
+    let mut engine = TestEngine::with_waits(app);
+    let id = engine.start_json("f", "key", &json!(0));
+    engine.resolve("promises", br#""yes""#);
+    for value in [r#"["yes"]"#, "[true]"] {
+        engine.until_parked(id);
+        assert!(format!("{:?}", engine.status(id)).contains("can correct it"));
+        engine.call(keyed("put", value, value.as_bytes()));
+        engine.resume(id);
+    }
+    assert_eq!(engine.end_of(id), done());
+}
+
+#[test]
 fn only_functions_and_operators_start_a_private_function() {
     let app = |pay: fn(Function) -> Function| {
         let call = Function::new("f", |ctx, _| Ok(ctx.call("pay", "")?.to_vec()));

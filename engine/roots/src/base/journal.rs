@@ -190,6 +190,7 @@ impl Asked {
             | Operation::Secret { .. }
             | Operation::LimitNext(_)
             | Operation::KeyNextSpawn { .. }
+            | Operation::FailNextWait { .. }
             | Operation::Ending { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced

@@ -185,6 +185,8 @@ struct Session {
     next_limits: StepLimits,
     /// The idempotency key that it has set for its next operation.
     next_key: Option<Vec<u8>>,
+    /// The error with which the attempt fails if its next wait has no outcome at once.
+    error_of_wait: Option<String>,
     asking: Asking,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
@@ -310,6 +312,7 @@ async fn run_on_worker(
         flight: None,
         next_limits: StepLimits::NONE,
         next_key: None,
+        error_of_wait: None,
         asking: Asking::default(),
         last_written: None,
         would_batch: false,
@@ -455,6 +458,7 @@ impl Session {
                     id,
                     operation @ (Operation::LimitNext(_)
                     | Operation::KeyNextSpawn { .. }
+                    | Operation::FailNextWait { .. }
                     | Operation::AboutNext { .. }
                     | Operation::IsReplaced
                     | Operation::Shield),
@@ -480,7 +484,7 @@ impl Session {
 
     /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
     fn note_answered(&mut self, kind: Work, own_steps: u32) {
-        (self.next_limits, self.next_key) = (StepLimits::NONE, None);
+        (self.next_limits, self.next_key, self.error_of_wait) = (StepLimits::NONE, None, None);
         self.attempt.set_question(None, false);
         if self.begun_effect.is_none() {
             self.asking.forget_subject();
@@ -586,6 +590,12 @@ impl Session {
             }
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
+            }
+            Finished::Retry { why, .. } if self.is_final_refusal(&why) => {
+                if self.attempt.has_open_transaction() {
+                    Box::pin(self.attempt.abandon()).await.map_err(AttemptLost::Stop)?;
+                }
+                Err(Value::from(why.into_bytes()))
             }
             Finished::Retry { why, after_ms } => {
                 let after_ns = (after_ms > 0).then(|| after_ms.saturating_mul(1_000_000));

@@ -175,9 +175,11 @@ impl FakeEngine {
                 attempt.next_key = Some(key);
                 OwnedOutcome::Done
             }
-            // This engine has only one version.
+            // This engine has only one version, and nobody repairs its calls.
             OwnedOperation::AboutNext { .. } => OwnedOutcome::Done,
-            OwnedOperation::IsReplaced => OwnedOutcome::Absent,
+            OwnedOperation::IsReplaced | OwnedOperation::FailNextWait { .. } => {
+                OwnedOutcome::Absent
+            }
             OwnedOperation::Shield => self.shield(attempt),
             OwnedOperation::NextRound { input } => self.end_round(attempt, input),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),

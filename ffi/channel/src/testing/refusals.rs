@@ -177,6 +177,7 @@ impl FakeEngine {
             | OwnedOperation::Random
             | OwnedOperation::LimitNext(_)
             | OwnedOperation::KeyNextSpawn { .. }
+            | OwnedOperation::FailNextWait { .. }
             | OwnedOperation::Ending { .. }
             | OwnedOperation::AboutNext { .. }
             | OwnedOperation::IsReplaced

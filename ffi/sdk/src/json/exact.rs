@@ -4,10 +4,9 @@
 use std::any::type_name;
 use std::cell::Cell;
 
-use halfmoon_channel::broken;
+use halfmoon_channel::{EXACT_JSON, broken};
 use serde::ser::{self, Serialize, Serializer};
 
-use crate::repair::EXACT_JSON;
 use crate::{Error, Result};
 
 /// `serde_json` reads at most this many levels of arrays and objects.

@@ -133,6 +133,30 @@ impl Ops {
         }
     }
 
+    /// The value that has replaced a wrong one of a promise. If the wrong one is still there, the attempt
+    /// fails with `why`. Returns `None` if the engine cannot do that.
+    #[cfg(feature = "json")]
+    pub(crate) async fn correction(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        wrong: &[u8],
+        why: &str,
+    ) -> Result<Option<Value>> {
+        let why = format!("{why}; `halfmoon table put` can correct it");
+        let notice =
+            Operation::FailNextWait { why: &why.as_bytes()[..why.len().min(KEY_MAX_BYTES)] };
+        if !self.link.knows_releases() || !matches!(self.link.request(&notice).await?, Answer::Done)
+        {
+            return Ok(None);
+        }
+        match self.wait(&[Until::changed(table, key, Some(wrong))], None).await? {
+            Some((_, Some(value))) => Ok(Some(value)),
+            // The value was deleted. An answer has come in time, so there is no deadline any more.
+            _ => self.promise(table, key, None).await,
+        }
+    }
+
     async fn sleep(&mut self, duration: Duration) -> Result<()> {
         let until = self.after(duration).await?;
         self.wait(&[], Some(until)).await.map(drop)

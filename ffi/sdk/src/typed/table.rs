@@ -6,7 +6,6 @@ use std::time::SystemTime;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::value::RawValue;
 
 use super::{AnyCtx, FunctionCtx, Like};
 #[cfg(doc)]
@@ -14,7 +13,7 @@ use crate::Ctx;
 use crate::json::encode_stored;
 use crate::json::stored::parse_object;
 use crate::ops::Ops;
-use crate::{Error, Level, Result, Table, Until, Value};
+use crate::{Error, Result, Table, Until, Value};
 
 /// A table whose values are `T` as JSON.
 ///
@@ -184,8 +183,8 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
 
     /// Waits for a promise, as [`Ctx::promise`] does. Returns `None` if the deadline comes first.
     ///
-    /// If somebody gives the promise a wrong text, number or boolean, the call logs that, and waits until
-    /// `halfmoon table put` corrects it.
+    /// If the value has another type, each attempt fails until `halfmoon table put` corrects it, or the call
+    /// is moved to a version that reads it.
     pub fn promise<C: FunctionCtx>(
         self,
         ctx: &'a mut C,
@@ -195,28 +194,16 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         let deadline = deadline.into();
         C::answer(async move {
             let (ops, key) = (ctx.scope().ops, key.as_ref());
-            let Some(first) = ops.promise(self.name, key, deadline).await? else { return Ok(None) };
-            let mut value = Some(first);
+            let Some(mut value) = ops.promise(self.name, key, deadline).await? else {
+                return Ok(None);
+            };
             loop {
-                match value
-                    .as_deref()
-                    .map(|bytes| (ops.parse_stored(self.name, key, Some(bytes)), bytes))
-                {
-                    Some((Ok(parsed), _)) => return Ok(parsed),
-                    // It may be from another version, with which the call can be resumed.
-                    Some((Err(why), bytes)) if is_structure(bytes) => {
-                        return Err(unreadable(ops, why));
-                    }
-                    Some((Err(why), _)) => {
-                        let text =
-                            format!("{why}; the call waits until `halfmoon table put` corrects it");
-                        ops.link.log(Level::Error, &text)?;
-                    }
-                    None => {}
-                }
-                // The answer has come, so the deadline is met.
-                let corrected = Until::changed(self.name, key, value.as_deref());
-                value = ops.wait(&[corrected], None).await?.and_then(|(_, value)| value);
+                let why = match ops.parse_stored(self.name, key, Some(&value)) {
+                    Ok(parsed) => return Ok(parsed),
+                    Err(why) => why.to_string(),
+                };
+                let corrected = ops.correction(self.name, key, &value, &why).await?;
+                value = corrected.ok_or_else(|| unreadable(ops, why))?;
             }
         })
     }
@@ -245,11 +232,6 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
 fn unreadable(ops: &mut Ops, why: impl fmt::Display) -> Error {
     ops.link.flaws.note_unreadable(&why);
     Error::retry(why)
-}
-
-/// Whether bytes are an object or an array in JSON.
-fn is_structure(bytes: &[u8]) -> bool {
-    serde_json::from_slice::<&RawValue>(bytes).is_ok_and(|json| json.get().starts_with(['{', '[']))
 }
 
 impl<T> Clone for JsonTable<T> {

@@ -268,6 +268,7 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::NotUndone { .. }
         | Operation::LimitNext(_)
         | Operation::KeyNextSpawn { .. }
+        | Operation::FailNextWait { .. }
         | Operation::Ending { .. }
         | Operation::AboutNext { .. }
         | Operation::IsReplaced

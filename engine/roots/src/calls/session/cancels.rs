@@ -56,6 +56,8 @@ impl Session {
             self.next_limits = limits;
         } else if let Operation::KeyNextSpawn { key } = notice {
             self.next_key = Some(key);
+        } else if let Operation::FailNextWait { why } = notice {
+            self.error_of_wait = Some(String::from_utf8_lossy(&why).into_owned());
         } else if let Operation::AboutNext { digest } = notice {
             self.asking.note_subject(digest);
         } else if let Operation::IsReplaced = notice {

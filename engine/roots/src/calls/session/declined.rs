@@ -96,6 +96,7 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::Fence
         | Operation::LimitNext(_)
         | Operation::KeyNextSpawn { .. }
+        | Operation::FailNextWait { .. }
         | Operation::Ending { .. }
         | Operation::AboutNext { .. }
         | Operation::IsReplaced

@@ -68,6 +68,7 @@ impl Session {
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
             Operation::LimitNext(_)
             | Operation::KeyNextSpawn { .. }
+            | Operation::FailNextWait { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced
             | Operation::Shield => Ok(self.take_notice(id, operation)?),

@@ -1,6 +1,6 @@
 //! What a session does because its program has several versions.
 
-use halfmoon_channel::{Outcome as Answer, is_unfit_input};
+use halfmoon_channel::{EXACT_JSON, Outcome as Answer, is_unfit_input};
 use halfmoon_host::WorkerLost;
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
@@ -68,6 +68,12 @@ impl Session {
             self.plan.function.name
         );
         Err(Fault::OtherCall(why.into()).into())
+    }
+
+    /// Whether the SDK has refused a value of a call that cannot wait for a repair, because nothing of it is
+    /// kept. Its client gets the refusal as the result. To send the request again would not help.
+    pub(super) fn is_final_refusal(&self, why: &str) -> bool {
+        why.contains(EXACT_JSON) && self.callees.is_empty() && self.is_root_without_trace()
     }
 
     fn may_have_input_of_other_version(&self) -> bool {

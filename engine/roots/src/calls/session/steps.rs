@@ -130,6 +130,7 @@ impl Steps {
             | Operation::Fence
             | Operation::LimitNext(_)
             | Operation::KeyNextSpawn { .. }
+            | Operation::FailNextWait { .. }
             | Operation::Ending { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced

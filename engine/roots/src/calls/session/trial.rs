@@ -227,7 +227,8 @@ impl Instance<'_> {
             Operation::LimitNext(_) | Operation::Shield => {}
             Operation::KeyNextSpawn { key } => self.next_key = Some(key),
             Operation::AboutNext { digest } => self.asking.note_subject(digest),
-            Operation::IsReplaced => answer = Answer::Absent,
+            Operation::FailNextWait { .. } if self.journal(|it| it.has_entries_ahead()) => {}
+            Operation::IsReplaced | Operation::FailNextWait { .. } => answer = Answer::Absent,
             Operation::Random => {
                 answer =
                     Answer::Draw(ids::draw(self.trial.image.init.seed, self.draws.0, self.draws.1));

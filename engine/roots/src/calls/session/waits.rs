@@ -42,9 +42,14 @@ impl Session {
         let now_ns = self.sequencer_time_ns()?;
         let rest = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
         let suspension = || {
-            let journals = self.worker.journal(|recorder| recorder.encode_at_wait()).flatten()?;
-            let trail = self.tree.trail.borrow_mut().keep(&self.calls.base);
-            Some(Suspension { journals: Some(journals), trail, ..rest.clone() })
+            if let Some(error) = self.error_of_wait.clone() {
+                return Err(Unanswered::Attempt(AttemptLost::Retry { error, after_ns: None }));
+            }
+            let journals = self.worker.journal(|recorder| recorder.encode_at_wait()).flatten();
+            Ok(journals.map(|journals| {
+                let trail = self.tree.trail.borrow_mut().keep(&self.calls.base);
+                Suspension { journals: Some(journals), trail, ..rest.clone() }
+            }))
         };
 
         let (base, root) = (&self.calls.base, self.attempt.identity().root);
