@@ -54,7 +54,7 @@ impl DiskTrouble {
         match self {
             Self::Slow | Self::Hangs | Self::Full => &["disk", "state store"],
             Self::ReadOnly => &["disk", "cannot be reached", "does not answer"],
-            Self::ReadsHang | Self::WritesHang => &["state store"],
+            Self::ReadsHang | Self::WritesHang => &["state store", "check its disk"],
         }
     }
 }
@@ -194,6 +194,10 @@ impl World {
                     ) || self.is_storage(other) && says(one, &["links to the other members"])
                         || is_sequencer && says(one, &["no active sequencer answers"])
                 })
+            }
+            // A new member does not get through its start on such a disk, so it cannot tell anybody.
+            Trouble::Disk(machine, DiskTrouble::Hangs) if machine >= self.plan.members => {
+                says(machine, &["disk", "cannot be reached"])
             }
             Trouble::Disk(machine, trouble) => says(machine, trouble.phrases()),
             Trouble::Engine(machine, trouble) => says(machine, &[trouble.error()]),

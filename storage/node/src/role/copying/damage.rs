@@ -124,15 +124,20 @@ impl<D: Disk> Core<D> {
     }
 
     fn watch_progress(&mut self) {
-        let Copying { stage, watch, .. } = &mut self.copying;
+        let Copying { stage, watch, folded, last_entry, .. } = &mut self.copying;
+        let (log_end, is_flushing) =
+            (self.replica.log().durable().end, matches!(stage, Stage::Flush));
         let (progress, obstacle) = match stage {
             Stage::Copy(copy) if !copy.is_over() => {
                 let (done, next_bytes) = (copy.merged_bytes(), copy.bytes_of_next());
                 (Some(Progress { done, next_bytes }), copy.obstacle())
             }
             // All values are here, and the log has to catch up with them.
-            Stage::Copy(_) | Stage::Flush => {
-                (Some(Progress { done: self.replica.log().durable().end.0, next_bytes: 0 }), None)
+            Stage::Copy(_) => (Some(Progress { done: log_end.0, next_bytes: 0 }), None),
+            // Both logs grow with each call. Only what the copy needs of them counts.
+            Stage::Flush => {
+                let done = log_end.min(*folded).0 + self.state.durable().min(*last_entry);
+                (Some(Progress { done, next_bytes: 0 }), None)
             }
             Stage::Probe(_) | Stage::GiveUp | Stage::ProbeAgain(_) => {
                 (Some(Progress::default()), None)
@@ -159,6 +164,7 @@ impl<D: Disk> Core<D> {
                 None if !self.state.has_room_to_copy() => {
                     "the state store takes no writes".to_owned()
                 }
+                None if is_flushing => "it is not flushed".to_owned(),
                 None => "too few other members can send it".to_owned(),
             };
             tracing::warn!(node = %self.config.node, "the copy of the state stands still: {why}");
