@@ -454,7 +454,8 @@ impl Client {
             | Invoked::KnownAs(_)
             | Invoked::Parked { .. }
             | Invoked::WithoutKey(_)
-            | Invoked::Private | Invoked::CannotDelay
+            | Invoked::Private
+            | Invoked::CannotDelay
             | Invoked::BeyondTail { .. } => {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }

@@ -12,7 +12,7 @@ use halfmoon_client::{Blockage, Findings, Stall};
 use halfmoon_host::{AcquireError, WorkerRequest};
 use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness};
 use halfmoon_wire::version::TROUBLES;
-use halfmoon_wire::{NodeId, broken};
+use halfmoon_wire::{InstanceId, NodeId, broken};
 
 use super::Calls;
 use crate::base::Base;
@@ -34,13 +34,20 @@ pub(crate) struct Health {
 pub struct MachineTrouble {
     /// The error of the host's last check.
     failed_check: Option<String>,
-    /// The last request for which the machine could not start a worker, with the error.
-    failed_start: Option<(WorkerRequest, String)>,
+    /// The last worker that the machine could not start.
+    failed_start: Option<FailedStart>,
+}
+
+#[derive(Clone, Debug)]
+struct FailedStart {
+    root: InstanceId,
+    request: WorkerRequest,
+    why: String,
 }
 
 impl MachineTrouble {
     fn why(&self) -> Option<&String> {
-        self.failed_check.as_ref().or(self.failed_start.as_ref().map(|(_, why)| why))
+        self.failed_check.as_ref().or(self.failed_start.as_ref().map(|start| &start.why))
     }
 }
 
@@ -51,8 +58,8 @@ impl Health {
     }
 
     /// Notes that the machine could not start a worker.
-    pub(crate) fn note_failed_start(&self, request: WorkerRequest, why: String) {
-        self.machine.borrow_mut().failed_start = Some((request, why));
+    pub(crate) fn note_failed_start(&self, root: InstanceId, request: WorkerRequest, why: String) {
+        self.machine.borrow_mut().failed_start = Some(FailedStart { root, request, why });
     }
 
     /// The trouble of the machine, if the engine stands aside for it.
@@ -122,7 +129,7 @@ pub(crate) async fn retry_failed_starts(calls: Rc<Calls>) {
     let (base, machine) = (&calls.base, &calls.health.machine);
     loop {
         base.executor.sleep(TRY_EVERY_NS).await;
-        let MachineTrouble { failed_check: None, failed_start: Some((request, _)) } =
+        let MachineTrouble { failed_check: None, failed_start: Some(start) } =
             machine.borrow().clone()
         else {
             continue;
@@ -130,10 +137,12 @@ pub(crate) async fn retry_failed_starts(calls: Rc<Calls>) {
 
         // The hold keeps the binary. The try does not wait for the function's other invocations.
         let _hold = base.hold(base.log.applied());
-        let is_deployed = base.registry.borrow().binaries().contains(&request.version);
-        let request = WorkerRequest { recursive: true, ..request };
+        // A root also keeps a binary that is no longer deployed.
+        let is_kept = base.registry.borrow().binaries().contains(&start.request.version)
+            || calls.roots.borrow().contains_key(&start.root);
+        let request = WorkerRequest { recursive: true, ..start.request };
         let acquire = || Rc::clone(&base.host).acquire(request);
-        if !is_deployed || !matches!(acquire().await, Err(AcquireError::Machine(_))) {
+        if !is_kept || !matches!(acquire().await, Err(AcquireError::Machine(_))) {
             machine.borrow_mut().failed_start = None;
         }
     }

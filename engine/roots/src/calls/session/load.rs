@@ -26,7 +26,7 @@ pub(super) async fn wait_for_worker(
     let (base, began_ns) = (&calls.base, calls.base.now_ns());
     let no_worker = |error: AcquireError| {
         if let AcquireError::Machine(why) = &error {
-            calls.health.note_failed_start(worker_request(plan), why.clone());
+            calls.health.note_failed_start(root, worker_request(plan), why.clone());
         }
         AttemptLost::NoWorker(error)
     };
