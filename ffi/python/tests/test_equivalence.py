@@ -110,7 +110,7 @@ def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
     sagas: list[dict[str, str]] = []
     loops = {}
     for number in range(first, first + BATCH):
-        order = {"port": provider.server_address[1], "notes_first": luck.random() < 0.3}
+        order: dict[str, object] = {"port": provider.server_address[1], "notes_first": luck.random() < 0.3}
         order["extra"] = {"number": 0, "note": ""}
         loops[str(number)] = client.start("remind", order | {"name": str(number), "variant": 0})
         sagas.append({})

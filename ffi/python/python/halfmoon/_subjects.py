@@ -18,7 +18,7 @@ def subject_of(
 ) -> bytes | None:
     """Returns `None` if the effect has no plain argument, and may get its subject in another way."""
     while isinstance(effect, functools.partial):
-        effect, args, kwargs = effect.func, (*effect.args, *args), {**effect.keywords, **kwargs}
+        args, kwargs, effect = (*effect.args, *args), {**effect.keywords, **kwargs}, effect.func
     # The longest come first, because one secret may be a part of another.
     hidden = sorted(filter(None, secrets), key=len, reverse=True)
 
