@@ -599,6 +599,14 @@ impl FakeEngine {
             return Ok(outcome);
         }
 
+        // The SDK sends these by itself, so the numbers that a test gives to `interrupt_at` leave them out.
+        if let OwnedOperation::AboutNext { .. }
+        | OwnedOperation::IsReplaced
+        | OwnedOperation::FailNextWait { .. } = operation
+        {
+            return self.execute(attempt, operation);
+        }
+
         let index = attempt.operations;
         attempt.operations += 1;
         if attempt.is_over || self.interrupt_at == Some(index) || self.crashes_now() {
@@ -620,9 +628,6 @@ impl FakeEngine {
             OwnedOperation::Secret { .. }
                 | OwnedOperation::LimitNext(_)
                 | OwnedOperation::KeyNextSpawn { .. }
-                | OwnedOperation::FailNextWait { .. }
-                | OwnedOperation::AboutNext { .. }
-                | OwnedOperation::IsReplaced
                 | OwnedOperation::Shield
         ) {
             return self.execute(attempt, operation);

@@ -11,6 +11,13 @@ use halfmoon_channel::{EXACT_JSON, broken};
 use crate::Error;
 use crate::value::RESULT;
 
+/// Whether an attempt has failed at the result of a call or a side effect that has succeeded. Python says
+/// that in the same words.
+pub(crate) fn is_of_unread_result(error: &Error) -> bool {
+    let words = ["call has succeeded, but", "has happened, and is not made again"];
+    matches!(error, Error::Retry { text, .. } if words.iter().any(|it| text.contains(it)))
+}
+
 /// The flaws that an attempt has met.
 pub(crate) struct Flaws {
     last: Option<Flaw>,
@@ -35,6 +42,8 @@ impl Flaws {
     }
 
     pub(crate) fn note_unknown_name(&mut self, text: &str) {
+        // Each language has its own words for the advice at the end.
+        let text = text.split_once("; ").map_or(text, |(cause, _)| cause);
         self.last = Some(Flaw { text: text.to_owned(), is_of_name: true, is_fresh: true });
     }
 

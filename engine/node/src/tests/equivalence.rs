@@ -409,6 +409,24 @@ fn each_kind_of_call_leaves_right_books_under_cancels_resumes_and_releases() {
 }
 
 #[test]
+fn a_cancel_leaves_a_saga_in_doubt_that_cannot_read_the_result_of_its_payment() {
+    let saga = Saga {
+        payments: 2,
+        callee: "relay",
+        notes_first: false,
+        has_limits: true,
+        leaves_last: true,
+        troubled: 0,
+        trouble: Trouble::Slow,
+    };
+    run_and_audit(
+        saga,
+        &[Act::Cancel, Act::Retype(6), Act::ResumeAll(Choice::Current)],
+        Kind::Plain,
+    );
+}
+
+#[test]
 fn an_heir_goes_on_with_a_callee_that_has_sent_a_side_effect_and_has_no_step() {
     let saga = Saga {
         payments: 2,

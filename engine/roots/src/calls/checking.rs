@@ -7,12 +7,12 @@ use std::sync::Arc;
 use halfmoon_api::functions::{CheckedCall, DeployCheck};
 use halfmoon_registry::Function;
 use halfmoon_registry::manifest::Deploy;
-use halfmoon_wire::wait::Rest;
+use halfmoon_wire::wait::{Queue, Rest, State};
 use halfmoon_wire::{FunctionName, InstanceId};
 
-use super::Calls;
 use super::session::trial::{Obstacle, Program, Trial};
 use super::usage::{self, Found};
+use super::{Calls, sleepers};
 use crate::base::{Look, NotDone, tail_lease};
 use crate::tables::releasing::{self, DeployBinary};
 
@@ -54,8 +54,20 @@ async fn try_sample(calls: &Calls, binary: DeployBinary) -> Result<DeployCheck, 
         }
     };
     report.more = !usage::survey(calls, add).await?;
-    if report.more && groups.is_empty() {
-        return Err(NotDone::unavailable("the suspended calls could not be listed in time"));
+    if !sleepers::can_be_listed(base) {
+        return Err(NotDone::unavailable("the suspended calls cannot be listed now"));
+    }
+
+    // The keys of a function lie together, so a survey that ends early may have missed all of them.
+    for function in program.keys().filter(|_| report.more) {
+        for state in State::ALL.into_iter().filter(|state| *state != State::Failed) {
+            if !groups.keys().any(|group| (&group.0, group.2) == (function, state)) {
+                let roots = usage::first_sleepers(calls, Queue::of(state, function)).await?;
+                report.suspended += roots.len() as u64;
+                let group = roots.into_iter().take(SAMPLE_MAX).collect();
+                groups.insert((function.clone(), None, state), group);
+            }
+        }
     }
     let mut sample: Vec<_> =
         groups.into_values().flat_map(|group| group.into_iter().enumerate()).collect();

@@ -73,6 +73,19 @@ pub(crate) async fn survey(calls: &Calls, visit: impl FnMut(Found<'_>)) -> Resul
     walk_in_time(calls, visit).await
 }
 
+/// Some of the sleepers of one function in one state, if there are any.
+pub(crate) async fn first_sleepers(calls: &Calls, queue: Queue) -> Result<Vec<InstanceId>, Halt> {
+    let (mut from, mut end) = (queue.prefix(), queue.prefix());
+    end.extend([u8::MAX; 32]);
+    loop {
+        let page = sleepers::list_keys(calls, &from, &end).await.map_err(Halt::Ops)?;
+        if !page.keys.is_empty() || page.end == end {
+            return Ok(page.keys.iter().filter_map(|key| Some(Due::parse(key)?.root)).collect());
+        }
+        from = page.end;
+    }
+}
+
 async fn walk_in_time(calls: &Calls, visit: impl FnMut(Found<'_>)) -> Result<bool, Halt> {
     let until_ns = calls.base.now_ns() + SURVEY_WITHIN_NS;
     calls

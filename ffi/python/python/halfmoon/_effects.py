@@ -93,7 +93,7 @@ class Effect:
         try:
             return rest if kind == BYTES else self._codec.decode(rest)
         except Invalid as error:
-            raise Unreadable(str(error), rest) from None
+            raise Unreadable(f"{error}. The side effect has happened, and is not made again", rest) from None
 
 
 def _codec(hint: Any, what: str) -> Codec[Any]:

@@ -7,6 +7,7 @@ use halfmoon_channel::wait::digest;
 use halfmoon_channel::{Answer, EndReason, ErrorKind, Level, Operation, Refusal, WorkerError};
 
 use super::{Ops, unexpected};
+use crate::repair::is_of_unread_result;
 use crate::serve::RunOutcome;
 use crate::{Error, Limits, Result};
 
@@ -126,6 +127,8 @@ impl Ops {
     /// Asks the engine about that. If the function is stopped, it keeps the undo calls that it had noted
     /// where it has failed. A side effect that fails is told of a cancel by itself.
     pub(crate) async fn is_stopped(&mut self, outcome: &RunOutcome) -> Result<bool, WorkerError> {
+        let returned = outcome.as_ref().ok().and_then(|returned| returned.as_ref().err());
+        let lacks_result = self.link.check().err().iter().chain(returned).any(is_of_unread_result);
         let asked = async {
             self.link.settle().await?;
             let may_ask = match self.link.end_reason() {
@@ -149,6 +152,8 @@ impl Ops {
         };
         self.undos.truncate(undos as usize);
         (self.met.cancel, self.is_in_effect) = (true, false);
+        // Something has happened of which the function has never learned, so it may lack its undo call.
+        self.met.doubt |= lacks_result;
         Ok(true)
     }
 

@@ -8,7 +8,7 @@
 //!            slot u128 | 4 | count u32 | first u64 | error the tries of the instance before (J6)
 //!            slot u128 | 5                          the instance before may have sent a side effect (J7)
 //!            slot u128 | 6 | count u32 | starts     the starts of the instance before (J8)
-//!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    its questions (J11)
+//!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    questions (J11)
 //! ```
 
 use std::borrow::Cow;
@@ -349,12 +349,22 @@ impl Journals {
     /// The encoding of this journal of the root, with what is kept of the callees that it names. `None`:
     /// something is missing, or the whole is too long.
     pub(super) fn encode(&self, root: &Unended) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        self.encode_unended(Slot::ROOT, root, &mut Writer(&mut bytes))?;
+        let (mut bytes, mut questions) = (Vec::new(), Vec::new());
+        self.encode_unended(Slot::ROOT, root, &mut Writer(&mut bytes), &mut questions)?;
+        // The limit is for answers. If the questions find no room beside them, a resume warns of that.
+        if bytes.len() + questions.len() <= self.encoded_max_bytes() {
+            bytes.append(&mut questions);
+        }
         (bytes.len() <= self.encoded_max_bytes() && !self.is_full).then_some(bytes)
     }
 
-    fn encode_unended(&self, slot: Slot, unended: &Unended, out: &mut Writer<'_>) -> Option<()> {
+    fn encode_unended(
+        &self,
+        slot: Slot,
+        unended: &Unended,
+        out: &mut Writer<'_>,
+        questions: &mut Vec<u8>,
+    ) -> Option<()> {
         let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
             return None;
@@ -381,12 +391,12 @@ impl Journals {
         }
         let has_questions = !unended.questions.is_empty() && !broken!(QuestionsNotCarried);
         if has_questions && self.lane_version >= QUESTIONS {
-            unended.questions.encode(out.u128(slot.0).u8(7));
+            unended.questions.encode(Writer(questions).u128(slot.0).u8(7));
         }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
-                Some(Kept::Unended(callee)) => self.encode_unended(slot, callee, out)?,
+                Some(Kept::Unended(callee)) => self.encode_unended(slot, callee, out, questions)?,
                 Some(Kept::Ended(CallResult { has_failed, bytes })) => {
                     out.u128(slot.0).u8(1 + u8::from(*has_failed)).bytes(bytes);
                 }

@@ -18,6 +18,7 @@ use halfmoon_wire::wait::child;
 use halfmoon_wire::{broken, many, tag};
 
 use super::callees::cut_text;
+use super::releases::AT_BEGIN;
 use super::{Session, Unanswered};
 use crate::base::journal::Recorder;
 use crate::base::meter::WaitKind;
@@ -310,7 +311,7 @@ impl Session {
     /// not be found.
     pub(super) fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
         let text = format!(
-            "table {table:?} was not declared when this call began; declare it in the \
+            "table {table:?} was not declared {AT_BEGIN}; declare it in the \
              application (App::table, hm_app_table) and deploy that"
         );
         self.refuse(id, Refusal::UnknownTable, cut_text(&text))

@@ -14,6 +14,9 @@ use super::{Cancel, Session};
 use crate::base::journal::Recorder;
 use crate::base::ops::Halt;
 
+/// The refusal of each name that is not declared has these words.
+pub(super) const AT_BEGIN: &str = "when this call began";
+
 impl Session {
     /// Gives the question of an operation to the protocols and the journal (S4 and J11 there). Stops the
     /// attempt if the journal has the answer to another one.
@@ -70,10 +73,12 @@ impl Session {
         Err(Fault::OtherCall(why.into()).into())
     }
 
-    /// Whether the SDK has refused a value of a call that cannot wait for a repair, because nothing of it is
+    /// Whether a value or a name is refused in a call that cannot wait for a repair, because nothing of it is
     /// kept. Its client gets the refusal as the result. To send the request again would not help.
     pub(super) fn is_final_refusal(&self, why: &str) -> bool {
-        why.contains(EXACT_JSON) && self.callees.is_empty() && self.is_root_without_trace()
+        (why.contains(EXACT_JSON) || why.contains(AT_BEGIN))
+            && self.callees.is_empty()
+            && self.is_root_without_trace()
     }
 
     fn may_have_input_of_other_version(&self) -> bool {
