@@ -10,6 +10,10 @@ pub const START_AT: &str = "halfmoon-start-at";
 pub const CONSISTENCY: &str = "halfmoon-consistency";
 /// In a request: the client's place in a distributed trace.
 pub const TRACEPARENT: &str = "traceparent";
+/// In a request: `true` asks for [`SERVER_TIMING`].
+pub const TIMING: &str = "halfmoon-timing";
+/// In an answer: the time of each stage of the call, in ms.
+pub const SERVER_TIMING: &str = "server-timing";
 /// A position in the log. In an answer, it is the position at which the call has ended. In a request, it is a
 /// lower bound: the function sees at least this much of the log.
 pub const CURSOR: &str = "halfmoon-cursor";

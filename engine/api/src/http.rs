@@ -16,12 +16,13 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::runtime::{self, Handle};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 
-/// The most idle connections to a server. If there are more, a connection is closed after its request.
+/// The most idle connections to a server. If there are more, the one that was idle for longest is closed.
 const IDLE_MAX: usize = 512;
 /// The longest body of an answer. The longest result takes half of this as an array of numbers in JSON.
 const ANSWER_MAX_BYTES: usize = 128 * 1024 * 1024;
@@ -76,7 +77,8 @@ impl fmt::Display for Server {
 #[derive(Debug)]
 pub struct Client {
     server: Server,
-    idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
+    /// Each connection is served by the runtime that has made it, so no other one uses it.
+    idle: Mutex<Vec<(runtime::Id, SendRequest<Full<Bytes>>)>>,
     /// The lane version that the server has last named; 0 if it was never asked.
     pub(crate) lane_version: AtomicU16,
 }
@@ -214,7 +216,9 @@ impl Client {
 
     fn take_idle(&self) -> Option<SendRequest<Full<Bytes>>> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        while let Some(sender) = idle.pop() {
+        let own = Handle::current().id();
+        while let Some(index) = idle.iter().rposition(|(runtime, _)| *runtime == own) {
+            let (_, sender) = idle.remove(index);
             if sender.is_ready() {
                 return Some(sender);
             }
@@ -224,9 +228,10 @@ impl Client {
 
     fn give_back(&self, sender: SendRequest<Full<Bytes>>) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() < IDLE_MAX && !sender.is_closed() {
-            idle.push(sender);
+        if idle.len() == IDLE_MAX {
+            idle.remove(0);
         }
+        idle.push((Handle::current().id(), sender));
     }
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RequestError> {

@@ -87,6 +87,15 @@ pub struct Status {
     pub durability: String,
     /// How the engine does its I/O.
     pub backend: String,
+    /// How the engine waits for work: its setting `polling`. Releases before 0.6.0 do not say it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub polling: Option<String>,
+    /// The processor of the engine's main thread, if that runs on only one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub processor: Option<u64>,
+    /// Whether lanes over TCP are encrypted. Those over RDMA never are.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tls: Option<bool>,
     /// The protections of the sandbox, each as a text.
     pub sandbox: Vec<String>,
 }

@@ -18,6 +18,7 @@ use halfmoon_wire::{
 };
 
 use crate::appends::Appends;
+use crate::arrivals::Arrivals;
 use crate::executor::{AlarmId, Alarms, Executor};
 use crate::requests::{Hold, LaneLost, Peer, Reply, Requests};
 use crate::staging::Staging;
@@ -46,6 +47,7 @@ pub(crate) struct Core {
     pub(crate) executor: Executor,
     /// What this client knows of the log.
     pub(crate) view: RefCell<View>,
+    pub(crate) arrivals: RefCell<Arrivals>,
     /// The appends that the sequencer has not answered.
     pub(crate) submissions: RefCell<Submissions>,
     /// The tasks that wait for answers to these appends.
@@ -198,6 +200,7 @@ impl Core {
             executor: Executor::new(now_ns),
             view: RefCell::new(View::new(limits)),
             submissions: RefCell::new(Submissions::new(node, incarnation)),
+            arrivals: RefCell::default(),
             appends: RefCell::default(),
             send_by_ns: Cell::new(u64::MAX),
             applied_alarms: RefCell::default(),

@@ -19,6 +19,7 @@
 #![forbid(unsafe_code)]
 
 mod appends;
+mod arrivals;
 mod core;
 mod directory;
 mod driver;

@@ -180,6 +180,12 @@ impl Log {
         self.0.view.borrow().committed()
     }
 
+    /// When a recent record came from the sequencer, by the executor's clock.
+    #[must_use]
+    pub fn arrived_ns(&self, seq: SeqNum) -> Option<u64> {
+        self.0.arrivals.borrow().time_ns(seq)
+    }
+
     /// The current epoch; 0 if no sequencer is known yet.
     #[must_use]
     pub fn epoch(&self) -> Epoch {

@@ -7,7 +7,7 @@ import { remark, row, section } from "./dom.js";
 import { clock, data, duration, size, time } from "./format.js";
 import { versionName } from "./functions.js";
 import { TONES, UNFINISHED, functionLink, stateBadge, stateOf, withLinks } from "./states.js";
-import { steps, took } from "./steps.js";
+import { beginning, steps, took, withFractions } from "./steps.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
@@ -72,7 +72,7 @@ function summary(values) {
  */
 function length({ steps, started_at_ms: started }) {
   const end = steps.find((step) => step.kind === "end" && step.depth === 0);
-  return end && started && took(end.at_ms - started);
+  return end && started && took(withFractions(end).at_ms - beginning(started, withFractions(steps[0])));
 }
 
 /**

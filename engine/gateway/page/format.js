@@ -43,7 +43,7 @@ export function time(moment) {
 export function clock(ms, earlierMs) {
   const [day, ofDay] = time(ms).split(" ");
   const date = time(earlierMs).startsWith(day) ? "" : `${day} `;
-  return `${date}${ofDay}.${String(ms % 1000).padStart(3, "0")}`;
+  return `${date}${ofDay}.${String(Math.floor(ms) % 1000).padStart(3, "0")}`;
 }
 
 /** @type {(number: number, thing: string) => string} */

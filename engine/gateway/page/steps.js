@@ -37,9 +37,9 @@ const LASTING = ["call", "undo", "side_effect", "wait"];
 export function steps({ steps, started_at_ms: started, steps_missing: missing }, state) {
   if (steps.length === 0) return remark("No step is known.");
 
-  const rows = withEnds(withChildren(steps.map(withUndo))).map(plain);
+  const rows = withEnds(withChildren(steps.map(withUndo)).map(withFractions)).map(plain);
   markUnanswered(rows, state);
-  const begin = Math.min(started ?? Infinity, rows[0].at_ms);
+  const begin = beginning(started, rows[0]);
   const total = Math.max(...rows.map((row) => row.at_ms + (row.took_ms ?? 0))) - begin;
 
   const span = (/** @type {string} */ text, className = "") => element("span", { className }, text);
@@ -71,7 +71,24 @@ function items(row, begin, total) {
 }
 
 /** @type {(ms: number) => string} */
-export const took = (ms) => (ms < 1 ? "< 1 ms" : duration(ms));
+export const took = (ms) => (ms < 0.01 ? "< 0.01 ms" : duration(ms));
+
+/**
+ * Gives the times of a step their fractions, where the engine knows them.
+ * @param {Step} step
+ * @returns {Step}
+ */
+export const withFractions = (step) => ({
+  ...step,
+  at_ms: typeof step.at_us === "number" ? step.at_us / 1000 : step.at_ms,
+  took_ms: typeof step.took_us === "number" ? step.took_us / 1000 : step.took_ms,
+});
+
+/**
+ * When a call began. Its start is known only in whole ms, so a first step that follows at once says more.
+ * @type {(started: number | null | undefined, first: Step) => number}
+ */
+export const beginning = (started, first) => (started && started + 2 <= first.at_ms ? started : first.at_ms);
 
 /**
  * The function that a step is about, without its namespace.

@@ -136,7 +136,7 @@ pub(super) fn document(status: StatusCode, document: &impl Serialize) -> Respons
 /// The answer to an invocation.
 pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
     let mut response = match outcome {
-        Invoked::Ended { ended, cursor, appends } => ended_invocation(ended, cursor, &appends),
+        Invoked::Ended { ended, cursor, appends, .. } => ended_invocation(ended, cursor, &appends),
         Invoked::Accepted => still_running(id, Progress::Accepted),
         Invoked::Running | Invoked::KnownAs(_) => still_running(id, Progress::Unfinished),
         Invoked::Retrying(retry) => still_running(id, super::invocations::describe_retry(retry)),

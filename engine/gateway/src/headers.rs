@@ -103,6 +103,16 @@ pub(super) fn number(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u6
     Ok(Some(digits.parse().unwrap_or(u64::MAX)))
 }
 
+/// Whether a header is there, and says yes.
+pub(super) fn flag(headers: &HeaderMap, name: &HeaderName) -> Result<bool, Problem> {
+    let Some(word) = word(headers, name)? else { return Ok(false) };
+    match word.to_ascii_lowercase().as_str() {
+        "true" | "1" | "on" | "yes" => Ok(true),
+        "false" | "0" | "off" | "no" => Ok(false),
+        _ => Err(Problem::bad_request(format!("{name}: {word:?} is neither true nor false"))),
+    }
+}
+
 /// Whether the request declares its body as one JSON text. Only `application/json` counts. A body of any
 /// other type goes to the function unchecked, even if that type is based on JSON.
 pub(super) fn declares_json(headers: &HeaderMap) -> bool {

@@ -34,6 +34,8 @@ const KEPT_WITHIN: Duration = Duration::from_secs(3);
 const DEADLINE_MS: HeaderName = HeaderName::from_static(header::DEADLINE_MS);
 const START_AT: HeaderName = HeaderName::from_static(header::START_AT);
 const CONSISTENCY: HeaderName = HeaderName::from_static(header::CONSISTENCY);
+const TIMING: HeaderName = HeaderName::from_static(header::TIMING);
+const SERVER_TIMING: HeaderName = HeaderName::from_static(header::SERVER_TIMING);
 
 /// Runs a function, and answers with its result.
 pub(super) async fn invoke(
@@ -74,6 +76,8 @@ struct ParsedCall {
     invoke: Invoke,
     /// When the client stops waiting for the answer. A root with effects continues after that.
     deadline: Instant,
+    /// Whether the client wants to know where the time has gone.
+    wants_timing: bool,
     /// The memory of the input.
     reserved: Charge,
     /// The client's place among those that wait.
@@ -85,7 +89,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
     let began = Instant::now();
     count(&context.metrics.requests_total);
     let (caller, wait) = (call.caller, call.wait);
-    let ParsedCall { mut invoke, deadline, mut reserved, _waits } =
+    let ParsedCall { mut invoke, deadline, wants_timing, mut reserved, _waits } =
         match parse(context, room, call, began).await {
             Ok(parsed) => parsed,
             Err(problem) => return problem.into_response(),
@@ -129,12 +133,21 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
         }
     };
 
-    if matches!(outcome, Invoked::Ended { .. }) {
-        context.metrics.answered(began.elapsed());
+    let mut timing = None;
+    if let Invoked::Ended { stages, .. } = &outcome {
+        let whole = began.elapsed();
+        context.metrics.answered(whole);
+        if let Some(stages) = stages.map(|stages| stages.at_gateway(whole)) {
+            context.metrics.note_stages(&stages);
+            timing = wants_timing.then(|| stages.to_header());
+        }
     } else if matches!(outcome, Invoked::Overloaded(_)) {
         count(&context.metrics.requests_refused_total);
     }
-    let response = answer::invocation(id, outcome);
+    let mut response = answer::invocation(id, outcome);
+    if let Some(timing) = timing {
+        answer::set_header(response.headers_mut(), SERVER_TIMING, &timing);
+    }
     // The main thread has counted a result.
     if response.status().is_success() {
         response
@@ -196,7 +209,7 @@ async fn parse(
         Problem::bad_request(format!("{START_AT}: {why}"))
             .hint("such as 2027-01-31T09:00:00+01:00, or with Z for UTC")
     })?;
-    let trace = headers::trace_of(headers);
+    let (trace, wants_timing) = (headers::trace_of(headers), headers::flag(headers, &TIMING)?);
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
     let key = Key::of(headers)?;
@@ -223,7 +236,7 @@ async fn parse(
         caller: trace,
         provenance: provenance(key.map(|key| key.text), Some(caller)),
     };
-    Ok(ParsedCall { invoke, deadline: began + time_limit, reserved, _waits: waits })
+    Ok(ParsedCall { invoke, deadline: began + time_limit, wants_timing, reserved, _waits: waits })
 }
 
 /// The function with the name in a path.

@@ -211,7 +211,7 @@ fn echo(limits: Limits) -> Fixture {
 
 fn ended(ended: Ended) -> Invoked {
     let appends = Appends { init: 1, steps: 2, fences: 0, finish: 0 };
-    Invoked::Ended { ended, cursor: SeqNum(42), appends }
+    Invoked::Ended { ended, cursor: SeqNum(42), appends, stages: Some(Default::default()) }
 }
 
 /// A request after which the server closes the connection.

@@ -17,9 +17,7 @@ use halfmoon_channel::webhook;
 use halfmoon_host::metrics::count;
 use halfmoon_registry::WebhookSpec;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
-use halfmoon_roots::command::{
-    Appends, Command, Consistency, Ended, Invoke, Invoked, RootStatus, Wait,
-};
+use halfmoon_roots::command::{Command, Consistency, Ended, Invoke, Invoked, RootStatus, Wait};
 use halfmoon_roots::trace;
 use halfmoon_roots::webhooks::Found;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
@@ -127,7 +125,7 @@ async fn outcome_of_first(context: &Context, id: InstanceId, deadline: Instant) 
     loop {
         match ask_until(context, deadline, |reply| Command::Status(id, reply)).await {
             Ok(RootStatus::Ended { ended, cursor }) => {
-                return Invoked::Ended { ended, cursor, appends: Appends::default() };
+                return Invoked::found(ended, cursor);
             }
             Ok(RootStatus::Parked { error, .. }) => return Invoked::Parked { error },
             Ok(RootStatus::Running { .. } | RootStatus::Elsewhere { .. })

@@ -13,6 +13,7 @@ pub mod metrics;
 pub mod operation;
 pub mod recent;
 pub mod shares;
+pub mod stages;
 pub mod sync;
 pub mod value;
 

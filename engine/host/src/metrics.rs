@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use halfmoon_transport::{TrafficGauge, carrier, metrics};
 
+use crate::stages::{Stage, Stages};
+
 /// Prints metrics that only the host of the engine knows, such as those of its process.
 pub type OfHost = Arc<dyn Fn() -> String + Send + Sync>;
 
@@ -76,16 +78,24 @@ halfmoon_transport::define_metrics! {
     lane_bytes_copied_total: counter "Bytes of large values that were copied before they left.";
 }
 
+type Bounds = [u64; 16];
+
 /// Upper bounds of the latency buckets, in µs.
-const BOUNDS_US: [u64; 16] = [
+const BOUNDS_US: Bounds = [
     100, 200, 300, 500, 750, 1_000, 1_500, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 500_000,
     2_500_000, 30_000_000,
+];
+/// The same for one stage of a request.
+const STAGE_BOUNDS_US: Bounds = [
+    5, 10, 20, 35, 60, 100, 200, 350, 600, 1_000, 2_000, 5_000, 20_000, 100_000, 1_000_000,
+    30_000_000,
 ];
 
 /// The metrics that are more than a number.
 #[derive(Default)]
 struct Others {
     latency: Histogram,
+    stages: [Histogram; Stage::ALL.len()],
     takeovers: Summary,
     traffic: Arc<TrafficGauge>,
     of_host: Option<OfHost>,
@@ -147,9 +157,14 @@ impl Metrics {
     /// Notes that a request was answered with a result. `after` is the time that it took.
     pub fn answered(&self, after: Duration) {
         let us = u64::try_from(after.as_micros()).unwrap_or(u64::MAX);
-        let bucket = BOUNDS_US.partition_point(|bound| *bound < us);
-        self.others.latency.buckets[bucket].fetch_add(1, Ordering::Relaxed);
-        self.others.latency.sum_us.fetch_add(us, Ordering::Relaxed);
+        self.others.latency.add(&BOUNDS_US, us);
+    }
+
+    /// Notes where the time of such a request has gone.
+    pub fn note_stages(&self, stages: &Stages) {
+        for (histogram, stage) in self.others.stages.iter().zip(Stage::ALL) {
+            histogram.add(&STAGE_BOUNDS_US, stages[stage].into());
+        }
     }
 }
 
@@ -160,7 +175,16 @@ pub fn count(counter: &AtomicU64) {
 
 impl Others {
     fn print(&self, text: &mut String) {
-        self.latency.print(text);
+        let name = "halfmoon_request_seconds";
+        metrics::describe(text, name, "histogram", "Time to a result, at the gateway.");
+        self.latency.print(&BOUNDS_US, name, None, text);
+
+        let name = "halfmoon_request_stage_seconds";
+        metrics::describe(text, name, "histogram", "Time of a request in each of its stages.");
+        for (histogram, stage) in self.stages.iter().zip(Stage::ALL) {
+            histogram.print(&STAGE_BOUNDS_US, name, Some(stage), text);
+        }
+
         self.takeovers.print(text);
         self.queues.lock().iter().for_each(|queues| print_queues(queues, text));
         carrier::print(&self.traffic.lanes(), text);
@@ -192,22 +216,26 @@ impl fmt::Debug for Others {
 }
 
 impl Histogram {
-    fn print(&self, text: &mut String) {
-        let name = "halfmoon_request_seconds";
-        metrics::describe(text, name, "histogram", "Time to a result, at the gateway.");
+    fn add(&self, bounds_us: &Bounds, us: u64) {
+        count(&self.buckets[bounds_us.partition_point(|bound| *bound < us)]);
+        self.sum_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    fn print(&self, bounds_us: &Bounds, name: &str, stage: Option<Stage>, text: &mut String) {
+        let label = stage.map(|stage| format!("stage=\"{}\"", stage.name()));
+        let (first, only) =
+            label.map(|label| (format!("{label},"), format!("{{{label}}}"))).unwrap_or_default();
 
         // In the format of Prometheus, each bucket also counts the requests of all earlier ones.
         let mut total = 0;
-        for (bucket, bound_us) in self.buckets.iter().zip(BOUNDS_US) {
+        let bounds = bounds_us.iter().map(|us| Seconds(*us).to_string()).chain(["+Inf".to_owned()]);
+        for (bucket, bound) in self.buckets.iter().zip(bounds) {
             total += bucket.load(Ordering::Relaxed);
-            let bound = Seconds(bound_us);
-            let _ok = writeln!(text, "{name}_bucket{{le=\"{bound}\"}} {total}");
+            let _ok = writeln!(text, "{name}_bucket{{{first}le=\"{bound}\"}} {total}");
         }
-        total += self.buckets[BOUNDS_US.len()].load(Ordering::Relaxed);
-        let _ok = writeln!(text, "{name}_bucket{{le=\"+Inf\"}} {total}");
 
         let sum = Seconds(self.sum_us.load(Ordering::Relaxed));
-        let _ok = writeln!(text, "{name}_sum {sum}\n{name}_count {total}");
+        let _ok = writeln!(text, "{name}_sum{only} {sum}\n{name}_count{only} {total}");
     }
 }
 
@@ -257,6 +285,22 @@ mod tests {
             "halfmoon_lane{role=\"storage\",node=\"2\",transport=\"tcp\",why=\"not-offered\"} 1\n",
         ] {
             assert!(text.contains(line), "{text}");
+        }
+    }
+
+    #[test]
+    fn each_stage_has_a_histogram() {
+        let (metrics, mut stages) = (Metrics::default(), Stages::default());
+        stages[Stage::Worker] = 21;
+        metrics.note_stages(&stages);
+        let text = metrics.to_prometheus();
+        for line in [
+            "bucket{stage=\"worker\",le=\"0.000020\"} 0\n",
+            "bucket{stage=\"worker\",le=\"0.000035\"} 1\n",
+            "sum{stage=\"worker\"} 0.000021\n",
+            "bucket{stage=\"function\",le=\"0.000005\"} 1\n",
+        ] {
+            assert!(text.contains(&format!("halfmoon_request_stage_seconds_{line}")), "{text}");
         }
     }
 

@@ -9,6 +9,8 @@ pub(crate) struct Constants {
     pub(crate) durability: &'static str,
     /// How the reactor does its I/O.
     pub(crate) backend: String,
+    pub(crate) polling: &'static str,
+    pub(crate) has_tls: bool,
     /// The protections of the sandbox, each as a text.
     pub(crate) sandbox: Vec<String>,
 }
@@ -34,6 +36,11 @@ pub(crate) fn complete(
     };
     status.durability = constants.durability.to_owned();
     status.backend = constants.backend.clone();
+    status.polling = Some(constants.polling.to_owned());
+    if let [only] = halfmoon_reactor::pinning::allowed()[..] {
+        status.processor = Some(only as u64);
+    }
+    status.tls = Some(constants.has_tls);
     status.sandbox = constants.sandbox.clone();
 }
 

@@ -20,6 +20,7 @@ mod not_done;
 pub(crate) mod ops;
 pub(crate) mod scratch;
 pub mod secrets;
+pub(crate) mod stopwatch;
 pub mod stores;
 pub(crate) mod tail_lease;
 pub mod trace;

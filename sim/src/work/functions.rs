@@ -110,6 +110,7 @@ const NO_FAULT: &str = "every root returns a result, and every answer fits its r
 const KNOWN: &str = "a root that was accepted is known";
 const OWN_TROUBLE: &str = "the trouble of an engine is no failure of a function";
 const SWITCHES: &str = "a table that is not transactional can be switched";
+const TIMED: &str = "the stages of a call fit into the time for which its client has waited";
 const DEPLOYED: &str = "a valid deployment is accepted";
 
 /// The clients of all engines, and what they know together.
@@ -430,8 +431,14 @@ impl Client {
         let wait =
             if self.random.chance(ONLY_STARTED_CHANCE) { Wait::Accepted } else { Wait::Result };
         let invoke = Invoke { wait, ..self.request(root, program) };
-        let applied = self.engine.log().applied();
+        let (applied, began_ns) = (self.engine.log().applied(), self.engine.executor().now_ns());
         let mut outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await;
+        let waited_us = (self.engine.executor().now_ns() - began_ns) / 1000;
+        if let Some(Invoked::Ended { stages: Some(stages), .. }) = &outcome
+            && (stages.sum_us() > stages.total_us || u64::from(stages.total_us) > waited_us)
+        {
+            self.work.report(TIMED, format!("{root} has {stages:?} after {waited_us} µs"));
+        }
         // Like a gateway at its deadline. If an earlier call had the key, the answer might be about that one.
         if outcome.is_none() && !self.work.ledger.borrow().has_run(root) {
             outcome = self.ask(|reply| Command::Keep(root, reply)).await;

@@ -28,7 +28,7 @@ pub(super) fn describe(history: &History) -> Vec<String> {
     lines
 }
 
-fn describe_step(Step { kind, detail, at_ms, depth, took_ms, result, error }: &Step) -> String {
+fn describe_step(Step { kind, detail, at_ms, depth, took_ms, result, error, .. }: &Step) -> String {
     let (indent, kind) = ("  ".repeat(*depth as usize), kind.as_str().replace('_', " "));
     let detail = if kind == "failure" { gist(detail) } else { detail.clone() };
     let mut line =

@@ -80,6 +80,8 @@ pub struct Returned {
     pub cursor: u64,
     /// The number of records that the call has appended to the log.
     pub appends: u64,
+    /// The header [`header::SERVER_TIMING`], if the request has asked for it.
+    pub server_timing: Option<String>,
 }
 
 impl<T> Request<T> {
@@ -534,5 +536,6 @@ fn outcome(reply: &Reply) -> serde_json::Result<Outcome> {
         result: reply.body.clone(),
         cursor: reply.number(header::CURSOR).unwrap_or(0),
         appends: reply.number(header::APPENDS).unwrap_or(0),
+        server_timing: reply.header(header::SERVER_TIMING).map(str::to_owned),
     }))
 }

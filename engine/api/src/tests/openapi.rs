@@ -173,6 +173,7 @@ impl Operation<'_> {
                 header::CURSOR: { "description": "The position at which the call ended.", "schema": number },
                 header::APPENDS: { "description": "The records that the call appended.", "schema": number },
                 header::APPENDS_BY_KIND: { "description": "These records, by kind.", "schema": text },
+                header::SERVER_TIMING: { "description": "The stages, if asked for.", "schema": text },
             },
         });
         let running = json!({
@@ -209,6 +210,11 @@ impl Operation<'_> {
                 header::CURSOR,
                 "The cursor of an earlier call, whose writes this one sees.",
                 &number,
+            )
+            .header(
+                header::TIMING,
+                "Asks for the time of each stage.",
+                &json!({ "type": "boolean" }),
             )
             .header(header::TRACEPARENT, "The trace to which the call belongs.", &text)
             .body(

@@ -192,6 +192,7 @@ impl<D: Directory> Session<D> {
         let before = core.applied();
         let progress = {
             let mut view = core.view.borrow_mut();
+            core.arrivals.borrow_mut().note(view.next_needed(), core.executor.now_ns());
             let mut submissions = core.submissions.borrow_mut();
             let progress = view.apply(APPLY_PER_TURN, |record| submissions.applied(record));
             if view.is_open() {

@@ -34,6 +34,18 @@ fn a_result_comes_back_with_its_id_cursor_and_counts_of_appends() {
 }
 
 #[test]
+fn the_stages_come_back_only_on_request() {
+    let (fixture, _invocations) = answer_invocations(|_| ended(Ended::Returned(Vec::new().into())));
+    for (value, status, has_stages) in [("True", 200, true), ("0", 200, false), ("all", 400, false)]
+    {
+        let answer = fixture.send("POST", INVOKE, &format!("halfmoon-timing: {value}\r\n"), "");
+        let found = (answer.status, answer.head.contains("server-timing: http;dur="));
+        assert_eq!(found, (status, has_stages), "{}", answer.head);
+    }
+    assert!(!fixture.send("POST", INVOKE, "", "").head.contains("server-timing"));
+}
+
+#[test]
 fn calls_have_the_same_id_if_they_have_the_same_function_and_key() {
     let (fixture, invocations) = answer_invocations(|_| ended(Ended::Returned(vec![0xff].into())));
     let call = |path, headers| {

@@ -156,7 +156,7 @@ impl Node {
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);
-        let constants = constants(cluster.durability, &reactor.borrow(), &machine.sandbox);
+        let constants = constants(&config, cluster.durability, &reactor.borrow(), &machine.sandbox);
         let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
@@ -258,13 +258,20 @@ fn unix_time_ns() -> u64 {
 }
 
 /// The constants that `status` shows.
-fn constants(durability: Durability, reactor: &Reactor, sandbox: &Sandbox) -> Constants {
+fn constants(
+    config: &Config,
+    durability: Durability,
+    reactor: &Reactor,
+    sandbox: &Sandbox,
+) -> Constants {
     Constants {
         durability: match durability {
             Durability::Flush => "flush",
             Durability::MemoryQuorum => "memory-quorum",
         },
         backend: format!("{:?}", reactor.backend()).to_lowercase(),
+        polling: config.reactor.polling.name(),
+        has_tls: config.certificates.is_some(),
         sandbox: sandbox.protections().iter().map(ToString::to_string).collect(),
     }
 }

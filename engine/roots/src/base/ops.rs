@@ -19,6 +19,7 @@ use halfmoon_client::{
     AppendRequest, Appended, BaseAnswer, Log, LogError, PendingAppend, StateError,
 };
 use halfmoon_host::metrics::count;
+use halfmoon_host::stages::Stage;
 use halfmoon_host::value::Value;
 use halfmoon_host::{Arena, ids};
 use halfmoon_protocol::Ops;
@@ -34,6 +35,7 @@ use halfmoon_wire::{
 
 use crate::base::Base;
 use crate::base::meter::WaitKind;
+use crate::base::stopwatch::Lap;
 use crate::base::stores::External;
 use crate::base::tree::{Put, Tree, UnderWay};
 pub(crate) use error::{Halt, OpsError, describe};
@@ -97,6 +99,7 @@ impl EngineOps {
         rank: WriteRank,
         value: Option<Value>,
     ) -> Result<(), OpsError> {
+        let _lap = self.lap(Stage::Flush);
         if let Some(table) = External::of(&self.base, &object.table) {
             return Box::pin(self.put_row(table, object, rank, value)).await;
         }
@@ -154,6 +157,19 @@ impl EngineOps {
         self.tree.begin_operation(self.base.now_ns())
     }
 
+    fn lap(&self, stage: Stage) -> Lap<'_> {
+        self.tree.stopwatch.lap(&self.base.executor, stage)
+    }
+
+    /// Notes how long the sequencer has taken for an append, for which the tree has waited since `since_ns`.
+    fn note_ordered(&self, since_ns: u64, outcome: &Result<AppendOutcome, OpsError>) {
+        if let Ok(AppendOutcome::Appended(seq)) = outcome
+            && let Some(arrived_ns) = self.base.log.arrived_ns(*seq)
+        {
+            self.tree.stopwatch.note_ordered(since_ns, arrived_ns);
+        }
+    }
+
     fn deadline_ns(&self) -> u64 {
         self.base.now_ns() + OPERATION_WITHIN_NS
     }
@@ -193,7 +209,7 @@ impl EngineOps {
         if let Some(found) = self.load_from_memory(seq, tag) {
             return Ok(found);
         }
-        let _under_way = self.begin_operation();
+        let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Read));
         let record = Box::pin(self.base.log.record(seq, self.deadline_ns())).await?;
         Ok(stream_record(record.view(), tag))
     }
@@ -337,8 +353,10 @@ impl Ops for EngineOps {
     type Reservation = FairReservation<EngineReservationIo>;
 
     async fn append(&self, append: Append) -> Result<AppendOutcome, OpsError> {
-        let began_ns = self.base.now_ns();
+        let (began_ns, lap) = (self.base.now_ns(), self.lap(Stage::Flush));
         let outcome = self.submit(append, Log::append).await;
+        drop(lap);
+        self.note_ordered(began_ns, &outcome);
         self.measure(WaitKind::Append, began_ns);
         outcome
     }
@@ -348,10 +366,20 @@ impl Ops for EngineOps {
     }
 
     fn post(&self, append: Append) -> Self::Posted {
-        Box::pin(self.submit(append, Log::append_later))
+        let (ops, answer) = (self.clone(), self.submit(append, Log::append_later));
+        Box::pin(async move {
+            let lap = ops.tree.stopwatch.lap_of_posted(&ops.base.executor);
+            let outcome = answer.await;
+            drop(lap);
+            if let Some(since_ns) = ops.tree.stopwatch.take_hurried_ns() {
+                ops.note_ordered(since_ns, &outcome);
+            }
+            outcome
+        })
     }
 
     fn hurry(&self) {
+        self.tree.stopwatch.hurry(self.base.now_ns());
         self.base.log.hurry();
     }
 
@@ -472,7 +500,7 @@ impl Ops for EngineOps {
     }
 
     async fn put_value(&self, object: &Object, id: ValueId, value: &Value) -> Result<(), OpsError> {
-        let _under_way = self.begin_operation();
+        let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Flush));
         let Object { table, key } = object;
         self.count_copy(value);
         let _charge = self.charge_put(value);
@@ -512,14 +540,14 @@ impl Ops for EngineOps {
         for id in self.tree.known_ids.iter().filter(|id| **id != root) {
             others.push(self.ask_for_kept(*id));
         }
-        KeptResult::new(&self.base, &self.tree, async move {
+        KeptResult::Asked(Box::pin(async move {
             let mut kept = own.await?;
             for other in others {
                 let of_other = other.await?;
                 kept = kept.or(of_other);
             }
             Ok(kept)
-        })
+        }))
     }
 
     fn reservation(&self, steps: Tag) -> FairReservation<EngineReservationIo> {

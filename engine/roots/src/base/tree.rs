@@ -19,6 +19,7 @@ use crate::base::flights::Flights;
 use crate::base::hold::{Activity, Advice, Hold, HoldEvent};
 use crate::base::journal::Journals;
 use crate::base::ops::Pending;
+use crate::base::stopwatch::Stopwatch;
 use crate::base::trail::Trail;
 
 /// The shared state of one tree.
@@ -66,6 +67,7 @@ pub(crate) struct Tree {
     pub(crate) requeue: Notify,
     /// What the functions have done, for people.
     pub(crate) trail: RefCell<Trail>,
+    pub(crate) stopwatch: Stopwatch,
     waits: Rc<Waits>,
     /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
     /// limited, because the log takes only so many appends without an answer.

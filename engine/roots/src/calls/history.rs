@@ -273,8 +273,10 @@ impl Part {
                 kind: step.kind.clone(),
                 detail: step.detail.to_text(),
                 at_ms: trail.unix_ns(base, step.at_ns) / 1_000_000,
+                at_us: Some(trail.unix_ns(base, step.at_ns) / 1000),
                 depth: step.depth,
                 took_ms: step.took_ns.map(|ns| ns / 1_000_000),
+                took_us: step.took_ns.map(|ns| ns / 1000),
                 result: text_if(false),
                 error: text_if(true),
             };
@@ -315,7 +317,7 @@ impl Part {
             match self.steps.get_mut(place) {
                 None => self.steps.push((instance, number, step)),
                 Some((.., first)) if first.took_ms.is_none() => {
-                    *first = Step { at_ms: first.at_ms, ..step }
+                    *first = Step { at_ms: first.at_ms, at_us: first.at_us, ..step }
                 }
                 Some(_) => {}
             }

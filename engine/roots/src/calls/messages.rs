@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 pub use halfmoon_api::invocations::{ListedInvocation as ListedRoot, State};
+use halfmoon_host::stages::Stages;
 use halfmoon_registry::WebhookSpec;
 use halfmoon_wire::payload::Provenance;
 use halfmoon_wire::{FunctionName, InstanceId, NodeId, SeqNum};
@@ -75,6 +76,8 @@ pub enum Invoked {
         cursor: SeqNum,
         /// Appends before this answer, by all attempts on this engine.
         appends: Appends,
+        /// Where the time has gone. `None` if the root was suspended, or has had several callers.
+        stages: Option<Stages>,
     },
     /// The root is sure to run.
     Accepted,
@@ -121,6 +124,12 @@ pub enum Invoked {
 }
 
 impl Invoked {
+    /// The answer with an end that was looked up.
+    #[must_use]
+    pub fn found(ended: Ended, cursor: SeqNum) -> Self {
+        Self::Ended { ended, cursor, appends: Appends::default(), stages: None }
+    }
+
     /// The answer if a caller cannot wait any longer, and the root's Init is not known to be durable.
     #[must_use]
     pub fn not_taken() -> Self {

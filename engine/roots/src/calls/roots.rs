@@ -116,6 +116,7 @@ fn join(base: &Base, root: &Root, request: Invoke, reply: oneshot::Sender<Invoke
     } else if let Some(retry) = root.far_retry(base.now_ns()) {
         Invoked::Retrying(retry)
     } else {
+        root.tree.stopwatch.cancel();
         root.wait(request.wait, reply);
         return;
     };

@@ -31,6 +31,7 @@ use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::budget::Charge;
 use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::stages::Stage;
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
 use halfmoon_host::{AcquireError, Invocation, Worker, WorkerLost, WorkerRequest, arena_full};
@@ -289,6 +290,7 @@ async fn run_on_worker(
         attempt = Box::pin(super::roots::start_at_rate(calls, attempt)).await?;
     }
 
+    let _lap = tree.stopwatch.lap(&calls.base.executor, Stage::Function);
     let (watch, slot) = (Rc::clone(&plan.watch), plan.slot);
     let limit_ms = plan.function.spec.timeout_ms.max(1);
     watch.begin(calls.base.now_ns(), limit_ms);
@@ -344,6 +346,7 @@ async fn acquire(
         false => Awaited::WorkerOfCallee,
     };
     let _wait = tree.begin_wait(base.now_ns(), awaited);
+    let _lap = tree.stopwatch.lap(&base.executor, Stage::Worker);
     let mut request = worker_request(plan);
     request.is_deferred = request.depth == 0 && tree.precedence.get() == Precedence::Deferred;
     if !tree.flights.are_any_left() {

@@ -3,6 +3,7 @@
 
 use std::pin::pin;
 
+use halfmoon_host::stages::Stage;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::{Base, Cell, Object, Value as _};
 use halfmoon_wire::{SeqNum, WriteRank, broken};
@@ -21,6 +22,7 @@ impl EngineOps {
         table: External<'_>,
         object: &Object,
     ) -> Result<Option<Cell<Value>>, OpsError> {
+        let _lap = self.lap(Stage::Read);
         let cell = table.get_cell(&object.key).await?;
         self.take_room(cell.as_ref().and_then(|cell| cell.value.as_ref()))?;
         Ok(cell)
@@ -87,6 +89,7 @@ impl EngineOps {
         object: &Object,
         cursor: SeqNum,
     ) -> Result<Base<Value>, OpsError> {
+        let _lap = self.lap(Stage::Read);
         let base = self.cached_row(&table, object, cursor).await?;
         if let Base::Value(Some(written)) = &base {
             self.take_room(written.value.as_ref())?;

@@ -6,11 +6,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
-use halfmoon_client::Executor;
+use halfmoon_host::stages::Stage;
 
 use super::OpsError;
 use crate::base::Base;
-use crate::base::tree::{Tree, UnderWay};
+use crate::base::tree::Tree;
 
 /// What is kept of a root, encoded; `None` if nothing is kept.
 type Kept = Result<Option<Vec<u8>>, OpsError>;
@@ -20,13 +20,7 @@ type Kept = Result<Option<Vec<u8>>, OpsError>;
 pub(crate) enum KeptResult {
     /// The answer was there at once.
     Known(Kept),
-    Asked {
-        question: Pin<Box<dyn Future<Output = Kept>>>,
-        tree: Rc<Tree>,
-        executor: Executor,
-        /// Counts the question as an operation under way. This is set only once a task waits for the answer.
-        under_way: Option<UnderWay>,
-    },
+    Asked(Pin<Box<dyn Future<Output = Kept>>>),
 }
 
 impl KeptResult {
@@ -41,7 +35,12 @@ impl KeptResult {
             Poll::Ready(answer) => Self::Known(answer),
             Poll::Pending => {
                 let (tree, executor) = (Rc::clone(tree), base.executor.clone());
-                Self::Asked { question, tree, executor, under_way: None }
+                // The question counts as an operation under way only once a task waits for the answer.
+                Self::Asked(Box::pin(async move {
+                    let _under_way = tree.begin_operation(executor.now_ns());
+                    let _lap = tree.stopwatch.lap(&executor, Stage::Read);
+                    question.await
+                }))
             }
         }
     }
@@ -53,10 +52,7 @@ impl Future for KeptResult {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Kept> {
         match &mut *self {
             Self::Known(answer) => Poll::Ready(std::mem::replace(answer, Err(OpsError::Invalid))),
-            Self::Asked { question, tree, executor, under_way } => {
-                under_way.get_or_insert_with(|| tree.begin_operation(executor.now_ns()));
-                question.as_mut().poll(context)
-            }
+            Self::Asked(question) => question.as_mut().poll(context),
         }
     }
 }

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use halfmoon_client::{LentMemory, StateError, Value as ReadValue};
 use halfmoon_host::budget::{Account, Charge};
 use halfmoon_host::metrics::{Metrics, count};
+use halfmoon_host::stages::Stage;
 use halfmoon_host::value::{LandedBuffer, Value};
 use halfmoon_host::{LentBuffer, ROOM_WITHIN_NS};
 use halfmoon_protocol::ops::Value as _;
@@ -80,6 +81,7 @@ impl EngineOps {
     where
         F: Future<Output = Result<T, StateError>>,
     {
+        let _lap = self.lap(Stage::Read);
         let mut room: Option<Room> = None;
         loop {
             let lent = room.as_ref().map(Room::lend);

@@ -12,6 +12,7 @@ use halfmoon_channel::tries::StepLimits;
 use halfmoon_client::LogError;
 use halfmoon_host::AcquireError;
 use halfmoon_host::metrics::count;
+use halfmoon_host::stages::Stage;
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::{self, Input, Status};
@@ -96,7 +97,10 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
     };
 
     let span = trace::Open::request(base, invoke.caller, root.id, &invoke.function);
+    root.tree.stopwatch.start(base.now_ns());
+    let lap = root.tree.stopwatch.lap(&base.executor, Stage::Sequencer);
     catch_up_for_request(base, &invoke).await?;
+    drop(lap);
     root.horizon.set(base.log.applied());
     let (function, mut refusal) = match find_function(base, root, &invoke).await? {
         Some(function) => (function, None),
@@ -261,8 +265,7 @@ async fn after_loss(
         AttemptLost::TooEarly(at_ns) => Next::After(Setback::TooEarly(at_ns)),
         AttemptLost::Elsewhere => Next::Left(hand_over_callers(calls, root)),
         AttemptLost::Declined(ended) => {
-            let (cursor, appends) = (root.horizon.get(), root.tree.appends.get());
-            root.answer(&Invoked::Ended { ended, cursor, appends });
+            root.answer_ended(ended, root.horizon.get(), calls.base.now_ns());
             Next::Left(Exit::Done)
         }
         AttemptLost::Refused => {
@@ -769,7 +772,7 @@ fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -
         overload::note_end(calls, root);
         root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
     }
-    root.answer(&Invoked::Ended { ended, cursor, appends: root.tree.appends.get() })
+    root.answer_ended(ended, cursor, calls.base.now_ns())
 }
 
 /// Logs the end of a root, and tries again until that succeeds. The function is not run again, because its

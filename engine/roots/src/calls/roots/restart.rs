@@ -19,7 +19,6 @@ use tokio::sync::oneshot;
 
 use super::Root;
 use crate::base::ops::Halt;
-use crate::base::tree::Appends;
 use crate::base::{Base, Ended};
 use crate::calls::messages::{Consistency, Invoke, Invoked, Restarted, RootStatus, Wait};
 use crate::calls::{Calls, requests, sleepers};
@@ -157,11 +156,7 @@ async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
             ..
         } => {}
         RootStatus::Ended { ended, cursor } if was_restarted => {
-            return Restarted::Started(Invoked::Ended {
-                ended,
-                cursor,
-                appends: Appends::default(),
-            });
+            return Restarted::Started(Invoked::found(ended, cursor));
         }
         RootStatus::Running { .. }
         | RootStatus::Waiting { .. }

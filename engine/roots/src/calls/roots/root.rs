@@ -336,6 +336,22 @@ impl Root {
         has_caller
     }
 
+    /// Answers the callers with the root's end, and with what it has cost.
+    pub(super) fn answer_ended(&self, ended: Ended, cursor: SeqNum, now_ns: u64) -> bool {
+        let stages = self.tree.stopwatch.read(now_ns, self.tree.reservation_waits_ns(now_ns));
+        let has_caller = self.answer(&Invoked::Ended {
+            ended,
+            cursor,
+            appends: self.tree.appends.get(),
+            stages,
+        });
+        // Callers that come later have not waited for this long.
+        if let Some(Invoked::Ended { stages, .. }) = &mut *self.answered.borrow_mut() {
+            *stages = None;
+        }
+        has_caller
+    }
+
     /// Gives the callers an answer that is not final, so callers that come later do not get it.
     pub(super) fn tell(&self, state: &Invoked) {
         self.answer(state);

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_host::metrics::count;
 use halfmoon_host::operation::Operation;
+use halfmoon_host::stages::Stage;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::attempt::{BeginTransaction, Progress};
@@ -195,6 +196,7 @@ impl Session {
         let (calls, tree, after) = (&self.calls, &self.tree, after.as_deref());
         let look = async || {
             let _under_way = tree.begin_operation(calls.base.now_ns());
+            let _lap = tree.stopwatch.lap(&calls.base.executor, Stage::Read);
             scans::page(&calls.base, &calls.scans, &spec, prefix, after).await
         };
 
@@ -247,6 +249,7 @@ impl Session {
     /// Answers with the value of a secret. That is no step. The journal keeps it sealed (J5).
     async fn secret(&self, id: u64, name: &str) -> Result<(), Unanswered> {
         let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
+        let _lap = self.tree.stopwatch.lap(&self.calls.base.executor, Stage::Read);
         let (calls, namespace) = (&self.calls, self.plan.function.name.namespace());
         let sealed = secrets::read(&calls.base, namespace, name).await?;
         let sealed = sealed.or_else(|| self.worker.journal(|it| it.replayed_secret(name))?);

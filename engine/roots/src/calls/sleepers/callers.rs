@@ -7,7 +7,6 @@ use std::rc::Rc;
 use halfmoon_wire::InstanceId;
 use tokio::sync::oneshot;
 
-use crate::base::tree::Appends;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoked, RootStatus};
 use crate::calls::requests::{counted, status_of_root};
@@ -91,9 +90,7 @@ pub(super) fn tell(calls: &Rc<Calls>) {
 async fn tell_of(calls: Rc<Calls>, root: InstanceId, has_run: bool) {
     let is_far = |in_ms: u64| in_ms > CALLER_TIMEOUT_NS / 1_000_000;
     let answer = match counted(&calls.base, status_of_root(&calls, root).await) {
-        RootStatus::Ended { ended, cursor } => {
-            Invoked::Ended { ended, cursor, appends: Appends::default() }
-        }
+        RootStatus::Ended { ended, cursor } => Invoked::found(ended, cursor),
         RootStatus::Parked { error, .. } => Invoked::Parked { error },
         RootStatus::Retrying(retry) if has_run || retry.next_in_ms.is_some_and(is_far) => {
             Invoked::Retrying(retry)
