@@ -198,12 +198,17 @@ impl Command {
         )
     }
 
+    /// Whether the command puts a load on a cluster that runs already.
+    pub(crate) const fn uses_running_cluster(&self) -> bool {
+        matches!(self, Self::Demo(demo) if demo.uses_running_cluster())
+            || matches!(self, Self::Bench(bench) if bench.uses_running_cluster())
+    }
+
     /// Whether the command runs nodes of a cluster that is on this machine only.
     pub(crate) fn is_on_one_machine(&self) -> bool {
-        let is_demo = matches!(self, Self::Demo(demo) if !demo.uses_running_cluster());
         let is_child = matches!(self, Self::Run(run) if run.one_machine);
-        let is_bench = matches!(self, Self::Bench(bench) if !bench.uses_running_cluster());
-        is_demo || is_child || is_bench || matches!(self, Self::Dev(_))
+        let may_start = matches!(self, Self::Demo(_) | Self::Bench(_) | Self::Dev(_));
+        is_child || may_start && !self.uses_running_cluster()
     }
 
     /// The options that name the cluster, for the commands that work on its metadata store directly.

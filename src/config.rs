@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
+use clap::{ArgMatches, Args as _, CommandFactory as _, FromArgMatches as _};
+use halfmoon_bench::Bench;
 use halfmoon_cluster::paths;
+use halfmoon_cluster::settings::{NodeSettings, RdmaSettings};
 use halfmoon_cluster::variables::unquoted;
 use toml::{Spanned, Value};
 
@@ -109,10 +111,39 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
     let names_server = values.contains_key("server") || Source::in_environment("server").is_some();
     let origins = Origins { path, file_exists, names_server, settings, sources };
     drop_overruled(&mut cli, &origins);
+    if let Command::Bench(Bench::Call(call)) = &mut cli.command
+        && origins.of("data_dir") == Origin::Flag
+    {
+        call.overrule(&cluster_of_settings(&values).unwrap_or_default());
+    }
+    if cli.command.uses_running_cluster() {
+        refuse_settings_of_nodes(&cli.command, &origins)?;
+    }
     if cli.common.verbose == 0 && cli.common.log.is_none() {
         cli.common.log = cli.command.default_log().map(str::to_owned);
     }
     Ok((cli, origins))
+}
+
+/// Refuses the flags for nodes, if the command starts none.
+fn refuse_settings_of_nodes(command: &Command, origins: &Origins) -> anyhow::Result<()> {
+    let of_nodes = NodeSettings::augment_args(clap::Command::new("nodes"));
+    let mut needed = clap::Command::new("needed");
+    if matches!(command, Command::Bench(Bench::All(all)) if all.other_host.is_some()) {
+        needed = RdmaSettings::augment_args(needed);
+    }
+
+    let given =
+        of_nodes.get_arguments().filter(|arg| origins.of(arg.get_id().as_str()) == Origin::Flag);
+    let idle = given.filter(|arg| needed.get_arguments().all(|it| it.get_id() != arg.get_id()));
+    let flags = Vec::from_iter(idle.filter_map(clap::Arg::get_long));
+    ensure!(
+        flags.is_empty(),
+        "--{} cannot change a cluster that runs already; change the settings of its nodes, or let \
+         bench.yml do that with `bench_variants`",
+        flags.join(" and --")
+    );
+    Ok(())
 }
 
 /// Ends the process because of an error in the command line, or after the help.
@@ -324,7 +355,12 @@ fn settings() -> clap::Command {
 fn with_defaults(command: clap::Command, values: &Values) -> clap::Command {
     let prepared = command.mut_args(|mut arg| {
         if arg.get_id() == halfmoon_bench::CLUSTER_OPTION {
-            return arg.default_missing_value(cluster_of_settings(values).unwrap_or_default());
+            let cluster = cluster_of_settings(values).unwrap_or_default();
+            // `bench call` starts no cluster of its own.
+            if !arg.get_default_values().is_empty() {
+                arg = arg.default_value(&cluster);
+            }
+            return arg.default_missing_value(cluster);
         }
         let Some(name) = arg.get_env().map(OsStr::to_owned) else { return arg };
         let mut default = values.get(arg.get_id().as_str()).map(OsString::from);

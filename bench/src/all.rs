@@ -30,7 +30,7 @@ pub struct Arguments {
 
     /// Also measure the transport to another machine, on which `bench transport --serve` waits.
     #[arg(long, value_name = "ADDRESS:PORT")]
-    other_host: Option<SocketAddr>,
+    pub other_host: Option<SocketAddr>,
 
     #[command(flatten)]
     report: Report,

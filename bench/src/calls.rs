@@ -31,7 +31,7 @@ pub(crate) struct Running {
     pub(crate) cluster: Option<String>,
 
     #[command(flatten)]
-    trust: Trust,
+    pub(crate) trust: Trust,
 }
 
 impl Running {

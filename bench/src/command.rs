@@ -6,10 +6,9 @@ use halfmoon_cluster::options::Common;
 
 use crate::calls::FunctionBenchmark;
 use crate::report::say;
-use crate::steal::ProcessorTime;
 use crate::{
-    all, compare, contention, endless, failover, functions, log, ops, overhead, peers, recovery,
-    scale, stores, switching, transport, travel,
+    all, call, compare, contention, endless, failover, functions, log, ops, overhead, peers,
+    recovery, scale, steal, stores, switching, transport, travel,
 };
 
 /// The benchmarks.
@@ -20,7 +19,9 @@ pub enum Bench {
     ///
     /// With --cluster, only log and those that call functions run.
     All(all::Arguments),
-    /// Compare the reports of two runs.
+    /// Latency of your own function on your cluster, and where its time goes. The calls have real effects.
+    Call(call::Arguments),
+    /// Compare the reports of two or more runs.
     Compare(compare::Arguments),
     /// Latency and rate of durable appends, beside the floor: the least time that this disk and network
     /// allow.
@@ -84,6 +85,7 @@ impl Bench {
     #[must_use]
     pub const fn uses_running_cluster(&self) -> bool {
         let running = match self {
+            Self::Call(_) => return true,
             Self::All(arguments) => &arguments.running,
             Self::Log(arguments) => &arguments.running,
             Self::Functions(benchmark) => &benchmark.running,
@@ -106,9 +108,10 @@ impl Bench {
 
     /// Runs the benchmark, and prints its results.
     pub fn run(&self, common: &Common) -> anyhow::Result<ExitCode> {
-        let before = ProcessorTime::now();
+        steal::watch();
         let code = match self {
             Self::Compare(arguments) => return compare::run(arguments),
+            Self::Call(arguments) => call::run(arguments),
             Self::All(arguments) => all::run(arguments, common),
             Self::Log(arguments) => log::run(arguments, common),
             Self::Failover(arguments) => failover::run(arguments, common),
@@ -126,9 +129,7 @@ impl Bench {
             Self::Recovery(benchmark) => benchmark.run(common),
         }?;
 
-        if let Some((before, after)) = before.zip(ProcessorTime::now())
-            && let Some(warning) = before.warning_until(after)
-        {
+        if let Some(warning) = steal::warning() {
             say(format!("warning: {warning}"));
         }
         Ok(code)

@@ -1,4 +1,6 @@
-//! `halfmoon bench compare`: lists the figures that differ between two reports.
+//! `halfmoon bench compare`: lists the figures that differ between reports.
+
+mod page;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -9,11 +11,13 @@ use halfmoon_cluster::output::print;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::ratio::Ratio;
 use crate::report::JSON;
 use crate::report::page::{Table, digits};
+use crate::rounds::median;
 
-/// A figure without a range of rounds counts as changed if it differs by more than this factor.
-const NOISE_FACTOR: f64 = 1.1;
+/// A figure without an interval is shown if it differs by more than this factor.
+const NOTABLE_FACTOR: f64 = 1.1;
 
 /// The options of the command.
 #[derive(Debug, clap::Args)]
@@ -21,33 +25,49 @@ pub struct Arguments {
     /// The directory of the first report, or the JSON file in it.
     before: PathBuf,
 
-    /// The directory of the second report, or the JSON file in it.
-    after: PathBuf,
+    /// The directory of the second report, or the JSON file in it. Further ones are compared with the first,
+    /// too.
+    #[arg(required = true)]
+    after: Vec<PathBuf>,
 
-    /// Also show figures that differ by no more than the spread of the rounds.
+    /// Also show figures that differ by no more than noise.
     #[arg(long)]
     all: bool,
 
     /// Print one JSON object.
     #[arg(long)]
     json: bool,
+
+    /// Write a page that draws all runs together.
+    #[arg(long, value_name = "FILE")]
+    page: Option<PathBuf>,
 }
 
 /// The parts of a run's report that are compared.
 #[derive(Debug, Deserialize)]
 struct Run {
+    #[serde(skip)]
+    name: String,
     benchmarks: Vec<Benchmark>,
+    #[serde(default)]
+    provenance: serde_json::Value,
 }
 
 #[derive(Debug, Deserialize)]
 struct Benchmark {
     name: String,
     table: Table,
+    #[serde(default)]
+    summary: Vec<String>,
+    #[serde(default)]
+    figures: serde_json::Value,
 }
 
 /// A figure that both runs have.
 #[derive(Clone, Debug, Serialize)]
 struct Change {
+    /// The name of the second run.
+    run: String,
     /// The name of the benchmark.
     benchmark: String,
     /// What was measured.
@@ -59,8 +79,10 @@ struct Change {
     before: f64,
     /// The value in the second run.
     after: f64,
-    /// Whether the difference is more than noise: the ranges of the two runs do not overlap. If the figure
-    /// has no range, the values must differ by more than a tenth.
+    /// `None` unless both runs have several rounds.
+    #[serde(flatten)]
+    ratio: Option<Ratio>,
+    /// Whether the interval shows that the difference is more than noise.
     is_clear: bool,
 }
 
@@ -75,32 +97,45 @@ struct FigureKey {
 }
 
 /// The value of a figure.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Value {
     median: f64,
-    /// The lowest and the highest value of any round, if the report has them.
-    range: Option<[f64; 2]>,
+    /// The values of the rounds, as far as the report has them.
+    rounds: Vec<f64>,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
-    let changes = compare(&read(&arguments.before)?, &read(&arguments.after)?);
-    anyhow::ensure!(!changes.is_empty(), "the two reports have no figure in common");
+    let places = std::iter::once(&arguments.before).chain(&arguments.after);
+    let runs: Vec<Run> = places.map(|place| read(place)).collect::<Result<_, _>>()?;
+    let mut changes = Vec::new();
+    for run in &runs[1..] {
+        let own = compare(&runs[0], run);
+        anyhow::ensure!(
+            !own.is_empty(),
+            "{} and {} have no figure in common",
+            runs[0].name,
+            run.name
+        );
+        changes.extend(own);
+    }
+
+    if let Some(file) = &arguments.page {
+        let written = std::fs::write(file, page::html(&runs, &changes));
+        written.with_context(|| format!("cannot write {}", file.display()))?;
+    }
     if arguments.json {
         print(&json!({ "changes": changes }).to_string());
         return Ok(ExitCode::SUCCESS);
     }
 
-    let is_shown = |change: &&Change| arguments.all || change.is_clear;
+    let is_shown = |change: &&Change| arguments.all || change.is_notable();
     let shown: Vec<&Change> = changes.iter().filter(is_shown).collect();
     if !shown.is_empty() {
         print(table(shown.iter().copied()).text().trim_end());
     }
 
     let clear = changes.iter().filter(|change| change.is_clear).count();
-    print(&format!(
-        "{clear} of {} figures differ by more than the spread of the rounds",
-        changes.len()
-    ));
+    print(&format!("{clear} of {} figures differ by more than noise", changes.len()));
     Ok(ExitCode::SUCCESS)
 }
 
@@ -109,23 +144,28 @@ fn read(place: &Path) -> anyhow::Result<Run> {
     let file = if place.is_dir() { place.join(JSON) } else { place.to_owned() };
     let text = std::fs::read_to_string(&file);
     let text = text.with_context(|| format!("cannot read {}", file.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("{} is not a report", file.display()))
+    let run = serde_json::from_str(&text)
+        .with_context(|| format!("{} is not a report", file.display()))?;
+    Ok(Run { name: place.display().to_string(), ..run })
 }
 
 /// Compares all figures that both runs have.
 fn compare(before: &Run, after: &Run) -> Vec<Change> {
-    let after = figures(after);
+    let (run, after) = (&after.name, figures(after));
     let mut changes = Vec::new();
     for (key, before) in figures(before) {
         let Some(after) = after.get(&key) else { continue };
         let FigureKey { benchmark, measured, figure } = key;
+        let ratio = Ratio::unpaired(&before.rounds, &after.rounds);
         changes.push(Change {
+            run: run.clone(),
             benchmark,
             measured,
             figure,
             before: before.median,
             after: after.median,
-            is_clear: is_clear(before, *after),
+            ratio,
+            is_clear: ratio.is_some_and(|ratio| ratio.is_clear()),
         });
     }
     changes
@@ -134,127 +174,120 @@ fn compare(before: &Run, after: &Run) -> Vec<Change> {
 /// The changes as a table.
 fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
     let row = |change: &Change| {
-        let Change { benchmark, measured, figure, before, after, .. } = change;
+        let Change { run, benchmark, measured, figure, before, after, ratio, .. } = change;
         vec![
+            run.clone(),
             benchmark.clone(),
             measured.clone(),
             figure.clone(),
             digits(*before),
             digits(*after),
-            if *before > 0.0 { format!("× {}", digits(after / before)) } else { String::new() },
+            match ratio {
+                Some(ratio) => ratio.to_string(),
+                None if *before > 0.0 => format!("× {:.2}", after / before),
+                None => String::new(),
+            },
             change.verdict().to_owned(),
         ]
     };
     let rows = changes.into_iter().map(row).collect();
-    Table::new(&["benchmark", "of", "figure"], &["before", "after", "ratio", ""], rows)
+    Table::new(&["run", "benchmark", "of", "figure"], &["before", "after", "ratio", ""], rows)
 }
 
 impl Change {
-    /// Says whether the second run is `better` or `worse`. The text is empty if the change is only noise.
     fn verdict(&self) -> &'static str {
+        self.ratio.map_or("no interval", |ratio| ratio.verdict(&self.figure))
+    }
+
+    /// Whether the change is clear, or large and without an interval.
+    fn is_notable(&self) -> bool {
+        let is_large = self.before.max(self.after) > self.before.min(self.after) * NOTABLE_FACTOR;
         // The number of calls only says how many were measured.
-        if !self.is_clear || self.figure == "calls" {
-            return "";
-        }
-        // Rates should be high, and times should be low.
-        let is_rate = self.figure.ends_with("/s");
-        let is_higher = self.after > self.before;
-        if is_higher == is_rate { "better" } else { "worse" }
+        self.is_clear || self.ratio.is_none() && is_large && self.figure != "calls"
     }
 }
 
-/// Collects the figures in the tables of a run. A column named `range` belongs to the figure before it, and
-/// has the lowest and the highest value of any round.
+/// Collects the figures of a run.
 fn figures(run: &Run) -> BTreeMap<FigureKey, Value> {
     let mut figures = BTreeMap::new();
-    for Benchmark { name, table } in &run.benchmarks {
-        for row in &table.rows {
+    for Benchmark { name, table, .. } in &run.benchmarks {
+        for (index, row) in table.rows.iter().enumerate() {
             let (keys, cells) = row.split_at(table.keys.min(row.len()));
-            let columns = table.columns.iter().skip(table.keys).map(String::as_str);
-            let mut cells = columns.zip(cells).peekable();
-
-            while let Some((column, cell)) = cells.next() {
-                let range_cell = cells.next_if(|(next_column, _)| *next_column == "range");
-                // Cells with text are not figures. Neither are columns that begin with `asked`: they describe
-                // the load.
-                let Ok(median) = cell.parse() else { continue };
-                if column.starts_with("asked") {
-                    continue;
-                }
-
-                let key = FigureKey {
-                    benchmark: name.clone(),
-                    measured: keys.join(", "),
-                    figure: column.to_owned(),
+            let mut values = printed(table.columns.iter().skip(table.keys).zip(cells));
+            for (figure, rounds) in table.rounds.get(index).into_iter().flatten() {
+                let median = match values.get(figure) {
+                    Some(printed) if rounds.is_empty() => printed.median,
+                    _ => median(rounds.iter().copied()),
                 };
-                let range = range_cell.and_then(|(_, cell)| parse_range(cell));
-                figures.insert(key, Value { median, range });
+                values.insert(figure.clone(), Value { median, rounds: rounds.clone() });
             }
+
+            let key =
+                |figure| FigureKey { benchmark: name.clone(), measured: keys.join(", "), figure };
+            figures.extend(values.into_iter().map(|(figure, value)| (key(figure), value)));
         }
     }
     figures
 }
 
-/// Parses a range, such as `90–110`.
-fn parse_range(text: &str) -> Option<[f64; 2]> {
-    let (low, high) = text.split_once('–')?;
-    Some([low.parse().ok()?, high.parse().ok()?])
+/// The figures in the cells of a row. Reports of earlier releases have no others. A column named `range`
+/// belongs to the figure before it, and has the lowest and the highest value of any round.
+fn printed<'a>(cells: impl Iterator<Item = (&'a String, &'a String)>) -> BTreeMap<String, Value> {
+    let (mut values, mut cells) = (BTreeMap::new(), cells.peekable());
+    while let Some((column, cell)) = cells.next() {
+        let range =
+            cells.next_if(|(next, _)| *next == "range").and_then(|(_, cell)| parse_range(cell));
+        // Cells with text are not figures. Neither are columns that begin with `asked`: they describe the
+        // load.
+        if let Ok(median) = cell.parse()
+            && !column.starts_with("asked")
+        {
+            let rounds = range.map_or_else(Vec::new, |[low, high]| vec![low, median, high]);
+            values.insert(column.clone(), Value { median, rounds });
+        }
+    }
+    values
 }
 
-/// Whether a change is more than noise: the ranges do not overlap. Without ranges, the values must differ by
-/// more than [`NOISE_FACTOR`].
-fn is_clear(before: Value, after: Value) -> bool {
-    if let (Some([before_low, before_high]), Some([after_low, after_high])) =
-        (before.range, after.range)
-    {
-        return before_low > after_high || before_high < after_low;
-    }
-    let lower = before.median.min(after.median);
-    let higher = before.median.max(after.median);
-    higher > lower * NOISE_FACTOR
+/// Parses a range, such as `90–110`. One without a width is of a single round.
+fn parse_range(text: &str) -> Option<[f64; 2]> {
+    let (low, high) = text.split_once('–').filter(|(low, high)| low != high)?;
+    Some([low.parse().ok()?, high.parse().ok()?])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A run with one row of figures.
-    fn run(rate: &str, range: &str, p99: &str) -> Run {
-        let columns = ["work", "clients", "asked/s", "calls/s", "range", "p99 ms", "limit"];
-        let row = ["nothing", "64", "7", rate, range, p99, "text"];
-        let table = json!({ "columns": columns, "keys": 2, "rows": [row] });
+    /// A run with one row of figures. Only the tail has its measurements.
+    fn run(rate: &str, range: &str, p999: &[f64]) -> Run {
+        let columns = ["work", "clients", "asked/s", "calls/s", "range", "limit"];
+        let row = ["nothing", "64", "7", rate, range, "text"];
+        let rounds = [json!({ "p99.9 ms": p999 })];
+        let table = json!({ "columns": columns, "keys": 2, "rows": [row], "rounds": rounds });
         let run =
             json!({ "benchmarks": [{ "name": "functions", "table": table }], "provenance": 1 });
         serde_json::from_value(run).unwrap()
     }
 
     #[test]
-    fn only_a_change_beyond_the_spread_is_clear() {
-        let before = run("100", "90–110", "5");
-        let verdicts = |after: &Run| -> Vec<(String, &'static str)> {
-            let changes = compare(&before, after);
-            changes.iter().map(|change| (change.figure.clone(), change.verdict())).collect()
-        };
-        let unclear = [("calls/s".to_owned(), ""), ("p99 ms".to_owned(), "")];
-        assert_eq!(verdicts(&run("120", "108–130", "5.4")), unclear);
-        let clear = [("calls/s".to_owned(), "better"), ("p99 ms".to_owned(), "worse")];
-        assert_eq!(verdicts(&run("120", "111–130", "5.6")), clear);
+    fn only_an_interval_makes_a_change_better_or_worse() {
+        let before = run("100", "90–110", &[3.0, 3.5, 2.8]);
+        let verdicts =
+            |after: Run| Vec::from_iter(compare(&before, &after).iter().map(Change::verdict));
+        assert_eq!(verdicts(run("120", "111–130", &[3.6, 4.4, 3.9])), ["no difference"; 2]);
+        assert_eq!(verdicts(run("300", "290–310", &[103.0, 90.0, 110.0])), ["better", "worse"]);
+        assert_eq!(verdicts(run("300", "300–300", &[103.0])), ["no interval"; 2]);
     }
 
     #[test]
-    fn more_calls_are_not_worse() {
-        let rate = compare(&run("100", "90–110", "5"), &run("200", "190–210", "5")).remove(0);
-        assert_eq!(rate.verdict(), "better");
-        assert_eq!(Change { figure: "calls".to_owned(), ..rate }.verdict(), "");
-    }
-
-    #[test]
-    fn a_change_names_what_was_measured() {
-        let changes = compare(&run("100", "90–110", "5"), &run("50", "40–60", "5"));
-        let row = &table(&changes).rows[0];
+    fn a_large_change_without_an_interval_is_shown_unless_it_is_the_number_of_calls() {
+        let mut changes = compare(&run("100", "", &[3.0]), &run("50", "", &[3.1]));
+        assert!(changes[0].is_notable() && !changes[1].is_notable());
         assert_eq!(
-            row[..],
-            ["functions", "nothing, 64", "calls/s", "100", "50.0", "× 0.500", "worse"]
+            table(&changes).rows[0][1..],
+            ["functions", "nothing, 64", "calls/s", "100", "50.0", "× 0.50", "no interval"]
         );
+        assert!(!Change { figure: "calls".to_owned(), ..changes.remove(0) }.is_notable());
     }
 }

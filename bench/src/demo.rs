@@ -23,7 +23,7 @@ use serde_json::Value;
 use crate::apps::Application;
 use crate::apps::audit::{ClientAnswer, Findings};
 use crate::faults::{Faults, Plan, carry_out};
-use crate::load::{Calls, quantile_ms};
+use crate::load::{Calls, fitting_rate, pace_remarks, quantile_ms};
 use crate::report::page::digits;
 use crate::takeover::Watch;
 pub use command::{Arguments, run};
@@ -31,8 +31,11 @@ pub(crate) use requests::{
     ChangingClient, SharedAnswers, audit, deploy, deploy_stored, fresh_seed, populate,
     send_mix_request,
 };
-use requests::{MeasuredMix, measure_mix};
+use requests::{MeasuredMix, measure_mix, mix};
 use time_line::TimeLine;
+
+/// The default rate of the mix, on a machine that is fast enough.
+const RATE: u32 = 50;
 
 /// A protocol of the demo and the benchmarks. Each has a namespace of its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -64,8 +67,8 @@ pub struct Options {
     pub slices: u32,
     /// How long one slice lasts.
     pub slice: Duration,
-    /// Requests of the mix per second.
-    pub rate_per_s: f64,
+    /// Requests of the mix per second. `None`: as many as fit the machine.
+    pub rate_per_s: Option<f64>,
     /// The number of clients that send changes while parts of the cluster are killed. Each sends its next
     /// request when it has the answer to the last one.
     pub clients: u32,
@@ -84,6 +87,8 @@ pub struct Options {
 pub struct Outcome {
     /// The protocol.
     pub protocol: Protocol,
+    /// Requests of the mix per second.
+    pub rate_per_s: f64,
     /// The requests of the mix, by slice.
     pub slices: Vec<Calls>,
     /// The number of requests: the successful ones of the mix, and all changes that were sent during the
@@ -189,22 +194,26 @@ async fn measure_latencies(
     outcomes: &mut [Outcome],
     say: Say<'_>,
 ) {
+    let mut fitting = RATE;
+    for outcome in outcomes.iter().filter(|_| options.rate_per_s.is_none()) {
+        fitting = fitting_rate(fitting, mix(gateways, options.app, outcome, Arc::default())).await;
+    }
+
     // The first second of each protocol does not count, because engines start their workers then.
-    for outcome in &*outcomes {
-        let second = Duration::from_secs(1);
-        measure_mix(gateways, outcome.protocol, options, second, &outcome.answers).await;
+    for outcome in &mut *outcomes {
+        outcome.rate_per_s = options.rate_per_s.unwrap_or(fitting.into());
+        measure_mix(gateways, options.app, outcome, Duration::from_secs(1)).await;
     }
     say_lane_traffic(gateways, say);
 
     for slice in 1..=options.slices {
         for outcome in &mut *outcomes {
-            let Outcome { protocol, answers, .. } = &*outcome;
             let MeasuredMix { calls, appends } =
-                measure_mix(gateways, *protocol, options, options.slice, answers).await;
+                measure_mix(gateways, options.app, outcome, options.slice).await;
             say(format!(
                 "mix, slice {slice} of {}: {:<14} p50 {:>6} ms, p99 {:>6} ms, {} failed",
                 options.slices,
-                protocol.name(),
+                outcome.protocol.name(),
                 digits(quantile_ms(&calls.latency_us, 0.5)),
                 digits(quantile_ms(&calls.latency_us, 0.99)),
                 calls.failed,
@@ -215,6 +224,13 @@ async fn measure_latencies(
             outcome.slices.push(calls);
         }
     }
+    remarks(outcomes).into_iter().for_each(say);
+}
+
+/// What there is to say about the pace of the mix.
+fn remarks(outcomes: &[Outcome]) -> Vec<String> {
+    let all = Vec::from_iter(outcomes.iter().map(|it| (it.protocol.name(), it.latency())));
+    pace_remarks(all.iter().filter_map(|(name, calls)| calls.paced(name)))
 }
 
 /// Prints how many bytes each transport has carried so far, if the cluster knows.
@@ -228,6 +244,7 @@ impl Outcome {
     fn new(protocol: Protocol) -> Self {
         Self {
             protocol,
+            rate_per_s: RATE.into(),
             slices: Vec::new(),
             requests: 0,
             appends: 0,

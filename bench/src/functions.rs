@@ -260,15 +260,17 @@ impl Measured {
 
 impl Figures for Measured {
     fn table(&self) -> Table {
-        let row = |load: &Load<Kind>| {
-            let keys = [load.kind.work.name.to_owned(), load.kind.clients.to_string()];
-            keys.into_iter().chain(load.medians.cells()).collect()
+        let loads = self.rounds.loads.iter();
+        let loads = loads.map(|it| (it.kind.work.name, it.kind.clients.to_string(), &it.medians));
+        let tail =
+            self.tail.iter().map(|it| (Work::UPDATE.name, "on a schedule".to_owned(), &it.medians));
+        let all = loads.chain(tail);
+
+        let row = |(work, clients, medians): (&str, String, &Medians)| {
+            [work.to_owned(), clients].into_iter().chain(medians.cells()).collect()
         };
-        Table::new(
-            &["a call does", "clients"],
-            &COLUMNS,
-            self.rounds.loads.iter().map(row).collect(),
-        )
+        Table::new(&["a call does", "clients"], &COLUMNS, all.clone().map(row).collect())
+            .with_rounds(all.map(|(.., medians)| medians))
     }
 
     fn plots(&self) -> String {

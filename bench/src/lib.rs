@@ -6,7 +6,7 @@
 //! - `cluster` starts a cluster, or finds one that runs. `faults` kills parts of it.
 //! - Loads: `load` makes calls, and `log_client` makes appends. `rounds` repeats loads, `floors` measures the
 //!   least latency that the machine allows, and `takeover` measures how soon other engines finish the work of
-//!   a dead one. `steal` notices a busy host.
+//!   a dead one. `steal` notices a busy host, and `ratio` tells a change from noise.
 //! - `benchmark` has what the results of all benchmarks have in common. `report` prints and draws them.
 
 #![forbid(unsafe_code)]
@@ -14,6 +14,7 @@
 pub mod all;
 pub mod apps;
 pub mod benchmark;
+pub mod call;
 pub mod calls;
 mod cluster;
 mod command;
@@ -32,6 +33,7 @@ pub mod ops;
 pub mod overhead;
 pub mod peers;
 pub mod random;
+mod ratio;
 pub mod recovery;
 pub mod report;
 pub mod rounds;

@@ -4,29 +4,28 @@
 //!   counts for every call that it delays.
 //! - In a *closed loop*, each client waits for an answer before its next call.
 
+mod alarm;
+mod open;
+mod pace;
+
 use std::future::Future;
-use std::sync::Arc;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
-use tokio::sync::Semaphore;
-use tokio::task::{JoinError, JoinSet};
+pub(crate) use open::open_loop_with;
+pub use open::{Arrivals, Schedule, open_loop};
+pub(crate) use pace::{Pace, pace_remarks};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The most calls of an open loop that are under way at once. Further calls wait, and their latency includes
-/// the wait.
-const IN_FLIGHT_MAX: usize = 512;
 /// The longest latency that is measured, in µs. Longer ones count as this one.
 const LATENCY_MAX_US: u64 = 120_000_000;
-
-/// The schedule of a load.
-#[derive(Clone, Copy, Debug)]
-pub struct Schedule {
-    /// The number of calls that start in a second.
-    pub rate_per_s: f64,
-    /// The total number of calls.
-    pub count: u64,
-}
+/// How long [`fitting_rate`] makes calls.
+const TRIAL: Duration = Duration::from_millis(500);
+/// The rates that it chooses from. They are few, so that two runs on one machine usually get the same.
+const ROUND_RATES: [u32; 7] = [100, 50, 25, 10, 5, 2, 1];
 
 /// The calls of a load.
 #[derive(Clone, Debug)]
@@ -41,32 +40,65 @@ pub struct Calls {
     pub began: SystemTime,
     /// The time from the first call to the end of the last one.
     pub elapsed: Duration,
+    /// How well the schedule was kept, if there was one.
+    pub(crate) pace: Option<Pace>,
 }
 
-/// A call of an open loop that has ended.
-pub(crate) struct EndedCall {
+/// A call that begins when it is polled.
+pub(crate) type Call = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
+
+/// A call that has succeeded.
+pub(crate) struct EndedCall<T = ()> {
     /// The scheduled start.
     pub(crate) due: Instant,
     /// The time from the scheduled start to the end of the call.
     pub(crate) latency: Duration,
-    pub(crate) result: anyhow::Result<()>,
+    pub(crate) answer: T,
 }
 
-impl Schedule {
-    /// A schedule of `duration` at `rate_per_s`.
-    #[must_use]
-    #[expect(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "a rate times a duration, both positive and far below 2^53"
-    )]
-    pub fn lasting(duration: Duration, rate_per_s: f64) -> Self {
-        Self { rate_per_s, count: (duration.as_secs_f64() * rate_per_s).ceil() as u64 }
+/// What a benchmark keeps of its successful calls, besides their latencies.
+pub(crate) trait Notes<T = ()>: Default + Send + 'static {
+    fn note(&mut self, call: EndedCall<T>);
+}
+
+impl Notes for () {
+    fn note(&mut self, _call: EndedCall) {}
+}
+
+impl<T: Send + 'static> Notes<T> for Vec<EndedCall<T>> {
+    fn note(&mut self, call: EndedCall<T>) {
+        self.push(call);
+    }
+}
+
+/// The results of a load under way, which all its clients share.
+#[derive(Default)]
+struct Tally<N>(Mutex<(Calls, N)>);
+
+impl<N: Default> Tally<N> {
+    fn lock(&self) -> MutexGuard<'_, (Calls, N)> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn start_of(&self, index: u64) -> Duration {
-        #[expect(clippy::cast_precision_loss, reason = "the number of a call, far below 2^53")]
-        Duration::from_secs_f64(index as f64 / self.rate_per_s)
+    /// Notes a call that has ended just now. Returns its latency.
+    fn note<T>(&self, due: Instant, result: anyhow::Result<T>) -> Duration
+    where
+        N: Notes<T>,
+    {
+        let latency = due.elapsed();
+        let (calls, notes) = &mut *self.lock();
+        calls.note(latency, result.map(|answer| notes.note(EndedCall { due, latency, answer })));
+        latency
+    }
+
+    /// Counts a task as a failed call if it has panicked.
+    fn unless_failed<T>(&self, result: Result<T, impl ToString>) -> Option<T> {
+        result.map_err(|error| self.lock().0.fail(error.to_string())).ok()
+    }
+
+    fn take(&self, elapsed: Duration) -> (Calls, N) {
+        let (calls, notes) = std::mem::take(&mut *self.lock());
+        (Calls { elapsed, ..calls }, notes)
     }
 }
 
@@ -80,17 +112,16 @@ impl Calls {
             failure: None,
             began: SystemTime::now(),
             elapsed: Duration::ZERO,
+            pace: None,
         }
     }
 
     /// Adds the calls of another load, which took place at another time.
     pub fn merge(&mut self, other: &Self) {
-        self.add(other);
         self.elapsed += other.elapsed;
-    }
-
-    /// Adds the calls of another client of the same load.
-    fn add(&mut self, other: &Self) {
+        if let Some(pace) = &other.pace {
+            self.pace.get_or_insert_default().merge(pace);
+        }
         self.latency_us.add(&other.latency_us).expect("both have the same bounds");
         self.failed += other.failed;
         self.failure = self.failure.take().or_else(|| other.failure.clone());
@@ -99,10 +130,7 @@ impl Calls {
     /// Records the latency of a successful call, or counts a failed one.
     pub fn note(&mut self, latency: Duration, result: anyhow::Result<()>) {
         match result {
-            Ok(()) => {
-                let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-                self.latency_us.saturating_record(us);
-            }
+            Ok(()) => self.latency_us.saturating_record(micros(latency)),
             Err(failure) => self.fail(format!("{failure:#}")),
         }
     }
@@ -110,6 +138,20 @@ impl Calls {
     fn fail(&mut self, failure: String) {
         self.failed += 1;
         self.failure.get_or_insert(failure);
+    }
+
+    /// What a report has to say about the pace of this load, which has this name.
+    pub(crate) fn remarks(&self, name: &str) -> Vec<String> {
+        pace_remarks(self.paced(name))
+    }
+
+    /// What [`pace_remarks`] needs to know of this load.
+    pub(crate) fn paced<'a>(&'a self, name: &'a str) -> Option<(&'a str, &'a Pace, [f64; 2])> {
+        Some((
+            name,
+            self.pace.as_ref()?,
+            [0.5, 0.99].map(|share| quantile_ms(&self.latency_us, share)),
+        ))
     }
 
     /// The number of successful calls.
@@ -144,82 +186,8 @@ pub fn quantile_ms(latency_us: &Histogram<u64>, quantile: f64) -> f64 {
     Duration::from_micros(latency_us.value_at_quantile(quantile)).as_secs_f64() * 1e3
 }
 
-/// Runs an open loop. `call` gets the number of each call, counted from 0.
-pub async fn open_loop<F, R>(schedule: Schedule, call: F) -> Calls
-where
-    F: Fn(u64) -> R,
-    R: Future<Output = anyhow::Result<()>> + Send + 'static,
-{
-    let mut calls = Calls::new();
-    let note = |ended: EndedCall| calls.note(ended.latency, ended.result);
-    let elapsed = open_loop_with(schedule, call, note).await;
-    calls.elapsed = elapsed;
-    calls
-}
-
-/// Runs an open loop, and passes each call to `note` when it has ended. Returns how long the load took.
-pub(crate) async fn open_loop_with<F, R>(
-    schedule: Schedule,
-    call: F,
-    note: impl FnMut(EndedCall),
-) -> Duration
-where
-    F: Fn(u64) -> R,
-    R: Future<Output = anyhow::Result<()>> + Send + 'static,
-{
-    open_loop_by(tokio::time::sleep_until, schedule, call, note).await
-}
-
-/// Sleeps in a thread of its own. Tokio's timer wakes up to a millisecond late.
-pub(crate) async fn sleep_exactly_until(due: Instant) {
-    let sleep = move || std::thread::sleep(due.saturating_duration_since(Instant::now()));
-    tokio::task::spawn_blocking(sleep).await.ok();
-}
-
-/// Like [`open_loop_with`], and `sleep_until` waits for the start of each call.
-pub(crate) async fn open_loop_by<F, R, S: Future<Output = ()>>(
-    sleep_until: fn(Instant) -> S,
-    schedule: Schedule,
-    call: F,
-    mut note: impl FnMut(EndedCall),
-) -> Duration
-where
-    F: Fn(u64) -> R,
-    R: Future<Output = anyhow::Result<()>> + Send + 'static,
-{
-    let slots = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let mut running = JoinSet::new();
-    let begin = Instant::now();
-
-    // A call that has panicked counts as failed.
-    let mut note_joined = |joined: Result<EndedCall, JoinError>| {
-        note(joined.unwrap_or_else(|panic| EndedCall {
-            due: begin,
-            latency: Duration::ZERO,
-            result: Err(panic.into()),
-        }));
-    };
-
-    for index in 0..schedule.count {
-        let due = begin + schedule.start_of(index);
-        sleep_until(due).await;
-        let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { break };
-        let work = call(index);
-        running.spawn(async move {
-            let result = work.await;
-            drop(slot);
-            EndedCall { due, latency: due.elapsed(), result }
-        });
-
-        while let Some(joined) = running.try_join_next() {
-            note_joined(joined);
-        }
-    }
-
-    while let Some(joined) = running.join_next().await {
-        note_joined(joined);
-    }
-    begin.elapsed()
+pub(crate) fn micros(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Runs a closed loop for the time `lasting`. `call` gets the number of the client and the number of the
@@ -229,53 +197,55 @@ where
     F: Fn(u32, u64) -> R + Clone + Send + 'static,
     R: Future<Output = anyhow::Result<()>> + Send,
 {
-    let mut all = Calls::new();
-    let begin = Instant::now();
+    let (calls, ()) = closed_loop_with(clients, lasting, call).await;
+    calls
+}
+
+/// Like [`closed_loop`], with notes of the answers.
+pub(crate) async fn closed_loop_with<F, R, T, N>(
+    clients: u32,
+    lasting: Duration,
+    call: F,
+) -> (Calls, N)
+where
+    F: Fn(u32, u64) -> R + Clone + Send + 'static,
+    R: Future<Output = anyhow::Result<T>> + Send,
+    N: Notes<T>,
+{
+    let (tally, begin) = (Arc::new(Tally::<N>::default()), Instant::now());
     let mut running = JoinSet::new();
     for client in 0..clients {
-        let call = call.clone();
+        let (call, tally) = (call.clone(), Arc::clone(&tally));
         running.spawn(async move {
-            let mut calls = Calls::new();
             for number in 0.. {
                 let start = Instant::now();
                 if start >= begin + lasting {
                     break;
                 }
                 let result = call(client, number).await;
-                calls.note(start.elapsed(), result);
+                tally.note(start, result);
             }
-            calls
         });
     }
 
     while let Some(ended) = running.join_next().await {
-        match ended {
-            Ok(calls) => all.add(&calls),
-            Err(error) => all.fail(error.to_string()),
-        }
+        tally.unless_failed(ended);
     }
-
-    all.elapsed = begin.elapsed();
-    all
+    tally.take(begin.elapsed())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// A call that panics without printing a message.
-    async fn panicking_call(_number: u64) -> anyhow::Result<()> {
-        std::panic::resume_unwind(Box::new("a bug"))
+/// A rate at which calls do not queue up: at most `usual`, and at most half of what one client reaches.
+pub(crate) async fn fitting_rate<R>(usual: u32, call: impl Fn(u64) -> R) -> u32
+where
+    R: Future<Output = anyhow::Result<()>>,
+{
+    let (mut calls, begin) = (Calls::new(), Instant::now());
+    // The first call on each engine starts a worker. Most have to come after those.
+    for number in (0..).take_while(|number| *number < 7 || begin.elapsed() < TRIAL) {
+        let start = Instant::now();
+        let result = call(number).await;
+        calls.note(start.elapsed(), result);
     }
-
-    #[test]
-    fn every_call_that_panics_counts_as_failed() {
-        // The last call has to wait for a slot, so another call ends while the loop still starts calls.
-        let count = u64::try_from(IN_FLIGHT_MAX).unwrap() + 1;
-        let schedule = Schedule { rate_per_s: 1e9, count };
-
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let calls = runtime.block_on(open_loop(schedule, panicking_call));
-        assert_eq!((calls.failed, calls.succeeded()), (count, 0));
-    }
+    let most = 500.0 / quantile_ms(&calls.latency_us, 0.5);
+    ROUND_RATES.into_iter().find(|rate| f64::from(*rate) <= most).unwrap_or(1).min(usual)
 }

@@ -16,10 +16,13 @@ use serde::Serialize;
 use crate::apps::work::{Deployed, ReadsAndWrites, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
-use crate::load::{Calls, Schedule, open_loop};
+use crate::load::{Call, Schedule, fitting_rate, open_loop};
 use crate::report::page::Table;
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, remarks};
+
+/// The default rate, on a machine that is fast enough.
+const RATE: u32 = 100;
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -39,9 +42,9 @@ pub struct Options {
         value_parser = clap::value_parser!(u64).range(0..=1_000_000))]
     pub store_us: Vec<u64>,
 
-    /// Calls started per second, on a schedule.
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    pub rate: u32,
+    /// Calls started per second, on a schedule [default: 100, or fewer on a slow machine].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub rate: Option<u32>,
 
     /// Reads and writes in each call.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -126,35 +129,54 @@ impl Options {
             }
         }
 
+        let slowest = Kind { store_us: 0, reads_percent: 10, protocol: Protocol::Boki };
+        let rate = self.rate(self.calls(deployed, slowest, 0), say).await;
         for protocol in Protocol::FIXED {
             let warm_up = Kind { store_us: 0, reads_percent: 50, protocol };
-            self.load(deployed, warm_up, 0, Duration::from_secs(1)).await;
+            open_loop(
+                Schedule::lasting(Duration::from_secs(1), rate),
+                self.calls(deployed, warm_up, 0),
+            )
+            .await;
         }
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
-                let lasting = self.repeats.lasting();
-                rounds.add(self.load(deployed, rounds.kind, round, lasting).await);
+                let schedule = Schedule::lasting(self.repeats.lasting(), rate);
+                rounds.add(open_loop(schedule, self.calls(deployed, rounds.kind, round)).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
         }
         Measured::new(&loads, None)
     }
 
-    async fn load(
+    /// The rate that the user has asked for, or one that fits the slowest calls.
+    async fn rate(
+        &self,
+        slowest: impl Fn(u64) -> Call,
+        say: &(dyn Fn(String) + Send + Sync),
+    ) -> f64 {
+        let rate = match self.rate {
+            Some(rate) => rate,
+            None => fitting_rate(RATE, slowest).await,
+        };
+        say(format!("{rate} calls a second"));
+        rate.into()
+    }
+
+    /// Returns a function that makes the call with a given number.
+    fn calls(
         &self,
         deployed: &Arc<Deployed>,
         Kind { store_us, reads_percent, protocol }: Kind,
         round: u32,
-        lasting: Duration,
-    ) -> Calls {
-        let operations = self.operations;
-        open_loop(Schedule::lasting(lasting, f64::from(self.rate)), |number| {
+    ) -> impl Fn(u64) -> Call + Send + Sync + use<> {
+        let (deployed, operations) = (Arc::clone(deployed), self.operations);
+        move |number| {
             let seed = u64::from(round) << 48 | u64::from(reads_percent) << 40 | number;
             let values = Values::RELAXED;
             let work = ReadsAndWrites { seed, operations, reads_percent, store_us, values };
-            deployed.read_and_write(protocol, work)
-        })
-        .await
+            Box::pin(deployed.read_and_write(protocol, work))
+        }
     }
 }
 
@@ -265,6 +287,7 @@ impl Figures for Measured {
         };
         let keys = ["protocol", "reads %", "store µs"];
         Table::new(&keys, &COLUMNS, self.loads.iter().map(row).collect())
+            .with_rounds(self.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

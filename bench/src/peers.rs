@@ -592,6 +592,7 @@ impl Figures for Measured {
         };
         let rows = self.loads.iter().map(row).collect();
         Table::new(&["work", "clients", "system"], &COLUMNS, rows)
+            .with_rounds(self.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {
@@ -668,8 +669,7 @@ mod tests {
             p50_range_ms: [p50_ms; 2],
             p99_ms: p50_ms,
             calls: 1,
-            failed: 0,
-            failure: None,
+            ..Medians::default()
         };
         Load { kind: Kind { work, clients, system: HALFMOON }, medians }
     }

@@ -150,6 +150,7 @@ impl Figures for Measured {
             keys.into_iter().chain(load.medians.cells()).collect()
         };
         Table::new(&["protocol", "crash"], &COLUMNS, self.loads.iter().map(row).collect())
+            .with_rounds(self.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

@@ -2,6 +2,7 @@
 
 pub mod page;
 pub(crate) mod plot;
+pub(crate) mod stack;
 
 use std::fmt::Debug;
 use std::io::Write as _;
@@ -58,6 +59,7 @@ pub(crate) fn local_provenance(load: String) -> Provenance {
         cluster: Vec::new(),
         durability: "flush: two of three before an acknowledgement".to_owned(),
         load,
+        warning: crate::steal::warning(),
     }
 }
 

@@ -12,8 +12,8 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use serde::Serialize;
 
-use crate::load::{Calls, quantile_ms};
-use crate::report::page::digits;
+use crate::load::{Calls, Pace, pace_remarks, quantile_ms};
+use crate::report::page::{RoundFigures, digits};
 use crate::report::plot::{Point, is_carried};
 
 /// If the rounds of a load differ by more than this factor, their median says little.
@@ -39,7 +39,7 @@ impl Repeats {
 }
 
 /// The figures of a load: medians of its rounds.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Medians {
     /// Successful calls per second.
     pub rate_per_s: f64,
@@ -58,6 +58,14 @@ pub struct Medians {
     /// The error of the first failed call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
+    /// How well the schedule was kept, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) pace: Option<Pace>,
+    /// The name of the load.
+    #[serde(skip)]
+    pub(crate) name: String,
+    #[serde(skip)]
+    pub(crate) rounds: RoundFigures,
 }
 
 /// The results of a benchmark whose loads are measured in rounds.
@@ -130,16 +138,39 @@ impl<Kind> Rounds<Kind> {
 
     pub(crate) fn medians(&self) -> Medians {
         let rates = || self.calls.iter().map(Calls::rate_per_s);
+        let all = self.all();
+        let mut rounds = RoundFigures::new();
+        // On a schedule, the rate was asked for.
+        rounds.insert(
+            "calls/s".to_owned(),
+            rates().filter(|rate| rate.is_finite() && all.pace.is_none()).collect(),
+        );
+        for (share, figure) in [(0.5, "p50 ms"), (0.99, "p99 ms"), (0.999, "p99.9 ms")] {
+            if is_carried(share, all.succeeded()) {
+                rounds.insert(figure.to_owned(), self.quantiles_ms(share).collect());
+            }
+        }
+
         Medians {
             rate_per_s: median(rates()),
             rate_range_per_s: range(rates()),
             p50_ms: median(self.quantiles_ms(0.5)),
             p50_range_ms: range(self.quantiles_ms(0.5)),
             p99_ms: median(self.quantiles_ms(0.99)),
-            calls: self.calls.iter().map(Calls::succeeded).sum(),
-            failed: self.calls.iter().map(|calls| calls.failed).sum(),
-            failure: self.calls.iter().find_map(|calls| calls.failure.clone()),
+            calls: all.succeeded(),
+            failed: all.failed,
+            failure: all.failure,
+            pace: all.pace,
+            name: self.name.clone(),
+            rounds,
         }
+    }
+
+    /// The calls of all rounds together.
+    pub(crate) fn all(&self) -> Calls {
+        let mut all = Calls::new();
+        self.calls.iter().for_each(|calls| all.merge(calls));
+        all
     }
 
     /// A quantile of the latencies in each round, in ms.
@@ -213,7 +244,8 @@ pub(crate) fn range(values: impl Iterator<Item = f64> + Clone) -> [f64; 2] {
     [values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max)]
 }
 
-/// What a summary has to say about these loads: whether their rounds agree, and the first failure.
+/// What a summary has to say about these loads: their pace, whether their rounds agree, and the first
+/// failure.
 pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Vec<String> {
     let all = Vec::from_iter(all);
     let differs = |[low, high]: [f64; 2]| high > low * ROUNDS_FACTOR_MAX;
@@ -227,7 +259,10 @@ pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Vec<Str
     });
 
     let failure = all.iter().find_map(|medians| medians.failure.as_ref());
-    warning.into_iter().chain(failure.map(|it| format!("the first failure: {it}"))).collect()
+    let paced =
+        all.iter().filter_map(|it| Some((&*it.name, it.pace.as_ref()?, [it.p50_ms, it.p99_ms])));
+    let failure = failure.map(|it| format!("the first failure: {it}"));
+    pace_remarks(paced).into_iter().chain(warning).chain(failure).collect()
 }
 
 /// Merges the latencies of all rounds of each load. The key is the name of the load.

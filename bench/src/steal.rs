@@ -1,13 +1,27 @@
 //! *Steal time*: the time for which a virtual machine wanted a processor, but its host ran something else.
 //! Nodes wait for each other, so a little steal time lowers the figures of a benchmark a lot.
 
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// A benchmark warns if steal time is at least this share of all processor time, in percent.
 const WARN_FROM_PERCENT: u64 = 2;
 
 /// A tick of the clock in which Linux reports processor time.
-const TICK_MS: u64 = 10;
+pub(crate) const TICK_MS: u64 = 10;
+
+/// The time when this process has begun to measure.
+static BEGAN: LazyLock<Option<ProcessorTime>> = LazyLock::new(ProcessorTime::now);
+
+/// Notes that this process begins to measure.
+pub(crate) fn watch() {
+    LazyLock::force(&BEGAN);
+}
+
+/// A warning for the user, if much time was stolen since [`watch`].
+pub(crate) fn warning() -> Option<String> {
+    (*BEGAN)?.warning_until(ProcessorTime::now()?)
+}
 
 /// The time of all processors since the machine has started, in ticks of the kernel's clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -59,9 +59,10 @@ pub struct Options {
         value_parser = clap::value_parser!(u32).range(0..=100))]
     reads: Vec<u32>,
 
-    /// Calls on an external table that are started per second. Each has ten operations.
-    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    rate: u32,
+    /// Calls on an external table that are started per second. Each has ten operations [default: 100, or
+    /// fewer on a slow machine].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    rate: Option<u32>,
 
     /// Objects of 200 bytes that are exported to each store.
     #[arg(long, default_value_t = 120_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
@@ -357,6 +358,7 @@ impl Figures for Measured {
             keys.into_iter().chain(load.medians.cells()).collect()
         };
         Table::new(&["request", "clients"], &COLUMNS, self.loads.iter().map(row).collect())
+            .with_rounds(self.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

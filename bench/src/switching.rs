@@ -8,7 +8,6 @@ pub(crate) mod admin;
 mod choice;
 mod flips;
 
-use std::cell::Cell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,8 +18,8 @@ use tokio::time::Instant;
 
 use crate::apps::work::{Deployed, ReadsAndWrites, VALUE_COUNT, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
-use crate::demo::Protocol;
-use crate::load::{Calls, Schedule, open_loop};
+use crate::demo::{Protocol, fresh_seed};
+use crate::load::{Call, Calls, Schedule, fitting_rate, open_loop};
 use crate::report::page::Table;
 use crate::rounds::{Interval, Repeats};
 use choice::Choice;
@@ -45,6 +44,9 @@ const SETTLED_AFTER: Duration = Duration::from_secs(13);
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
 /// How often the table is polled until the system has made its choice.
 const POLL_EVERY: Duration = Duration::from_secs(1);
+
+/// The default rate, on a machine that is fast enough.
+const RATE: u32 = 50;
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -73,9 +75,9 @@ pub struct Options {
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub value_bytes: Option<u32>,
 
-    /// Calls started per second, on a schedule.
-    #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    pub rate: u32,
+    /// Calls started per second, on a schedule [default: 50, or fewer on a slow machine].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub rate: Option<u32>,
 
     /// Reads and writes in each call.
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -111,8 +113,8 @@ struct Load<'a> {
     options: &'a Options,
     gateways: Arc<Gateways>,
     deployed: Arc<Deployed>,
-    /// The number of calls so far.
-    calls: Cell<u64>,
+    /// The calls that start in a second.
+    rate: u32,
     say: &'a (dyn Fn(String) + Send + Sync),
 }
 
@@ -137,7 +139,12 @@ impl Benchmark for Options {
         let deployed = Deployed::new(Arc::clone(&gateways), &PROTOCOLS, values, say).await?;
         admin::let_system_choose(&gateways, Protocol::Auto, prefer).await?;
 
-        let load = Load { options: self, gateways, deployed, calls: Cell::new(0), say };
+        let mut load =
+            Load { options: self, gateways, deployed, rate: self.rate.unwrap_or(RATE), say };
+        if self.rate.is_none() {
+            load.rate = fitting_rate(RATE, load.calls(Protocol::HalfmoonRead, 10)).await;
+            say(format!("{} calls a second", load.rate));
+        }
         // The first calls do not count, because engines start their workers then.
         for protocol in PROTOCOLS {
             load.run(protocol, 50, Duration::from_secs(1)).await;
@@ -172,22 +179,25 @@ impl Options {
 }
 
 impl Load<'_> {
-    /// Makes one call.
-    fn call(
+    /// Returns a function that makes the call with a given number.
+    fn calls(
         &self,
         protocol: Protocol,
         reads_percent: u32,
-    ) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
-        let seed = self.calls.replace(self.calls.get() + 1);
+    ) -> impl Fn(u64) -> Call + Send + Sync + use<> {
+        let (deployed, first) = (Arc::clone(&self.deployed), fresh_seed());
         let (operations, values) = (self.options.operations, self.options.values());
-        let work = ReadsAndWrites { seed, operations, reads_percent, store_us: 0, values };
-        self.deployed.read_and_write(protocol, work)
+        move |number| {
+            let seed = first.wrapping_add(number);
+            let work = ReadsAndWrites { seed, operations, reads_percent, store_us: 0, values };
+            Box::pin(deployed.read_and_write(protocol, work))
+        }
     }
 
     /// Starts calls on a schedule, for the time `lasting`.
     async fn run(&self, protocol: Protocol, reads_percent: u32, lasting: Duration) -> Calls {
-        let schedule = Schedule::lasting(lasting, f64::from(self.options.rate));
-        open_loop(schedule, |_| self.call(protocol, reads_percent)).await
+        let schedule = Schedule::lasting(lasting, f64::from(self.rate));
+        open_loop(schedule, self.calls(protocol, reads_percent)).await
     }
 
     /// Makes calls until the system has stopped switching the table, for at most [`SETTLED_WITHIN`].

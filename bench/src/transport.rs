@@ -13,7 +13,7 @@ mod peer;
 pub mod perftest;
 pub mod raw;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
@@ -221,16 +221,16 @@ impl Measured {
 /// listens.
 ///
 /// # Errors
-/// This process cannot listen at `host`, or the lane fails.
+/// This process cannot listen at `address`, or the lane fails.
 pub fn serve(
     transport: TransportKind,
     polling: Polling,
-    host: IpAddr,
+    address: SocketAddr,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
     let reactor = Reactor::shared(options(polling))?;
     let wire = halfmoon_rdma::wire(reactor.clone(), transport.choice());
-    let end = End::listen(reactor, wire, &SocketAddr::new(host, 0).to_string())?;
+    let end = End::listen(reactor, wire, &address.to_string())?;
     announce(end.address());
     end.serve()
 }
@@ -289,11 +289,12 @@ mod tests {
     #[test]
     fn every_size_is_measured_in_every_round_over_tcp() {
         let (transport, polling) = (TransportKind::Tcp, Polling::Sleeping);
-        let host: IpAddr = [127, 0, 0, 1].into();
+        let host: std::net::IpAddr = [127, 0, 0, 1].into();
         let mut measured = Measured::default();
         for _ in 0..2 {
-            let (other, address) =
-                start_other_end(move |announce| serve(transport, polling, host, announce));
+            let (other, address) = start_other_end(move |announce| {
+                serve(transport, polling, SocketAddr::new(host, 0), announce)
+            });
             measured.add(transport, polling, &address, &plan()).unwrap();
             other.join().unwrap().unwrap();
         }
@@ -304,7 +305,7 @@ mod tests {
     fn plain_sockets_are_measured_with_ends_that_sleep_and_with_ends_that_spin() {
         for polling in [Polling::Sleeping, Polling::Busy] {
             let (other, address) = start_other_end(move |announce| {
-                raw::serve(polling, [127, 0, 0, 1].into(), SIZES.len(), announce)
+                raw::serve(polling, ([127, 0, 0, 1], 0).into(), SIZES.len(), announce)
             });
             let mut measured = Measured::default();
             measured.add_raw(polling, &address, &plan()).unwrap();

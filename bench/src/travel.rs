@@ -83,7 +83,7 @@ impl Benchmark for Options {
                 let Kind { protocol, asked_per_s, .. } = rounds.kind;
                 let schedule = Schedule::lasting(self.repeats.lasting(), asked_per_s);
                 let request = requests(&gateways, protocol);
-                rounds.add(open_loop(schedule, |number| request(0, number)).await);
+                rounds.add(open_loop(schedule, move |number| request(0, number)).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
         }
@@ -115,7 +115,7 @@ impl Options {
 fn requests(
     gateways: &Arc<Gateways>,
     protocol: Protocol,
-) -> impl Fn(u32, u64) -> Request + Clone + Send + 'static {
+) -> impl Fn(u32, u64) -> Request + Clone + Send + Sync + use<> {
     let (gateways, seed) = (Arc::clone(gateways), fresh_seed());
     move |client, number| {
         let gateways = Arc::clone(&gateways);
@@ -149,10 +149,10 @@ impl Figures for Measured {
             let keys = [protocol.name().to_owned(), load_percent.to_string()];
             keys.into_iter().chain([digits(asked_per_s)]).chain(load.medians.cells()).collect()
         };
-        let rows =
-            Protocol::FIXED.into_iter().flat_map(|protocol| self.loads_under(protocol)).map(row);
+        let loads = || Protocol::FIXED.into_iter().flat_map(|protocol| self.loads_under(protocol));
         let figures: Vec<&str> = ["asked/s"].into_iter().chain(COLUMNS).collect();
-        Table::new(&["protocol", "load %"], &figures, rows.collect())
+        Table::new(&["protocol", "load %"], &figures, loads().map(row).collect())
+            .with_rounds(loads().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

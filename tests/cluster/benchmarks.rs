@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use crate::sleepers::run;
-use crate::support::{Dev, HALFMOON, Scratch, text};
+use crate::support::{Dev, HALFMOON, Scratch, example, halfmoon, text};
 
 /// Runs a benchmark in a directory, and returns its standard output.
 fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
@@ -48,6 +48,7 @@ fn a_benchmark_leaves_a_report_that_can_be_compared() {
     let read = |name: &str| std::fs::read_to_string(scratch.path("report").join(name)).unwrap();
     assert!(read("report.html").contains("<polyline"));
     assert!(read("functions.csv").starts_with("a call does,clients,calls/s,range,"));
+    assert!(read("functions.csv").contains("1 keyed update,on a schedule,"));
     assert!(read("latencies.hlog").contains("Tag=nothing__1_at_once,"));
 
     let output = bench(&scratch, &["compare", "report", "report/report.json"]);
@@ -78,6 +79,41 @@ fn a_running_cluster_is_measured_through_its_engines_alone() {
     assert_eq!(run(&dev, &["functions", "--json"]).trim(), r#"{"functions":[]}"#);
     assert_eq!(run(&dev, &["table", "list", "--json"]).trim(), "[]");
     assert!(dev.stop());
+}
+
+#[test]
+fn a_users_function_is_measured_on_two_clusters_with_its_stages() {
+    let scratch = Scratch::new();
+    let clusters = ["one", "other"].map(|name| Dev::start(&scratch.path(name)));
+    clusters.iter().for_each(|dev| dev.deploy(&example("each_kind")));
+    std::fs::write(scratch.path("inputs"), "a\r\nb\r\n").unwrap();
+
+    let options = "call count --inputs=inputs --keyed --data-dir=one --second=other/meta --rate=10,4 \
+                   --arrivals=poisson --rounds=2 --output=report --json";
+    let output = bench(&scratch, &Vec::from_iter(options.split(' ')));
+    let figures = &serde_json::from_str::<Value>(&output).unwrap()["benchmarks"][0]["figures"];
+    assert!(figures["comparisons"][1]["interval"][0].is_f64(), "{output}");
+    for (index, dev) in clusters.iter().enumerate() {
+        let side = &figures["clusters"][index];
+        let us = |stage: &str| side["loads"][1]["median_us"][stage].as_f64().unwrap();
+        assert!(us("function") > 0.0 && us("sequencer") > 0.0, "{output}");
+        // The first call, 7 to warm up, and 28 in the rounds.
+        assert_eq!(run(dev, &["invoke", "count", "b"]).trim(), "19");
+    }
+
+    bench(&scratch, &["compare", "report", "report", "--page=both.html"]);
+    let page = std::fs::read_to_string(scratch.path("both.html")).unwrap();
+    assert!(page.contains("report second, p50") && page.contains("report first, floor"), "{page}");
+
+    let cluster = format!("--cluster=http://{}", clusters[0].engines[0]);
+    for (arguments, why) in [
+        (["call", "nobody"], "the first call of nobody has no result"),
+        (["ops", "--polling=busy"], "--polling cannot change a cluster that runs already"),
+    ] {
+        let output = halfmoon(&[&["bench"][..], &arguments, &[&cluster]].concat());
+        assert!(!output.status.success() && text(&output.stderr).contains(why), "{output:?}");
+    }
+    assert!(clusters.into_iter().all(Dev::stop));
 }
 
 #[test]

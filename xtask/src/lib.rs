@@ -1,5 +1,5 @@
 //! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `full`, `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
+//! `compare`, `full`, `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -9,6 +9,7 @@
 mod bindings;
 pub mod build;
 mod ci;
+mod compare;
 mod cost;
 pub mod deb;
 mod faults;
@@ -57,6 +58,8 @@ enum Command {
     /// Count the instructions of an append, a read, a message and a call, and compare them with the known
     /// ones
     Cost(cost::Arguments),
+    /// Tell whether one build is faster than another: latency, rate and processor time, with intervals
+    Compare(compare::Arguments),
     /// Fill the disks of three members until writes are refused, and make room again
     Full(faults::Arguments),
     /// Have a Prometheus watch a small cluster, with the alerts and the dashboard of `deploy/monitoring`
@@ -115,6 +118,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
             tally.print_details();
             tally
         }
+        Command::Compare(arguments) => return compare::run(&arguments),
         Command::Full(arguments) => return faults::command("full", &arguments),
         Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
         Command::Hosts(arguments) => return faults::command("hosts", &arguments),

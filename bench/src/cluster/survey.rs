@@ -26,6 +26,11 @@ pub(crate) struct Survey {
     ways: BTreeMap<(End, End), Way>,
     /// The sequencers that were active.
     sequencers: BTreeSet<u32>,
+    /// How each engine waits for work.
+    waiting: BTreeMap<u32, String>,
+    /// Whether lanes over TCP are encrypted.
+    has_tls: bool,
+    has_https: bool,
 }
 
 /// One end of a way.
@@ -61,6 +66,7 @@ impl Survey {
         let status = admin.ask(&Request::status()).await.ok()?;
         let view = admin.ask(&Request::nodes()).await.ok();
         self.add(&status, view);
+        self.has_https = gateways.cluster().gateway(engine)?.https.is_some();
 
         let from_clients = (End::Clients, End::Node(NodeRole::Engine, status.node));
         self.ways.entry(from_clients).or_default().round_trip =
@@ -70,6 +76,12 @@ impl Survey {
 
     fn add(&mut self, status: &Status, view: Option<Nodes>) {
         let engine = End::Node(NodeRole::Engine, status.node);
+        self.has_tls = status.tls == Some(true);
+        if let Some(polling) = &status.polling {
+            let pinning =
+                status.processor.map_or("not pinned".to_owned(), |it| format!("on processor {it}"));
+            self.waiting.insert(status.node, format!("{polling}, {pinning}"));
+        }
         for lane in &status.transport.lanes {
             let role = NodeRole::from(lane.role.as_str());
             let round_trip = view.as_ref().and_then(|view| round_trip_to(view, &role, lane.node));
@@ -133,6 +145,13 @@ impl Survey {
         times.get(view.members.len() / 2).copied()
     }
 
+    /// The least round trip from the clients to an engine, and the least time of an append.
+    pub(crate) fn floor(&self) -> Option<[Duration; 2]> {
+        let of_clients = self.ways.iter().filter(|((from, _), _)| *from == End::Clients);
+        let round_trip = of_clients.filter_map(|(_, way)| way.round_trip).min()?;
+        Some([round_trip, self.views.keys().filter_map(|engine| self.append_floor(*engine)).min()?])
+    }
+
     /// The transports of the lanes. If there are several, each has its lanes.
     pub(crate) fn transports(&self) -> String {
         let mut lanes: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -177,22 +196,28 @@ impl Survey {
         let nodes = self.listed.iter().flat_map(|listed| &listed.nodes).filter(|node| node.answers);
         let nodes = nodes.map(|node| {
             let note = if node.in_charge == Some(true) { ", active" } else { "" };
+            let waiting = self.waiting.get(&node.node).filter(|_| node.role == NodeRole::Engine);
             vec![
                 format!("{} {}{note}", node.role, node.node),
                 node.address.clone().unwrap_or_default(),
                 node.machine.clone().unwrap_or_default(),
+                waiting.cloned().unwrap_or_default(),
                 ms(node.flush_us.map(Duration::from_micros)),
             ]
         });
 
         let ways = self.ways.iter().map(|((from, to), way)| {
             let transports = Vec::from_iter(way.transports.iter().cloned()).join(", and also ");
-            let transports = if *from == End::Clients { "HTTP".to_owned() } else { transports };
+            let transports = match from {
+                End::Clients => if self.has_https { "HTTPS" } else { "HTTP" }.to_owned(),
+                End::Node(..) if self.has_tls => transports.replace("TCP", "TCP with TLS"),
+                End::Node(..) => transports,
+            };
             vec![from.to_string(), to.to_string(), transports, ms(way.round_trip)]
         });
 
         let tables = [
-            Table::new(&["node", "address", "machine"], &["flush, ms"], nodes.collect()),
+            Table::new(&["node", "address", "machine", "polling"], &["flush, ms"], nodes.collect()),
             Table::new(&["from", "to", "transport"], &["round trip over TCP, ms"], ways.collect()),
         ];
         tables.into_iter().filter(|table| !table.rows.is_empty()).collect()

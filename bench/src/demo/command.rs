@@ -56,9 +56,10 @@ pub struct Arguments {
     #[arg(long)]
     json: bool,
 
-    /// Requests per second while latency is measured. The requests are the application's usual mix.
-    #[arg(long, default_value_t = 50.0)]
-    rate: f64,
+    /// Requests per second while latency is measured. The requests are the application's usual mix [default:
+    /// 50, or fewer on a slow machine].
+    #[arg(long)]
+    rate: Option<f64>,
 
     /// Seconds per slice. Latency is measured in slices of time, in which the protocols take turns.
     #[arg(long, default_value_t = 5)]
@@ -113,6 +114,7 @@ impl Arguments {
 /// Runs the demo, and prints its results.
 pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let options = options(arguments)?;
+    crate::steal::watch();
     let begin = Instant::now();
     let json = arguments.json;
     let say = move |line: String| print_progress(begin, json, &line);
@@ -128,7 +130,7 @@ pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
         })
     };
     if let Some((outcomes, of_cluster)) = arguments.running.measure(on_running_cluster)? {
-        let provenance = Provenance { load: load_text(&options), ..of_cluster };
+        let provenance = Provenance { load: load_text(&options, &outcomes), ..of_cluster };
         return conclude_on_running_cluster(arguments, &options, &outcomes, &provenance, begin);
     }
 
@@ -170,8 +172,11 @@ pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let outcomes = outcomes?
         .with_context(|| format!("the logs of all nodes are in {}/*.log", state.display()))?;
     let transport = transport_text(arguments.settings.transport, relays).into();
-    let provenance =
-        Provenance { transport, carried: traffic, ..local_provenance(load_text(&options)) };
+    let provenance = Provenance {
+        transport,
+        carried: traffic,
+        ..local_provenance(load_text(&options, &outcomes))
+    };
     let page = results::write(&arguments.output, options.app.title(), &outcomes, &provenance)?;
 
     let disks = match arguments.chaos {
@@ -297,7 +302,7 @@ fn options(arguments: &Arguments) -> anyhow::Result<Options> {
         protocols.extend(Protocol::FIXED);
     }
 
-    anyhow::ensure!(arguments.rate > 0.0, "--rate must be above 0");
+    anyhow::ensure!(arguments.rate.is_none_or(|rate| rate > 0.0), "--rate must be above 0");
     let changes = match arguments.quick {
         true => arguments.reservations.div_ceil(10),
         false => arguments.reservations,
@@ -371,11 +376,11 @@ const fn transport_text(transport: Transport, through_relays: bool) -> &'static 
     }
 }
 
-fn load_text(options: &Options) -> String {
+fn load_text(options: &Options, outcomes: &[Outcome]) -> String {
     let tables = if options.store.is_some() { "; tables in PostgreSQL" } else { "" };
     format!(
         "mix at {} requests/s in slices of {} s, alternating; audited changes at {}/s{tables}",
-        options.rate_per_s,
+        outcomes.first().map_or(0.0, |outcome| outcome.rate_per_s),
         options.slice.as_secs(),
         options.changes_per_s
     )

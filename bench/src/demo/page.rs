@@ -37,6 +37,9 @@ pub(super) fn html(title: &str, outcomes: &[Outcome], provenance: &Provenance) -
     let latencies: Vec<_> = outcomes.iter().map(|outcome| outcome.latency().latency_us).collect();
     let names = outcomes.iter().map(|outcome| outcome.protocol.name().to_owned());
     let plot = distribution("Latency of the requests", names.zip(&latencies));
+    let remarks =
+        super::remarks(outcomes).into_iter().map(|line| format!("<p>{}</p>", escape(&line)));
+    let remarks = remarks.collect::<String>() + &provenance.warning_html();
 
     format!(
         "<!doctype html><html lang=en><meta charset=utf-8><meta name=viewport content='width=device-width'>\
@@ -45,7 +48,7 @@ pub(super) fn html(title: &str, outcomes: &[Outcome], provenance: &Provenance) -
          <p>Clients sent changes to an application for {title}. {meanwhile} Then an audit compared every \
          answer with the stored data.</p>{}{}<p>{ABOUT_PROCESSES}</p><p>{ABOUT_PROTOCOLS}</p>\
          <h2>The audit</h2><p>{ABOUT_DAMAGE}</p>{}{other_faults}\
-         <h2>What the log costs</h2><p>{ABOUT_LATENCY}</p>{}{plot}{}</html>\n",
+         <h2>What the log costs</h2><p>{ABOUT_LATENCY}</p>{}{plot}{remarks}{}</html>\n",
         conclusion(&results::verdict(outcomes)),
         time_line::svg(outcomes),
         audit_table(outcomes),

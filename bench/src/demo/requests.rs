@@ -12,12 +12,12 @@ use halfmoon_api::{Request, Returned};
 use halfmoon_cluster::{Gateways, returned};
 use serde_json::Value;
 
-use super::{Options, Protocol};
+use super::Protocol;
 use crate::apps::audit::{ClientAnswer, ClientAnswers, Findings};
 use crate::apps::{
     Application, Choice, GROUPS, STORE_SECRET, STORED_ENV, State, inspect_inputs, populate_inputs,
 };
-use crate::load::{Calls, Schedule, open_loop};
+use crate::load::{Call, Calls, Schedule, open_loop};
 use crate::random::random_from;
 
 /// How long a client repeats a change until it has an answer.
@@ -123,20 +123,32 @@ pub(super) struct MeasuredMix {
     pub(super) appends: u64,
 }
 
-/// Sends the mix for a while, on a schedule. Adds the answers to changes to `answers`.
+/// Sends the mix for a while, on a schedule.
 pub(super) async fn measure_mix(
     gateways: &Arc<Gateways>,
-    protocol: Protocol,
-    options: &Options,
+    app: &'static dyn Application,
+    outcome: &super::Outcome,
     lasting: Duration,
-    answers: &SharedAnswers,
 ) -> MeasuredMix {
-    let (app, seed) = (options.app, fresh_seed());
     let appends = Arc::new(AtomicU64::new(0));
-    let calls = open_loop(Schedule::lasting(lasting, options.rate_per_s), |index| {
-        let (gateways, answers) = (Arc::clone(gateways), answers.clone());
-        let appends = Arc::clone(&appends);
-        async move {
+    let schedule = Schedule::lasting(lasting, outcome.rate_per_s);
+    let calls = open_loop(schedule, mix(gateways, app, outcome, Arc::clone(&appends))).await;
+    MeasuredMix { calls, appends: appends.load(Ordering::Relaxed) }
+}
+
+/// Returns a function that sends the request with a given index in the mix. It adds the answers to changes to
+/// `outcome`, and counts appends.
+pub(super) fn mix(
+    gateways: &Arc<Gateways>,
+    app: &'static dyn Application,
+    outcome: &super::Outcome,
+    appends: Arc<AtomicU64>,
+) -> impl Fn(u64) -> Call + Send + Sync + use<> {
+    let shared = (Arc::clone(gateways), outcome.answers.clone(), appends);
+    let (protocol, seed) = (outcome.protocol, fresh_seed());
+    move |index| {
+        let (gateways, answers, appends) = shared.clone();
+        Box::pin(async move {
             let MixReply { change, reply } =
                 send_mix_request(&gateways, app, protocol, seed, index).await;
             if let Some(id) = change {
@@ -144,10 +156,8 @@ pub(super) async fn measure_mix(
             }
             appends.fetch_add(reply?.appends, Ordering::Relaxed);
             Ok(())
-        }
-    })
-    .await;
-    MeasuredMix { calls, appends: appends.load(Ordering::Relaxed) }
+        })
+    }
 }
 
 /// The reply to a request of the mix.

@@ -5,15 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_api::{ErrorCode, Outcome};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use serde_json::json;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::{Caller, Keys, Work};
 use crate::apps::work::Deployed;
-use crate::load::Schedule;
+use crate::load::{EndedCall, Schedule, open_loop_with};
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
 
@@ -60,10 +58,6 @@ impl Overload {
         deployed: &Arc<Deployed>,
         lasting: Duration,
     ) -> anyhow::Result<Self> {
-        // Each client that waits has a connection. If there are too few files, its call counts as failed.
-        let maximum = getrlimit(Resource::Nofile).maximum;
-        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();
-
         let clients = CLIENTS_PER_ENGINE * u32::try_from(deployed.gateways.cluster().engines())?;
         let mut series = Vec::new();
         for (name, keys) in [("without keys", Keys::Without), ("with keys", Keys::With)] {
@@ -73,13 +67,13 @@ impl Overload {
 
             let mut loads = Vec::new();
             for factor in FACTORS {
-                loads.push(offer(caller(), capacity_per_s, factor, lasting).await?);
+                loads.push(offer(caller(), capacity_per_s, factor, lasting).await);
                 // The engines forget an overload, so the next one finds them unprepared.
                 if factor > 1.0 {
-                    offer(caller(), capacity_per_s, FACTORS[0], lasting).await?;
+                    offer(caller(), capacity_per_s, FACTORS[0], lasting).await;
                 }
             }
-            let afterwards = offer(caller(), capacity_per_s, FACTORS[0], lasting / 5).await?;
+            let afterwards = offer(caller(), capacity_per_s, FACTORS[0], lasting / 5).await;
             series.push(Series { name, capacity_per_s, loads, afterwards });
         }
         Ok(Self { seconds: lasting.as_secs(), series })
@@ -133,36 +127,31 @@ impl Overload {
 }
 
 /// Offers a multiple of the capacity. Each client sends one request.
-async fn offer(
-    caller: Caller,
-    capacity_per_s: f64,
-    factor: f64,
-    lasting: Duration,
-) -> anyhow::Result<Offered> {
-    let (schedule, begin) = (Schedule::lasting(lasting, factor * capacity_per_s), Instant::now());
-    let mut clients = JoinSet::new();
-    for number in 0..schedule.count {
-        let due = begin + schedule.start_of(number);
-        sleep_until(due).await;
+async fn offer(caller: Caller, capacity_per_s: f64, factor: f64, lasting: Duration) -> Offered {
+    // The patience of the clients bounds their number.
+    let schedule = Schedule {
+        in_flight_max: usize::MAX,
+        ..Schedule::lasting(lasting, factor * capacity_per_s)
+    };
+    let send = move |number| {
         let (deployed, call) = (Arc::clone(&caller.deployed), caller.request(number));
-        clients.spawn(async move {
-            (timeout_at(due + PATIENCE, deployed.gateways.ask(&call)).await, begin.elapsed())
-        });
-    }
+        async move { Ok(timeout(PATIENCE, deployed.gateways.ask(&call)).await) }
+    };
+    let end = Instant::now() + lasting;
+    let (calls, ended): (_, Vec<_>) = open_loop_with(schedule, send).await;
 
-    let (mut offered, mut while_lasting) = (Offered { factor, ..Offered::default() }, 0);
-    while let Some(client) = clients.join_next().await {
-        match client? {
-            (Ok(Ok(Outcome::Returned(_))), after) => {
+    let failed = u32::try_from(calls.failed).unwrap_or(u32::MAX);
+    let (mut offered, mut while_lasting) = (Offered { factor, failed, ..Offered::default() }, 0);
+    for EndedCall { due, latency, answer } in ended {
+        match answer {
+            Ok(Ok(Outcome::Returned(_))) if latency <= PATIENCE => {
                 offered.in_time += 1;
-                while_lasting += u32::from(after <= lasting);
+                while_lasting += u32::from(due + latency <= end);
             }
-            (Ok(Err(error)), _) if error.code() == Some(&ErrorCode::Overloaded) => {
-                offered.refused += 1
-            }
-            (Ok(Err(_)), _) => offered.failed += 1,
-            (Ok(Ok(Outcome::Running(_))) | Err(_), _) => offered.late += 1,
+            Ok(Err(error)) if error.code() == Some(&ErrorCode::Overloaded) => offered.refused += 1,
+            Ok(Err(_)) => offered.failed += 1,
+            Ok(Ok(_)) | Err(_) => offered.late += 1,
         }
     }
-    Ok(Offered { in_time_per_s: f64::from(while_lasting) / lasting.as_secs_f64(), ..offered })
+    Offered { in_time_per_s: f64::from(while_lasting) / lasting.as_secs_f64(), ..offered }
 }

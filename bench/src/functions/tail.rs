@@ -8,13 +8,16 @@ use anyhow::Context as _;
 use halfmoon_reactor::floor::durable_writes;
 use serde::Serialize;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use super::Caller;
-use crate::load::{Calls, EndedCall, Schedule, open_loop_by, quantile_ms, sleep_exactly_until};
+use crate::load::{Calls, EndedCall, Schedule, open_loop_with, quantile_ms};
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Line, Plot, Point, Width, is_carried};
-use crate::rounds::Interval;
+use crate::rounds::{Interval, Medians, Rounds};
+
+const NAME: &str = "update on a schedule";
+/// The load is cut into this many rounds, so that it can be compared with another one.
+const ROUNDS: usize = 10;
 
 /// The results.
 #[derive(Debug, Serialize)]
@@ -23,6 +26,9 @@ pub(super) struct Tail {
     pub(super) calls: Series,
     /// `None`: the cluster is not on this machine.
     bare_flush: Option<Series>,
+    /// The figures of the calls for the table.
+    #[serde(skip)]
+    pub(super) medians: Medians,
 }
 
 /// The latencies of calls or flushes. They count from the scheduled starts.
@@ -58,21 +64,27 @@ impl Tail {
         let schedule = Schedule::lasting(lasting, rate_per_s.into());
         let flushes =
             caller.deployed.directory().map(|directory| flush_beside(directory, schedule));
-        let (mut samples, begin) = (Samples::default(), Instant::now());
-        let note = |EndedCall { due, latency, result }| samples.note(due - begin, latency, result);
-        open_loop_by(sleep_exactly_until, schedule, |number| caller.call(number), note).await;
+        let caller = caller.clone();
+        let (all, mut ended): (_, Vec<EndedCall>) =
+            open_loop_with(schedule, move |number| caller.call(number)).await;
+
+        ended.sort_unstable_by_key(|call| call.due);
+        let mut samples = Samples::default();
+        ended.iter().for_each(|call| samples.note(call.due - ended[0].due, call.latency));
+        let medians = medians(&all, &ended);
+        samples.all = all;
 
         let mut bare_flush = None;
         if let Some(flushes) = flushes {
             let times = flushes.await?.context("cannot flush beside the cluster")?;
             bare_flush = Some(Samples::in_turn(schedule, times.concat()).series(lasting));
         }
-        Ok(Self { rate_per_s, calls: samples.series(lasting), bare_flush })
+        Ok(Self { rate_per_s, calls: samples.series(lasting), bare_flush, medians })
     }
 
     fn all_series(&self) -> impl Iterator<Item = (&'static str, &Series)> {
         let flushes = self.bare_flush.iter().map(|series| ("bare flush", series));
-        std::iter::once(("update on a schedule", &self.calls)).chain(flushes)
+        std::iter::once((NAME, &self.calls)).chain(flushes)
     }
 
     pub(super) fn intervals(&self) -> impl Iterator<Item = Interval> {
@@ -101,7 +113,11 @@ impl Tail {
         let flushes =
             self.bare_flush.iter().map(|it| format!("A bare flush beside them: {}.", it.text()));
         let failure = self.calls.all.failure.iter().map(|it| format!("the first failure: {it}"));
-        std::iter::once(calls).chain(flushes).chain(failure).collect()
+        std::iter::once(calls)
+            .chain(flushes)
+            .chain(self.calls.all.remarks(NAME))
+            .chain(failure)
+            .collect()
     }
 }
 
@@ -126,16 +142,16 @@ impl Samples {
         for (number, time) in (0..).zip(times) {
             let due = schedule.start_of(number);
             end = end.max(due) + time;
-            samples.note(due, end.saturating_sub(due), Ok(()));
+            samples.note(due, end.saturating_sub(due));
         }
         samples
     }
 
-    fn note(&mut self, due: Duration, latency: Duration, result: anyhow::Result<()>) {
+    fn note(&mut self, due: Duration, latency: Duration) {
         let second = usize::try_from(due.as_secs()).expect("a load lasts an hour at most");
         self.longest.resize(self.longest.len().max(second + 1), Duration::ZERO);
         self.longest[second] = self.longest[second].max(latency);
-        self.all.note(latency, result);
+        self.all.note(latency, Ok(()));
     }
 
     fn series(self, elapsed: Duration) -> Series {
@@ -150,6 +166,18 @@ impl Samples {
             all: Calls { elapsed, ..self.all },
         }
     }
+}
+
+/// The figures of calls that are in the order of their starts.
+fn medians(all: &Calls, ended: &[EndedCall]) -> Medians {
+    let mut rounds = Rounds::new((), NAME.to_owned());
+    for part in ended.chunks(ended.len().div_ceil(ROUNDS).max(1)) {
+        let elapsed = all.elapsed.mul_f64(part.len() as f64 / ended.len() as f64);
+        let mut calls = Calls { elapsed, pace: all.pace.clone(), ..Calls::new() };
+        part.iter().for_each(|call| calls.note(call.latency, Ok(())));
+        rounds.add(calls);
+    }
+    Medians { failed: all.failed, ..rounds.medians() }
 }
 
 /// Starts the bare writer. Nothing waits for its thread if the benchmark is interrupted.

@@ -30,7 +30,7 @@ const HEADLINE_DEPTH: usize = 128;
 /// The options of the command.
 #[derive(Debug, clap::Args)]
 #[command(mut_arg(CLUSTER_OPTION, |cluster| {
-    cluster.conflicts_with_all(["data_dir", "size", "depth", "standbys"])
+    cluster.conflicts_with_all(["data_dir", "size", "depth", "standbys", "durability"])
 }))]
 pub struct Arguments {
     #[command(flatten)]
@@ -86,8 +86,9 @@ pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCo
         return publish(NAME.title, &[results], &provenance, report);
     }
     if report.output.is_some() {
+        let results = results(options, common)?;
         let provenance = local_provenance("one load after the other".to_owned());
-        return publish(NAME.title, &[results(options, common)?], &provenance, report);
+        return publish(NAME.title, &[results], &provenance, report);
     }
 
     let say: fn(&str) = if report.json { |_| {} } else { print };

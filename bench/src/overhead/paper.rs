@@ -14,7 +14,7 @@ use serde_json::json;
 use super::{Kind, Measured, Options, crossing, plot, published};
 use crate::apps::work::{Deployed, External, ExternalTimes, ReadsAndWrites, VALUE_BYTES, Values};
 use crate::demo::Protocol;
-use crate::load::{Calls, Schedule, open_loop};
+use crate::load::{Call, Schedule, open_loop};
 use crate::random::random_from;
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
@@ -70,9 +70,10 @@ pub(super) async fn run(
         Deployed::new(Arc::clone(&gateways), &[Protocol::HalfmoonRead], Values::RELAXED, say)
             .await?;
     let mut loader = Loader { options, deployed, pause: Duration::ZERO, times: Arc::default() };
+    let rate = options.rate(loader.calls(Protocol::Boki, 10, 0), say).await;
     for _ in 0..CORRECTIONS {
         for protocol in Protocol::FIXED {
-            loader.load(protocol, 50, 0, TRIAL).await;
+            open_loop(Schedule::lasting(TRIAL, rate), loader.calls(protocol, 50, 0)).await;
         }
         loader.correct_pause();
     }
@@ -95,8 +96,8 @@ pub(super) async fn run(
         for (rounds, bytes) in loads.iter_mut().zip(&mut logged_bytes) {
             let before = log_bytes(&gateways).await?;
             let Kind { reads_percent, protocol, .. } = rounds.kind;
-            let calls =
-                loader.load(protocol, reads_percent, round, options.repeats.lasting()).await;
+            let schedule = Schedule::lasting(options.repeats.lasting(), rate);
+            let calls = open_loop(schedule, loader.calls(protocol, reads_percent, round)).await;
             let grown = log_bytes(&gateways).await?.saturating_sub(before);
             bytes.push(grown as f64 / calls.succeeded().max(1) as f64);
             rounds.add(calls);
@@ -144,20 +145,21 @@ impl Loader<'_> {
         u64::try_from(self.pause.as_micros()).unwrap_or(u64::MAX)
     }
 
-    async fn load(
+    /// Returns a function that makes the call with a given number.
+    fn calls(
         &self,
         protocol: Protocol,
         reads_percent: u32,
         round: u32,
-        lasting: Duration,
-    ) -> Calls {
+    ) -> impl Fn(u64) -> Call + Send + Sync + use<> {
         let store_us = self.pause_us();
         let (operations, values) = (self.options.operations, Values::RELAXED);
-        open_loop(Schedule::lasting(lasting, f64::from(self.options.rate)), |number| {
-            let seed = random_from(self.deployed.seed ^ u64::from(round) << 48 ^ number);
+        let (deployed, all) = (Arc::clone(&self.deployed), Arc::clone(&self.times));
+        move |number| {
+            let seed = random_from(deployed.seed ^ u64::from(round) << 48 ^ number);
             let work = ReadsAndWrites { seed, operations, reads_percent, store_us, values };
-            let (deployed, all) = (Arc::clone(&self.deployed), Arc::clone(&self.times));
-            async move {
+            let (deployed, all) = (Arc::clone(&deployed), Arc::clone(&all));
+            Box::pin(async move {
                 let input = json!(External { work, protocol });
                 let returned = deployed.call(Protocol::HalfmoonRead, "external", &input).await?;
                 let times: ExternalTimes = serde_json::from_slice(&returned.result)?;
@@ -167,9 +169,8 @@ impl Loader<'_> {
                 all.appends_us.extend(times.appends_us.last());
                 all.pauses_us.extend(times.pauses_us.last());
                 Ok(())
-            }
-        })
-        .await
+            })
+        }
     }
 }
 

@@ -74,6 +74,7 @@ impl Figures for Swept {
         };
         let rows = self.measured.loads.iter().map(row).collect();
         Table::new(&["protocol", "reads %"], &COLUMNS, rows)
+            .with_rounds(self.measured.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

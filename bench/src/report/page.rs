@@ -1,15 +1,18 @@
 //! The pages of reports, and the tables in them. A page needs no other file and no network.
 
+use std::collections::BTreeMap;
+
 use halfmoon_cluster::LaneTraffic;
 use serde::{Deserialize, Serialize};
 
 use crate::benchmark::Results;
+use crate::rounds::Medians;
 
 /// The CSS of all pages.
 pub(crate) const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;\
 padding:0 1rem;color:#1c2733}table{border-collapse:collapse;width:100%;font-variant-numeric:tabular-nums}\
 th,td{padding:.3rem .6rem;border-bottom:1px solid #d8dee6;text-align:right}\
-th:first-child,td:first-child,.key{text-align:left;white-space:nowrap}\
+th:first-child,td:first-child,.key{text-align:left}td:first-child{white-space:nowrap}\
 h1{font-size:1.5rem}h2{font-size:1.2rem;margin-top:2.5rem}h3{font-size:.95rem;margin:.8rem 0 .2rem}\
 ul{padding-left:1.2rem}nav a{margin-right:1rem}.good{color:#0a7d45}.bad{color:#b3261e}\
 .plots{display:flex;flex-wrap:wrap;gap:0 20px}figure{margin:0;width:100%}\
@@ -17,7 +20,7 @@ ul{padding-left:1.2rem}nav a{margin-right:1rem}.good{color:#0a7d45}.bad{color:#b
 svg{width:100%;height:auto}text{font:12px system-ui,sans-serif;fill:#3d4a58}small{color:#5d6b7a}";
 
 /// Figures in rows and columns. The first columns are *keys*: they say what was measured.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Table {
     /// The names of the columns. A column named `range` has the lowest and the highest value of the figure
     /// before it.
@@ -26,7 +29,13 @@ pub struct Table {
     pub keys: usize,
     /// The rows. Each has a text for each column.
     pub rows: Vec<Vec<String>>,
+    /// The measurements behind each row, where the benchmark has rounds.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rounds: Vec<RoundFigures>,
 }
+
+/// The value of each round, by the name of the figure.
+pub type RoundFigures = BTreeMap<String, Vec<f64>>;
 
 /// Where the figures came from.
 #[derive(Clone, Debug, Serialize)]
@@ -50,13 +59,21 @@ pub struct Provenance {
     pub durability: String,
     /// The load, and how long it lasted.
     pub load: String,
+    /// What has spoilt all figures.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 impl Table {
     /// A table with these columns.
     pub(crate) fn new(keys: &[&str], figures: &[&str], rows: Vec<Vec<String>>) -> Self {
         let columns = keys.iter().chain(figures).map(|name| (*name).to_owned()).collect();
-        Self { columns, keys: keys.len(), rows }
+        Self { columns, keys: keys.len(), rows, rounds: Vec::new() }
+    }
+
+    /// Adds the measurements behind the rows, in their order.
+    pub(crate) fn with_rounds<'a>(self, rows: impl IntoIterator<Item = &'a Medians>) -> Self {
+        Self { rounds: rows.into_iter().map(|medians| medians.rounds.clone()).collect(), ..self }
     }
 
     /// The table for a terminal.
@@ -124,12 +141,7 @@ impl Table {
 /// figures come from.
 #[must_use]
 pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> String {
-    let mut page = format!(
-        "<!doctype html><html lang=en><meta charset=utf-8>\
-         <meta name=viewport content='width=device-width'><title>{0}</title><style>{STYLE}</style>\
-         <h1>{0}</h1>",
-        escape(title)
-    );
+    let mut page = head(title) + &provenance.warning_html();
 
     // With one benchmark, the title of the page is enough.
     let has_sections = benchmarks.len() != 1;
@@ -147,7 +159,8 @@ pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> Str
         }
         page += &format!("<div class='plots'>{plots}</div><ul>");
         for line in summary {
-            page += &format!("<li>{}</li>", escape(line));
+            let class = if line.starts_with("warning") { " class='bad'" } else { "" };
+            page += &format!("<li{class}>{}</li>", escape(line));
         }
         page += "</ul>";
     }
@@ -161,11 +174,37 @@ pub fn page(title: &str, benchmarks: &[Results], provenance: &Provenance) -> Str
     page + &provenance.html() + "</html>\n"
 }
 
+/// The beginning of a page.
+pub(crate) fn head(title: &str) -> String {
+    format!(
+        "<!doctype html><html lang=en><meta charset=utf-8>\
+         <meta name=viewport content='width=device-width'><title>{0}</title><style>{STYLE}</style>\
+         <h1>{0}</h1>",
+        escape(title)
+    )
+}
+
 impl Provenance {
+    /// A paragraph with the warning, if there is one.
+    pub(crate) fn warning_html(&self) -> String {
+        let html = |warning: &String| format!("<p class='bad'>warning: {}</p>", escape(warning));
+        self.warning.as_ref().map(html).unwrap_or_default()
+    }
+
     /// The end of a page.
     pub(crate) fn html(&self) -> String {
-        let Self { version, profile, date, host, transport, carried, cluster, durability, load } =
-            self;
+        let Self {
+            version,
+            profile,
+            date,
+            host,
+            transport,
+            carried,
+            cluster,
+            durability,
+            load,
+            ..
+        } = self;
         // The traffic only says something if it shows how much of it used RDMA.
         let carried = carried.filter(|carried| carried.rdma_bytes > 0);
         let carried =

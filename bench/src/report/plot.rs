@@ -553,7 +553,7 @@ pub(crate) fn distribution<'a>(
 }
 
 impl Width {
-    const fn pixels(self) -> f64 {
+    pub(super) const fn pixels(self) -> f64 {
         match self {
             Self::Full => 960.0,
             Self::Half => 470.0,
@@ -570,7 +570,7 @@ impl Width {
 }
 
 /// Wraps SVG elements in an HTML figure with a title.
-fn figure(title: &str, width: Width, height: f64, svg: &str) -> String {
+pub(super) fn figure(title: &str, width: Width, height: f64, svg: &str) -> String {
     let (title, class, width) = (escape(title), width.class(), width.pixels());
     format!(
         "<figure class='{class}'><h3>{title}</h3><svg viewBox='0 0 {width} {height}' role='img' \
@@ -579,7 +579,7 @@ fn figure(title: &str, width: Width, height: f64, svg: &str) -> String {
 }
 
 #[expect(clippy::cast_precision_loss, reason = "the length of a name")]
-fn text_width(letters: usize) -> f64 {
+pub(super) fn text_width(letters: usize) -> f64 {
     letters as f64 * LETTER_WIDTH
 }
 

@@ -229,6 +229,7 @@ impl Figures for Measured {
                 .collect()
         };
         Table::new(&["reads from", "clients"], &COLUMNS, self.reads.loads.iter().map(row).collect())
+            .with_rounds(self.reads.loads.iter().map(|load| &load.medians))
     }
 
     fn plots(&self) -> String {

@@ -151,6 +151,7 @@ impl Choice {
         let more_figures = ["log B/call", "range", "% of better", "logged by"];
         let figures: Vec<&str> = COLUMNS.into_iter().chain(more_figures).collect();
         Table::new(&["reads %", "protocol"], &figures, self.loads.iter().map(row).collect())
+            .with_rounds(self.loads.iter().map(|load| &load.medians))
     }
 
     pub(super) fn plot(&self) -> String {

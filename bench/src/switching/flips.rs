@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::admin;
 use super::{Load, Options};
 use crate::demo::Protocol;
-use crate::load::{Calls, EndedCall, Schedule, open_loop_with};
+use crate::load::{EndedCall, Schedule, open_loop_with};
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Band, Line, Plot, Point, Width};
 use crate::rounds::{Interval, median};
@@ -43,6 +43,9 @@ pub(super) struct Flips {
     /// The error of the first failed call.
     #[serde(skip_serializing_if = "Option::is_none")]
     failure: Option<String>,
+    /// What there is to say about the pace of the load.
+    #[serde(skip)]
+    remarks: Vec<String>,
     switches: Vec<Switch>,
     /// The protocol of the table at the end.
     protocol: String,
@@ -99,38 +102,31 @@ struct Watch<'a> {
 
 /// Runs the load.
 pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Flips, Interval)> {
-    let Options { flips, flip_every, rate, .. } = *load.options;
+    let (&Options { flips, flip_every, .. }, rate) = (load.options, load.rate);
     // The system must have settled on a protocol before the first flip.
     load.settle(READS_PERCENT[0]).await?;
 
     let lasting = Duration::from_secs(u64::from(flip_every) * (u64::from(flips) + 1));
     let schedule = Schedule::lasting(lasting, f64::from(rate));
-    let call = |number: u64| {
+    let [first, second] = READS_PERCENT.map(|percent| load.calls(Protocol::Auto, percent));
+    let call = move |number: u64| {
         let flips_before = number / (u64::from(rate) * u64::from(flip_every));
-        let [first, second] = READS_PERCENT;
-        load.call(Protocol::Auto, if flips_before.is_multiple_of(2) { first } else { second })
+        if flips_before.is_multiple_of(2) { first(number) } else { second(number) }
     };
 
     let begin = Instant::now();
-    let mut calls = Calls::new();
-    let mut successful = Vec::new();
-    let note = |ended: EndedCall| {
-        if ended.result.is_ok() {
-            let due_s = ended.due.duration_since(begin).as_secs_f64();
-            successful.push(Call { due_s, took_ms: ended.latency.as_secs_f64() * 1e3 });
-        }
-        calls.note(ended.latency, ended.result);
-    };
-
     let mut watch =
         Watch { gateways: &load.gateways, begin, protocol: String::new(), switches: Vec::new() };
-    let elapsed = tokio::select! {
-        elapsed = open_loop_with(schedule, call, note) => elapsed,
+    let (calls, ended): (_, Vec<EndedCall>) = tokio::select! {
+        measured = open_loop_with(schedule, call) => measured,
         never = watch.poll_for_ever() => match never {},
     };
-    calls.elapsed = elapsed;
+    watch.wait_for_last_switch(calls.elapsed).await?;
 
-    watch.wait_for_last_switch(elapsed).await?;
+    let mut successful = Vec::from_iter(ended.iter().map(|call| Call {
+        due_s: call.due.duration_since(begin).as_secs_f64(),
+        took_ms: call.latency.as_secs_f64() * 1e3,
+    }));
     successful.sort_unstable_by(|one, other| one.due_s.total_cmp(&other.due_s));
     find_slowest(&mut watch.switches, &successful);
 
@@ -140,6 +136,7 @@ pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Flips, Interval)
         flip_every_s: flip_every,
         succeeded: calls.succeeded(),
         failed: calls.failed,
+        remarks: calls.remarks(&interval.name),
         failure: calls.failure,
         switches: watch.switches,
         protocol: watch.protocol,
@@ -318,6 +315,7 @@ impl Flips {
                  before and after it."
             ));
         }
+        lines.extend(self.remarks.clone());
         lines.extend(self.failure.iter().map(|failure| format!("The first failure: {failure}")));
         lines
     }
@@ -461,6 +459,7 @@ mod tests {
             succeeded: 3,
             failed: 0,
             failure: None,
+            remarks: Vec::new(),
             switches,
             protocol: "halfmoon-read".to_owned(),
             calls: [1.0, 6.0, 11.0].map(|due_s| Call { due_s, took_ms: 5.0 }).into(),

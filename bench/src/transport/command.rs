@@ -70,8 +70,8 @@ pub struct Arguments {
     rdma: RdmaSettings,
 
     /// The address at which the other end listens.
-    #[arg(long, hide = true, default_value_t = LOCALHOST)]
-    host: IpAddr,
+    #[arg(long, hide = true, default_value_t = (LOCALHOST, 0).into())]
+    at: SocketAddr,
 
     /// Be the other end of a measurement. The command starts itself with this option.
     #[arg(long, hide = true, value_enum)]
@@ -135,7 +135,7 @@ pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
     options.rdma.choose();
     if let Some(peer) = options.peer {
         let _pinned = options.processor.and_then(pin);
-        serve_as_peer(peer, options.polling.polling(), options.size.len(), options.host)?;
+        serve_as_peer(peer, options.polling.polling(), options.size.len(), options.at)?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(address) = options.serve {
@@ -181,7 +181,7 @@ fn serve_as_peer(
     peer: PeerName,
     polling: Polling,
     sizes: usize,
-    host: IpAddr,
+    address: SocketAddr,
 ) -> anyhow::Result<()> {
     // Standard input ends when the other process does.
     std::thread::spawn(|| {
@@ -191,9 +191,9 @@ fn serve_as_peer(
     });
 
     match peer {
-        PeerName::Raw => raw::serve(polling, host, sizes, print),
-        PeerName::Tcp => serve(TransportKind::Tcp, polling, host, print),
-        PeerName::Rdma => serve(TransportKind::Rdma, polling, host, print),
+        PeerName::Raw => raw::serve(polling, address, sizes, print),
+        PeerName::Tcp => serve(TransportKind::Tcp, polling, address, print),
+        PeerName::Rdma => serve(TransportKind::Rdma, polling, address, print),
     }
 }
 
@@ -211,7 +211,9 @@ fn run_perftest(
         return perftest::run(route, |test| host.start_perftest(test));
     }
     let mut server = None;
-    perftest::run(route, |test| Ok(server.insert(Server::start(test, *address)?).address))
+    perftest::run(route, |test| {
+        Ok(server.insert(Server::start(test, (*address, 0).into())?).address)
+    })
 }
 
 fn perftest_line(perftest: &Result<Perftest, String>) -> String {
@@ -334,7 +336,7 @@ impl Row {
                 }
                 Some(TransportKind::Local | TransportKind::Tcp) | None => LOCALHOST,
             };
-            let peer = Peer::start(*transport, *polling, sizes, host, rdma, processor)?;
+            let peer = Peer::start(*transport, *polling, sizes, (host, 0).into(), rdma, processor)?;
             (peer.address.clone(), Some(peer))
         };
         match transport {
@@ -543,8 +545,9 @@ mod tests {
         let plan = Plan { sizes: vec![64], pings: 3 };
         let (sender, addresses) = std::sync::mpsc::channel();
         let announce = move |address: &str| sender.send(address.to_owned()).unwrap();
-        let peer =
-            std::thread::spawn(move || raw::serve(Polling::Sleeping, LOCALHOST, 1, announce));
+        let peer = std::thread::spawn(move || {
+            raw::serve(Polling::Sleeping, (LOCALHOST, 0).into(), 1, announce)
+        });
         rows[0].measured.add_raw(Polling::Sleeping, &addresses.recv().unwrap(), &plan).unwrap();
         peer.join().unwrap().unwrap();
         rows[1].measure(&plan, &RdmaSettings::default(), None, None).unwrap();

@@ -104,12 +104,13 @@ pub(super) fn serve(
     rdma: &RdmaSettings,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
-    let listener =
-        TcpListener::bind(address).with_context(|| format!("cannot listen at {address}"))?;
+    let listener = listen(address)?;
     announce(&listener.local_addr()?.to_string());
     let (stream, _) = listener.accept()?;
     drop(listener);
-    let host = stream.local_addr()?.ip();
+    // Each measurement listens at this address again, so a firewall has to open only one port.
+    let address = stream.local_addr()?;
+    let host = address.ip();
     let mut connection = BufReader::new(stream);
     send(&mut connection, &halfmoon_rdma::route(host).err().map(|why| format!("{host}: {why}")))?;
 
@@ -121,8 +122,10 @@ pub(super) fn serve(
     while let Some(Request { transport, polling, sizes, perftest }) = receive(&mut connection)? {
         // The last process may still spin.
         drop((peer.take(), server.take()));
+        drop(listen(address)?);
         if let Some(test) = perftest {
-            let started = Server::start(test, host).map(|started| server.insert(started).address);
+            let started =
+                Server::start(test, address).map(|started| server.insert(started).address);
             send(&mut connection, &started)?;
             continue;
         }
@@ -130,10 +133,24 @@ pub(super) fn serve(
         let polling = Polling::ALL.into_iter().find(|known| known.name() == polling);
         let polling = polling.context("the other host names an unknown way of polling")?;
         anyhow::ensure!(sizes <= SIZES_MAX, "{sizes} sizes are more than {SIZES_MAX}");
-        let started = peer.insert(Peer::start(transport, polling, sizes, host, rdma, processor)?);
+        let started =
+            peer.insert(Peer::start(transport, polling, sizes, address, rdma, processor)?);
         send(&mut connection, &started.address)?;
     }
     Ok(())
+}
+
+/// Listens as soon as the port is free. A process with io_uring keeps it for a moment after its end.
+fn listen(address: SocketAddr) -> anyhow::Result<TcpListener> {
+    let deadline = Instant::now() + CONNECT_MAX;
+    loop {
+        match TcpListener::bind(address) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse && Instant::now() < deadline => {
+                std::thread::sleep(CONNECT_MAX / 1000);
+            }
+            listener => return listener.with_context(|| format!("cannot listen at {address}")),
+        }
+    }
 }
 
 fn send(connection: &mut BufReader<TcpStream>, message: &impl Serialize) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! The other end of one measurement: the same program, with the option `--peer`.
 
 use std::io::{BufRead as _, BufReader};
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
@@ -18,12 +18,12 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Starts the process. It listens at `host`.
+    /// Starts the process. It listens at `address`.
     pub(super) fn start(
         transport: Option<TransportKind>,
         polling: Polling,
         sizes: usize,
-        host: IpAddr,
+        address: SocketAddr,
         rdma: &RdmaSettings,
         processor: Option<usize>,
     ) -> anyhow::Result<Self> {
@@ -32,7 +32,7 @@ impl Peer {
         let sizes = vec!["1"; sizes].join(",");
         let mut child = Command::new(std::env::current_exe()?)
             .args(["bench", "transport", "--peer", name, "--polling", polling.name()])
-            .args(["--size", &sizes, "--host", &host.to_string()])
+            .args(["--size", &sizes, "--at", &address.to_string()])
             .args(processor.iter().flat_map(|index| ["--processor".to_owned(), index.to_string()]))
             .args(rdma.arguments())
             .stdin(Stdio::piped())

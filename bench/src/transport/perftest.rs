@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -113,10 +113,10 @@ impl Test {
 
 impl Server {
     /// Starts the server on the adapter that has this address.
-    pub(super) fn start(test: Test, host: IpAddr) -> Result<Self, String> {
-        let route = halfmoon_rdma::route(host).map_err(|why| why.to_string())?;
-        // The system chooses a free port.
-        let address = TcpListener::bind((host, 0)).and_then(|free| free.local_addr());
+    pub(super) fn start(test: Test, address: SocketAddr) -> Result<Self, String> {
+        let route = halfmoon_rdma::route(address.ip()).map_err(|why| why.to_string())?;
+        // For port 0, the system chooses a free one.
+        let address = TcpListener::bind(address).and_then(|free| free.local_addr());
         let address = address.map_err(|error| error.to_string())?;
         let mut command = test.command(&route, address.port());
         Ok(Self { child: spawn(command.stdout(Stdio::null()).stderr(Stdio::null()))?, address })

@@ -2,7 +2,7 @@
 //! block otherwise.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Instant;
 
 use anyhow::ensure;
@@ -18,11 +18,11 @@ use super::MESSAGE_MAX_BYTES;
 /// This process cannot listen, or a connection fails.
 pub fn serve(
     polling: Polling,
-    host: IpAddr,
+    address: SocketAddr,
     connections: usize,
     announce: impl FnOnce(&str),
 ) -> anyhow::Result<()> {
-    let listener = TcpListener::bind((host, 0))?;
+    let listener = TcpListener::bind(address)?;
     announce(&listener.local_addr()?.to_string());
 
     for _ in 0..connections {

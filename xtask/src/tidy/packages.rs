@@ -163,7 +163,14 @@ const PACKAGES: &[Package] = &[
     ),
     node(
         "halfmoon-bench",
-        &["halfmoon", "halfmoon-storage", "halfmoon-verify", "halfmoon-client", "halfmoon-cluster"],
+        &[
+            "halfmoon",
+            "halfmoon-storage",
+            "halfmoon-verify",
+            "halfmoon-client",
+            "halfmoon-cluster",
+            "halfmoon-host",
+        ],
     ),
     node(
         "halfmoon-cli",

@@ -1,0 +1,274 @@
+//! The load generator: it starts calls on a schedule, on as many threads as the rate needs.
+
+use std::future::Future;
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::{Builder, Handle};
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::Instant;
+
+use super::alarm::Alarm;
+use super::pace::{Pace, Queueing};
+use super::{Calls, Notes, Tally};
+use crate::demo::fresh_seed;
+use crate::random::random_from;
+
+/// The usual value of [`Schedule::in_flight_max`].
+const IN_FLIGHT_MAX: usize = 512;
+/// One thread starts at most this many calls in a second, if the machine has enough processors.
+const RATE_PER_THREAD: f64 = 10_000.0;
+/// A load ends if a call has waited for room for this long. It would take far longer than was asked for.
+const BEHIND_MAX: Duration = Duration::from_secs(30);
+/// The time that threads get before the first call is due.
+const HEAD_START: Duration = Duration::from_millis(1);
+
+/// How the starts of calls are spread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
+pub enum Arrivals {
+    /// At equal distances.
+    Even,
+    /// At random, as those of many independent users are.
+    Poisson,
+}
+
+/// The schedule of a load.
+#[derive(Clone, Copy, Debug)]
+pub struct Schedule {
+    /// The number of calls that start in a second.
+    pub rate_per_s: f64,
+    /// The total number of calls.
+    pub count: u64,
+    /// How their starts are spread.
+    pub arrivals: Arrivals,
+    /// The most calls of one thread that are under way at once. Further calls wait, and their latency
+    /// includes the wait.
+    pub in_flight_max: usize,
+}
+
+impl Schedule {
+    /// An even schedule of `duration` at `rate_per_s`.
+    #[must_use]
+    pub fn lasting(duration: Duration, rate_per_s: f64) -> Self {
+        let count = (duration.as_secs_f64() * rate_per_s).ceil() as u64;
+        Self { rate_per_s, count, arrivals: Arrivals::Even, in_flight_max: IN_FLIGHT_MAX }
+    }
+
+    /// When a call starts on an even schedule.
+    pub(crate) fn start_of(&self, index: u64) -> Duration {
+        Duration::from_secs_f64(index as f64 / self.rate_per_s)
+    }
+
+    /// The number and the start of each call.
+    fn starts(self, seed: u64) -> impl Iterator<Item = (u64, Duration)> {
+        (0..self.count).scan(0.0, move |gaps: &mut f64, index| {
+            let start = Duration::from_secs_f64(*gaps / self.rate_per_s);
+            *gaps += match self.arrivals {
+                Arrivals::Even => 1.0,
+                Arrivals::Poisson => {
+                    -(random_from(seed ^ index).max(1) as f64 / u64::MAX as f64).ln()
+                }
+            };
+            Some((index, start))
+        })
+    }
+
+    /// Half of the processors are left to others.
+    fn threads(&self) -> usize {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        ((self.rate_per_s / RATE_PER_THREAD).ceil() as usize).min(processors / 2).max(1)
+    }
+}
+
+/// Runs an open loop. `call` gets the number of each call, counted from 0.
+pub async fn open_loop<F, R>(schedule: Schedule, call: F) -> Calls
+where
+    F: Fn(u64) -> R + Send + Sync + 'static,
+    R: Future<Output = anyhow::Result<()>> + Send + 'static,
+{
+    let (calls, ()) = open_loop_with(schedule, call).await;
+    calls
+}
+
+/// Like [`open_loop`], with notes of the answers.
+pub(crate) async fn open_loop_with<F, R, T, N>(schedule: Schedule, call: F) -> (Calls, N)
+where
+    F: Fn(u64) -> R + Send + Sync + 'static,
+    R: Future<Output = anyhow::Result<T>> + Send + 'static,
+    T: 'static,
+    N: Notes<T>,
+{
+    let tally = Arc::new(Tally::<N>::default());
+    let shared = Arc::clone(&tally);
+    let prepare = move |number, due| -> Prepared {
+        let (work, tally) = (call(number), Arc::clone(&shared));
+        Box::pin(async move {
+            let result = work.await;
+            (number, tally.note(due, result))
+        })
+    };
+
+    let (elapsed, pace, failures) = generate(schedule, schedule.threads(), Arc::new(prepare)).await;
+    let (mut calls, notes) = tally.take(elapsed);
+    failures.into_iter().for_each(|failure| calls.fail(failure));
+    (Calls { pace: Some(pace), ..calls }, notes)
+}
+
+/// A call that begins when it is polled. It returns its number and its latency.
+type Prepared = std::pin::Pin<Box<dyn Future<Output = (u64, Duration)> + Send>>;
+/// Prepares the call with this number, which is due at this time.
+type Prepare = Arc<dyn Fn(u64, Instant) -> Prepared + Send + Sync>;
+
+/// Returns how long the load took, its pace, and the errors of calls or threads that broke off.
+async fn generate(
+    schedule: Schedule,
+    threads: usize,
+    prepare: Prepare,
+) -> (Duration, Pace, Vec<String>) {
+    // Each call under way has a connection. If there are too few files, it counts as failed.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).ok();
+
+    let (runtimes, mut shares) = (runtimes(threads), JoinSet::new());
+    let (seed, begin) = (fresh_seed(), Instant::now() + HEAD_START);
+    for (index, runtime) in runtimes.iter().enumerate() {
+        let starts = schedule.starts(seed).skip(index).step_by(runtimes.len());
+        let starts = starts.map(move |(number, start)| (number, begin + start));
+        shares.spawn_on(start_calls(schedule, starts, Arc::clone(&prepare)), runtime);
+    }
+
+    let (mut pace, mut failures) = (Pace::default(), Vec::new());
+    while let Some(share) = shares.join_next().await {
+        match share.unwrap_or_else(|panic| Err(panic.into())) {
+            Ok((own, errors)) => {
+                pace.merge(&own);
+                failures.extend(errors);
+            }
+            Err(error) => failures.push(format!("the load generator has failed: {error}")),
+        }
+    }
+    // The last call has its share of the time, too.
+    let last_gap = schedule.starts(seed).last().map(|(_, start)| start + schedule.start_of(1));
+    (begin.elapsed().max(last_gap.unwrap_or_default()), pace, failures)
+}
+
+/// Starts the calls of one thread, and waits for their ends. Also returns what has broken off.
+async fn start_calls(
+    schedule: Schedule,
+    starts: impl Iterator<Item = (u64, Instant)>,
+    prepare: Prepare,
+) -> io::Result<(Pace, Vec<String>)> {
+    let (mut alarm, mut running) = (Alarm::new()?, JoinSet::new());
+    let (mut pace, mut queueing, mut errors) =
+        (Pace::default(), Queueing::new(schedule), Vec::new());
+    let mut note = |ended: Result<_, tokio::task::JoinError>| match ended {
+        Ok((number, latency)) => queueing.note(number, latency),
+        Err(panic) => errors.push(panic.to_string()),
+    };
+
+    // A call that waits for room is late because of the cluster, and so are those behind it.
+    let (mut had_no_room, mut ended_at) = (None, None);
+    for (number, due) in starts {
+        std::iter::from_fn(|| running.try_join_next()).for_each(&mut note);
+        if running.len() >= schedule.in_flight_max {
+            running.join_next().await.into_iter().for_each(&mut note);
+            had_no_room = Some(Instant::now());
+            if due.elapsed() > BEHIND_MAX {
+                ended_at = Some(number);
+                break;
+            }
+        }
+
+        let call = prepare(number, due);
+        alarm.wait_until(due).await?;
+        let lateness = had_no_room.map_or(due, |until| due.max(until)).elapsed();
+        running.spawn(call);
+        // The call is sent before this task does anything else.
+        yield_now().await;
+        pace.note_start(lateness);
+    }
+
+    while let Some(ended) = running.join_next().await {
+        note(ended);
+    }
+    errors.extend(ended_at.map(|sent| {
+        format!(
+            "the load was {BEHIND_MAX:?} behind, and has ended after {sent} of {} calls",
+            schedule.count
+        )
+    }));
+    pace.note_end(had_no_room.is_some() || queueing.has_grown());
+    Ok((pace, errors))
+}
+
+/// This runtime, and others on threads of their own. Those stay, so that their connections do.
+fn runtimes(count: usize) -> Vec<Handle> {
+    static OTHERS: Mutex<Vec<Handle>> = Mutex::new(Vec::new());
+    let start = || -> io::Result<Handle> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let handle = runtime.handle().clone();
+        let thread = std::thread::Builder::new().name("load".to_owned());
+        thread.spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        Ok(handle)
+    };
+
+    let mut others = OTHERS.lock().unwrap_or_else(PoisonError::into_inner);
+    // With too few threads, the report says that the generator was late.
+    while others.len() + 1 < count
+        && let Ok(handle) = start()
+    {
+        others.push(handle);
+    }
+    std::iter::once(Handle::current()).chain(others.iter().cloned()).take(count).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    /// A call that panics without printing a message.
+    async fn panicking_call(_number: u64) -> anyhow::Result<()> {
+        std::panic::resume_unwind(Box::new("a bug"))
+    }
+
+    #[tokio::test]
+    async fn every_call_that_panics_counts_as_failed() {
+        let schedule =
+            Schedule { in_flight_max: 2, ..Schedule::lasting(Duration::from_millis(1), 9e3) };
+        let calls = open_loop(schedule, panicking_call).await;
+        assert_eq!((calls.failed, calls.succeeded()), (schedule.count, 0));
+    }
+
+    #[tokio::test]
+    async fn several_threads_start_each_call_once_and_none_early() {
+        let (sender, started) = std::sync::mpsc::channel();
+        let prepare = move |number, due| -> Prepared {
+            let sender = sender.clone();
+            Box::pin(async move {
+                sender.send((number, std::thread::current().id())).unwrap();
+                (number, Instant::now().checked_duration_since(due).unwrap())
+            })
+        };
+        let schedule = Schedule::lasting(Duration::from_millis(50), 1000.0);
+        assert_eq!(generate(schedule, 3, Arc::new(prepare)).await.2, [""; 0]);
+
+        let (mut numbers, threads): (Vec<u64>, HashSet<_>) = started.try_iter().unzip();
+        numbers.sort_unstable();
+        assert_eq!((numbers, threads.len()), (Vec::from_iter(0..50), 3));
+    }
+
+    #[test]
+    fn random_arrivals_have_the_rate_and_exponential_gaps() {
+        let even = Schedule::lasting(Duration::from_secs(100), 100.0);
+        let starts = Vec::from_iter(Schedule { arrivals: Arrivals::Poisson, ..even }.starts(7));
+        assert!((97..103).contains(&starts[9999].1.as_secs()), "{:?}", starts[9999]);
+
+        // One gap in e is longer than the mean.
+        let long = starts.windows(2).filter(|pair| pair[1].1 > pair[0].1 + even.start_of(1));
+        assert!((3500..3850).contains(&long.count()));
+    }
+}

@@ -1,0 +1,131 @@
+//! Tells a change from noise. A ratio of two figures has an interval, which has the true ratio in 99 of 100
+//! runs. Noise multiplies figures, so the calculation is with their logarithms.
+
+use std::fmt;
+
+use serde::Serialize;
+
+/// Two clusters of one build differ by up to this factor, however long they are measured: their files and
+/// their memory lie elsewhere.
+const ALIKE_FACTOR: f64 = 1.03;
+
+/// The quantile 0.995 of Student's t, from these degrees of freedom on.
+const T: [(f64, f64); 12] = [
+    (60.0, 2.66),
+    (30.0, 2.75),
+    (19.0, 2.86),
+    (12.0, 3.05),
+    (9.0, 3.25),
+    (7.0, 3.50),
+    (6.0, 3.71),
+    (5.0, 4.03),
+    (4.0, 4.60),
+    (3.0, 5.84),
+    (2.0, 9.92),
+    (0.0, 63.66),
+];
+
+/// The second figure, divided by the first.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct Ratio {
+    pub(crate) ratio: f64,
+    pub(crate) interval: [f64; 2],
+}
+
+/// The mean of some logarithms.
+struct Mean {
+    value: f64,
+    variance: f64,
+    freedom: f64,
+}
+
+impl Ratio {
+    /// From the ratio in each round of a run that has measured both. `None` without two rounds.
+    pub(crate) fn paired(ratios: &[f64]) -> Option<Self> {
+        Mean::of(ratios).map(Self::of)
+    }
+
+    /// From the rounds of two runs, by Welch's method.
+    pub(crate) fn unpaired(first: &[f64], second: &[f64]) -> Option<Self> {
+        let (first, second) = (Mean::of(first)?, Mean::of(second)?);
+        let variance = first.variance + second.variance;
+        let part = |mean: &Mean| mean.variance.powi(2) / mean.freedom;
+        let freedom = variance.powi(2) / (part(&first) + part(&second));
+        Some(Self::of(Mean { value: second.value - first.value, variance, freedom }))
+    }
+
+    fn of(Mean { value, variance, freedom }: Mean) -> Self {
+        let t = T.into_iter().find(|(from, _)| freedom >= *from).map_or(0.0, |(_, t)| t);
+        let half = t * variance.sqrt();
+        Self { ratio: value.exp(), interval: [value - half, value + half].map(f64::exp) }
+    }
+
+    /// Whether the figures differ by more than noise.
+    pub(crate) fn is_clear(&self) -> bool {
+        self.interval[0] > ALIKE_FACTOR || self.interval[1] < 1.0 / ALIKE_FACTOR
+    }
+
+    /// Judges the second figure by its name. Rates should be high, and all others low.
+    pub(crate) fn verdict(&self, figure: &str) -> &'static str {
+        match (self.is_clear(), (self.ratio > 1.0) == figure.ends_with("/s")) {
+            (false, _) => "no difference",
+            (true, true) => "better",
+            (true, false) => "worse",
+        }
+    }
+}
+
+impl fmt::Display for Ratio {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { ratio, interval: [low, high] } = self;
+        match *high < 1000.0 {
+            true => write!(f, "× {ratio:.2} ({low:.2}–{high:.2})"),
+            false => write!(f, "× {ratio:.2} (from {low:.2})"),
+        }
+    }
+}
+
+impl Mean {
+    /// A round without a successful call has no figure, and is left out.
+    fn of(values: &[f64]) -> Option<Self> {
+        let logs = Vec::from_iter(values.iter().map(|it| it.ln()).filter(|log| log.is_finite()));
+        let count = logs.len() as f64;
+        let value = logs.iter().sum::<f64>() / count;
+        let squares: f64 = logs.iter().map(|log| (log - value).powi(2)).sum();
+        let freedom = count - 1.0;
+        (logs.len() > 1).then(|| Self { value, variance: squares / freedom / count, freedom })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::random::random_from;
+
+    /// Ten rounds with a noise of a tenth.
+    fn rounds(seed: u64, figure: f64) -> Vec<f64> {
+        let noise = |round| (random_from(seed << 8 | round) % 2001) as f64 / 1e4 - 0.1;
+        (0..10).map(|round| figure * noise(round).exp()).collect()
+    }
+
+    #[test]
+    fn about_one_interval_in_a_hundred_misses_the_true_ratio() {
+        let paired = |seed| Ratio::paired(&rounds(seed, 2.0));
+        let unpaired = |seed: u64| Ratio::unpaired(&rounds(seed, 3.0), &rounds(!seed, 6.0));
+        for measure in [paired as fn(u64) -> _, unpaired] {
+            let intervals = (0..2000).map(|seed| measure(seed).unwrap().interval);
+            let misses = intervals.filter(|[low, high]| !(low..high).contains(&&2.0)).count();
+            assert!((5..45).contains(&misses), "{misses}");
+        }
+    }
+
+    #[test]
+    fn a_verdict_needs_an_interval_beyond_what_equal_clusters_differ_by() {
+        let verdict = |ratios: &[f64], figure| Ratio::paired(ratios).map(|it| it.verdict(figure));
+        assert_eq!(verdict(&[5.0], "p50 ms"), None);
+        assert_eq!(verdict(&[1.01; 9], "p50 ms"), Some("no difference"));
+        assert_eq!(verdict(&[1.1, 2.0, 1.2], "p50 ms"), Some("no difference"));
+        assert_eq!(verdict(&[1.1, 1.11, 1.1], "p50 ms"), Some("worse"));
+        assert_eq!(verdict(&[1.1, 1.11, 1.1], "calls/s"), Some("better"));
+    }
+}
