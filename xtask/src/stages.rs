@@ -104,6 +104,7 @@ const LAST: &[Pair] = &[
             Stage(CiAll, "full", || faults::layer("full")),
             Stage(CiAll, "hosts --disasters", || faults::layer("disasters")),
             Stage(CiAll, "hosts --planned", || faults::layer("planned")),
+            Stage(CiAll, "hosts --bench", || faults::layer("variants")),
         ],
         &[],
     ],

@@ -3,6 +3,7 @@
 //! The hosts are containers of systemd-nspawn on one bridge. Everything runs in namespaces of its own, which
 //! disappear with the run, however it ends.
 
+mod benchmarks;
 mod day_two;
 mod disasters;
 mod guard;
@@ -23,7 +24,7 @@ use xtask::hosts::{base, folder, missing_requirement};
 use crate::build;
 use crate::deb::Packages;
 use crate::rdma::{self, Image};
-use crate::run::{Tally, cargo, must_run, succeeds, target};
+use crate::run::{Tally, cargo, has, must_run, succeeds, target};
 use guard::Guard;
 
 #[derive(clap::Args)]
@@ -50,6 +51,10 @@ struct Options {
     /// Run the playbooks while nodes are down instead, on hosts with two networks and a mount for their data
     #[arg(long, conflicts_with_all = ["all", "rdma", "zones", "disasters"])]
     planned: bool,
+    /// Compare variants of the settings with `bench.yml` instead, behind the documented firewall. This needs
+    /// nftables. The reports stay in `target/hosts/reports`
+    #[arg(long, conflicts_with_all = ["all", "rdma", "zones", "disasters", "planned"])]
+    bench: bool,
     /// Begin with the inventory `cloud`: hosts have public addresses, and a round trip of this many ms
     /// between them. This needs nftables
     #[arg(long, value_name = "MS", conflicts_with = "rdma")]
@@ -102,6 +107,15 @@ pub(crate) fn run_planned() -> anyhow::Result<Tally> {
     in_namespaces(&Options { planned: true, ..Options::default() })
 }
 
+/// The run with variants of the settings, as one of many tests.
+pub(crate) fn run_variants() -> anyhow::Result<Tally> {
+    println!("$ hosts --bench");
+    if !has("nft") {
+        return Ok(Tally::skip("hosts --bench", "nftables is not here"));
+    }
+    in_namespaces(&Options { bench: true, ..Options::default() })
+}
+
 /// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
 /// have no access to that network.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
@@ -138,6 +152,7 @@ fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     }
     command.args(options.disasters.then_some("--disasters"));
     command.args(options.planned.then_some("--planned"));
+    command.args(options.bench.then_some("--bench"));
     command.args(options.keep.then_some("--keep"));
     command.args(options.zones.map(|ms| format!("--zones={ms}")));
     if let Some(next) = packages.next {

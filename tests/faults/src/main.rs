@@ -62,6 +62,7 @@ enum Layer {
     Snapshots,
     Disasters,
     Planned,
+    Variants,
 }
 
 #[derive(Default, clap::Args)]
@@ -104,6 +105,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
                 Layer::Snapshots => chaos::with_snapshots()?,
                 Layer::Disasters => hosts::run_disasters()?,
                 Layer::Planned => hosts::run_planned()?,
+                Layer::Variants => hosts::run_variants()?,
             };
             std::fs::write(file, serde_json::to_vec(&tally)?)?;
             return Ok(true);

@@ -79,6 +79,8 @@ recover_paused: false
 # The arguments of `halfmoon bench` in bench.yml, and where on this machine its report goes.
 bench_arguments: [all, --quick]
 bench_report: "{{ lookup('ansible.builtin.env', 'PWD') }}/halfmoon-report"
+# Settings for all nodes, by the name of their variant. bench.yml measures each.
+bench_variants: {}
 # Whether bench.yml first tries the network between each two hosts.
 bench_pairs: true
 # The port at which a host waits, while another one measures the transport to it.

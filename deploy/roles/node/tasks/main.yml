@@ -3,8 +3,14 @@
   when: node_has_secrets_key | bool and not ansible_check_mode
 
 - name: "Allow pinning for the {{ node_name }}"
-  ansible.builtin.copy: {src: pinning.conf, dest: "{{ node_pinning_file | dirname }}/", mode: "0644"}
   when: node_is_pinned | bool
+  block:
+    - name: Copy the file for pinning
+      ansible.builtin.copy: {src: pinning.conf, dest: "{{ node_pinning_file | dirname }}/", mode: "0644"}
+
+    - name: Remember it  # noqa: var-naming[no-role-prefix]
+      ansible.builtin.set_fact:
+        halfmoon_pinning_files: "{{ halfmoon_pinning_files + [node_pinning_file] }}"
 
 - name: Write the settings
   ansible.builtin.import_tasks: settings.yml

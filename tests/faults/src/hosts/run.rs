@@ -12,7 +12,7 @@ use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
 use super::zones::Zones;
-use super::{day_two, disasters, later, planned};
+use super::{benchmarks, day_two, disasters, later, planned};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
@@ -27,7 +27,7 @@ const WORKER: u8 = 11;
 const EMULATED: u8 = 1;
 /// The ports that are open on a host of this inventory: SSH, etcd, the nodes, and their metrics.
 /// `docs/operating/install.md` lists them.
-const PORTS: [u16; 8] = [22, 2379, 2380, 7100, 7101, 7110, 7111, 8080];
+pub(super) const PORTS: [u16; 8] = [22, 2379, 2380, 7100, 7101, 7110, 7111, 8080];
 /// The example program whose function tries to read the files of its cluster.
 pub(super) const PRYING: &str = "prying";
 /// The example program that has the function `count`.
@@ -73,6 +73,9 @@ pub(super) struct Arguments {
     /// Do planned work while nodes are down instead
     #[arg(long)]
     planned: bool,
+    /// Compare variants of the settings instead
+    #[arg(long)]
+    bench: bool,
     /// Keep the hosts until the input ends
     #[arg(long)]
     keep: bool,
@@ -150,7 +153,8 @@ fn take_steps(
     }
 
     if let Some(image) = &arguments.image {
-        return take_rdma_steps(image, prying, machines, &playbooks, &operator, steps);
+        take_rdma_steps(image, prying, machines, &playbooks, &operator, steps)?;
+        return benchmarks::compare_transports(arguments, &playbooks, &operator, steps);
     }
 
     steps.take("three hosts boot", || machines.boot(&HOSTS))?;
@@ -159,6 +163,9 @@ fn take_steps(
     }
     if arguments.planned {
         return planned::run_all(arguments, machines, &playbooks, &operator, steps);
+    }
+    if arguments.bench {
+        return benchmarks::run_all(arguments, machines, &playbooks, &operator, steps);
     }
     let is_cloud = arguments.zones.is_some();
     if is_cloud {
