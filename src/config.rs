@@ -112,7 +112,7 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
     let origins = Origins { path, file_exists, names_server, settings, sources };
     drop_overruled(&mut cli, &origins);
     if let Command::Bench(Bench::Call(call)) = &mut cli.command
-        && origins.of("data_dir") == Origin::Flag
+        && is_data_dir_meant(&matches, &origins)
     {
         call.overrule(&cluster_of_settings(&values).unwrap_or_default());
     }
@@ -123,6 +123,17 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
         cli.common.log = cli.command.default_log().map(str::to_owned);
     }
     Ok((cli, origins))
+}
+
+/// Whether `data_dir` has a stronger source than all else that names a cluster for `bench call`.
+fn is_data_dir_meant(matches: &ArgMatches, origins: &Origins) -> bool {
+    let call = matches.subcommand_matches("bench").and_then(|it| it.subcommand_matches("call"));
+    let other = match call.and_then(|call| call.value_source(halfmoon_bench::CLUSTER_OPTION)) {
+        Some(ValueSource::CommandLine) => Origin::Flag,
+        _ if cluster_of_settings(&Values::new()).is_some() => Origin::Environment,
+        _ => Origin::File,
+    };
+    origins.of("data_dir") > other
 }
 
 /// Refuses the flags for nodes, if the command starts none.
