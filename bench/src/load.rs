@@ -80,12 +80,12 @@ impl<N: Default> Tally<N> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes a call that has ended just now. Returns its latency.
-    fn note<T>(&self, due: Instant, result: anyhow::Result<T>) -> Duration
+    /// Notes a call that has ended. Returns its latency.
+    fn note<T>(&self, due: Instant, end: Instant, result: anyhow::Result<T>) -> Duration
     where
         N: Notes<T>,
     {
-        let latency = due.elapsed();
+        let latency = end - due;
         let (calls, notes) = &mut *self.lock();
         calls.note(latency, result.map(|answer| notes.note(EndedCall { due, latency, answer })));
         latency
@@ -223,7 +223,7 @@ where
                     break;
                 }
                 let result = call(client, number).await;
-                tally.note(start, result);
+                tally.note(start, Instant::now(), result);
             }
         });
     }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use tokio::sync::oneshot;
 
 use super::Caller;
-use crate::load::{Calls, EndedCall, Schedule, open_loop_with, quantile_ms};
+use crate::load::{Calls, EndedCall, Notes, Schedule, open_loop_with, quantile_ms};
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Line, Plot, Point, Width, is_carried};
 use crate::rounds::{Interval, Medians, Rounds};
@@ -52,6 +52,13 @@ struct Samples {
     longest: Vec<Duration>,
 }
 
+/// The calls while they are measured.
+#[derive(Default)]
+struct ByTime {
+    samples: Samples,
+    rounds: [Calls; ROUNDS],
+}
+
 impl Tail {
     pub(super) async fn measure(
         caller: &Caller,
@@ -65,13 +72,13 @@ impl Tail {
         let flushes =
             caller.deployed.directory().map(|directory| flush_beside(directory, schedule));
         let caller = caller.clone();
-        let (all, mut ended): (_, Vec<EndedCall>) =
-            open_loop_with(schedule, move |number| caller.call(number)).await;
-
-        ended.sort_unstable_by_key(|call| call.due);
-        let mut samples = Samples::default();
-        ended.iter().for_each(|call| samples.note(call.due - ended[0].due, call.latency));
-        let medians = medians(&all, &ended);
+        let call = move |number| {
+            let round = usize::try_from(number * ROUNDS as u64 / schedule.count).unwrap_or(0);
+            let (call, due) = (caller.call(number), schedule.start_of(number));
+            async move { call.await.map(|()| (due, round)) }
+        };
+        let (all, ByTime { mut samples, rounds }) = open_loop_with(schedule, call).await;
+        let medians = medians(&all, rounds);
         samples.all = all;
 
         let mut bare_flush = None;
@@ -168,14 +175,20 @@ impl Samples {
     }
 }
 
-/// The figures of calls that are in the order of their starts.
-fn medians(all: &Calls, ended: &[EndedCall]) -> Medians {
+/// A call answers when it was due, and in which round.
+impl Notes<(Duration, usize)> for ByTime {
+    fn note(&mut self, call: EndedCall<(Duration, usize)>) {
+        let (due, round) = call.answer;
+        self.samples.note(due, call.latency);
+        self.rounds[round].note(call.latency, Ok(()));
+    }
+}
+
+fn medians(all: &Calls, parts: [Calls; ROUNDS]) -> Medians {
     let mut rounds = Rounds::new((), NAME.to_owned());
-    for part in ended.chunks(ended.len().div_ceil(ROUNDS).max(1)) {
-        let elapsed = all.elapsed.mul_f64(part.len() as f64 / ended.len() as f64);
-        let mut calls = Calls { elapsed, pace: all.pace.clone(), ..Calls::new() };
-        part.iter().for_each(|call| calls.note(call.latency, Ok(())));
-        rounds.add(calls);
+    for part in parts.into_iter().filter(|part| part.succeeded() > 0) {
+        let elapsed = all.elapsed.mul_f64(part.succeeded() as f64 / all.succeeded() as f64);
+        rounds.add(Calls { elapsed, pace: all.pace.clone(), ..part });
     }
     Medians { failed: all.failed, ..rounds.medians() }
 }

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use halfmoon_api::http::Stopwatch;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::{JoinSet, yield_now};
@@ -82,7 +83,8 @@ impl Schedule {
     }
 }
 
-/// Runs an open loop. `call` gets the number of each call, counted from 0.
+/// Runs an open loop. `call` gets the number of each call, counted from 0. Its future begins a little early,
+/// and has to send its request from its own task. The request leaves when it is due.
 pub async fn open_loop<F, R>(schedule: Schedule, call: F) -> Calls
 where
     F: Fn(u64) -> R + Send + Sync + 'static,
@@ -102,11 +104,11 @@ where
 {
     let tally = Arc::new(Tally::<N>::default());
     let shared = Arc::clone(&tally);
-    let prepare = move |number, due| -> Prepared {
+    let prepare = move |number, due, stopwatch: Stopwatch| -> Prepared {
         let (work, tally) = (call(number), Arc::clone(&shared));
         Box::pin(async move {
-            let result = work.await;
-            (number, tally.note(due, result))
+            let (result, end) = stopwatch.time(work).await;
+            (number, tally.note(due, end, result))
         })
     };
 
@@ -119,7 +121,7 @@ where
 /// A call that begins when it is polled. It returns its number and its latency.
 type Prepared = std::pin::Pin<Box<dyn Future<Output = (u64, Duration)> + Send>>;
 /// Prepares the call with this number, which is due at this time.
-type Prepare = Arc<dyn Fn(u64, Instant) -> Prepared + Send + Sync>;
+type Prepare = Arc<dyn Fn(u64, Instant, Stopwatch) -> Prepared + Send + Sync>;
 
 /// Returns how long the load took, its pace, and the errors of calls or threads that broke off.
 async fn generate(
@@ -181,10 +183,11 @@ async fn start_calls(
             }
         }
 
-        let call = prepare(number, due);
-        alarm.wait_until(due).await?;
+        let stopwatch = Stopwatch::holding();
+        let begin = || drop(running.spawn(prepare(number, due, stopwatch.clone())));
+        alarm.wait_until(due, begin).await?;
         let lateness = had_no_room.map_or(due, |until| due.max(until)).elapsed();
-        running.spawn(call);
+        stopwatch.start();
         // The call is sent before this task does anything else.
         yield_now().await;
         pace.note_start(lateness);
@@ -227,6 +230,9 @@ fn runtimes(count: usize) -> Vec<Handle> {
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
+    use std::io::{BufRead as _, BufReader, Write as _};
+
+    use halfmoon_api::{Client, Request};
 
     use super::*;
 
@@ -244,13 +250,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn several_threads_start_each_call_once_and_none_early() {
+    async fn several_threads_start_each_call_once() {
         let (sender, started) = std::sync::mpsc::channel();
-        let prepare = move |number, due| -> Prepared {
+        let prepare = move |number, _, _| -> Prepared {
             let sender = sender.clone();
             Box::pin(async move {
                 sender.send((number, std::thread::current().id())).unwrap();
-                (number, Instant::now().checked_duration_since(due).unwrap())
+                (number, Duration::ZERO)
             })
         };
         let schedule = Schedule::lasting(Duration::from_millis(50), 1000.0);
@@ -259,6 +265,37 @@ mod tests {
         let (mut numbers, threads): (Vec<u64>, HashSet<_>) = started.try_iter().unzip();
         numbers.sort_unstable();
         assert_eq!((numbers, threads.len()), (Vec::from_iter(0..50), 3));
+    }
+
+    #[tokio::test]
+    async fn no_request_arrives_early_and_a_latency_ends_with_the_last_byte_of_the_answer() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let client = Arc::new(Client::from(listener.local_addr().unwrap()));
+        let even = Schedule::lasting(Duration::from_millis(200), 200.0);
+        let server = std::thread::spawn(move || {
+            let serve = |_| {
+                let (mut stream, _) = listener.accept().unwrap();
+                BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+                let arrived = Instant::now();
+                stream.write_all(b"HTTP/1.0 200 OK\r\ncontent-length: 1\r\n\r\n").unwrap();
+                let answered = Instant::now();
+                stream.write_all(b"1").unwrap();
+                (arrived, answered)
+            };
+            Vec::from_iter((0..even.count).map(serve))
+        });
+
+        let call = move |_| {
+            let client = Arc::clone(&client);
+            async move { Ok(client.send(&Request::metrics()).await.map(|_| Instant::now())?) }
+        };
+        let (calls, ended): (_, Vec<_>) =
+            open_loop_with(Schedule { in_flight_max: 1, ..even }, call).await;
+        assert_eq!(calls.succeeded(), even.count);
+        for (call, (arrived, answered)) in ended.iter().zip(server.join().unwrap()) {
+            let times = [call.due, arrived, answered, call.due + call.latency, call.answer];
+            assert!(times.is_sorted(), "{times:?}");
+        }
     }
 
     #[test]

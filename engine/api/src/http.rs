@@ -1,6 +1,8 @@
 //! A small client for HTTP/1.1 and HTTPS, which keeps connections alive. Its errors say whether a request may
 //! have had an effect.
 
+mod stopwatch;
+
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicU16;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -14,6 +16,8 @@ use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+pub use stopwatch::Stopwatch;
+use stopwatch::{Timed, Timing};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::runtime::{self, Handle};
@@ -78,9 +82,16 @@ impl fmt::Display for Server {
 pub struct Client {
     server: Server,
     /// Each connection is served by the runtime that has made it, so no other one uses it.
-    idle: Mutex<Vec<(runtime::Id, SendRequest<Full<Bytes>>)>>,
+    idle: Mutex<Vec<(runtime::Id, Connection)>>,
     /// The lane version that the server has last named; 0 if it was never asked.
     pub(crate) lane_version: AtomicU16,
+}
+
+/// A connection. It ends when this is dropped.
+#[derive(Debug)]
+struct Connection {
+    sender: SendRequest<Full<Bytes>>,
+    timing: Timing,
 }
 
 /// An answer.
@@ -170,18 +181,20 @@ impl Client {
         loop {
             let idle = self.take_idle();
             let was_idle = idle.is_some();
-            let mut sender = match idle {
-                Some(sender) => sender,
+            let mut connection = match idle {
+                Some(connection) => connection,
                 None => timeout_at(deadline, self.connect())
                     .await
                     .map_err(|_| self.not_sent(io::ErrorKind::TimedOut.into()))??,
             };
 
             let late = |_| RequestError::Timeout(timeout);
-            match timeout_at(deadline, sender.try_send_request(request)).await.map_err(late)? {
+            connection.timing.begin_request();
+            let answer = connection.sender.try_send_request(request);
+            match timeout_at(deadline, answer).await.map_err(late)? {
                 Ok(response) => {
                     let reply = timeout_at(deadline, receive(response)).await.map_err(late)??;
-                    self.give_back(sender);
+                    self.give_back(connection);
                     return Ok(reply);
                 }
                 // The request comes back only if no byte of it was written.
@@ -214,27 +227,27 @@ impl Client {
         request.body(Full::new(call.body)).map_err(RequestError::Malformed)
     }
 
-    fn take_idle(&self) -> Option<SendRequest<Full<Bytes>>> {
+    fn take_idle(&self) -> Option<Connection> {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         let own = Handle::current().id();
         while let Some(index) = idle.iter().rposition(|(runtime, _)| *runtime == own) {
-            let (_, sender) = idle.remove(index);
-            if sender.is_ready() {
-                return Some(sender);
+            let (_, connection) = idle.remove(index);
+            if connection.sender.is_ready() {
+                return Some(connection);
             }
         }
         None
     }
 
-    fn give_back(&self, sender: SendRequest<Full<Bytes>>) {
+    fn give_back(&self, connection: Connection) {
         let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
         if idle.len() == IDLE_MAX {
             idle.remove(0);
         }
-        idle.push((Handle::current().id(), sender));
+        idle.push((Handle::current().id(), connection));
     }
 
-    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RequestError> {
+    async fn connect(&self) -> Result<Connection, RequestError> {
         let address = self.server.address;
         let not_sent = |cause| self.not_sent(cause);
         let stream = TcpStream::connect(address).await.map_err(not_sent)?;
@@ -263,7 +276,7 @@ async fn begin_https(
     stream: TcpStream,
     address: SocketAddr,
     https: &Https,
-) -> Result<SendRequest<Full<Bytes>>, RequestError> {
+) -> Result<Connection, RequestError> {
     let connector = TlsConnector::from(Arc::clone(&https.config));
     let stream = connector.connect(https.name.clone(), stream).await;
     let not_sent = |cause| match halfmoon_tls::tls_error(&cause) {
@@ -273,19 +286,21 @@ async fn begin_https(
     begin_http(stream.map_err(not_sent)?, address).await
 }
 
-/// Begins HTTP on a connection. The connection ends when the returned sender is dropped.
+/// Begins HTTP on a connection.
 async fn begin_http(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     address: SocketAddr,
-) -> Result<SendRequest<Full<Bytes>>, RequestError> {
+) -> Result<Connection, RequestError> {
     let not_sent = |error| RequestError::NotSent { address, cause: io::Error::other(error) };
+    let timing = Timing::default();
+    let stream = Timed { stream, timing: timing.clone() };
     let (sender, connection) = handshake(TokioIo::new(stream)).await.map_err(not_sent)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "connection to {address} ended");
         }
     });
-    Ok(sender)
+    Ok(Connection { sender, timing })
 }
 
 /// Says why TLS has failed. A client finds its authorities in other places than a node does.
