@@ -104,6 +104,8 @@ const ELSEWHERE: &[Rule] = &[
     // `engine/client/tests/client/forwarders.rs`
     Rule::LaggingForwarderKept,
     Rule::ForwarderNotReplaced,
+    Rule::TasksDelayForwarding,
+    Rule::ForwardingStarvesTasks,
     // `engine/node/src/tests/overload.rs`, and `engine/roots/src/calls/sleepers/pages.rs` for the marks
     Rule::AdmittedWithoutMemory,
     Rule::QueuedWithoutMemory,

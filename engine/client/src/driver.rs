@@ -14,7 +14,7 @@ use halfmoon_transport::{
     Access, Endpoint, EndpointOptions, ExposeError, ListenError, Memory, PeerLane, RegionId,
     Transport,
 };
-use halfmoon_wire::{Epoch, Hello, Incarnation, NodeId, Role, SeqNum, Versions};
+use halfmoon_wire::{Epoch, Hello, Incarnation, NodeId, Role, SeqNum, Versions, broken};
 
 use crate::core::{Core, Ended};
 use crate::directory::Directory;
@@ -51,6 +51,8 @@ pub struct Options {
 pub struct Driver<T: Transport, D> {
     endpoint: Endpoint<T>,
     session: Session<D>,
+    /// Whether the last turn has run no tasks.
+    tasks_sat_out: bool,
 }
 
 /// When the next turn is due.
@@ -127,7 +129,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
         assert!(hello.len() <= MAX_HELLO_BYTES);
         let endpoint = Endpoint::new(transport, EndpointOptions { hello, ring_bytes, versions });
         let core = Core::new((node, incarnation), limits, seed, now_ns);
-        Self { endpoint, session: Session::new(core, directory, options) }
+        Self { endpoint, session: Session::new(core, directory, options), tasks_sat_out: false }
     }
 
     /// The executor whose tasks each turn runs.
@@ -187,7 +189,7 @@ impl<T: Transport, D: Directory> Driver<T, D> {
 
     /// Does everything that can be done now. `now_ns` comes from a clock that does not go back.
     pub fn turn(&mut self, now_ns: u64) -> Pace {
-        let Self { endpoint, session } = self;
+        let Self { endpoint, session, tasks_sat_out } = self;
         let executor = session.core().executor.clone();
         executor.set_now(now_ns);
 
@@ -195,7 +197,12 @@ impl<T: Transport, D: Directory> Driver<T, D> {
         session.connect(endpoint);
         session.read_watermarks();
         let has_more_records = session.apply();
-        let has_ready_tasks = executor.run_ready(now_ns);
+        // Other engines need their records to commit, and the tasks may take milliseconds. Messages leave
+        // between two turns, so the tasks sit one turn out, but never two in a row.
+        *tasks_sat_out = session.forward(endpoint)
+            && (!*tasks_sat_out || broken!(ForwardingStarvesTasks))
+            && !broken!(TasksDelayForwarding);
+        let has_ready_tasks = *tasks_sat_out || executor.run_ready(now_ns);
         session.send(endpoint);
         endpoint.flush();
 

@@ -60,6 +60,10 @@ rules! {
     LaggingForwarderKept,
     /// An engine that has lost its forwarder does not follow the sequencer again.
     ForwarderNotReplaced,
+    /// A forwarder runs its tasks before its followers have their records.
+    TasksDelayForwarding,
+    /// A forwarder runs no tasks for as long as records come.
+    ForwardingStarvesTasks,
     /// The sequencer takes every append for a duplicate whose id is not above the highest one that it has
     /// from that engine.
     DedupByHighest,

@@ -221,6 +221,11 @@ impl<D: Directory> Session<D> {
         }
     }
 
+    /// Passes new records on to the engines that follow this one. Returns whether there were any.
+    pub(super) fn forward<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) -> bool {
+        self.followers.forward(&self.core.view.borrow(), endpoint)
+    }
+
     /// Sends what waits: appends in order, then the messages to each peer.
     pub(super) fn send<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
         let nodes = std::mem::take(&mut self.core.outboxes.borrow_mut().to_close);
@@ -230,7 +235,7 @@ impl<D: Directory> Session<D> {
             }
         }
 
-        self.followers.forward(&self.core.view.borrow(), endpoint);
+        self.forward(endpoint);
         self.tend_source(endpoint);
         self.report();
         self.tell_fitness(endpoint);

@@ -114,10 +114,32 @@ fn after_a_takeover_an_engine_follows_the_new_sequencer() {
 }
 
 #[test]
+fn the_tasks_of_a_forwarder_wait_for_its_records_to_leave_but_only_for_one_turn() {
+    let (mut world, mut forwarder) = world_that_follows_forwarder();
+    let mut have_run = Vec::new();
+    for _ in 0..40 {
+        let log = world.driver.log();
+        world.start(async move { log.append(&request(&[], &[TAG])).await });
+        world.rounds(2);
+        let task = forwarder.executor().spawn(async {}).unwrap();
+        assert!(forwarder.turn(world.now_ns).busy || task.is_finished());
+        have_run.push(task.is_finished());
+    }
+    assert!(have_run.contains(&false), "{have_run:?}");
+    assert!(have_run.windows(2).all(|turns| turns.contains(&true)), "{have_run:?}");
+}
+
+#[test]
 fn each_planted_bug_is_found() {
-    for bug in [Broken::LaggingForwarderKept, Broken::ForwarderNotReplaced] {
+    let hanging: fn() = an_engine_leaves_a_forwarder_that_hangs_and_returns_to_it_later;
+    let waiting = the_tasks_of_a_forwarder_wait_for_its_records_to_leave_but_only_for_one_turn;
+    for (bug, test) in [
+        (Broken::LaggingForwarderKept, hanging),
+        (Broken::ForwarderNotReplaced, hanging),
+        (Broken::TasksDelayForwarding, waiting),
+        (Broken::ForwardingStarvesTasks, waiting),
+    ] {
         broken::set(Some(bug));
-        let test = an_engine_leaves_a_forwarder_that_hangs_and_returns_to_it_later;
         let passed = std::panic::catch_unwind(test).is_ok();
         broken::set(None);
         assert!(!passed, "{bug:?}");

@@ -59,8 +59,13 @@ impl Followers {
     }
 
     /// Sends each follower the records that it lacks, until its lane is full. If they are no longer in
-    /// memory, the lane is closed, and the follower turns to the sequencer.
-    pub(super) fn forward<T: Transport>(&mut self, view: &View, endpoint: &mut Endpoint<T>) {
+    /// memory, the lane is closed, and the follower turns to the sequencer. Returns whether any were sent.
+    pub(super) fn forward<T: Transport>(
+        &mut self,
+        view: &View,
+        endpoint: &mut Endpoint<T>,
+    ) -> bool {
+        let mut has_sent = false;
         for Follower { lane, next, .. } in &mut self.engines {
             while let Some(first) = next.filter(|first| *first < view.next_needed()) {
                 let Some((records, after)) = view.span(first, RECORD_MAX_BYTES) else {
@@ -72,7 +77,7 @@ impl Followers {
                 let epoch = view.epoch();
                 Message::Stream { epoch, first, records: &[] }.encode(&mut self.header);
                 match endpoint.send(*lane, &[&self.header, records]) {
-                    Ok(()) => *next = Some(after),
+                    Ok(()) => (*next, has_sent) = (Some(after), true),
                     Err(SendError::Full | SendError::Dead) => break,
                     Err(SendError::TooLong { .. }) => {
                         endpoint.close(*lane);
@@ -81,5 +86,6 @@ impl Followers {
                 }
             }
         }
+        has_sent
     }
 }
