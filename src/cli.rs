@@ -373,11 +373,23 @@ pub(crate) struct Config {
     pub(crate) server: Option<String>,
 
     #[command(flatten)]
+    pub(crate) engines: EngineChoice,
+
+    #[command(flatten)]
     pub(crate) trust: Trust,
 
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct EngineChoice {
+    /// Send a call to any of the engines, and not to the first one that answers.
+    #[arg(long, default_value_t = false, env = "HALFMOON_SPREAD", action = clap::ArgAction::Set,
+        num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "true|false",
+        value_parser = clap::builder::BoolishValueParser::new())]
+    pub(crate) spread: bool,
 }
 
 /// The cluster that a command talks to.
@@ -419,6 +431,9 @@ pub(crate) struct Invoke {
 
     #[command(flatten)]
     pub(crate) target: Target,
+
+    #[command(flatten)]
+    pub(crate) engines: EngineChoice,
 
     /// Calls with the same key are one call, however often they are sent. `k1` and `"k1"` are one key.
     #[arg(long)]

@@ -72,7 +72,15 @@ impl<'a> Session<'a> {
 /// Sends a request to the servers that the target names, or else to the engines of the target's cluster. The
 /// servers are tried one after the other, until one accepts the connection.
 pub(crate) fn send<T>(target: &Target, request: &Request<T>) -> anyhow::Result<T> {
-    let client = client(target, request.is_for_callers())?;
+    send_by(&client(target, request.is_for_callers())?, request)
+}
+
+/// Like [`send`], but begins with any of the engines.
+pub(crate) fn send_to_any<T>(target: &Target, request: &Request<T>) -> anyhow::Result<T> {
+    send_by(&client(target, request.is_for_callers())?.spread(), request)
+}
+
+fn send_by<T>(client: &Client, request: &Request<T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     explain(runtime.block_on(client.send(request)))
 }

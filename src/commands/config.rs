@@ -20,6 +20,7 @@ pub(crate) fn run(
 
     let mut settings = vec![
         ("server", json!(server)),
+        ("spread", json!(options.engines.spread)),
         ("data_dir", json!(layout.root())),
         ("meta", json!(halfmoon_meta::printable_address(&meta))),
         ("engines", json!(cluster.engines)),

@@ -12,7 +12,7 @@ use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::Serialize;
 
 use crate::cli::Invoke;
-use crate::client::send;
+use crate::client::{send, send_to_any};
 use crate::commands::print;
 
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
@@ -112,6 +112,7 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
             None => request.start_at(time),
         };
     }
+    let send = if options.engines.spread { send_to_any } else { send };
     send(&options.target, &request)
 }
 

@@ -8,7 +8,7 @@ use halfmoon_api::{Client, Credentials, Error, ErrorCode, Outcome, Request};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::support::{Dev, Scratch, TIMEOUT, block_on, example};
+use crate::support::{Dev, Scratch, TIMEOUT, block_on, example, halfmoon, text};
 
 async fn send<T>(client: &Client, request: Request<T>) -> Result<T, Error> {
     client.send(&request.timeout(TIMEOUT)).await
@@ -101,4 +101,36 @@ async fn park_and_cancel(client: &Client) {
         }
     };
     assert_eq!(cancelled.unwrap_err().code, ErrorCode::Cancelled);
+}
+
+#[test]
+fn a_client_and_commands_that_spread_read_their_own_writes_at_all_engines() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--engines", "3"]);
+    dev.deploy(&example("counter"));
+    let servers = Vec::from_iter(dev.engines.iter().map(ToString::to_string)).join(",");
+    let client = Client::new(&servers, &Credentials::default()).unwrap().spread();
+    block_on(async {
+        for number in 1..=300 {
+            for function in ["count", "look"] {
+                let count = client.call(function, &format!("{function}-{number}"), "a").await;
+                assert_eq!(count.unwrap(), number.to_string());
+            }
+        }
+    });
+
+    let requests = || {
+        Vec::from_iter(dev.engines.iter().map(|engine| -> u64 {
+            let metrics = block_on(send(&Client::from(*engine), Request::metrics())).unwrap();
+            let lines = metrics.lines().filter(|line| line.starts_with("halfmoon_requests_total"));
+            lines.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+        }))
+    };
+    let before = requests();
+    assert!(before.iter().all(|count| *count > 50), "{before:?}");
+    for key in (0..20).map(|number| format!("--key={number}")) {
+        let output = halfmoon(&["invoke", "--spread", "look", "a", &key, "--server", &servers]);
+        assert_eq!(text(&output.stdout).trim(), "300");
+    }
+    assert!(requests().iter().zip(&before).all(|(now, before)| now > before));
 }

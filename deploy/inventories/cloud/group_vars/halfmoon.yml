@@ -7,3 +7,6 @@ halfmoon_settings:
 # Virtual machines sometimes freeze for a moment. Another sequencer should not take over because of that.
 halfmoon_role_settings:
   sequencer: {suspect_ms: 1000}
+
+# Clients use all engines, and not only the first.
+halfmoon_spread: true

@@ -12,3 +12,6 @@ halfmoon_settings:
 # A sequencer with a machine of its own need not sleep. Its main thread stays on a core near the adapter.
 halfmoon_role_settings:
   sequencer: {polling: busy, processor: auto}
+
+# Clients use all engines, and not only the first.
+halfmoon_spread: true

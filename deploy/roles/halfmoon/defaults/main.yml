@@ -17,6 +17,10 @@ halfmoon_forward: auto
 # Ansible reaches the host at another of its addresses, and clients need tokens.
 halfmoon_http_everywhere: auto
 
+# Whether clients that read the written `halfmoon.toml` spread their calls over all engines. Two of them then see
+# each other's writes some milliseconds late: see docs/operating/http.md.
+halfmoon_spread: false
+
 # The name of the cluster in certificates.
 halfmoon_cluster: halfmoon
 

@@ -109,6 +109,17 @@ impl<T> Request<T> {
         self
     }
 
+    pub(super) fn header_value(&self, name: &str) -> Option<&str> {
+        Some(&self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?.1)
+    }
+
+    pub(super) fn read(&self, reply: &Reply) -> Result<T, Error> {
+        if !reply.status.is_success() {
+            return Err(Error::of_reply(reply));
+        }
+        (self.read)(reply).map_err(|error| Error::unreadable(reply, &error))
+    }
+
     /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
     /// does not know.
     pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
@@ -498,7 +509,16 @@ impl<T> fmt::Debug for Request<T> {
 impl http::Client {
     /// Sends a typed request, and reads its answer.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        let Request { method, path, headers, body, timeout, needs, read } = request;
+        request.read(&self.exchange(request, None).await?)
+    }
+
+    /// Sends a typed request. A `further` header replaces one with its name.
+    pub(super) async fn exchange<T>(
+        &self,
+        request: &Request<T>,
+        further: Option<(&str, String)>,
+    ) -> Result<Reply, Error> {
+        let Request { method, path, headers, body, timeout, needs, .. } = request;
         // Engines drop empty parts of a path. Without its name, the request would be another one.
         if path.contains("//") || path.contains("/?") || path.ends_with('/') {
             return Err(Error::NotSent(NotSent::Malformed("the name or id is empty".to_owned())));
@@ -506,14 +526,13 @@ impl http::Client {
 
         self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout)).await?;
 
-        let headers: Vec<_> = headers.iter().map(|(name, value)| (&**name, &**value)).collect();
-        let (method, body) = (method.clone(), body.clone());
-        let reply =
-            self.send(Call { method, path, headers: &headers, body, timeout: *timeout }).await?;
-        if !reply.status.is_success() {
-            return Err(Error::of_reply(&reply));
+        let mut headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
+        if let Some((name, value)) = &further {
+            headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
+            headers.push((name, value));
         }
-        read(&reply).map_err(|error| Error::unreadable(&reply, &error))
+        let (method, body) = (method.clone(), body.clone());
+        Ok(self.send(Call { method, path, headers: &headers, body, timeout: *timeout }).await?)
     }
 }
 

@@ -26,6 +26,7 @@ class Settings:
         ca: str | os.PathLike[str] | None = None,
         namespace: str | None = None,
         retry_for: Duration = 60,
+        spread: bool | None = None,
     ) -> None:
         """
         Args:
@@ -37,9 +38,12 @@ class Settings:
                 `ca.pem` in `tls_dir`, or else the authorities of the system.
             namespace: The namespace of functions and tables whose names have none.
             retry_for: For how long (seconds) a request is repeated while no engine takes it.
+            spread: Whether calls go to all engines, and not to the first one until it fails. A call still
+                sees what this client has written. The default is the setting `spread`, or else `False`.
         """
         settings = _settings.Settings()
-        self._cluster = Cluster(servers or settings.server(), settings.token(token), namespace, retry_for)
+        servers, spread = servers or settings.server(), settings.spread() if spread is None else spread
+        self._cluster = Cluster(servers, settings.token(token), namespace, retry_for, spread=spread)
         is_secure = any(server.is_secure for server in self._cluster.servers)
         self._open(ssl.create_default_context(cafile=ca or settings.ca()) if is_secure else None)
 

@@ -8,6 +8,7 @@ import math
 import random
 import time
 import uuid
+import zlib
 from collections.abc import Generator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
@@ -16,6 +17,7 @@ from urllib.parse import quote
 from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavailable, Unknown
 from halfmoon._http import Answer, NoAnswer, Request, Server
 from halfmoon._json import encode_json
+from halfmoon._spread import Spread
 from halfmoon._types import Duration, T, to_timedelta
 
 Exchange: TypeAlias = Generator[Request | float, Answer | NoAnswer | None, T]
@@ -63,6 +65,8 @@ class Cluster:
         token: str | None,
         namespace: str | None,
         retry_for: Duration,
+        *,
+        spread: bool = False,
     ) -> None:
         self.servers = [
             Server.parse(it) for it in (servers.split(",") if isinstance(servers, str) else servers)
@@ -72,6 +76,7 @@ class Cluster:
         self._retry_for_s = to_timedelta(retry_for).total_seconds()
         # The engine that has answered last.
         self._current = 0
+        self._spread = Spread(len(self.servers), time.monotonic) if spread else None
 
     def call(
         self,
@@ -161,8 +166,15 @@ class Cluster:
         """Sends a request to one engine after the other, until one takes it or refuses it for good."""
         headers, key = _merge(self._headers, headers), headers.get("idempotency-key")
         index, failures, distrusted, pause_s = self._current, 0, 0, PAUSE_FIRST_S
+        if self._spread:
+            # Requests with one key meet at one engine, which runs the function once for all of them.
+            index = self._spread.choose(zlib.crc32((key or path).encode()))
         while True:
-            answer = yield Request(self.servers[index], method, path, headers, body, wait_s + GRACE_S)
+            sent = time.monotonic()
+            whole = headers | _headers_to_see(self._spread, headers) if self._spread else headers
+            answer = yield Request(self.servers[index], method, path, whole, body, wait_s + GRACE_S)
+            if self._spread:
+                _note(self._spread, index, answer, time.monotonic() - sent)
             if isinstance(answer, Answer) and answer.status in (200, 202):
                 self._current = index
                 return answer
@@ -183,6 +195,22 @@ class Cluster:
                     raise Unknown(answer.why, key) if may_have_begun else Unavailable(answer.why)
                 yield min(pause_s * random.uniform(0.5, 1.0), left_s)
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+
+def _headers_to_see(spread: Spread, given: Mapping[str, str]) -> dict[str, str]:
+    """The headers with which a call sees what its client has seen."""
+    need = spread.need()
+    if isinstance(need, int) and "halfmoon-cursor" not in given:
+        return {"halfmoon-cursor": str(need)}
+    return {} if need is None else {"halfmoon-consistency": "linearizable"}
+
+
+def _note(spread: Spread, engine: int, answer: Answer | NoAnswer | None, took_s: float) -> None:
+    if isinstance(answer, Answer) and answer.status not in (429, 502, 503, 504):
+        cursor = answer.headers.get("halfmoon-cursor", "")
+        spread.note_answer(engine, int(cursor) if cursor.isdecimal() else None)
+    else:
+        spread.note_failure(engine, took_s)
 
 
 def _asked_pause_s(answer: Answer) -> int:

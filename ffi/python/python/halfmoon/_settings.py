@@ -8,6 +8,8 @@ from pathlib import Path
 from typing import Any
 
 DEFAULT_SERVER = "http://localhost:8080"
+YES = ("true", "t", "yes", "y", "on", "1")
+NO = ("false", "f", "no", "n", "off", "0")
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,13 @@ class Settings:
     def server(self) -> str:
         found = self._find("server")
         return found.text if found else DEFAULT_SERVER
+
+    def spread(self) -> bool:
+        found = self._find("spread")
+        word = found.text.strip().lower() if found else "false"
+        if word not in YES + NO:
+            raise ValueError(f"the setting spread is {word!r}, and has to be true or false")
+        return word in YES
 
     def token(self, given: str | None) -> str | None:
         """A token is given as it is, or as `@` and its file."""

@@ -1,0 +1,72 @@
+"""Chooses the engine for each call, and lets the call see what its client has seen at other engines.
+
+Nothing here does I/O. Rust has the same rules, and both run the cases in its `spread.json`.
+"""
+
+import math
+import threading
+from collections.abc import Callable
+from typing import Literal, NamedTuple
+
+# After this time, every engine shows a write by itself. They promise that for half of it. So a client forgets
+# its cursor, which a restored cluster would refuse.
+SETTLED_AFTER_S = 2.0
+# An engine that has failed a request rests for this many times as long as the request took.
+REST_FACTOR = 10
+REST_MIN_S = 1.0
+REST_MAX_S = 60.0
+
+
+class Rest(NamedTuple):
+    """An engine gets no calls while it rests, unless all do."""
+
+    length_s: float = 0.0
+    until: float = -math.inf
+
+
+class Spread:
+    def __init__(self, engines: int, clock: Callable[[], float]) -> None:
+        self._clock, self._lock = clock, threading.Lock()
+        self._rests = [Rest()] * engines
+        # The highest cursor of the answers, and until when calls need it.
+        self._cursor, self._cursor_until = 0, -math.inf
+        # Until this time, the client may know of a write that its cursor does not cover.
+        self._unsure_until = clock() + SETTLED_AFTER_S
+
+    def choose(self, hash: int) -> int:
+        """The engine for a call whose key has this hash."""
+        with self._lock:
+            now = self._clock()
+            ready_by = max(now, min(rest.until for rest in self._rests))
+            ready = [engine for engine, rest in enumerate(self._rests) if rest.until <= ready_by]
+            other, usual = divmod(hash, len(self._rests))
+            chosen = usual if usual in ready else ready[other % len(ready)]
+            # After a rest, only one call tries the engine.
+            if length_s := self._rests[chosen].length_s:
+                self._rests[chosen] = Rest(length_s, now + length_s)
+            return chosen
+
+    def need(self) -> int | Literal["linearizable"] | None:
+        """What a call has to ask for. A number is a cursor."""
+        with self._lock:
+            now = self._clock()
+            if now < self._unsure_until:
+                return "linearizable"
+            return self._cursor if now < self._cursor_until else None
+
+    def note_answer(self, engine: int, cursor: int | None) -> None:
+        """The engine has served a request."""
+        with self._lock:
+            now = self._clock()
+            self._rests[engine] = Rest()
+            if cursor is None:
+                self._unsure_until = now + SETTLED_AFTER_S
+            else:
+                self._cursor = max(self._cursor, cursor) if now < self._cursor_until else cursor
+                self._cursor_until = now + SETTLED_AFTER_S
+
+    def note_failure(self, engine: int, took_s: float) -> None:
+        """The engine has not answered, or cannot serve."""
+        length_s = min(max(REST_FACTOR * took_s, REST_MIN_S), REST_MAX_S)
+        with self._lock:
+            self._rests[engine] = Rest(length_s, self._clock() + length_s)
