@@ -13,7 +13,7 @@ use crate::run::{must_run, succeeds, target};
 
 /// Keyed updates of 100 bytes, for two minutes.
 const USUAL_LOAD: [&str; 5] =
-    ["update_sized", "[{random:1000000},100]", "--keyed", "--clients=1,64", "--rounds=28"];
+    ["update_sized", "[{random:1000000},100]", "--keyed", "--clients=1,64", "--rounds=24"];
 const UP_WITHIN: Duration = Duration::from_secs(60);
 
 #[derive(clap::Args)]
