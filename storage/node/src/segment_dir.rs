@@ -295,8 +295,6 @@ impl SegmentDir {
     /// full, or has files of another size.
     pub(crate) fn recycle(&self, id: SegmentId) -> Result<(), NodeError> {
         let path = self.current_path(id);
-        // Otherwise, each later write to the file would have to remove its pages from the cache first.
-        File::open(&path).map(|file| fadvise(file, 0, None, Advice::DontNeed)).ok();
         let has_other_size = fs::metadata(&path).is_ok_and(|file| file.len() != self.segment_bytes);
         let is_useless = has_other_size || self.free_files()?.len() >= POOL_MAX;
         let result =
@@ -309,6 +307,9 @@ impl SegmentDir {
         let (file, direct) = halfmoon_reactor::open_direct(&path, false)
             .map_err(NodeError::directory("open", &path))?;
         locks::lock(&file, &path)?;
+        // Recovery and readers leave pages in the cache. A write would have to remove them first, in a
+        // thread of the kernel.
+        fadvise(&file, 0, None, Advice::DontNeed).ok();
         Ok(Segment { id, file: Arc::new(file), direct })
     }
 

@@ -109,6 +109,8 @@ pub struct Reactor {
     queues: Vec<VecDeque<Done>>,
     /// The number of completions in all queues.
     untaken: usize,
+    /// The number of writes to files that are under way.
+    writes: usize,
     waker: Waker,
     polling: Polling,
     poller: Poller,
@@ -154,6 +156,7 @@ impl Reactor {
             driver,
             queues: vec![VecDeque::new()],
             untaken: 0,
+            writes: 0,
             waker,
             polling: options.polling,
             poller: Poller::default(),
@@ -240,7 +243,13 @@ impl Reactor {
     fn spin(&mut self, at_most: Duration) -> Result<(), ReactorError> {
         let end = Instant::now() + at_most;
         while !self.has_work()? && Instant::now() < end {
-            std::hint::spin_loop();
+            // A write may need a thread of the kernel on this processor. That would wait for milliseconds,
+            // until the scheduler takes the processor away.
+            if self.writes > 0 {
+                std::thread::yield_now();
+            } else {
+                std::hint::spin_loop();
+            }
         }
         Ok(())
     }
@@ -306,6 +315,7 @@ impl Reactor {
             return;
         }
 
+        self.writes += usize::from(matches!(op, Op::Write { .. }));
         match &mut self.driver {
             Driver::Uring(ring) => ring.start(user, token, op),
             Driver::Poll(poll) => poll.start(user, token, op),
@@ -322,12 +332,13 @@ impl Reactor {
     /// Hands new operations to the kernel, and collects completions. With `wait`, this sleeps until there is
     /// one, for at most this long.
     fn enter(&mut self, wait: Option<Duration>) -> Result<(), ReactorError> {
-        let (queues, untaken) = (&mut self.queues, &mut self.untaken);
+        let (queues, untaken, writes) = (&mut self.queues, &mut self.untaken, &mut self.writes);
         let mut was_woken = false;
         let take = |user: u32, done: Done| {
             if user == WAKER_USER {
                 was_woken = true;
             } else {
+                *writes -= usize::from(matches!(done.op, Op::Write { .. }));
                 queues[user as usize].push_back(done);
                 *untaken += 1;
             }

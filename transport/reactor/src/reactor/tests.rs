@@ -58,6 +58,7 @@ fn a_read_returns_the_written_bytes_and_fewer_at_the_end_of_the_file() {
             let (len, durable) = (BLOCK_BYTES, true);
             let file = Arc::clone(&file);
             reactor.start(user, offset, Op::Write { file, buffer, len, offset, durable });
+            assert_eq!(reactor.writes, 1);
             let done = next_done(&mut reactor, user);
             assert_eq!((done.token, done.result.unwrap()), (offset, BLOCK_BYTES));
             let Op::Write { buffer: back, .. } = done.op else {
