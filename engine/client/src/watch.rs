@@ -143,7 +143,7 @@ impl Watch {
     }
 
     fn findings(&self, members: &[Member], now_ns: u64) -> Findings {
-        let blockage = self.blockage(members);
+        let blockage = self.blockage(members, now_ns);
         let has_better_link =
             |member: &Member| member.watch.lost.is_long() && !member.watch.unanswered.is_long();
         let needs_other_sequencer = blockage.is_some_and(|it| it != Blockage::NoQuorum)
@@ -172,7 +172,7 @@ impl Watch {
         Findings { blockage, needs_other_sequencer, must_stand_aside, stalls }
     }
 
-    fn blockage(&self, members: &[Member]) -> Option<Blockage> {
+    fn blockage(&self, members: &[Member], now_ns: u64) -> Option<Blockage> {
         if !members.is_empty() && !has_quorum_without(members, |it| it.unanswered.is_long()) {
             return Some(Blockage::NoQuorum);
         }
@@ -181,6 +181,18 @@ impl Watch {
         };
         if !has_quorum_without(members, |it| it.lost.is_long()) {
             return Some(Blockage::SequencerCutOff(*sequencer));
+        }
+
+        // Only this engine lacks a member that could stand in for one whose state store stands still.
+        let is_cut_off =
+            |it: &Member| it.watch.unanswered.is_long() && !standing.lost.contains(&it.node);
+        let serves = |it: &&Member| {
+            !it.watch.unanswered.is_long() && it.pace.waited_ns(now_ns) < ANSWER_WITHIN_NS
+        };
+        if members.iter().any(is_cut_off)
+            && members.iter().filter(serves).count() <= members.len() / 2
+        {
+            return Some(Blockage::NoQuorum);
         }
         self.applied.still.is_long().then_some(match standing.tail {
             Some(_) => Blockage::NotFlushed,
