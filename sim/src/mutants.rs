@@ -121,6 +121,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::SpoilerSharesWorkers,
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
+    Rule::IdleLogHoldsCopy,
+    // `engine/client/src/watch/tests.rs`
+    Rule::CutEngineKeepsCalls,
+    Rule::DeafSequencerStays,
     // `sequencer/core/src/fitness/tests.rs`
     Rule::SharedTroubleEvicts,
     Rule::SlowEngineAlwaysEvicted,
@@ -189,6 +193,7 @@ const ELSEWHERE: &[Rule] = &[
     Rule::OlderValueFillsHole,
     Rule::HoleInWritesPassed,
     Rule::HoleCountsAsFolded,
+    Rule::OwnValueFillsNoHole,
     Rule::NeededOldStoreFreed,
     // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
     Rule::ViewMissesWrites,

@@ -5,7 +5,7 @@
 //! earlier checks. Checks are counted, and not timed. So an engine that was paused blames nobody for that.
 
 use halfmoon_wire::health::{Fitness, Standing};
-use halfmoon_wire::{Message, NodeId, NodeStatus, SeqNum};
+use halfmoon_wire::{Message, NodeId, NodeStatus, SeqNum, broken};
 
 use crate::core::Member;
 use crate::log::Log;
@@ -74,12 +74,16 @@ pub(crate) struct Watch {
     standing: Option<(NodeId, Standing)>,
     unanswered: Streak,
     applied: Position,
+    /// What the sequencer knows to be committed. The trimming of the log waits for that.
+    committed: Position,
 }
 
 /// What an engine knows of the progress of a member.
 #[derive(Default)]
 pub(crate) struct MemberWatch {
     status: NodeStatus,
+    /// Whether a request has waited too long for its state store.
+    is_store_late: bool,
     unanswered: Streak,
     lost: Streak,
     durable: Position,
@@ -106,8 +110,11 @@ impl Log {
             self.0.say(Peer::Storage(node), &Message::AskStatus);
         }
         let (mut watch, mut outboxes) = (self.0.watch.borrow_mut(), self.0.outboxes.borrow_mut());
+        for Member { watch, pace, .. } in &mut outboxes.members {
+            watch.is_store_late = pace.waited_ns(self.0.executor.now_ns()) >= ANSWER_WITHIN_NS;
+        }
         watch.count(&mut outboxes.members, self.applied(), self.safe_point());
-        watch.findings(&outboxes.members, self.0.executor.now_ns())
+        watch.findings(&outboxes.members)
     }
 
     /// Tells all sequencers whether this engine can work.
@@ -134,6 +141,8 @@ impl Watch {
         let standing = self.standing.as_ref().map(|(_, standing)| standing);
         let tail = standing.and_then(|standing| standing.tail);
         self.applied.count(applied, tail.unwrap_or(SeqNum::MAX));
+        let open = standing.filter(|standing| standing.tail.is_some());
+        self.committed.count(open.map_or(applied, |open| open.committed), applied);
         for Member { node, watch, .. } in members {
             watch.unanswered.count(true);
             watch.lost.count(standing.is_some_and(|standing| standing.lost.contains(node)));
@@ -142,8 +151,8 @@ impl Watch {
         }
     }
 
-    fn findings(&self, members: &[Member], now_ns: u64) -> Findings {
-        let blockage = self.blockage(members, now_ns);
+    fn findings(&self, members: &[Member]) -> Findings {
+        let blockage = self.blockage(members);
         let has_better_link =
             |member: &Member| member.watch.lost.is_long() && !member.watch.unanswered.is_long();
         let needs_other_sequencer = blockage.is_some_and(|it| it != Blockage::NoQuorum)
@@ -151,11 +160,11 @@ impl Watch {
 
         let is_trimmed = has_quorum_without(members, MemberWatch::does_not_fold);
         let mut stalls = Vec::new();
-        for Member { node, watch, pace, .. } in members {
+        for Member { node, watch, .. } in members {
             let mut add = |is_so: bool, stall| stalls.extend(is_so.then_some((*node, stall)));
             let (is_silent, is_lost) = (watch.unanswered.is_long(), watch.lost.is_long());
             add(is_silent, Stall::Silent);
-            add(!is_silent && pace.waited_ns(now_ns) >= ANSWER_WITHIN_NS, Stall::Store);
+            add(!is_silent && watch.is_store_late, Stall::Store);
 
             let Some((sequencer, standing)) = &self.standing else { continue };
             add(is_lost, Stall::LostBy(*sequencer));
@@ -172,25 +181,27 @@ impl Watch {
         Findings { blockage, needs_other_sequencer, must_stand_aside, stalls }
     }
 
-    fn blockage(&self, members: &[Member], now_ns: u64) -> Option<Blockage> {
+    fn blockage(&self, members: &[Member]) -> Option<Blockage> {
         if !members.is_empty() && !has_quorum_without(members, |it| it.unanswered.is_long()) {
             return Some(Blockage::NoQuorum);
         }
         let Some((sequencer, standing)) = &self.standing else {
             return self.unanswered.is_long().then_some(Blockage::NoSequencer);
         };
-        if !has_quorum_without(members, |it| it.lost.is_long()) {
+        // With a link that is cut one way, engines may hear of flushes of which the sequencer does not.
+        let is_deaf = self.committed.still.is_long()
+            && members.iter().any(|it| it.watch.lost.is_long())
+            && !broken!(DeafSequencerStays);
+        if is_deaf || !has_quorum_without(members, |it| it.lost.is_long()) {
             return Some(Blockage::SequencerCutOff(*sequencer));
         }
 
         // Only this engine lacks a member that could stand in for one whose state store stands still.
         let is_cut_off =
             |it: &Member| it.watch.unanswered.is_long() && !standing.lost.contains(&it.node);
-        let serves = |it: &&Member| {
-            !it.watch.unanswered.is_long() && it.pace.waited_ns(now_ns) < ANSWER_WITHIN_NS
-        };
         if members.iter().any(is_cut_off)
-            && members.iter().filter(serves).count() <= members.len() / 2
+            && !has_quorum_without(members, |it| it.unanswered.is_long() || it.is_store_late)
+            && !broken!(CutEngineKeepsCalls)
         {
             return Some(Blockage::NoQuorum);
         }
@@ -232,3 +243,6 @@ impl Position {
 fn has_quorum_without(members: &[Member], is_out: impl Fn(&MemberWatch) -> bool) -> bool {
     members.iter().filter(|member| !is_out(&member.watch)).count() > members.len() / 2
 }
+
+#[cfg(test)]
+mod tests;

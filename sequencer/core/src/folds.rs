@@ -12,13 +12,15 @@ pub struct Folds {
     members: Vec<MemberProgress>,
     /// How far members have folded the log according to their disk marks. Earlier releases keep no marks.
     marked: Vec<MemberProgress>,
+    /// The members whose last report was 0.
+    at_zero: Vec<NodeId>,
 }
 
 impl Folds {
     /// Starts without any report.
     #[must_use]
     pub fn new(members: &[NodeId]) -> Self {
-        Self { members: MemberProgress::at_start(members), marked: Vec::new() }
+        Self { members: MemberProgress::at_start(members), marked: Vec::new(), at_zero: Vec::new() }
     }
 
     /// Notes that the state store of a node has everything up to `folded`. A node that has lost some of the
@@ -26,7 +28,15 @@ impl Folds {
     pub fn note_folded(&mut self, node: NodeId, folded: SeqNum) {
         if let Some(member) = self.members.iter_mut().find(|member| member.node == node) {
             member.reached = folded;
+            self.at_zero.retain(|other| *other != node);
+            self.at_zero.extend((folded == SeqNum::ZERO).then_some(node));
         }
+    }
+
+    /// Whether a member seems to copy the state: it reports no fold, and another one does.
+    #[must_use]
+    pub fn has_copy(&self) -> bool {
+        !self.at_zero.is_empty() && self.members.iter().any(|it| it.reached > SeqNum::ZERO)
     }
 
     /// The position up to which every member has folded the log.
@@ -101,7 +111,9 @@ mod tests {
         assert_eq!((folds.by_quorum(), folds.by_all()), (SeqNum(40), SeqNum(30)));
 
         // The second node has lost some of the state, and copies it.
+        assert!(!folds.has_copy());
         folds.note_folded(two, SeqNum(0));
+        assert!(folds.has_copy());
         assert_eq!((folds.by_quorum(), folds.by_all()), (SeqNum(30), SeqNum(0)));
     }
 }

@@ -100,6 +100,8 @@ pub struct LogProgress {
     pub folded: SeqNum,
     /// The last record that is not a safe point.
     pub last_non_safe_point: SeqNum,
+    /// Whether a member copies the state.
+    pub has_copy: bool,
 }
 
 /// An engine that has a lease, as the status shows it.
@@ -367,7 +369,8 @@ impl Leases {
     /// Returns the next safe point and start of the log, if it is time to put them into the stream.
     ///
     /// A large move from `current` is made at once. A small one waits until the last move was some time ago.
-    /// An idle log gets at most [`SAFE_POINTS_AFTER`] more safe points.
+    /// An idle log gets at most [`SAFE_POINTS_AFTER`] more safe points, unless a member copies the state.
+    /// That copy may wait for a damaged value which only its source has not deleted yet.
     pub fn next_safe_point(
         &mut self,
         now_ns: u64,
@@ -391,6 +394,7 @@ impl Leases {
 
         // Safe points are records, too. Without this limit, each one would be a reason for the next.
         let limit = SeqNum(log.last_non_safe_point.0.saturating_add(SAFE_POINTS_AFTER));
+        let limit = if log.has_copy && !broken!(IdleLogHoldsCopy) { SeqNum::MAX } else { limit };
         let makes_progress = moves.iter().any(|(from, to)| to.min(&limit) > from);
 
         let is_far =
@@ -572,11 +576,14 @@ mod tests {
     #[test]
     fn each_planted_bug_is_found() {
         use halfmoon_wire::broken::{self, Broken};
-        broken::set(Some(Broken::SeveralHeirsTooEarly));
-        let test = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
-        let passed = std::panic::catch_unwind(test).is_ok();
+        let heirs: fn() = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
+        let idle: fn() = an_idle_log_gets_a_limited_number_of_safe_points;
+        for (bug, test) in [(Broken::SeveralHeirsTooEarly, heirs), (Broken::IdleLogHoldsCopy, idle)]
+        {
+            broken::set(Some(bug));
+            assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
+        }
         broken::set(None);
-        assert!(!passed, "the test passes although there are several heirs too early");
     }
 
     #[test]
@@ -697,7 +704,7 @@ mod tests {
     /// The progress of a log that is committed up to 10,000.
     const fn progress(folded: u64, last_non_safe_point: u64) -> LogProgress {
         let (folded, last_non_safe_point) = (SeqNum(folded), SeqNum(last_non_safe_point));
-        LogProgress { committed: SeqNum(10_000), folded, last_non_safe_point }
+        LogProgress { committed: SeqNum(10_000), folded, last_non_safe_point, has_copy: false }
     }
 
     #[test]
@@ -734,6 +741,10 @@ mod tests {
         let mut next = |log| leases.next_safe_point(SAFE_POINT_PERIOD_NS, point(5000, 0), log);
         assert_eq!(next(after(SAFE_POINTS_AFTER)), None);
         assert_eq!(next(after(SAFE_POINTS_AFTER - 1)), Some(point(5001, 0)));
+
+        let with_copy = LogProgress { has_copy: true, ..after(SAFE_POINTS_AFTER) };
+        let next = leases.next_safe_point(2 * SAFE_POINT_PERIOD_NS, point(5000, 0), with_copy);
+        assert_eq!(next, Some(point(5001, 0)));
     }
 
     #[test]

@@ -265,6 +265,7 @@ impl OpenEpoch {
             committed: self.commit.committed(),
             folded: self.folds.by_quorum(),
             last_non_safe_point: self.order.last_non_safe_point(),
+            has_copy: self.folds.has_copy(),
         };
         let current = self.order.latest_safe_point();
         if let Some(next) = self.leases.next_safe_point(now.mono_ns, current, log) {

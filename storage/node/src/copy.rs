@@ -26,9 +26,9 @@
 //! - C8. The first source sends its pages. Each other one gets a digest of these entries, and sends its own
 //!   page only if that does not begin with them. Either way, the copy learns exactly what the source has.
 //! - C9. A source names the *holes* in its state, and goes on after them. It still counts for a damaged value
-//!   if another source has the same one, or a newer one. What follows from the log may come from the other
-//!   sources alone, and C6 then counts only them. Any other hole may hide an acknowledged write. So its
-//!   source fails there, and another node is asked.
+//!   if another source or this node has the same one, or a newer one. What follows from the log may come from
+//!   the other sources alone, and C6 then counts only them. Any other hole may hide an acknowledged write. So
+//!   its source fails there, and another node is asked.
 //! - C10. The old store may be freed to make room, but only while enough other members answer.
 
 pub(crate) mod feed;
@@ -86,6 +86,8 @@ pub(crate) struct StateCopy {
     log_start: SeqNum,
     /// The hole at which the copy stands, and how often it has met one since it last got on (C9).
     obstacle: Option<(Hole, usize)>,
+    /// What this node has at the last such hole.
+    own_value: Option<Pair>,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
     /// The token of the last request.
@@ -167,6 +169,7 @@ impl StateCopy {
             resumed_at: None,
             log_start: SeqNum::ZERO,
             obstacle: None,
+            own_value: None,
             unused_lanes: Vec::new(),
             last_token: 0,
         }

@@ -47,6 +47,7 @@ use crate::state::bookmarks::Bookmarks;
 use crate::state::cache::Cache;
 use crate::state::collecting::GarbageNotes;
 use crate::state::comparing::OwnOutline;
+use crate::state::damage::OwnValue;
 use crate::state::reading::BinaryRead;
 use crate::state::request::RequestError;
 use crate::state::scan::Scans;
@@ -115,6 +116,7 @@ pub(crate) struct State<F> {
     scans: Scans,
     views: Views,
     own_outline: OwnOutline,
+    own_value: OwnValue,
     /// Damage that was found and not taken yet ([`Self::take_damage`]).
     damage: Option<NodeError>,
     /// Whether the database is mending a value.
@@ -207,6 +209,7 @@ impl<F: Clone> State<F> {
             scans: Scans::default(),
             views: Views::default(),
             own_outline: OwnOutline::None,
+            own_value: OwnValue::None,
             damage: None,
             is_mending: false,
             metrics,
@@ -414,6 +417,8 @@ impl<F: Clone> State<F> {
                 KeyValueEvent::Value { id, value } => {
                     if let Some(read) = self.database_reads.remove(&id) {
                         self.finish_read(read, value, lanes);
+                    } else {
+                        self.own_value.finish(id, value);
                     }
                 }
                 KeyValueEvent::Binary { id, piece } => {

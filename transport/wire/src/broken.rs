@@ -161,6 +161,14 @@ rules! {
     HoleInWritesPassed,
     /// A copy counts as folded as far as a source that cannot read the bases.
     HoleCountsAsFolded,
+    /// A copy waits for a damaged value, although an engine has written that to the new member, too.
+    OwnValueFillsNoHole,
+    /// Garbage collection rests in an idle cluster, although a copy may wait for it.
+    IdleLogHoldsCopy,
+    /// An engine keeps its calls, although its own cut link leaves it too few working state stores.
+    CutEngineKeepsCalls,
+    /// An engine that commits is content with a sequencer that learns of no commit.
+    DeafSequencerStays,
     /// A member frees the room of its old store while its copy depends on that.
     NeededOldStoreFreed,
     /// A range of the state store still counts as empty after a key was written into it.

@@ -46,6 +46,8 @@ pub struct Standing {
     pub epoch: Epoch,
     /// The last position that is ordered. `None`: the sequencer is still taking over.
     pub tail: Option<SeqNum>,
+    /// The last position that the sequencer knows to be committed.
+    pub committed: SeqNum,
     /// The members that do not answer the sequencer.
     pub lost: Vec<NodeId>,
     /// The members for whose disks the takeover waits.
@@ -82,7 +84,7 @@ impl Health {
                 out.u8(1).epoch(standing.epoch).option(standing.tail, |out, tail| {
                     out.seq(tail);
                 });
-                put_members(out, &standing.lost);
+                put_members(out.seq(standing.committed), &standing.lost);
                 put_members(out, &standing.awaited);
                 out.u8(standing.is_slow.into()).u8(standing.must_stand_aside.into());
             }
@@ -101,6 +103,7 @@ impl Health {
             1 => Self::Standing(Box::new(Standing {
                 epoch: reader.epoch()?,
                 tail: reader.option(Reader::seq)?,
+                committed: reader.seq()?,
                 lost: take_members(reader)?,
                 awaited: take_members(reader)?,
                 is_slow: reader.flag()?,

@@ -155,6 +155,7 @@ fn health_samples() -> impl Iterator<Item = Health> {
         Health::Standing(Box::new(Standing {
             epoch: Epoch(4),
             tail,
+            committed: SeqNum(7),
             lost: vec![NodeId(1)],
             awaited: vec![NodeId(2), NodeId(3)],
             is_slow: tail.is_some(),

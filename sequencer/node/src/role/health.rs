@@ -4,7 +4,7 @@
 use halfmoon_order::desertion::{Desertion, Petition};
 use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness, Health, Standing};
 use halfmoon_wire::version::TROUBLES;
-use halfmoon_wire::{Epoch, Message, NodeId};
+use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
 use super::messages::Sender;
 use super::{Core, Heartbeats, Stage};
@@ -46,6 +46,7 @@ impl Core {
         let mut standing = Standing {
             epoch: self.epoch,
             tail: None,
+            committed: SeqNum::ZERO,
             lost: self.heartbeats.as_ref().map(Heartbeats::lost).unwrap_or_default(),
             awaited: Vec::new(),
             is_slow: self.health.stalls.is_slow(),
@@ -67,6 +68,7 @@ impl Core {
             }
             Stage::Open(open) => {
                 standing.tail = Some(open.order.tail());
+                standing.committed = open.commit.committed();
                 standing.must_stand_aside =
                     open.leases.note_fitness(now.mono_ns, node, incarnation, fitness);
             }

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::ops::Bound;
 
 use halfmoon_fold::Key;
+use halfmoon_fold::key::Kind;
 use halfmoon_storage::{Hole, KeyValueEvent, Page, Pair};
 
 use super::{DatabaseFiles, Drive};
@@ -56,7 +57,7 @@ impl DatabaseFiles {
     /// What a scan gets of this page.
     pub(super) fn scanned(&mut self, id: u64, whole: Page) -> KeyValueEvent {
         let read = |pair: Pair| match self.is_damaged(&pair) {
-            true => Ok::<_, Infallible>(Err(Hole::of_large(pair.0, &pair.1))),
+            true => Ok::<_, Infallible>(Err(hole_of(pair))),
             false => Ok(Ok(pair)),
         };
         match Page::until_hole(whole.items.into_iter(), read) {
@@ -69,4 +70,10 @@ impl DatabaseFiles {
             }
         }
     }
+}
+
+/// What the real database knows of a damaged value. It has no pointers for what follows from the log.
+fn hole_of((key, value): Pair) -> Hole {
+    let is_folded = Kind::Base.matches(&key) || Kind::Result.matches(&key);
+    if is_folded { Hole::of_long(key, &value) } else { Hole::of_large(key, &value) }
 }

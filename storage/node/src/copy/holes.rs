@@ -5,13 +5,18 @@ use std::time::Instant;
 use halfmoon_wire::{SeqNum, broken};
 
 use super::{Source, StateCopy};
-use crate::state::Hole;
 use crate::state::selection::is_outlined;
+use crate::state::{Hole, Pair};
 
 impl StateCopy {
     /// The hole at which the copy stands, and how often it has tried to get past.
     pub(crate) const fn obstacle(&self) -> Option<&(Hole, usize)> {
         self.obstacle.as_ref()
+    }
+
+    /// Notes a value that this node has durably. Engines write to it while it copies.
+    pub(crate) fn note_own_value(&mut self, own: Pair) {
+        self.own_value = Some(own).filter(|_| !broken!(OwnValueFillsNoHole));
     }
 
     /// How far the log is folded into the next key. `None` if a hole keeps that key from being merged.
@@ -46,7 +51,8 @@ impl StateCopy {
     }
 
     fn unfilled_hole<'a>(&self, source: &'a Source, key: &[u8]) -> Option<&'a Hole> {
-        let mut intact = self.sources.iter().filter_map(|other| other.feed.front());
+        let of_sources = self.sources.iter().filter_map(|other| other.feed.front());
+        let mut intact = of_sources.chain(&self.own_value);
         source.feed.hole_at(key).filter(|hole| !intact.any(|pair| hole.is_filled_by(pair)))
     }
 }

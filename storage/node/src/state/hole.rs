@@ -29,6 +29,13 @@ impl Hole {
         Self::of_value(key, cell.map_or(Clue::None, |(rank, _)| Clue::Rank(rank)))
     }
 
+    /// The hole of a long value in the database, which knows its checksum.
+    #[must_use]
+    pub fn of_long(key: Key, value: &[u8]) -> Self {
+        let clue = Clue::Checksum(checksum(&key, value));
+        Self::of_value(key, clue)
+    }
+
     pub(crate) fn of_value(key: Key, clue: Clue) -> Self {
         Self { first: key.clone(), last: key, clue }
     }

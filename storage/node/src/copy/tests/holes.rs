@@ -64,6 +64,21 @@ fn sources_fill_the_holes_of_each_other() {
 }
 
 #[test]
+fn a_write_that_the_new_member_has_got_fills_a_hole_unless_it_is_older() {
+    for (own_cursor, ends) in [(1, false), (2, true), (3, true)] {
+        let (mut fixture, mut own) = (Fixture::new(&[1, 2]), TestSource::default());
+        fixture.source(1).put_cell(1, 2);
+        fixture.source(1).damage(&cell_key(1));
+        assert!(!fixture.ends_within(40));
+
+        own.put_cell(1, own_cursor);
+        let (key, value) = own.stored.pop_first().unwrap();
+        fixture.copy.note_own_value((key.into(), value.into()));
+        assert_eq!(fixture.ends_within(40), ends);
+    }
+}
+
+#[test]
 fn bases_come_from_one_source_if_the_log_has_all_that_it_has_not_folded_but_cells_do_not() {
     for (start, end, log_start, ends) in
         [(b"b", b"c", 10, true), (b"b", b"c", 11, false), (b"c", b"d", 0, false)]
@@ -140,7 +155,11 @@ fn each_planted_bug_is_found() {
         a_copy_never_gets_an_older_cell_than_a_quorum_had_and_ends_if_the_newest_is_intact_anywhere;
     let bases =
         bases_come_from_one_source_if_the_log_has_all_that_it_has_not_folded_but_cells_do_not;
-    let bugs: [(Broken, fn()); 4] = [
+    let bugs: [(Broken, fn()); 5] = [
+        (
+            Broken::OwnValueFillsNoHole,
+            a_write_that_the_new_member_has_got_fills_a_hole_unless_it_is_older,
+        ),
         (Broken::OlderValueFillsHole, cells),
         (Broken::HoleInWritesPassed, cells),
         (Broken::HoleCountsAsFolded, bases),

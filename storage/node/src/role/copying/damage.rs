@@ -66,6 +66,7 @@ impl<D: Disk> Core<D> {
         let first = self.state.next_damaged(&[]);
         self.copying.watch.has_flaws = first.is_some();
         self.steer_mend(first);
+        self.fill_hole();
         self.watch_progress();
         self.free_old_store()
     }
@@ -120,6 +121,16 @@ impl<D: Disk> Core<D> {
         if let Stage::Mend(mend) = &self.copying.stage {
             self.closing.extend(mend.copy.lanes());
             self.copying.stage = Stage::Complete;
+        }
+    }
+
+    /// Shows the copy what this node has where a source has a hole (C9).
+    fn fill_hole(&mut self) {
+        if let Stage::Copy(copy) = &mut self.copying.stage
+            && let Some(key) = copy.obstacle().and_then(|(hole, _)| hole.key())
+            && let Some(own) = self.state.read_own_value(key)
+        {
+            copy.note_own_value(own);
         }
     }
 
