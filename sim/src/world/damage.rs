@@ -1,7 +1,7 @@
 //! Damages single values on the disks of members. Each stays intact on all other members, so neither this nor
 //! the loss of a member may lose it, or stop a copy.
 
-use halfmoon_fold::key::Kind;
+use halfmoon_fold::key::{Kind, TOMBSTONE_BYTES};
 use halfmoon_storage::Pair;
 
 use super::World;
@@ -35,7 +35,9 @@ impl World {
         pairs.retain(|(key, _)| KINDS.iter().any(|kind| kind.matches(key)));
         for _ in 0..DAMAGED_MAX.min(pairs.len()) {
             let pair = pairs.swap_remove(random.index(pairs.len()));
-            if members.iter().all(|member| has_intact(member, &pair)) {
+            // A tombstone has only its head, which the database keeps with the key.
+            let is_tombstone = Kind::Cell.matches(&pair.0) && pair.1.len() == TOMBSTONE_BYTES;
+            if !is_tombstone && members.iter().all(|member| has_intact(member, &pair)) {
                 members[random.index(members.len())].drive().damage(pair);
             }
         }
