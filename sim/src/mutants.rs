@@ -150,6 +150,14 @@ const ELSEWHERE: &[Rule] = &[
     Rule::NoteInOtherPart,
     Rule::NeedInOtherPart,
     Rule::SlicesOutOfOrder,
+    Rule::NamingResultLapses,
+    Rule::FirstInitUnread,
+    Rule::NotedResultUnread,
+    Rule::FingerprintNotPacked,
+    // `storage/node/src/state/store/results/tests.rs`
+    Rule::NewResultLapses,
+    Rule::LapseUncoversInit,
+    Rule::LapseNotWritten,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/node/fold.rs`
@@ -205,6 +213,8 @@ const ELSEWHERE: &[Rule] = &[
     Rule::FilterFromLaggingNode,
     Rule::FilterTakesOldList,
     Rule::FilterAnswersEarly,
+    Rule::FilterForgetsRecent,
+    Rule::RenewalMissesInit,
     Rule::TooOldIsAbsent,
     Rule::DeploymentTooLate,
     Rule::ReachOfLatestDeployment,

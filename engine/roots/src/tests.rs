@@ -171,6 +171,8 @@ fn each_planted_bug_of_the_filter_of_kept_results_is_found() {
         (Broken::FilterFromLaggingNode, model),
         (Broken::FilterIgnoresGap, model),
         (Broken::FilterTakesOldList, model),
+        (Broken::FilterForgetsRecent, model),
+        (Broken::RenewalMissesInit, model),
     ]);
 }
 

@@ -175,6 +175,8 @@ impl DatabaseFiles {
             self.folded = upto;
         }
         let changed = writes.keys().cloned().collect();
+        let lapsed = self.current.0.iter().filter(|(key, value)| result.drops(key, value));
+        writes.extend(lapsed.map(|(key, _)| (key.clone(), None)));
         self.change(Change::Collected(writes));
         (result, changed)
     }

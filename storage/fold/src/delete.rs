@@ -32,7 +32,7 @@ pub struct Delete {
     /// at such a position, the task removes its base.
     pub deletions: Range<u64>,
     /// The range for [`Kind::ExpiryNote`]: times, in ns since 1970. The task deletes the results that were
-    /// kept until then.
+    /// kept until then. The store itself drops all short results that expire before the end (F8).
     pub expiries: Range<u64>,
     /// The range for [`Kind::UnnamedNote`]: positions up to which the log was folded when the notes were
     /// written. The task deletes the stored value or binary of each note, unless something names it now.

@@ -6,12 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
-use halfmoon_wire::{ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag};
+use halfmoon_wire::{
+    InstanceId, ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag,
+};
 
 use crate::binaries::Need;
 use crate::key::{self, Key, Kind};
 use crate::task::{add_note, fetch_each};
-use crate::value::{Base, BaseValue, StampedNote};
+use crate::value::{Base, BaseValue, StampedNote, short_until};
 use crate::{Outcome, Partition, StoreContents, TaskResult, Writes};
 
 /// A task that folds records.
@@ -26,8 +28,8 @@ pub struct Fold {
     pub keep_results_ns: u64,
     /// The node's stamp, for the notes of results (F5).
     pub stamp: u64,
-    /// After a crash or a copy, the store may have bases that are ahead of the folded records. None of them
-    /// has a later position than this (F6).
+    /// After a crash or a copy, the store may have bases and results that are ahead of the folded records.
+    /// None of them has a later position or cursor than this (F6).
     pub ahead_upto: SeqNum,
 }
 
@@ -37,6 +39,8 @@ pub(crate) struct FoldShare {
     fold: Fold,
     /// The effects of each slice, in the order of the log.
     slices: Vec<Contents>,
+    /// The position of the first record.
+    first: SeqNum,
     latest_ns: u64,
 }
 
@@ -59,14 +63,16 @@ pub struct DecodedSlice {
 struct Contents {
     /// The writes in the order of the log, each as the key and the value of a base.
     writes: Vec<(Key, Vec<u8>)>,
-    /// The Inits and Finishes in the order of the log, each with the key of its root's result.
-    roots: Vec<(Key, Box<RootContents>)>,
+    /// The Inits and Finishes in the order of the log.
+    roots: Vec<RootRecord>,
     deployments: Vec<DeploymentRecord>,
     /// The stored values that the records name, and the binaries that a deployment names as unused.
     deletion_candidates: BTreeSet<Key>,
     /// The binaries that roots may still need, each with the position of the last record that says so.
     needs: BTreeMap<Need, SeqNum>,
 }
+
+type RootRecord = (InstanceId, Box<RootContents>);
 
 /// What the records of a fold say about one root.
 #[derive(Default)]
@@ -108,13 +114,15 @@ impl Fold {
         decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
     ) -> Result<Vec<FoldShare>, E> {
         let (records, keep_results_ns) = (std::mem::take(&mut self.records), self.keep_results_ns);
+        let first = records.iter().flat_map(|part| Records::again(part)).flatten().next();
+        let first = first.map_or(self.upto, |record| record.seq());
         let slices = records.chunks(records.len().div_ceil(partition.parts()).max(1));
         let slices =
             slices.map(|some| Slice { records: some.to_vec(), partition, keep_results_ns });
         let decoded = decode(slices.collect())?;
 
         let latest_ns = decoded.iter().map(|slice| slice.latest_ns).max().unwrap_or(0);
-        let share = |_| FoldShare { fold: self.clone(), slices: Vec::new(), latest_ns };
+        let share = |_| FoldShare { fold: self.clone(), slices: Vec::new(), first, latest_ns };
         let mut shares: Vec<_> = (0..partition.parts()).map(share).collect();
         for slice in decoded {
             shares.iter_mut().zip(slice.parts).for_each(|(share, own)| share.slices.push(own));
@@ -140,7 +148,8 @@ impl Slice {
 
 impl FoldShare {
     pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, mut slices, latest_ns } = self;
+        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, mut slices, first, latest_ns } =
+            self;
         if broken!(SlicesOutOfOrder) {
             slices.reverse();
         }
@@ -155,8 +164,9 @@ impl FoldShare {
             stamp,
         };
         changes.write_bases(store, contents.writes, ahead_upto)?;
-        let roots = combine_roots(contents.roots);
-        fetch_each(store, roots, |key, root, found| changes.write_result(key, found, *root))?;
+        let known_upto =
+            if broken!(FirstInitUnread) { ahead_upto } else { ahead_upto.max(first.prev()) };
+        changes.write_results(store, combine_roots(contents.roots), known_upto)?;
         changes.write_deployments(store, &contents.deployments)?;
 
         let Changes { mut writes, unnamed, first_expiry_ns, .. } = changes;
@@ -176,20 +186,18 @@ fn parse_own(base: &[u8]) -> Base<'_> {
 }
 
 /// Combines what the records say about each root.
-fn combine_roots(in_order: Vec<(Key, Box<RootContents>)>) -> BTreeMap<Key, Box<RootContents>> {
-    let mut roots = BTreeMap::<_, Box<RootContents>>::new();
-    for (key, next) in in_order {
+fn combine_roots(mut in_order: Vec<RootRecord>) -> Vec<RootRecord> {
+    in_order.sort_by_key(|(id, _)| *id);
+    in_order.dedup_by(|(next_id, next), (id, root)| {
         // Once the result of a root has expired, a new root can have the same idempotency key, and so the
         // same id. The new root replaces the old one.
-        if next.init.is_none()
-            && let Some(root) = roots.get_mut(&key)
-        {
-            (root.end, root.ended_at) = (next.end, next.ended_at);
-        } else {
-            roots.insert(key, next);
+        if next_id == id {
+            next.init = next.init.take().or_else(|| root.init.take());
+            std::mem::swap(root, next);
         }
-    }
-    roots
+        next_id == id
+    });
+    in_order
 }
 
 impl Contents {
@@ -262,15 +270,13 @@ impl DecodedSlice {
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
         for init in entry.inits().filter(|init| init.keeps_result && !is_checkpoint) {
             let root = RootContents { init: Some(init.clone()), ..RootContents::default() };
-            let key = key::result(init.root);
-            self.part_of(&key).roots.push((key, Box::new(root)));
+            self.part_of(&key::result(init.root)).roots.push((init.root, Box::new(root)));
         }
 
         if let Body::Finish { status, result, point, trail, .. } = entry.body {
             let end = Some(End { status, result, point, kept_until_ns, trail });
             let root = RootContents { init: None, end, ended_at: seq };
-            let key = key::result(entry.instance);
-            self.part_of(&key).roots.push((key, Box::new(root)));
+            self.part_of(&key::result(entry.instance)).roots.push((entry.instance, Box::new(root)));
         }
     }
 }
@@ -335,6 +341,30 @@ impl Changes {
         }
     }
 
+    /// Writes what is kept of roots. No result in the store has a later cursor than `known_upto`. The old
+    /// result is read only where it matters (F6).
+    fn write_results<S: StoreContents>(
+        &mut self,
+        store: &S,
+        roots: Vec<RootRecord>,
+        known_upto: SeqNum,
+    ) -> Result<(), S::Error> {
+        let notes = Kind::ExpiryNote as u8;
+        let has_notes = !roots.is_empty()
+            && !store.keys(&[notes], &[notes + 1], 1)?.is_empty()
+            && !broken!(NotedResultUnread);
+        let mut to_read = Vec::new();
+        for (id, root) in roots {
+            let key = key::result(id);
+            if !has_notes && root.init.as_ref().is_some_and(|init| init.cursor > Some(known_upto)) {
+                self.write_result(key, None, *root);
+            } else {
+                to_read.push((key, root));
+            }
+        }
+        fetch_each(store, to_read, |key, root, found| self.write_result(key, found, *root))
+    }
+
     /// Writes the kept result of a root: its Init, and its end once that is folded. `found` is what the store
     /// has.
     fn write_result(&mut self, key: Key, found: Option<&[u8]>, root: RootContents) {
@@ -348,7 +378,8 @@ impl Changes {
                 self.unnamed.insert(key::value_of(&value));
             });
             // Its note loses the stamp. Otherwise, the new result would be deleted in its place (F5).
-            if let Some(end) = expired.end.filter(|_| !broken!(StampOutlivesResult)) {
+            let has_note = short_until(&expired, found.map_or(0, <[u8]>::len)).is_none();
+            if let Some(end) = expired.end.filter(|_| has_note && !broken!(StampOutlivesResult)) {
                 add_note(&mut self.writes, key::note(Kind::ExpiryNote, end.kept_until_ns, &key));
             }
         }
@@ -377,13 +408,15 @@ impl Changes {
 
         if has_changed {
             let stored = kept.encode();
-            if let Some(end) = &kept.end {
+            let expiry_ns = kept.end.as_ref().map(|end| end.kept_until_ns);
+            self.first_expiry_ns = self.first_expiry_ns.min(expiry_ns.unwrap_or(u64::MAX));
+            if let Some(expiry_ns) =
+                expiry_ns.filter(|_| short_until(&kept, stored.len()).is_none())
+            {
                 let result_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
                 let stamped = StampedNote { stamp: self.stamp, result_bytes };
                 let value = if names_values { Vec::new() } else { stamped.encode() };
-                let note = key::note(Kind::ExpiryNote, end.kept_until_ns, &key);
-                self.writes.insert(note, Some(value));
-                self.first_expiry_ns = self.first_expiry_ns.min(end.kept_until_ns);
+                self.writes.insert(key::note(Kind::ExpiryNote, expiry_ns, &key), Some(value));
             }
             self.writes.insert(key, Some(stored));
         }

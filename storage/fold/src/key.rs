@@ -151,6 +151,13 @@ pub fn result(root: InstanceId) -> Key {
     key.into()
 }
 
+/// The root of the result with this key.
+#[must_use]
+pub fn root_of(result: &[u8]) -> Option<InstanceId> {
+    let id = result.strip_prefix(&[Kind::Result as u8])?;
+    Some(InstanceId(u128::from_be_bytes(id.try_into().ok()?)))
+}
+
 /// Parses the key of a cell, a base or a stored value. Only a stored value has an id.
 #[must_use]
 pub fn parse_object(key: &[u8]) -> Option<(ObjectKey<'_>, Option<ValueId>)> {

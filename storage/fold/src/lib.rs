@@ -32,9 +32,12 @@
 //!   starts, and when it copies a result or a note.
 //! - F6. A fold reads the old base for two reasons: it may be newer, and it may name a stored value. So a
 //!   base is written unread if its position is after [`Fold::ahead_upto`], and the store has no stored value
-//!   of its table. If such a value comes late, the sweep finds it.
+//!   of its table. If such a value comes late, the sweep finds it. Likewise, a result is written unread if
+//!   its root began after all that the store can have, and no result has a note.
 //! - F7. A store may have several *parts*, of which each keeps or loses its last writes alone. All keys that
 //!   one decision reads or writes are in one part ([`Partition`]). So F1 to F6 hold for each part by itself.
+//! - F8. A *short* result has no note, and no task deletes it ([`lapses_at`]). It *lapses*: the store drops
+//!   it when a [`Delete`] has reached its time.
 //!
 //! The formats of keys and values are in `docs/formats/state.md`.
 
@@ -44,6 +47,7 @@ mod binaries;
 mod delete;
 mod fold;
 pub mod key;
+mod packed;
 mod partition;
 mod sweep;
 mod task;
@@ -52,7 +56,8 @@ mod value;
 pub use delete::Delete;
 pub use fold::{DecodedSlice, Fold, Slice};
 pub use key::Key;
+pub use packed::Names;
 pub use partition::Partition;
 pub use sweep::Sweep;
 pub use task::{DeletedCounts, Outcome, RangeEnds, Share, StoreContents, Task, TaskResult, Writes};
-pub use value::{Base, BaseValue, expiry_ns, is_at_least_as_new};
+pub use value::{Base, BaseValue, SHORT_BELOW_BYTES, expiry_ns, is_at_least_as_new, lapses_at};

@@ -7,7 +7,7 @@ use halfmoon_wire::SeqNum;
 
 use crate::fold::FoldShare;
 use crate::key::Key;
-use crate::{Base, DecodedSlice, Delete, Fold, Partition, Slice, Sweep};
+use crate::{Base, DecodedSlice, Delete, Fold, Partition, Slice, Sweep, lapses_at};
 
 /// The contents of a state store, as a task reads them.
 pub trait StoreContents {
@@ -38,7 +38,8 @@ pub trait StoreContents {
         Ok(self.get(base)?.is_some_and(|stored| Base::has_value(stored.as_ref())))
     }
 
-    /// The keys from `from` on and below `upto`, in order, at most `max`. No values are read.
+    /// The keys from `from` on and below `upto`, in order, at most `max`. No values are read, so the keys of
+    /// lapsed results may be among them.
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> Result<Vec<Key>, Self::Error>;
 
     /// Calls `read` for each item, and returns the results in the order of the items. A store that waits for
@@ -175,6 +176,19 @@ impl Task {
 }
 
 impl TaskResult {
+    /// The time before which the short results in the store have lapsed with this task (F8). It may be 0.
+    #[must_use]
+    pub const fn lapsed_before_ns(&self) -> u64 {
+        if let Self::Deleted { ends, .. } = self { ends.expiries } else { 0 }
+    }
+
+    /// Whether an entry of the store has lapsed with this task.
+    #[must_use]
+    pub fn drops(&self, key: &[u8], stored: &[u8]) -> bool {
+        let before_ns = self.lapsed_before_ns();
+        before_ns > 0 && lapses_at(key, stored).is_some_and(|at_ns| at_ns < before_ns)
+    }
+
     /// Adds the result of another share of the same task.
     pub fn join(&mut self, other: Self) {
         match (self, other) {

@@ -11,9 +11,13 @@
 //! All integers are little-endian.
 
 use halfmoon_wire::payload::{KeptRoot, Stored};
-use halfmoon_wire::{DecodeError, Reader, SeqNum, ValueId, Writer};
+use halfmoon_wire::{DecodeError, Reader, SeqNum, ValueId, Writer, broken};
 
 use crate::key::Kind;
+use crate::packed;
+
+/// A short result has fewer bytes. So a store keeps it beside its key, and each merge sees it.
+pub const SHORT_BELOW_BYTES: usize = 1 << 10;
 
 /// Whether `a` is at least as new as `b`. Both are values of `key`, which is the key of a base or of a
 /// result.
@@ -35,6 +39,22 @@ pub fn is_at_least_as_new(key: &[u8], a: &[u8], b: &[u8]) -> bool {
 #[must_use]
 pub fn expiry_ns(result: &[u8]) -> Option<u64> {
     Some(KeptRoot::decode(result).ok()?.end?.kept_until_ns)
+}
+
+/// The time at which an entry expires, if it is a short result (F8 in `lib.rs`). It may be packed.
+#[must_use]
+pub fn lapses_at(key: &[u8], stored: &[u8]) -> Option<u64> {
+    if !Kind::Result.matches(key) {
+        return None;
+    }
+    packed::expiry_ns(stored).or_else(|| short_until(&KeptRoot::decode(stored).ok()?, stored.len()))
+}
+
+/// The same for a result that has `len` bytes. A result is short only if it names no stored value.
+pub(crate) fn short_until(kept: &KeptRoot, len: usize) -> Option<u64> {
+    let mut is_short = len < SHORT_BELOW_BYTES;
+    kept.stored_values(|_| is_short &= broken!(NamingResultLapses));
+    kept.end.as_ref().filter(|_| is_short).map(|end| end.kept_until_ns)
 }
 
 /// The value of a note whose result may be deleted without being read (F5 in `lib.rs`).

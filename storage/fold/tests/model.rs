@@ -2,6 +2,9 @@
 //! divided into folds, even if records are folded twice.
 #![allow(missing_docs, clippy::unwrap_used, reason = "tests")]
 
+#[path = "model/short.rs"]
+mod short;
+
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,7 +13,8 @@ use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{
-    Base, BaseValue, Delete, Fold, Key, Outcome, Partition, StoreContents, Sweep, Task, TaskResult,
+    Base, BaseValue, Delete, Fold, Key, Outcome, Partition, SHORT_BELOW_BYTES, StoreContents,
+    Sweep, Task, TaskResult,
 };
 use halfmoon_wire::payload::{
     Body, Entry, Init, KeptRoot, Lineage, Mode, Object, Point, Status, Stored,
@@ -122,6 +126,7 @@ impl Store {
                 None => drop(self.0.remove(&key)),
             }
         }
+        self.0.retain(|key, value| !result.drops(key, value));
         result
     }
 
@@ -609,17 +614,21 @@ fn expire(expiries: std::ops::Range<u64>, stamp: u64) -> Task {
     Task::Delete(Delete { expiries, stamp, ..Delete::default() })
 }
 
-/// The records of a root with the id 1 that begins at this position, and has a short result.
-fn short_root(seq: u64) -> [Vec<u8>; 2] {
+/// The records of a root with the id 1 that begins at this position, and has a result with a stamped note.
+fn long_root(seq: u64) -> [Vec<u8>; 2] {
+    root_with(seq, Stored::Inline(vec![1; SHORT_BELOW_BYTES]))
+}
+
+fn root_with(seq: u64, result: Stored) -> [Vec<u8>; 2] {
     let init = Init { cursor: Some(SeqNum(seq - 1)), ..init(1, inline(0)) };
-    [entry(seq, 1, Some(init), Body::Init), finish(seq + 1, 1, inline(1))]
+    [entry(seq, 1, Some(init), Body::Init), finish(seq + 1, 1, result)]
 }
 
 #[test]
 fn a_result_expires_without_being_read_if_its_note_has_the_stamp_of_the_node() {
     for (stamp, reads) in [(STAMP, vec![]), (STAMP + 1, vec![1])] {
         let mut store = Store::default();
-        store.fold(&short_root(1), 2);
+        store.fold(&long_root(1), 2);
         let key = key::result(InstanceId(1));
         let bytes = (key.len() + store.0[&key].len()) as u64;
 
@@ -635,7 +644,7 @@ fn a_result_expires_without_being_read_if_its_note_has_the_stamp_of_the_node() {
 
 #[test]
 fn a_result_that_has_replaced_an_expired_one_does_not_expire_with_it() {
-    let log = [short_root(1), short_root(3)].concat();
+    let log = [long_root(1), long_root(3)].concat();
     for upto in [3, 4] {
         let mut store = Store::default();
         store.fold(&log[..2], 2);
@@ -652,8 +661,8 @@ fn a_result_that_has_replaced_an_expired_one_does_not_expire_with_it() {
 #[test]
 fn a_copied_result_does_not_expire_with_the_note_of_an_earlier_one() {
     let (mut store, mut source) = (Store::default(), Store::default());
-    store.fold(&short_root(1), 2);
-    source.fold(&short_root(3), 4);
+    store.fold(&long_root(1), 2);
+    source.fold(&long_root(3), 4);
     store.0.extend(source.0.clone());
 
     store.run(expire(0..3 + KEEP_RESULTS_NS, STAMP + 1));
@@ -665,7 +674,7 @@ fn a_stamped_note_does_not_outlast_its_result() {
     // The time of the log has gone back, so the note of an earlier root is due after the result's own.
     let (mut store, later) = (Store::default(), 9 + KEEP_RESULTS_NS);
     store.0.insert(key::note(Kind::ExpiryNote, later, &key::result(InstanceId(1))), Arc::from([]));
-    store.fold(&short_root(1), 2);
+    store.fold(&long_root(1), 2);
     store.run(expire(later..later + 1, STAMP));
     assert_eq!(store, Store::default());
 }
@@ -923,7 +932,11 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 fn each_planted_bug_is_found() {
     use halfmoon_wire::broken::{self, Broken};
     let unread = a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base;
-    let bugs: [(Broken, fn()); 13] = [
+    let bugs: [(Broken, fn()); 17] = [
+        (Broken::NamingResultLapses, a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        (Broken::FirstInitUnread, short::a_fold_that_skips_reads_keeps_the_same_results),
+        (Broken::NotedResultUnread, short::a_fold_that_skips_reads_keeps_the_same_results),
+        (Broken::FingerprintNotPacked, short::each_result_is_unpacked_to_its_bytes),
         (Broken::SlicesOutOfOrder, a_root_leaves_its_result_for_as_long_as_it_is_kept),
         (Broken::NewerBaseUnread, unread),
         (Broken::NamingBaseUnread, unread),

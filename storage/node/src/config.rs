@@ -51,6 +51,8 @@ pub struct RoleConfig {
     /// The parts of the state store, if the directory is new. With `None`, it gets the format that releases
     /// before 0.5.0 can use.
     pub state_parts: Option<Partition>,
+    /// Whether a new directory with parts packs its results. Release 0.5.0 cannot open it then.
+    pub packs_results: bool,
     /// When the node acknowledges data.
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
@@ -137,6 +139,7 @@ impl RoleConfig {
             staging_bytes: crate::limits::STAGING_DEFAULT_BYTES,
             caches_bytes: crate::limits::CACHES_DEFAULT_BYTES,
             state_parts: Some(Partition::ONE),
+            packs_results: true,
             durability: Durability::Flush,
             fold_every: crate::limits::FOLD_EVERY,
             keep_results: crate::limits::KEEP_RESULTS,

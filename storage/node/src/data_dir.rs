@@ -33,6 +33,9 @@ const FORMAT_WHILE_MOVING: u32 = 3;
 /// would not merge its files.
 const FORMAT_WITH_PARTS: u32 = 4;
 
+/// The same with packed results, which release 0.5.0 could not read.
+const FORMAT_PACKED: u32 = 5;
+
 /// What the file `identity` says: the node and cluster that a directory belongs to, the ids of its logs, and
 /// whether it has all of the state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -123,6 +126,15 @@ impl DataDir {
             return Ok(());
         }
         identity.format = format;
+        self.set_identity(identity)
+    }
+
+    /// Gives a directory of format 4 the next one. Its results stay as they are.
+    pub(crate) fn allow_packed_results(&self, identity: &mut Identity) -> Result<(), NodeError> {
+        if identity.format != FORMAT_WITH_PARTS {
+            return Ok(());
+        }
+        identity.format = FORMAT_PACKED;
         self.set_identity(identity)
     }
 
@@ -224,7 +236,11 @@ impl Identity {
             halfmoon_meta::cluster::random_id().map_err(|error| NodeError::Meta(error.into()))?;
         let [log, state] = [random, random >> u64::BITS].map(|half| LogId(half as u64));
         Ok(Self {
-            format: if config.state_parts.is_some() { FORMAT_WITH_PARTS } else { FORMAT },
+            format: match config.state_parts {
+                Some(_) if config.packs_results => FORMAT_PACKED,
+                Some(_) => FORMAT_WITH_PARTS,
+                None => FORMAT,
+            },
             node: config.node,
             cluster: config.cluster,
             log,
@@ -241,11 +257,20 @@ impl Identity {
         Ok(Self { log, has_all_state: true, ..Self::generate(config)? })
     }
 
+    pub(crate) const fn packs_results(&self) -> bool {
+        self.format == FORMAT_PACKED
+    }
+
+    /// Whether the store of each directory could be that of the other.
+    pub(crate) fn has_format_of(&self, other: &Self) -> bool {
+        (self.format, self.parts) == (other.format, other.parts)
+    }
+
     /// Reads the identity from the file at `path`. `None` if there is no such file.
     pub(crate) fn read(path: &Path) -> Result<Option<Self>, NodeError> {
         match fs::read_to_string(path) {
             Ok(text) => match Self::parse(&text) {
-                Ok(Self { format, .. }) if format > FORMAT_WITH_PARTS => {
+                Ok(Self { format, .. }) if format > FORMAT_PACKED => {
                     Err(NodeError::LaterFormat { path: path.to_owned(), format })
                 }
                 Ok(identity) => Ok(Some(identity)),
@@ -292,7 +317,9 @@ impl Identity {
                 Some(_) | None => return Err("it does not say whether all of the state is here"),
             },
             has_lost_state: field("lost") == Some("yes"),
-            parts: (format == Some(FORMAT_WITH_PARTS)).then_some(parts).transpose()?,
+            parts: matches!(format, Some(FORMAT_WITH_PARTS | FORMAT_PACKED))
+                .then_some(parts)
+                .transpose()?,
         })
     }
 }

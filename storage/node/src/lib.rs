@@ -59,7 +59,7 @@ pub use host::{
 pub use inspect::{Inspection, StateItem, StateReader};
 pub use metrics::{Metrics, Snapshot};
 pub use read_back::progress;
-pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration};
+pub use restore::{DirectoryFiller, FilledDirectory, LogBeginning, Restoration, fill_with_results};
 pub use role::Role;
 pub use run::{run, run_with};
 pub use scrub::ScrubPace;

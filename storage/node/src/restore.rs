@@ -15,6 +15,7 @@
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::Thread;
@@ -33,7 +34,7 @@ use crate::host::Segment;
 use crate::limits::{APPLY_MAX, COPY_TURN_BYTES};
 use crate::role::check_settings;
 use crate::segment_dir::SegmentDir;
-use crate::state::{KeyValue as _, KeyValueEvent, Put, Store, StoreSetup, is_given_up};
+use crate::state::{KeyValue as _, KeyValueEvent, Put, Store, StoreSetup, fill, is_given_up};
 use crate::{NodeError, RoleConfig};
 
 const RESTORING: &str = "restoring";
@@ -136,10 +137,10 @@ impl DirectoryFiller {
         }
 
         let wake = Arc::new(WaitingThread(std::thread::current()));
-        let setup = StoreSetup::new(config, identity.parts, wake).with_small_cache();
+        let setup = StoreSetup::of(config, &identity, wake).with_small_cache();
         let earlier = Identity::read(&directory.path(RESTORING)).ok().flatten();
         let earlier =
-            earlier.filter(|found| is_same_identity(*found) && found.parts == identity.parts);
+            earlier.filter(|found| is_same_identity(*found) && found.has_format_of(&identity));
         let kept = earlier.map(|_| reopen(&directory, &setup));
         let database = match kept.transpose()?.flatten() {
             Some(database) => database,
@@ -336,6 +337,21 @@ impl LogFiles {
     fn not_written(&self, WriteError { offset, source }: WriteError) -> NodeError {
         NodeError::Flush { segment: self.segment.id, offset, source }
     }
+}
+
+/// For benchmarks: adds `count` copies of a short result to the directory of a stopped node. They have other
+/// ids, and expire evenly within these times. Returns their bytes, or `None` if the node has no such result.
+///
+/// # Errors
+/// If the node runs, and errors of its store.
+pub fn fill_with_results(
+    data_dir: &Path,
+    count: u64,
+    expiries_ns: &Range<u64>,
+) -> Result<Option<u64>, NodeError> {
+    let Some(identity) = Identity::read(&data_dir.join("identity"))? else { return Ok(None) };
+    let directory = DataDir::open(data_dir)?;
+    fill(&directory.path("store"), &identity, count, expiries_ns)
 }
 
 /// Refuses a directory that is used for something else. A directory of a node, or of an earlier try, may have

@@ -64,7 +64,7 @@ pub use scan::{Page, Pair};
 pub use selection::Selection;
 pub(crate) use store::{
     AllPairs, CellsPlace, FileId, Finding, LoggedWrites, Store, StoreFiles, StoreSetup, clear,
-    damaged_files, give_up, is_given_up, separate_cells, unmark,
+    damaged_files, fill, give_up, is_given_up, separate_cells, unmark,
 };
 
 /// The state store of one node.

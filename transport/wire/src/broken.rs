@@ -580,6 +580,24 @@ rules! {
     FilterIgnoresGap,
     /// That filter takes a list that was asked for before it began anew.
     FilterTakesOldList,
+    /// A shard of that filter is renewed without the roots that only the log has.
+    FilterForgetsRecent,
+    /// A shard lacks the roots that begin while it is renewed.
+    RenewalMissesInit,
+    /// A result lapses although it names stored values, which then get no notes.
+    NamingResultLapses,
+    /// A fold writes an Init that a Finish repeats over the first one.
+    FirstInitUnread,
+    /// A fold replaces a result unread, although that may have a note.
+    NotedResultUnread,
+    /// A packed result lacks a fingerprint that does not follow from its input.
+    FingerprintNotPacked,
+    /// A new result counts as lapsed, because the clock was ahead before.
+    NewResultLapses,
+    /// A merge drops a lapsed result without a trace, so that its Init comes back.
+    LapseUncoversInit,
+    /// A store forgets in a crash which results have lapsed.
+    LapseNotWritten,
     /// A client's request gets a seat although its function has no memory.
     AdmittedWithoutMemory,
     /// A root from the log gets a seat although its function has no memory.

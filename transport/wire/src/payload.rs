@@ -723,7 +723,7 @@ impl KeptRoot {
     /// The encoding.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(INIT_LIKELY_BYTES);
         let mut out = Writer(&mut bytes);
         self.init.encode(&mut out);
         out.option(self.end.as_ref(), |out, end| {

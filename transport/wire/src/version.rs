@@ -89,6 +89,9 @@ pub const TROUBLES: u16 = 10;
 /// From this version on, a step may have a question, and a function may be private.
 pub const QUESTIONS: u16 = 10;
 
+/// Once this version is active, no node goes back to a release that cannot read packed results.
+pub const PACKED_RESULTS: u16 = 10;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {

@@ -15,7 +15,7 @@ use halfmoon_sequencer::REPLACE_AFTER_S_DEFAULT;
 use halfmoon_storage::Partition;
 use halfmoon_tls::Certificates;
 use halfmoon_wire::Versions;
-use halfmoon_wire::version::REPAIRS;
+use halfmoon_wire::version::{PACKED_RESULTS, REPAIRS};
 use serde_json::{Value, json};
 
 use crate::node::memory;
@@ -322,6 +322,7 @@ impl NodeSettings {
         let chosen = self.state_parts.and_then(|parts| Partition::new(parts.into()));
         // A node with an earlier lane version has to be able to go back to that release.
         config.role.state_parts = (self.lane_version >= REPAIRS).then(|| chosen.unwrap_or(usual));
+        config.role.packs_results = self.lane_version >= PACKED_RESULTS;
     }
 
     /// Sets up an engine as these settings say.

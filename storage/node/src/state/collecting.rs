@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use halfmoon_fold::key::{self, Kind};
-use halfmoon_fold::{Base, Key, Task, TaskResult, expiry_ns};
+use halfmoon_fold::{Base, Key, Task, TaskResult, expiry_ns, lapses_at};
 use halfmoon_log::Log;
+use halfmoon_wire::payload::KeptRoot;
 use halfmoon_wire::{SeqNum, ValueId, broken};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -24,8 +25,8 @@ pub(super) struct GarbageNotes {
     /// The last entry of the state log with a copied base or result. The database must have this entry before
     /// anything is folded. Otherwise the overlay would show the copy instead of a newer value.
     pub(super) last_copied: u64,
-    /// The highest position of a base that was copied since this start.
-    latest_copied_base: SeqNum,
+    /// The highest position of a base, or cursor of a result, that was copied since this start.
+    latest_copied: SeqNum,
     /// The highest position in any request that has stored a value or a binary. A value is not deleted before
     /// the safe point has passed the position in its request.
     pub(super) latest_put: SeqNum,
@@ -80,7 +81,7 @@ impl<F: Clone> State<F> {
     /// The position up to which bases may be ahead of the folded records (F6 in `halfmoon-fold`). `tail` is
     /// the end of the log at some time after this start. All bases from before were committed by then.
     pub(crate) fn ahead_upto(&self, tail: Option<SeqNum>) -> SeqNum {
-        tail.unwrap_or(SeqNum::MAX).max(self.garbage.latest_copied_base)
+        tail.unwrap_or(SeqNum::MAX).max(self.garbage.latest_copied)
     }
 
     /// Gives a task of garbage collection to the database.
@@ -156,6 +157,7 @@ impl<F: Clone> State<F> {
 
         // The sources may delete a result and its note before the copy reaches the notes.
         if Kind::Result.matches(&put.key)
+            && lapses_at(&put.key, &put.value).is_none()
             && let Some(expiry_ns) = expiry_ns(&put.value)
         {
             let key = key::note(Kind::ExpiryNote, expiry_ns, &put.key);
@@ -170,14 +172,16 @@ impl<F: Clone> State<F> {
 
     /// Notes a write that was copied from another node.
     pub(super) fn note_copied(&mut self, put: &Put) {
-        if Kind::Base.matches(&put.key) || Kind::Result.matches(&put.key) {
-            self.garbage.last_copied = self.garbage.last_copied.max(put.last_entry);
-        }
-        if Kind::Base.matches(&put.key)
-            && let Ok(base) = Base::parse(&put.value)
-            && !broken!(CopiedBaseForgotten)
-        {
-            self.garbage.latest_copied_base = self.garbage.latest_copied_base.max(base.seq);
+        let position = if Kind::Base.matches(&put.key) {
+            Base::parse(&put.value).ok().map(|base| base.seq)
+        } else if Kind::Result.matches(&put.key) {
+            KeptRoot::decode(&put.value).ok().and_then(|kept| kept.init.cursor)
+        } else {
+            return;
+        };
+        self.garbage.last_copied = self.garbage.last_copied.max(put.last_entry);
+        if let Some(position) = position.filter(|_| !broken!(CopiedBaseForgotten)) {
+            self.garbage.latest_copied = self.garbage.latest_copied.max(position);
         }
     }
 }

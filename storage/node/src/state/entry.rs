@@ -159,7 +159,7 @@ impl<'a> StateEntry<'a> {
             return Some(Self::Piece { hash: *hash, offset, total, bytes });
         }
         if Kind::Result.matches(key) {
-            let root = InstanceId(u128::from_be_bytes(key[1..].try_into().ok()?));
+            let root = key::root_of(key)?;
             return Some(Self::Result { root, past: KeptRoot::decode(stored).ok()? });
         }
         if Kind::NOTES.iter().any(|kind| kind.matches(key)) {

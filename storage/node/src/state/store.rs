@@ -13,6 +13,7 @@ mod contents;
 mod embedded;
 mod emptied;
 mod files;
+mod filling;
 mod flaws;
 mod gaps;
 mod hidden;
@@ -23,6 +24,7 @@ mod merge;
 mod merging;
 mod overlap;
 mod parts;
+mod results;
 mod room;
 mod separate;
 mod size;
@@ -45,6 +47,7 @@ use halfmoon_fold::{Key, Partition, Task};
 use halfmoon_log::SegmentId;
 use halfmoon_transport::Wake;
 
+use crate::data_dir::Identity;
 use crate::limits::STORE_READERS;
 use crate::segment_dir::SegmentDir;
 use crate::stagger::Stagger;
@@ -56,6 +59,7 @@ use buffers::Buffers;
 pub(crate) use contents::{AllPairs, LoggedWrites, damaged_files};
 use embedded::{Caches, Embedded, MergedBy};
 pub(crate) use files::{FileId, Finding, StoreFiles};
+pub(crate) use filling::fill;
 use large::{Keeper, LargeValues, Pin};
 use merge::GarbageCounter;
 use parts::{Parts, ReadTask};
@@ -99,16 +103,22 @@ pub(crate) struct StoreSetup {
     stagger: Stagger,
     caches: Caches,
     parts: Option<Partition>,
+    packs_results: bool,
     /// No write buffer is larger. Tests lower this, to get many table files.
     buffer_bytes_max: u64,
 }
 
 impl StoreSetup {
-    /// `parts` is what the identity of the directory says.
-    pub(crate) fn new(config: &RoleConfig, parts: Option<Partition>, wake: Arc<dyn Wake>) -> Self {
+    fn new(config: &RoleConfig, parts: Option<Partition>, wake: Arc<dyn Wake>) -> Self {
         let open_files = open_files::claim_for_store();
         let caches = Caches { block_bytes: config.cache_bytes(), open_files };
-        Self { wake, stagger: Stagger::of(config.node), caches, parts, buffer_bytes_max: u64::MAX }
+        let stagger = Stagger::of(config.node);
+        Self { wake, stagger, caches, parts, packs_results: false, buffer_bytes_max: u64::MAX }
+    }
+
+    /// The setup for the store in a directory with this identity.
+    pub(crate) fn of(config: &RoleConfig, identity: &Identity, wake: Arc<dyn Wake>) -> Self {
+        Self { packs_results: identity.packs_results(), ..Self::new(config, identity.parts, wake) }
     }
 
     /// The setup for a store that is read or written only once, and so needs no large cache.
@@ -125,6 +135,9 @@ impl Store {
     /// Opens the database, and starts its threads.
     pub(crate) fn open(path: &Path, setup: &StoreSetup) -> Result<Self, NodeError> {
         let parts = Parts::open(path, setup.parts, setup.caches)?;
+        if setup.packs_results {
+            parts.all.iter().for_each(|part| part.results.allow_packing());
+        }
         let (sender, events) = channel();
         let reports = Reports { sender, wake: setup.wake.clone() };
 

@@ -155,3 +155,20 @@ fn the_log_of_the_first_release_is_folded_and_trimmed_whole() {
     assert!(sequencer.end > upto);
     contents.check(&mut node, upto);
 }
+
+#[test]
+fn a_directory_packs_its_results_only_once_the_cluster_cannot_go_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = RoleConfig { packs_results: false, ..config(dir.path(), 1) };
+    for (epoch, format, next_version) in [(1, 4, 9), (2, 4, 10), (3, 5, 10)] {
+        let mut node = Node::try_open(config.clone(), dir.path()).unwrap();
+        let mut sequencer = Sequencer::open(epoch, &mut node);
+        sequencer.stream(1);
+        sequencer.wait_until_durable(&mut node);
+        let identity = std::fs::read_to_string(config.data_dir.join("identity")).unwrap();
+        assert!(identity.starts_with(&format!("halfmoon storage {format}\n")), "{identity}");
+
+        let meta = halfmoon_meta::FileStore::open(dir.path().join("meta")).unwrap();
+        halfmoon_meta::cluster::raise_version(&meta, Epoch(0), next_version).unwrap();
+    }
+}

@@ -1,75 +1,71 @@
-//! A Bloom filter of ids that grows with them. Ids are hashes or random, so their own bits serve as hashes.
+//! A Bloom filter of ids. Ids are hashes or random, so their own bits serve as hashes.
+//!
+//! | bytes for an id | 2 | 1 | 1/2 | 1/4 |
+//! |---|---|---|---|---|
+//! | other ids that are mistaken | 0.5 % | 3 % | 17 % | 56 % |
 
 use halfmoon_wire::InstanceId;
 
-/// A layer is full when it has this many ids for each word. One other id in 250 is then mistaken for them.
+/// A filter is made for this many ids in each word, if its memory allows.
 const IDS_PER_WORD: usize = 4;
-/// An id sets this many bits, all in one word. So a look costs one access to memory for each layer.
-const BITS_PER_ID: usize = 6;
-/// The layers have the most words divided by these numbers.
-const LAYER_DIVISORS: [usize; 5] = [512, 64, 8, 3, 2];
+/// An id sets this many bits, all in one word. So a look costs one access to memory.
+const BITS_PER_ID: usize = 4;
+/// A filter is halved at most this often. A smaller one would be full too soon.
+const HALVINGS_MAX: u32 = 6;
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Bloom {
-    /// All layers but the last one are full.
-    layers: Vec<Box<[u64]>>,
+    words: Box<[u64]>,
     words_max: usize,
+    halvings: u32,
+    /// How often an id was added.
     len: usize,
-    /// The number of ids at which the present layers are full.
+    /// The number of ids for which the filter was made.
     capacity: usize,
-    len_max: usize,
 }
 
 impl Bloom {
+    /// A filter that takes all of its memory.
     pub(super) fn new(max_bytes: usize) -> Self {
-        let words_max = (max_bytes / size_of::<u64>()).max(2);
-        let len_max = IDS_PER_WORD * layer_words(words_max).sum::<usize>();
-        Self { layers: Vec::new(), words_max, len: 0, capacity: 0, len_max }
+        let words_max = (max_bytes / size_of::<u64>()).max(1);
+        let capacity = IDS_PER_WORD * words_max;
+        Self { words: vec![0; words_max].into(), words_max, halvings: 0, len: 0, capacity }
     }
 
-    /// How often an id was added.
-    pub(super) const fn len(&self) -> usize {
-        self.len
+    /// The same ids, in a filter that is made for at least twice as many.
+    pub(super) fn shrunk(mut self) -> Self {
+        let wanted = 2 * self.len;
+        while self.halvings < HALVINGS_MAX && self.words.len() / 2 * IDS_PER_WORD >= wanted.max(1) {
+            let joined = |pair: &[u64]| pair.iter().fold(0, |all, word| all | word);
+            self.words = self.words.chunks(2).map(joined).collect();
+            self.halvings += 1;
+        }
+        Self { capacity: wanted.max(IDS_PER_WORD * self.words.len()), ..self }
     }
 
-    /// Beyond this number of ids, the filter does not grow, and is mistaken more often.
-    pub(super) const fn len_max(&self) -> usize {
-        self.len_max
-    }
-
-    pub(super) fn clear(&mut self) {
-        (self.layers, self.len, self.capacity) = (Vec::new(), 0, 0);
+    /// By how many ids the filter is over its capacity.
+    pub(super) const fn excess(&self) -> usize {
+        self.len.saturating_sub(self.capacity)
     }
 
     pub(super) fn add(&mut self, id: InstanceId) {
-        if self.len == self.capacity
-            && let Some(words) = layer_words(self.words_max).nth(self.layers.len())
-        {
-            self.layers.push(vec![0; words].into());
-            self.capacity += IDS_PER_WORD * words;
-        }
-        let layer = self.layers.last_mut().expect("there is room for one layer");
-        layer[word_of(id, layer.len())] |= bits_of(id);
+        self.words[self.word_of(id)] |= bits_of(id);
         self.len += 1;
     }
 
     pub(super) fn may_have(&self, id: InstanceId) -> bool {
         let bits = bits_of(id);
-        self.layers.iter().any(|layer| layer[word_of(id, layer.len())] & bits == bits)
+        self.words[self.word_of(id)] & bits == bits
     }
-}
 
-fn layer_words(words_max: usize) -> impl Iterator<Item = usize> {
-    LAYER_DIVISORS.into_iter().map(move |divisor| words_max / divisor).filter(|words| *words > 0)
+    /// The highest bits of an id are left out, because they choose the shard.
+    const fn word_of(&self, id: InstanceId) -> usize {
+        ((id.0 >> 64) as u32 as usize % self.words_max) >> self.halvings
+    }
 }
 
 fn bits_of(id: InstanceId) -> u64 {
     id.0.to_le_bytes()[..BITS_PER_ID].iter().fold(0, |bits, byte| bits | 1 << (byte % 64))
-}
-
-/// The highest bits of an id are left out, because listed ids come in their order.
-const fn word_of(id: InstanceId, words: usize) -> usize {
-    (id.0 >> 64) as u32 as usize % words
 }
 
 #[cfg(test)]
@@ -77,14 +73,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_filter_keeps_to_its_memory_has_all_ids_and_is_seldom_mistaken() {
-        let (mut bloom, mut random) = (Bloom::new(64 << 10), fastrand::Rng::with_seed(1));
+    fn a_filter_has_all_its_ids_in_little_memory_and_is_mistaken_as_the_table_says() {
+        const BYTES: usize = 30_008;
+        let mut random = fastrand::Rng::with_seed(1);
         let mut draw = |count| Vec::from_iter((0..count).map(|_| InstanceId(random.u128(..))));
-        let ids = draw(bloom.len_max());
-        ids.iter().for_each(|id| bloom.add(*id));
+        for (count, percent) in
+            [(500, 1), (BYTES / 2, 1), (BYTES, 4), (2 * BYTES, 19), (4 * BYTES, 58)]
+        {
+            let (mut bloom, ids) = (Bloom::new(BYTES), draw(count));
+            ids.iter().for_each(|id| bloom.add(*id));
+            let bloom = bloom.shrunk();
 
-        assert!(ids.len() > 30_000 && ids.iter().all(|id| bloom.may_have(*id)));
-        assert!(bloom.layers.iter().map(|layer| size_of_val(&**layer)).sum::<usize>() <= 64 << 10);
-        assert!(draw(10_000).into_iter().filter(|id| bloom.may_have(*id)).count() < 300);
+            assert!(ids.iter().all(|id| bloom.may_have(*id)) && bloom.excess() == 0);
+            assert!(size_of_val(&*bloom.words) <= BYTES.min(8 * count));
+            let mistaken = draw(10_000).into_iter().filter(|id| bloom.may_have(*id)).count();
+            assert!(mistaken < 100 * percent, "{mistaken} with {count} ids");
+        }
     }
 }

@@ -10,7 +10,7 @@ use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Key, Partition};
 use halfmoon_log::SegmentId;
 
-use super::embedded::{Caches, winners};
+use super::embedded::{Caches, Embedded, winners};
 use super::parts::Parts;
 use crate::state::entry::Put;
 use crate::{NodeError, Pair, open_files};
@@ -51,13 +51,11 @@ impl AllPairs {
             return Err(NodeError::StoreBehind { found, expected: logged.trimmed });
         }
 
-        let pairs = |keyspace: &Keyspace| -> Pairs {
-            // The sync notes, the bookmark and the lists of pointers sort before the state.
-            Box::new(keyspace.range([Kind::Base as u8]..).map(fjall::Guard::into_inner))
-        };
+        let of_part =
+            |part: &Embedded| [&part.cells, &part.values].map(|it| pairs(part, it).peekable());
         let writes = winners(logged.puts).into_values().map(|put| (put.key.clone(), put.clone()));
         Ok(Self {
-            keyspaces: parts.keyspaces().map(|keyspace| pairs(keyspace).peekable()).collect(),
+            keyspaces: parts.all.iter().flat_map(of_part).collect(),
             writes: writes.collect(),
             last_key: Key::default(),
             pointed: BTreeMap::new(),
@@ -116,6 +114,16 @@ impl AllPairs {
         self.last_key = key.clone();
         Ok(Some((key, value)))
     }
+}
+
+fn pairs(part: &Embedded, keyspace: &Keyspace) -> Pairs {
+    let results = part.results.clone();
+    let shown = move |pair: fjall::Guard| {
+        let (key, stored) = pair.into_inner()?;
+        Ok(results.shown(&key, Some(stored))?.map(|value| (key, value)))
+    };
+    // The store's own keys sort before the state.
+    Box::new(keyspace.range([Kind::Base as u8]..).map(shown).filter_map(Result::transpose))
 }
 
 /// Lists the damaged files of the store at `path`. `progress` gets the bytes that were read, and those of all

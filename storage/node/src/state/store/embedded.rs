@@ -19,6 +19,7 @@ use super::journals::{self, Journals};
 use super::large::{IndexChanges, LargeValues, Move};
 use super::merge::GarbageCounter;
 use super::overlap;
+use super::results::ShortResults;
 use super::room::SharedRoom;
 use super::separate::CellsPlace;
 use super::view::DatabaseView;
@@ -78,6 +79,7 @@ pub(super) struct Embedded {
     /// The keyspace of everything else.
     pub(super) values: Keyspace,
     pub(super) large: Arc<LargeValues>,
+    pub(super) results: Arc<ShortResults>,
     pub(super) view: DatabaseView,
     pub(super) brake: Brake,
     pub(super) room: Arc<SharedRoom>,
@@ -141,19 +143,20 @@ impl Embedded {
         caches: Caches,
         merged_by: MergedBy,
     ) -> fjall::Result<Self> {
-        let brake = Brake::default();
+        let (brake, results) = (Brake::default(), Arc::<ShortResults>::default());
         let database = Database::builder(path)
             .cache_size(caches.block_bytes)
             .max_cached_files(Some(caches.open_files))
             .max_journaling_size(STORE_JOURNAL_BYTES)
             .manual_journal_persist(true)
             .worker_threads(1)
-            .with_compaction_filter_factories(brake.for_all_keyspaces())
+            .with_compaction_filter_factories(brake.for_all_keyspaces(results.clone()))
             .open()?;
 
         let cells_place = CellsPlace::of(&database)?;
         let cells = open_keyspace(&database, cells_place.keyspace(), merged_by)?;
         let values = open_keyspace(&database, "values", merged_by)?;
+        results.read_back(&values)?;
 
         let note = cells.get(SYNCED_KEY)?;
         let synced = note.map_or_else(Synced::default, |note| durable_part(&note, journals));
@@ -169,6 +172,7 @@ impl Embedded {
             cells_place,
             values,
             large: LargeValues::new(path, merged_by),
+            results,
             view: DatabaseView::default(),
             brake,
             room: Arc::default(),
@@ -281,7 +285,9 @@ impl Embedded {
                 std::thread::yield_now();
                 self.unflushed_bytes += self.write_all(&writes, garbage).map_err(self.failed())?;
                 if let TaskResult::Deleted { result_bytes, .. } = result {
-                    garbage.count_results(result_bytes);
+                    let lapsed = self.results.lapse_before(&self.values, result.lapsed_before_ns());
+                    lapsed.map_err(self.failed())?;
+                    garbage.count_results(self, result_bytes);
                 }
                 let changed = writes.into_keys().collect();
                 KeyValueEvent::TaskDone { result, changed }
@@ -335,7 +341,7 @@ impl Embedded {
     fn takes_effect(&self, put: &Put) -> fjall::Result<bool> {
         let (key, keyspace) = (&*put.key, self.keyspace(&put.key));
         Ok(match put.rule {
-            PutRule::IfNewer => keyspace.get(key)?.is_none_or(|current| put.beats(&current)),
+            PutRule::IfNewer => self.get(key)?.is_none_or(|current| put.beats(&current)),
             // The value is the same, and a second copy would take room until the tables are merged.
             PutRule::Always => !(is_immutable(key) && keyspace.contains_key(key)?),
         })
@@ -348,14 +354,16 @@ impl Embedded {
         garbage: &mut GarbageCounter,
     ) -> fjall::Result<u64> {
         garbage.count(self, changes)?;
-        let (mut batch, mut bytes) = (self.database.batch(), 0);
+        let (mut batch, mut bytes, mut results) = (self.database.batch(), 0, Vec::new());
         for (key, value) in changes.iter().copied() {
             bytes += (key.len() + value.map_or(0, <[u8]>::len)) as u64;
             match value {
+                Some(value) if Kind::Result.matches(key) => results.push((key, value)),
                 Some(value) => batch.insert(self.keyspace(key), key, value),
                 None => batch.remove(self.keyspace(key), key),
             }
         }
+        self.results.write(results.into_iter(), &self.values, &mut batch);
 
         let (mut of_cells, mut of_values) = self.index_changes(changes)?;
         let unpointed = of_cells.take_unpointed().into_iter().chain(of_values.take_unpointed());
@@ -490,7 +498,7 @@ impl StoreContents for Embedded {
     type Error = fjall::Error;
 
     fn get(&self, key: &[u8]) -> fjall::Result<Option<fjall::UserValue>> {
-        self.keyspace(key).get(key)
+        self.results.shown(key, self.keyspace(key).get(key)?)
     }
 
     fn keys(&self, from: &[u8], upto: &[u8], max: usize) -> fjall::Result<Vec<Key>> {

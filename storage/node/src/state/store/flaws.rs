@@ -78,15 +78,17 @@ fn noted() -> fjall::Error {
 impl Parts {
     /// Reads what the database itself has under a key, and notes a flaw in that.
     pub(super) fn stored(&self, key: &[u8]) -> fjall::Result<Option<UserValue>> {
-        let keyspace = self.keyspace(key);
-        keyspace.get(key).or_else(|error| match Frame::damaged_of(keyspace, key) {
+        let part = &self.all[self.partition.part_of(key)];
+        let keyspace = part.keyspace(key);
+        let found = keyspace.get(key).or_else(|error| match Frame::damaged_of(keyspace, key) {
             Some(frame) => {
                 let is_noted = self.large().flaws.note(key, Flaw::InFile(frame));
                 Err(if is_noted { noted() } else { error })
             }
             // The value may just have been mended.
             None => keyspace.get(key),
-        })
+        })?;
+        part.results.shown(key, found)
     }
 
     /// The damage of the whole store for which a read has failed; `None` if it has only met a flaw. Fails if

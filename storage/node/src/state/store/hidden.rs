@@ -9,6 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 pub(super) use fjall::LsmError;
+use fjall::compaction::filter::ItemAccessor;
 use fjall::{AbstractTree as _, AnyTree, Database, Keyspace, Snapshot, UserKey, UserValue};
 use lsm_tree::compaction::{CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::{Guard as _, IterGuardImpl};
@@ -121,6 +122,11 @@ pub(super) fn delete_old_files(embedded: &Embedded, keyspace: &Keyspace) -> fjal
     let oldest_reader = readers.get_seqno_safe_to_gc() + 1;
     keyspace.tree.get_version_history_lock().maintenance(keyspace.path(), oldest_reader)?;
     Ok(())
+}
+
+/// Whether the value that a merge has met lies in a file of long values.
+pub(super) fn is_long(item: &ItemAccessor<'_>) -> bool {
+    item.is_indirection()
 }
 
 pub(super) fn is_merging(keyspace: &Keyspace) -> bool {

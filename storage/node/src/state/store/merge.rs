@@ -15,6 +15,7 @@ use halfmoon_fold::{Base, StoreContents as _};
 
 use super::embedded::{Change, Embedded};
 use super::hidden::{self, delete_old_files, table_bytes};
+use super::results::Cutoff;
 use crate::limits::{
     STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE, STORE_GARBAGE_BYTES,
     STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR, STORE_MERGE_REST_MAX,
@@ -30,7 +31,11 @@ pub(super) struct GarbageCounter {
     /// The bytes of long cells and bases that were written since then. Each may have replaced as many, but
     /// adds only its key to the table files.
     long_bytes: u64,
-    /// The sum of both when it was last found too low for a large store.
+    /// About the bytes of the results that have lapsed since then. Other merges drop some of them, too.
+    lapsed_bytes: u64,
+    /// The cutoff of the results at that merge.
+    merged_at: Cutoff,
+    /// The sum of all bytes when it was last found too low for a large store.
     checked_at: u64,
     /// The number of cells and bases whose old values need not be looked up.
     uncounted: u64,
@@ -48,8 +53,17 @@ const SHORT_MAX_BYTES: usize = 64;
 const SAMPLED_ONE_IN: u64 = 61;
 
 impl GarbageCounter {
-    pub(super) const fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
-        Self { bytes: 0, long_bytes: 0, checked_at: 0, uncounted: 0, merges, stagger }
+    pub(super) fn new(merges: SyncSender<()>, stagger: Stagger) -> Self {
+        Self {
+            bytes: 0,
+            long_bytes: 0,
+            lapsed_bytes: 0,
+            merged_at: Cutoff::default(),
+            checked_at: 0,
+            uncounted: 0,
+            merges,
+            stagger,
+        }
     }
 
     /// Counts the bytes by which changes shorten their entries. This has to be called before they are
@@ -86,14 +100,17 @@ impl GarbageCounter {
     }
 
     /// Counts the bytes of deleted results. [`Self::count`] leaves them out, so that they are not read.
-    pub(super) const fn count_results(&mut self, bytes: u64) {
+    pub(super) fn count_results(&mut self, embedded: &Embedded, bytes: u64) {
         self.bytes += bytes;
+        // Damage is left to the reads that need these results, and to the check of the disk.
+        let lapsed = embedded.results.lapsed_bytes(&embedded.values, self.merged_at);
+        self.lapsed_bytes = lapsed.unwrap_or(0);
     }
 
     /// Requests a merge if it would free enough, both in bytes and relative to the size of the store.
     pub(super) fn merge_if_worthwhile(&mut self, embedded: &Embedded) {
         // It takes long to add up the files of a large store. A merge frees nothing that a view still has.
-        let all = self.bytes + self.long_bytes;
+        let all = (self.bytes + self.long_bytes).saturating_add(self.lapsed_bytes);
         let is_urgent = embedded.room.is_short() && all >= STORE_SHORT_GARBAGE_BYTES;
         if (!is_urgent && all < self.checked_at + self.stagger.below(STORE_GARBAGE_BYTES))
             || embedded.view.is_kept()
@@ -115,6 +132,7 @@ impl GarbageCounter {
         } else if self.merges.try_send(()).is_ok() {
             // If an earlier request still waits, the counts are kept, and a later call tries again.
             (self.bytes, self.long_bytes, self.checked_at) = (0, 0, 0);
+            (self.lapsed_bytes, self.merged_at) = (0, embedded.results.cutoff());
         }
     }
 }

@@ -15,6 +15,7 @@ use super::embedded::{CHECK_EVERY, Embedded};
 use super::hidden::{self, make};
 use super::levels::{LAST, Levels, Step};
 use super::merge::pause_after;
+use super::results::Cutoff;
 use super::room::{Merged, rewritten_bytes, try_merge};
 use crate::error::room;
 use crate::limits::{
@@ -232,7 +233,11 @@ impl Merges {
         };
         let share =
             if self.embedded.room.is_short() { STORE_SHORT_GARBAGE_SHARE } else { FREED_SHARE };
-        let next = upper.or((gain > levels.of(LAST) / share).then_some(LAST));
+        // The database may have moved a buffer down as it is. Only a merge drops its lapsed results.
+        let may_have_lapsed = matches!(cleaning, Cleaning::Reached(0))
+            && self.keyspace == self.embedded.values
+            && self.embedded.results.cutoff() != Cutoff::default();
+        let next = upper.or((may_have_lapsed || gain > levels.of(LAST) / share).then_some(LAST));
         self.cleaning = next.and(self.cleaning);
         next
     }

@@ -103,7 +103,12 @@ impl Run {
         let (cell, value) = (key::cell(object(&number)), key::value(object(&number), ValueId(1)));
         let cursor = SeqNum(self.clock.saturating_sub(late));
         let rank = WriteRank { cursor, counter: 0, instance: InstanceId(self.clock.into()) };
-        match self.below(10) {
+        match self.below(13) {
+            10.. => {
+                let until_ns = (late > 3).then_some(self.clock + 20 * late);
+                let input = self.bytes(len % 1100);
+                vec![results::tests::result(number[7].into(), cursor.0, until_ns, input)]
+            }
             0 => {
                 let tombstone = cell_head(rank, false);
                 vec![
@@ -177,7 +182,14 @@ impl Run {
 
     fn delete(&mut self) {
         let [deletions, unnamed, tombstones] = [(); 3].map(|()| 0..u64::MAX);
-        self.run_task(Task::Delete(Delete { deletions, unnamed, tombstones, ..Delete::default() }));
+        let expiries = 0..self.clock;
+        self.run_task(Task::Delete(Delete {
+            deletions,
+            expiries,
+            unnamed,
+            tombstones,
+            ..Delete::default()
+        }));
     }
 
     fn run_task(&mut self, task: Task) {
@@ -185,6 +197,9 @@ impl Run {
         self.rig.store.run_task(task);
         let event = self.rig.next_event();
         let KeyValueEvent::TaskDone { result: found, changed } = event else { panic!("{event:?}") };
+        for (key, _) in self.expected.pairs().into_iter().filter(|it| result.drops(&it.0, &it.1)) {
+            self.expected.change(key, None);
+        }
         assert_eq!((found, BTreeSet::from_iter(&changed)), (result, writes.keys().collect()));
         for (key, value) in writes {
             self.chores.pointed.remove(&key);
@@ -202,7 +217,9 @@ impl Run {
 
     fn draw_key(&mut self) -> Key {
         let number = self.number();
-        let keys = [key::base, key::cell, |it: ObjectKey<'_>| key::value(it, ValueId(1))];
+        let result =
+            |it: ObjectKey<'_>| results::tests::result(it.key[7].into(), 0, None, Vec::new()).0;
+        let keys = [key::base, key::cell, |it: ObjectKey<'_>| key::value(it, ValueId(1)), result];
         keys[self.below(keys.len())](object(&number))
     }
 
@@ -298,7 +315,7 @@ impl Run {
     }
 }
 
-/// Without parts, the store has format 2, and otherwise format 4.
+/// Without parts, the store has format 2, and otherwise format 5.
 fn run(parts: Option<Partition>, seed: u64) {
     let mut run = Run {
         rig: Rig::new(parts, BUFFER_BYTES),

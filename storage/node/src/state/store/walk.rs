@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use std::ops::Range;
+use std::sync::Arc;
 
 use fjall::{Keyspace, UserKey, UserValue};
 use halfmoon_fold::key::Kind;
@@ -12,6 +13,7 @@ use halfmoon_wire::Clue;
 use super::embedded::{Embedded, is_damage, is_unreadable};
 use super::hidden::{self, Pairs};
 use super::large::LargeValues;
+use super::results::{Cutoff, ShortResults};
 use crate::{Hole, Pair};
 
 /// Within a keyspace, what engines write borders here on what follows from the log. No hole has both.
@@ -38,6 +40,24 @@ pub(super) struct Entry {
 struct Section {
     keys: Range<UserKey>,
     pairs: Pairs,
+    results: Arc<ShortResults>,
+    cutoff: Cutoff,
+}
+
+impl Section {
+    /// Like [`Pairs::next_after`], but with results as readers get them.
+    fn next_after(
+        &mut self,
+        after: &[u8],
+    ) -> fjall::Result<Option<(UserKey, fjall::Result<UserValue>)>> {
+        loop {
+            let next = self.pairs.next_after(after)?;
+            let Some((key, Ok(stored))) = next else { return Ok(next) };
+            if let Some(shown) = self.results.shown_at(self.cutoff, &key, stored).transpose() {
+                return Ok(Some((key, shown)));
+            }
+        }
+    }
 }
 
 impl Walk {
@@ -51,6 +71,7 @@ impl Walk {
         let sections = |part: &Embedded| {
             // The snapshot lasts until all iterators have their files.
             let (snapshot, mut sections) = (part.database.snapshot(), VecDeque::new());
+            let cutoff = part.results.cutoff();
             for (keyspace, start, end) in part.ranges() {
                 let mut from = UserKey::from(start.max(&first));
                 let mut ends = divide(keyspace, start..end);
@@ -62,7 +83,12 @@ impl Walk {
                 for end in ends {
                     let keys = std::mem::replace(&mut from, end.clone())..end;
                     let pairs = Pairs::new(keyspace, &snapshot, keys.clone());
-                    sections.push_back(Section { keys, pairs });
+                    sections.push_back(Section {
+                        keys,
+                        pairs,
+                        results: part.results.clone(),
+                        cutoff,
+                    });
                 }
             }
             sections
@@ -103,8 +129,8 @@ impl Entry {
 
 /// Takes the first entry of a part after this key, and drops those before it unread.
 fn next_after(unread: &mut VecDeque<Section>, after: &[u8]) -> fjall::Result<Option<Entry>> {
-    while let Some(Section { keys, pairs }) = unread.front_mut() {
-        let next = if *keys.end > *after { pairs.next_after(after) } else { Ok(None) };
+    while let Some(section) = unread.front_mut() {
+        let next = if *section.keys.end > *after { section.next_after(after) } else { Ok(None) };
         let hole = match next {
             Ok(Some((key, Ok(stored)))) => return Ok(Some(Entry { key, stored: Ok(stored) })),
             Ok(None) => {
@@ -117,7 +143,7 @@ fn next_after(unread: &mut VecDeque<Section>, after: &[u8]) -> fjall::Result<Opt
                 Hole::of_value((*key).into(), clue)
             }
             Err(_) => {
-                let hole = Hole::of_range(&keys.start, &keys.end);
+                let hole = Hole::of_range(&section.keys.start, &section.keys.end);
                 unread.pop_front();
                 hole
             }

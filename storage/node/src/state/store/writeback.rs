@@ -15,9 +15,11 @@ use std::time::{Duration, Instant, SystemTime};
 
 use fjall::Keyspace;
 use fjall::compaction::filter::{CompactionFilter, Context, Factory, ItemAccessor, Verdict};
+use halfmoon_fold::key::Kind;
 
 use super::embedded::Embedded;
 use super::hidden::{self, LsmError};
+use super::results::{Cutoff, ShortResults};
 use super::room::check_trial;
 use super::size::SizeGauge;
 use crate::limits::STORE_WATCH_EVERY;
@@ -57,16 +59,23 @@ pub(super) struct Brake {
 /// Chooses the filter for the merges of a keyspace, by the keyspace's name.
 type FilterChoice = dyn Fn(&str) -> Option<Arc<dyn Factory>> + Send + Sync;
 
-/// The filter of one merge. It keeps every item.
+/// Makes the filters for the merges of one part.
+struct Filters {
+    brake: Brake,
+    results: Arc<ShortResults>,
+}
+
+/// The filter of one merge. It keeps every item but lapsed results.
 struct BrakedMerge {
     brake: Brake,
+    cutoff: Cutoff,
     /// When the merge waits for the brake the next time.
     next_stop: Instant,
 }
 
 impl Brake {
-    pub(super) fn for_all_keyspaces(&self) -> Arc<FilterChoice> {
-        let factory: Arc<dyn Factory> = Arc::new(self.clone());
+    pub(super) fn for_all_keyspaces(&self, results: Arc<ShortResults>) -> Arc<FilterChoice> {
+        let factory: Arc<dyn Factory> = Arc::new(Filters { brake: self.clone(), results });
         Arc::new(move |_| Some(factory.clone()))
     }
 
@@ -84,18 +93,20 @@ impl Brake {
     }
 }
 
-impl Factory for Brake {
+impl Factory for Filters {
     fn name(&self) -> &'static str {
         "brake"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(BrakedMerge { brake: self.clone(), next_stop: Instant::now() })
+        // The merge has chosen its files by now.
+        let (brake, cutoff) = (self.brake.clone(), self.results.cutoff());
+        Box::new(BrakedMerge { brake, cutoff, next_stop: Instant::now() })
     }
 }
 
 impl CompactionFilter for BrakedMerge {
-    fn filter_item(&mut self, _: ItemAccessor<'_>, _: &Context) -> Result<Verdict, LsmError> {
+    fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> Result<Verdict, LsmError> {
         if Instant::now() >= self.next_stop {
             drop(self.brake.lock());
             if self.brake.has_ended_merges() {
@@ -106,7 +117,10 @@ impl CompactionFilter for BrakedMerge {
             check_trial()?;
             self.next_stop = Instant::now() + STEP;
         }
-        Ok(Verdict::Keep)
+        if !Kind::Result.matches(item.key()) || hidden::is_long(&item) {
+            return Ok(Verdict::Keep);
+        }
+        Ok(self.cutoff.verdict(item.key(), &item.value()?))
     }
 }
 

@@ -40,8 +40,11 @@ impl Rig {
     pub(crate) fn new(parts: Option<Partition>, buffer_bytes_max: u64) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = RoleConfig::new(dir.path().to_owned(), NodeId(1), 1);
-        let setup =
-            StoreSetup { buffer_bytes_max, ..StoreSetup::new(&config, parts, Arc::new(Unheard)) };
+        let setup = StoreSetup {
+            buffer_bytes_max,
+            packs_results: parts.is_some(),
+            ..StoreSetup::new(&config, parts, Arc::new(Unheard))
+        };
         Self::open(dir, setup, (SegmentId(0), SEGMENT_BYTES))
     }
 
