@@ -7,7 +7,7 @@ use halfmoon_cluster::options::Common;
 use crate::calls::FunctionBenchmark;
 use crate::report::say;
 use crate::{
-    all, call, compare, contention, endless, failover, functions, log, ops, overhead, peers,
+    all, call, compare, contention, endless, failover, fill, functions, log, ops, overhead, peers,
     recovery, scale, steal, stores, switching, transport, travel,
 };
 
@@ -78,6 +78,9 @@ pub enum Bench {
     ///
     /// The command measures what one append costs each node, and simulates the rest.
     Scale(scale::Arguments),
+    /// Add made-up results to a stopped cluster on this machine.
+    #[command(hide = true)]
+    Fill(fill::Arguments),
 }
 
 impl Bench {
@@ -96,6 +99,7 @@ impl Bench {
             Self::Recovery(benchmark) => &benchmark.running,
             Self::Stores(benchmark) => &benchmark.running,
             Self::Compare(_)
+            | Self::Fill(_)
             | Self::Failover(_)
             | Self::Contention(_)
             | Self::Endless(_)
@@ -111,6 +115,7 @@ impl Bench {
         steal::watch();
         let code = match self {
             Self::Compare(arguments) => return compare::run(arguments),
+            Self::Fill(arguments) => return fill::run(arguments),
             Self::Call(arguments) => call::run(arguments),
             Self::All(arguments) => all::run(arguments, common),
             Self::Log(arguments) => log::run(arguments, common),

@@ -24,6 +24,7 @@ pub mod demo;
 pub mod endless;
 pub mod failover;
 pub mod faults;
+pub mod fill;
 pub mod floors;
 pub mod functions;
 pub mod load;

@@ -79,6 +79,10 @@ pub struct Options {
     #[arg(long, value_enum, value_delimiter = ',')]
     pub peer: Vec<Peer>,
 
+    /// Compare only this kind of work [default: all].
+    #[arg(long, value_enum)]
+    pub only: Option<Subject>,
+
     /// Number of concurrent clients; may be given several times.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64],
         value_parser = clap::value_parser!(u32).range(1..=1024))]
@@ -115,7 +119,7 @@ pub enum Peer {
 }
 
 /// The kind of a system, which decides what is compared.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Subject {
     /// The system keeps records. Appends are compared.
     Records,
@@ -221,7 +225,8 @@ impl Options {
     /// Whether any system of this subject is to be measured.
     #[must_use]
     pub fn wants(&self, subject: Subject) -> bool {
-        self.peer.is_empty() || self.peer.iter().any(|peer| peer.subjects().contains(&subject))
+        let has_peer = self.peer.iter().any(|peer| peer.subjects().contains(&subject));
+        (has_peer || self.peer.is_empty()) && self.only.is_none_or(|only| only == subject)
     }
 
     /// Lists the loads: one for each request, each number of clients and each system. Halfmoon comes before
@@ -272,7 +277,7 @@ pub fn appends(
 
     let mut loads = options.loads(&[Request::Append { bytes: options.size }], &servers);
     loads.push(SMALL_RECORDS);
-    let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
+    let mut measured = measure(options, settings, loads, servers, &runtime, say, |load, round| {
         let Request::Append { bytes } = load.work else {
             anyhow::bail!("the benchmark of appends cannot call functions")
         };
@@ -309,7 +314,7 @@ pub fn calls(
     let loads = options.loads(&requests, &servers);
 
     let floors_before = floors(directory, Duration::ZERO, settings)?;
-    let mut measured = measure(options, loads, servers, &runtime, say, |load, round| {
+    let mut measured = measure(options, settings, loads, servers, &runtime, say, |load, round| {
         let (work, bytes) = match load.work {
             Request::Call(work) => (work, 0),
             Request::Update { bytes } => (SIZED_UPDATE, bytes),
@@ -383,6 +388,7 @@ impl Servers {
 /// Measures all loads in turn, in several rounds. `load_halfmoon` runs a load on Halfmoon.
 fn measure(
     options: &Options,
+    settings: &NodeSettings,
     loads: Vec<Kind>,
     servers: Servers,
     runtime: &Runtime,
@@ -396,7 +402,7 @@ fn measure(
         all.push(Rounds::new(kind, format!("{system}, {}, {clients} at once", work.name())));
     }
 
-    let mut was_busy = false;
+    let (keep, mut was_busy) = (Duration::from_secs(settings.keep_results_s.into()), false);
     for number in 0..=options.repeats.rounds {
         let lasting = if number == 0 { WARM_UP } else { options.repeats.lasting() };
         let round = Round { number, lasting };
@@ -407,9 +413,9 @@ fn measure(
             let load = rounds.kind;
             let calls = match running.iter().find(|server| server.peer.name() == load.system) {
                 None => load_halfmoon(load, round)?,
-                Some(server) => {
-                    runtime.block_on(load_other(server, load, lasting)).context(load.system)?
-                }
+                Some(server) => runtime
+                    .block_on(load_other(server, load, lasting, keep))
+                    .context(load.system)?,
             };
             if number > 0 {
                 rounds.add(calls);
@@ -427,9 +433,14 @@ fn measure(
 }
 
 /// Runs a load on another system. Each client has a connection of its own.
-async fn load_other(server: &Server, load: Kind, lasting: Duration) -> anyhow::Result<Calls> {
+async fn load_other(
+    server: &Server,
+    load: Kind,
+    lasting: Duration,
+    keep: Duration,
+) -> anyhow::Result<Calls> {
     if let Request::Update { bytes } = load.work {
-        return by_hand::load(server, bytes, load.clients, lasting).await;
+        return by_hand::load(server, bytes, load.clients, lasting, keep).await;
     }
 
     let mut connections = Vec::new();

@@ -6,6 +6,7 @@ mod costs;
 mod hosts;
 mod model;
 mod times;
+mod turns;
 mod updates;
 
 use serde::Serialize;
@@ -20,6 +21,7 @@ pub use costs::{Cluster, Costs, measure};
 pub use hosts::{Hosts, Part};
 use model::LimitInWords;
 pub use model::{Capacity, Limit, Size, capacity};
+pub use turns::{Spent, Split};
 pub use updates::UpdateCosts;
 
 /// The names of the benchmark.
@@ -47,7 +49,7 @@ pub struct Options {
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub size: u32,
 
-    /// Seconds for which the costs of an append are measured. Those of an update take three times as long.
+    /// Seconds for which the costs of an append are measured. Those of an update take nine times as long.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub seconds: u64,
 
@@ -87,7 +89,7 @@ pub fn simulate(options: &Options, costs: Costs, of_update: UpdateCosts) -> Simu
 
 impl Simulated {
     fn summary_of_hosts(&self) -> [String; 3] {
-        let Hosts { costs, limits } = &self.hosts;
+        let Hosts { costs, limits, .. } = &self.hosts;
         let us = |ns: f64| digits(ns / 1e3);
         let costs = format!(
             "Processor time of one keyed update: {} µs in its engine's main thread, {} µs in the gateway, \
@@ -119,6 +121,33 @@ impl Simulated {
             .map(|part| format!("{} for {}", digits(part.updates_per_s), part.name))
             .collect();
         [costs, rate, format!("The limits of the state store: {}.", of_store.join(", "))]
+    }
+
+    fn summary_of_turns(&self) -> Vec<String> {
+        let us = |ns: f64| digits(ns / 1e3);
+        let line = |(name, split): (_, Split)| {
+            format!(
+                "A turn costs {name} {} µs, and the records of an update {} µs. So an update under {} \
+                 clients should cost {} µs, and it has cost {}.",
+                us(split.turn_ns),
+                us(split.records_ns),
+                updates::CLIENTS[1],
+                us(split.ns_with(split.check.turns)),
+                us(split.check.ns)
+            )
+        };
+        let correction = format!(
+            "The rates assume {} updates in a turn. With as many turns as were measured, the hosts would \
+             carry {}.",
+            turns::UPDATES_OF_BUSY_TURN,
+            digits(self.hosts.with_measured_turns.updates_per_s)
+        );
+        updates::SHARED
+            .into_iter()
+            .zip(self.hosts.costs.splits)
+            .map(line)
+            .chain([correction])
+            .collect()
     }
 
     /// Groups the clusters by their number of logs.
@@ -199,6 +228,7 @@ impl Figures for Simulated {
             ));
         }
         lines.extend(self.summary_of_hosts());
+        lines.extend(self.summary_of_turns());
         lines
     }
 

@@ -9,6 +9,7 @@
 mod bindings;
 pub mod build;
 mod ci;
+mod cluster;
 mod compare;
 mod cost;
 pub mod deb;

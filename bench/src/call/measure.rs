@@ -32,6 +32,8 @@ const SLICE_MIN: Duration = Duration::from_millis(50);
 const SLICE_CALLS_MIN: u32 = 10;
 /// How long each load runs before it is measured. Engines start their workers then.
 const WARM_UP: Duration = Duration::from_millis(500);
+/// If builds are compared, one call in so many asks for its stages. Those before 0.6.0 spend nothing on them.
+const TIMED_ONE_IN: u64 = 16;
 
 #[derive(Clone, Copy)]
 pub(super) enum Load {
@@ -193,8 +195,10 @@ impl Caller {
         self: &Arc<Self>,
     ) -> impl Future<Output = anyhow::Result<Option<String>>> + Send + use<> {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
-        let mut request = Request::invoke(&self.function, self.inputs.of_call(number))
-            .header(header::TIMING, true);
+        let mut request = Request::invoke(&self.function, self.inputs.of_call(number));
+        if self.process.is_none() || number.is_multiple_of(TIMED_ONE_IN) {
+            request = request.header(header::TIMING, true);
+        }
         if let Some(run) = self.run {
             request = request.key(&format!("bench-{run:x}-{number:x}"));
         }

@@ -2,8 +2,10 @@
 //! standbys, and waits for the flush of one. So it is as durable as Halfmoon.
 //!
 //! It gets every advantage. A client sends one prepared statement, with no HTTP and no application between.
-//! The server makes the value itself, does not compress it, and does not read the old one.
+//! The server makes the value itself, does not compress it, and does not read the old one. One more
+//! connection deletes the expired keys once a second, and waits for no flush.
 
+use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +21,23 @@ use crate::random::random_from;
 
 /// What the report says of this comparison.
 pub(super) const METHOD: &str = "For keyed updates, PostgreSQL has two standbys and waits for the flush \
-    of one. Its clients send one prepared statement, which notes the key and replaces the value.";
+    of one. Its clients send one prepared statement, which notes the key and replaces the value. Both \
+    systems keep keys for `--keep-results-s`.";
 
 const SETTINGS: [&str; 3] = ["shared_buffers=512MB", "max_wal_size=4GB", "wal_keep_size=1GB"];
 /// How long the first commit may wait for the standbys.
 const STANDBYS_WITHIN: Duration = Duration::from_secs(30);
+/// How often expired keys are deleted.
+const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 
 /// Starts the primary and its standbys, in this order.
 pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec<Server>> {
     let primary = Server::postgres(&directory.join("primary"), None, &SETTINGS).await?;
     let client = connect(&primary).await?;
-    client.batch_execute("create table calls (key uuid primary key, result text)").await?;
+    let calls =
+        "create table calls (key uuid primary key, result text, at timestamptz default now());
+                 create index on calls (at)";
+    client.batch_execute(calls).await?;
     for bytes in sizes {
         let create = format!(
             "create table if not exists objects_{bytes} (key bigint primary key, value text);
@@ -56,12 +64,13 @@ pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec
     tokio::time::timeout(STANDBYS_WITHIN, both_count).await?
 }
 
-/// Runs clients that each make one update after the other.
+/// Runs clients that each make one update after the other. Their keys are kept for `keep`.
 pub(super) async fn load(
     primary: &Server,
     bytes: u32,
     clients: u32,
     lasting: Duration,
+    keep: Duration,
 ) -> anyhow::Result<Calls> {
     let update = format!(
         "with call as (insert into calls values (gen_random_uuid(), '1') on conflict do nothing returning 1)
@@ -86,7 +95,27 @@ pub(super) async fn load(
             Ok(())
         }
     };
-    Ok(closed_loop(clients, lasting, request).await)
+    let janitor = connect(primary).await?;
+    tokio::select! {
+        calls = closed_loop(clients, lasting, request) => Ok(calls),
+        Err(error) = expire(&janitor, keep) => Err(error),
+    }
+}
+
+/// Deletes the keys that expire from now on. Those of earlier loads go at the pace at which they came.
+async fn expire(janitor: &Client, keep: Duration) -> anyhow::Result<Infallible> {
+    janitor.batch_execute("set synchronous_commit = off; set enable_seqscan = off").await?;
+    let delete = format!(
+        "delete from calls where at < now() - interval '{} s'
+         and at < (select min(at) from calls) + interval '{} s'",
+        keep.as_secs(),
+        EXPIRE_EVERY.as_secs()
+    );
+    let mut ticks = tokio::time::interval(EXPIRE_EVERY);
+    loop {
+        ticks.tick().await;
+        janitor.batch_execute(&delete).await?;
+    }
 }
 
 async fn connect(server: &Server) -> anyhow::Result<Client> {

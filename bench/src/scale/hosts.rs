@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::costs::Costs;
 use super::model::followers;
+use super::turns::UPDATES_OF_BUSY_TURN;
 use super::updates::{ENGINES, STORE_PARTS, UpdateCosts};
 
 const HOSTS: u32 = 3;
@@ -26,6 +27,8 @@ pub struct Hosts {
     pub costs: UpdateCosts,
     /// The rate that each part could carry if nothing else were in the way. The lowest comes first.
     pub limits: Vec<Part>,
+    /// The first limit if busy threads had as many turns for an update as under the measured load.
+    pub with_measured_turns: Part,
 }
 
 /// A part of the cluster that can be busy all the time.
@@ -46,6 +49,12 @@ impl Hosts {
     }
 
     pub(super) fn new(costs: UpdateCosts, of_append: &Costs) -> Self {
+        let when_busy = costs.with_shared(|split| split.ns_with(1.0 / UPDATES_OF_BUSY_TURN));
+        let with_measured_turns = Self::limits(costs, of_append)[0];
+        Self { costs, limits: Self::limits(when_busy, of_append), with_measured_turns }
+    }
+
+    fn limits(costs: UpdateCosts, of_append: &Costs) -> Vec<Part> {
         let all_engines = HOSTS * ENGINES_OF_HOST;
         let (engines, (of_sequencer, of_forwarder)) =
             (f64::from(all_engines), followers(all_engines));
@@ -76,13 +85,14 @@ impl Hosts {
         let part = |(name, ns): (_, f64)| Part { name, updates_per_s: 1e9 / ns.max(1.0) };
         let mut limits = Vec::from(times_ns.map(part));
         limits.sort_by(|one, other| one.updates_per_s.total_cmp(&other.updates_per_s));
-        Self { costs, limits }
+        limits
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::model::tests::COSTS;
+    use super::super::turns::{Spent, Split};
     use super::*;
 
     const UPDATE: UpdateCosts = UpdateCosts {
@@ -96,11 +106,12 @@ mod tests {
         store_others_ns: 5000.0,
         store_merges_ns: 2000.0,
         store_readers_ns: 2000.0,
+        splits: [Split { turn_ns: 0.0, records_ns: 0.0, check: Spent { ns: 0.0, turns: 0.0 } }; 3],
     };
 
     #[test]
     fn the_busiest_thread_is_the_limit_and_more_engines_do_not_share_the_records_of_others() {
-        let first = |costs| Hosts::new(costs, &COSTS).limits[0];
+        let first = |costs| Hosts::limits(costs, &COSTS)[0];
         let store = first(UPDATE);
         assert!(store.name.ends_with("state store") && (store.updates_per_s - 1e5).abs() < 1.0);
 

@@ -47,6 +47,13 @@ pub(super) fn processor_ns(process: &str) -> anyhow::Result<f64> {
     Ok(Stat::parse(&text).with_context(|| format!("{path}: {text}"))?.used_ns)
 }
 
+/// How often the main thread of a process has slept.
+pub(super) fn sleeps(process: u32) -> anyhow::Result<f64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status"))?;
+    let count = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+    Ok(count.context("the kernel counts no switches of threads")?.trim().parse()?)
+}
+
 /// The threads of a process. Its main thread has the id of the process.
 pub(super) fn threads(process: u32) -> anyhow::Result<Vec<Stat>> {
     Stat::all_in(&format!("/proc/{process}/task"))

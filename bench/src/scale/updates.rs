@@ -1,7 +1,7 @@
 //! Measures how much processor time one keyed update costs each thread of a cluster under load.
 //!
 //! The cluster has two engines, and one of them gets all calls. The other one shows what it costs to apply
-//! the records of others. Results are kept for a second, so the state store also deletes one for each call.
+//! the records of others. Results are kept for a second, so one expires for each call.
 //!
 //! The large merges of a store are minutes apart, so a short load may see none. Therefore an update costs at
 //! least what the merges for its object and its result have cost while the table was filled.
@@ -15,7 +15,8 @@ use halfmoon_cluster::{Gateways, returned, wait_until_up};
 use serde::Serialize;
 use serde_json::json;
 
-use super::times::{descendants_ns, processor_ns, threads};
+use super::times::{descendants_ns, processor_ns, sleeps, threads};
+use super::turns::{Spent, Split};
 use crate::apps::work::{Deployed, Values};
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
@@ -34,8 +35,12 @@ const VALUES_OF_UPDATE: f64 = 2.0;
 const SETTLED_WITHIN: Duration = Duration::from_secs(120);
 /// They have done so if each needs less time than this for it in a second, in ns.
 const IDLE_NS: f64 = 3e7;
-const CLIENTS: u32 = 64;
-/// How long the load runs before it is measured. By then, records are folded and results are deleted as fast
+/// The clients of a light, a usual and a heavy load. The loads take turns, in this many rounds.
+pub(super) const CLIENTS: [u32; 3] = [16, 64, 256];
+const ROUNDS: u32 = 3;
+/// The main threads that handle every update, however many engines there are.
+pub(super) const SHARED: [&str; 3] = ["the sequencer", "a storage node", "each other engine"];
+/// How long the load runs before it is measured. By then, records are folded and results expire as fast
 /// as they come.
 const WARM_UP: Duration = Duration::from_secs(3);
 
@@ -63,9 +68,18 @@ pub struct UpdateCosts {
     pub store_merges_ns: f64,
     /// The share of that for the reads of engines.
     pub store_readers_ns: f64,
+    /// What turns and records cost the main threads of the sequencer, of a storage node, and of each other
+    /// engine.
+    pub splits: [Split; 3],
 }
 
 impl UpdateCosts {
+    /// These costs, with other times for the threads of [`SHARED`].
+    pub(super) fn with_shared(self, time_ns: impl Fn(Split) -> f64) -> Self {
+        let [sequencer_ns, storage_ns, applying_ns] = self.splits.map(time_ns);
+        Self { sequencer_ns, storage_ns, applying_ns, ..self }
+    }
+
     /// The time that the threads of these nodes have used so far.
     fn so_far(nodes: &[Usage]) -> anyhow::Result<Self> {
         let (mut all, mut engines) = (Self::default(), Vec::new());
@@ -129,11 +143,12 @@ impl UpdateCosts {
             store_others_ns: each(|costs| costs.store_others_ns),
             store_merges_ns: each(|costs| costs.store_merges_ns),
             store_readers_ns: each(|costs| costs.store_readers_ns),
+            ..self
         }
     }
 }
 
-/// Makes keyed updates for the time `lasting`, and measures them. `nodes` lists the nodes of the cluster.
+/// Runs each load for the time `lasting`, and measures it. `nodes` lists the nodes of the cluster.
 pub(super) async fn measure(
     gateways: Arc<Gateways>,
     nodes: &dyn Fn() -> Vec<Usage>,
@@ -149,9 +164,9 @@ pub(super) async fn measure(
     deployed.fill_objects(objects).await?;
     let of_object = UpdateCosts::once_settled(&nodes).await?.per_call(empty, objects as f64);
 
-    let load = |lasting| {
+    let load = |clients, lasting| {
         let (engine, load_id) = (Arc::clone(&engine), fresh_seed());
-        closed_loop(CLIENTS, lasting, move |client: u32, number: u64| {
+        closed_loop(clients, lasting, move |client: u32, number: u64| {
             let input = json!([random_from(u64::from(client) << 32 | number), objects]);
             let call = Protocol::HalfmoonRead.call("update_object", &input);
             let (engine, call) =
@@ -160,15 +175,45 @@ pub(super) async fn measure(
         })
     };
 
-    load(WARM_UP).await;
-    let before = UpdateCosts::so_far(&nodes)?;
-    let calls = load(lasting).await;
-    anyhow::ensure!(calls.failed == 0, "{} of the updates have failed", calls.failed);
-    #[expect(clippy::cast_precision_loss, reason = "a count far below 2^53")]
-    let calls = calls.succeeded().max(1) as f64;
-    let mut costs = UpdateCosts::so_far(&nodes)?.per_call(before, calls);
+    load(CLIENTS[1], WARM_UP).await;
+    let (first, mut totals) = (UpdateCosts::so_far(&nodes)?, [(0.0, [Spent::default(); 3]); 3]);
+    for _ in 0..ROUNDS {
+        for (clients, (count, threads)) in CLIENTS.into_iter().zip(&mut totals) {
+            let before = spent_so_far(&nodes)?;
+            let calls = load(clients, lasting / ROUNDS).await;
+            anyhow::ensure!(calls.failed == 0, "{} of the updates have failed", calls.failed);
+            *count += calls.succeeded().max(1) as f64;
+            for ((total, before), now) in threads.iter_mut().zip(before).zip(spent_so_far(&nodes)?)
+            {
+                total.ns += now.ns - before.ns;
+                total.turns += now.turns - before.turns;
+            }
+        }
+    }
+    let splits = std::array::from_fn(|thread| {
+        Split::fitted(totals.map(|(count, all)| Spent {
+            ns: all[thread].ns / count,
+            turns: all[thread].turns / count,
+        }))
+    });
+
+    let calls = totals.iter().map(|(count, _)| count).sum();
+    let mut costs = UpdateCosts::so_far(&nodes)?.per_call(first, calls);
     let unseen_ns = (VALUES_OF_UPDATE * of_object.store_merges_ns - costs.store_merges_ns).max(0.0);
     costs.store_merges_ns += unseen_ns;
     costs.store_others_ns += unseen_ns;
-    Ok(costs)
+    Ok(UpdateCosts { splits, ..costs }.with_shared(|split| split.check.ns))
+}
+
+/// What the threads of [`SHARED`] have spent since they began.
+fn spent_so_far(nodes: &[Usage]) -> anyhow::Result<[Spent; 3]> {
+    let costs = UpdateCosts::so_far(nodes)?;
+    let turns = |role: &str, skipped: usize| -> anyhow::Result<f64> {
+        nodes.iter().filter(|it| it.role == role).skip(skipped).map(|it| sleeps(it.process)).sum()
+    };
+    Ok([
+        Spent { ns: costs.sequencer_ns, turns: turns("sequencer", 0)? },
+        Spent { ns: costs.storage_ns, turns: turns("storage", 0)? / 3.0 },
+        Spent { ns: costs.applying_ns, turns: turns("engine", 1)? },
+    ])
 }
