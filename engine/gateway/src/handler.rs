@@ -4,6 +4,7 @@
 //! of a call in the gateway.
 
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 
 use axum::Router;
@@ -64,12 +65,13 @@ impl Handler {
     pub(super) async fn answer(&self, mut request: Request, origin: Option<Origin>) -> Response {
         routes::remove_surplus_slashes(request.uri_mut());
         let prefix = super::prefix::of(request.headers());
-        let response = async {
+        // Pinned here, the future is not copied into each one that wraps it.
+        let response = pin!(async {
             match self.calls.as_ref().zip(plain_call(&request)) {
                 Some((calls, (function, wait))) => calls.answer(request, function, wait).await,
                 None => Box::pin(self.route(request, origin)).await,
             }
-        };
+        });
         let mut response = ending::answer(self.engine_state.clone(), response).await;
         if let Some(prefix) = prefix {
             super::prefix::add_to(&mut response, &prefix);

@@ -215,12 +215,7 @@ impl Node {
         let (began, now) = (Instant::now(), self.began.elapsed());
         self.workers.handle_reports(now);
 
-        let mut command_count = 0;
-        while command_count < COMMANDS_PER_TURN_MAX && began.elapsed() < WORK_MAX {
-            let Some(command) = self.commands.pop() else { break };
-            self.carry_out(command);
-            command_count += 1;
-        }
+        let may_have_commands = self.carry_out_commands(began);
 
         self.engine.before_turn();
         let now_ns = nanos(now);
@@ -248,13 +243,22 @@ impl Node {
             .limit_locked_arenas((traffic.rdma.lanes > 0).then_some(LOCKED_ARENAS_MAX_BYTES));
         self.update_metrics(traffic);
 
-        let is_busy = pace.busy || command_count > 0 || self.engine.executor().has_ready();
+        let is_busy = pace.busy || may_have_commands || self.engine.executor().has_ready();
         let sleep = if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room) };
         note_turn(began.elapsed());
         self.reactor.borrow_mut().wait(sleep)?;
         self.workers.awake();
         self.bell.reset(&self.reactor);
         Ok(())
+    }
+
+    /// Carries out the commands of a turn that has begun at this time. Returns whether some may be left.
+    fn carry_out_commands(&mut self, began: Instant) -> bool {
+        for _ in (0..COMMANDS_PER_TURN_MAX).take_while(|_| began.elapsed() < WORK_MAX) {
+            let Some(command) = self.commands.pop() else { return false };
+            self.carry_out(command);
+        }
+        true
     }
 
     /// How long this thread may sleep if nothing wakes it.

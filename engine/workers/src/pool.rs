@@ -355,6 +355,12 @@ impl Pool {
         self.actions.pop_front()
     }
 
+    /// Takes the next action if that gives this request its worker.
+    pub fn poll_assignment(&mut self, ticket: Ticket) -> Option<WorkerId> {
+        let Some(&Action::Assign(assigned, id)) = self.actions.front() else { return None };
+        (assigned == ticket).then(|| self.actions.pop_front()).map(|_| id)
+    }
+
     /// The number of worker processes. Those that start and those that end count, too.
     #[must_use]
     pub fn worker_count(&self) -> usize {

@@ -92,12 +92,16 @@ impl Workers {
 
         let ticket = Ticket(self.next_ticket.get());
         self.next_ticket.set(ticket.0 + 1);
+        self.pool.borrow_mut().request(ticket, request)?;
+        if let Some(id) = self.pool.borrow_mut().poll_assignment(ticket) {
+            return Ok(AcquiredWorker::new(Rc::clone(self), id, ticket, runs_as));
+        }
+
         let (answer, answered) = oneshot::channel();
         let pending = PendingRequest { version, is_root, answer };
         self.requests.borrow_mut().insert(ticket, pending);
 
         let mut withdrawal = WithdrawOnDrop { workers: self, ticket: Some(ticket) };
-        self.pool.borrow_mut().request(ticket, request)?;
         let id = answered.await.unwrap_or(Err(AcquireError::Stopping))?;
 
         withdrawal.ticket = None;

@@ -92,6 +92,8 @@ pub(super) struct RunningInvocation {
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
     unanswered: Vec<u64>,
+    /// An operation that is done, and whose answer leaves with that to the commit behind it.
+    done_before_commit: Option<u64>,
     /// Wakes the session.
     pub(super) notify: Rc<Notify>,
     /// Whether a value found no room in the worker for too long.
@@ -138,9 +140,17 @@ impl RunningInvocation {
             is_sending: false,
             messages: VecDeque::new(),
             unanswered: Vec::new(),
+            done_before_commit: None,
             notify,
             lacks_room: false,
             is_abandoned: false,
+        }
+    }
+
+    fn note_answer(&mut self, operation_id: u64, now: Duration) {
+        if let Some(index) = self.unanswered.iter().position(|id| *id == operation_id) {
+            self.unanswered.swap_remove(index);
+            self.heard_at = now;
         }
     }
 }
@@ -275,11 +285,21 @@ impl WorkerProcess {
         operation_id: u64,
         outcome: &Outcome<'_>,
     ) -> Result<(), SendError> {
-        if let Some(invocation) = self.invocations.get_mut(&slot)
-            && let Some(index) = invocation.unanswered.iter().position(|id| *id == operation_id)
-        {
-            invocation.unanswered.swap_remove(index);
-            invocation.heard_at = self.now;
+        if let Some(invocation) = self.invocations.get_mut(&slot) {
+            if let Some(earlier) = invocation.done_before_commit.take() {
+                invocation.note_answer(earlier, self.now);
+                self.channel.reply_in(slot, earlier, &Outcome::Done)?;
+            }
+            // The function waits for its commit anyway, and would wake up in vain.
+            let next = invocation.messages.front().map(|next| &next.message);
+            if matches!(
+                (outcome, next),
+                (Outcome::Done, Some(Message::Ask(_, Operation::TxnCommit)))
+            ) {
+                invocation.done_before_commit = Some(operation_id);
+                return Ok(());
+            }
+            invocation.note_answer(operation_id, self.now);
         }
         self.channel.reply_in(slot, operation_id, outcome)
     }
@@ -312,7 +332,7 @@ impl WorkerProcess {
         let Some(invocation) = self.invocations.get_mut(&slot) else {
             return Ok(AfterAbandon::LearnsSoon);
         };
-        invocation.is_abandoned = true;
+        (invocation.is_abandoned, invocation.done_before_commit) = (true, None);
         let messages = std::mem::take(&mut invocation.messages);
         let unanswered = std::mem::take(&mut invocation.unanswered);
         let is_async = slot.thread().is_none();
