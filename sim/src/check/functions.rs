@@ -86,6 +86,8 @@ pub(crate) struct Ledger {
     waiting: BTreeSet<InstanceId>,
     /// The function of each run that has not ended.
     unfinished: BTreeMap<InstanceId, String>,
+    /// The position of the last commit of each such run.
+    commits: BTreeMap<InstanceId, SeqNum>,
     /// The highest time in the log, in ns since 1970.
     time_ns: u64,
     /// How long results are kept, in ns.
@@ -117,6 +119,8 @@ struct Root {
 /// The end of a run, as its Finish record tells it.
 struct End {
     cursor: SeqNum,
+    /// The position of its last commit. The cursor is later if the root was suspended since.
+    committed_at: Option<SeqNum>,
     reply: Vec<i64>,
     kept_until_ns: u64,
     /// The position at which the next run with the same key has begun.
@@ -125,7 +129,7 @@ struct End {
 
 /// A run that has ended, and whose task is known.
 struct EndedRun<'a> {
-    /// The run's cursor at its end. For a transfer, this is the record that has committed it.
+    /// The record of the run's last commit, or else its cursor at its end.
     at: SeqNum,
     root: InstanceId,
     task: Task,
@@ -163,6 +167,7 @@ impl Ledger {
             runs: BTreeMap::new(),
             waiting: BTreeSet::new(),
             unfinished: BTreeMap::new(),
+            commits: BTreeMap::new(),
             time_ns: 0,
             keep_results_ns,
             waits: WaitLedger::default(),
@@ -263,6 +268,11 @@ impl Ledger {
         let found = self.waits.judge(record, &entry).and(found).and(self.lineages.judge(&entry));
         let found = self.queues.judge(record, &entry).and(found);
         self.report_finding(found);
+        if matches!(entry.body, Body::Commit { .. })
+            && self.unfinished.contains_key(&entry.instance)
+        {
+            self.commits.insert(entry.instance, record.seq());
+        }
         if is_intent && let Body::Finish { result, point, .. } = &entry.body {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
             let kept_until_ns = match result {
@@ -273,9 +283,10 @@ impl Ledger {
             };
             let found = self.waits.end_run(entry.instance, &reply);
             self.report_finding(found);
+            let committed_at = self.commits.remove(&entry.instance);
             self.end_run(
                 entry.instance,
-                End { cursor: point.cursor, reply, kept_until_ns, next_run_at: None },
+                End { cursor: point.cursor, committed_at, reply, kept_until_ns, next_run_at: None },
             );
         }
     }
@@ -502,7 +513,8 @@ impl Ledger {
         let mut runs = Vec::new();
         for (root, task) in tasks {
             for end in ends(root) {
-                runs.push(EndedRun { at: end.cursor, root, task, reply: &end.reply });
+                let at = end.committed_at.unwrap_or(end.cursor);
+                runs.push(EndedRun { at, root, task, reply: &end.reply });
             }
         }
         runs
