@@ -153,6 +153,7 @@ impl Error {
     /// Whether the cause lies with the engine, so that another one may do better.
     pub(super) fn is_of_engine(&self) -> bool {
         matches!(self.code(), None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
+            && !matches!(self, Self::NotSent(NotSent::Malformed(_)))
     }
 
     /// The error for an answer whose status is not a success.

@@ -110,12 +110,32 @@ mod tests {
 
     #[test]
     fn the_cases_of_all_clients_hold() {
+        run_cases(|_| {});
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        let bugs: [fn(&mut Spread); 5] = [
+            |spread| spread.cursor = 0,
+            |spread| spread.cursor_until = Duration::MAX,
+            |spread| spread.unsure_until = Duration::ZERO,
+            |spread| spread.rests.fill(Rest::default()),
+            |spread| spread.rests.iter_mut().for_each(|rest| rest.length = Duration::ZERO),
+        ];
+        for (index, bug) in bugs.into_iter().enumerate() {
+            assert!(std::panic::catch_unwind(|| run_cases(bug)).is_err(), "{index}");
+        }
+    }
+
+    /// `bug` acts before each step.
+    fn run_cases(bug: fn(&mut Spread)) {
         let cases: BTreeMap<String, Vec<(u64, Step)>> =
             serde_json::from_str(include_str!("spread.json")).unwrap();
         for (name, steps) in cases {
             let mut spread = Spread::new(3);
             for (second, step) in steps {
                 let now = Duration::from_secs(second);
+                bug(&mut spread);
                 match step {
                     Step::Chooses { hash, engine } => {
                         assert_eq!(spread.choose(hash, now), Some(engine), "{name}: {now:?}");

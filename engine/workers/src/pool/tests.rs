@@ -76,6 +76,18 @@ fn leave(pool: &mut Pool, (ticket, id): Assignment) {
 }
 
 #[test]
+fn a_request_takes_its_worker_at_once_but_passes_no_other_action() {
+    let mut pool = Pool::new(CONFIG);
+    pool.request(Ticket(1), request(1, 0)).unwrap();
+    assert_eq!(pool.poll_assignment(Ticket(1)), None);
+    let [first] = settle(&mut pool)[..] else { panic!("one worker starts") };
+    leave(&mut pool, first);
+
+    pool.request(Ticket(2), request(1, 0)).unwrap();
+    assert_eq!([3, 2, 2].map(|it| pool.poll_assignment(Ticket(it))), [None, Some(first.1), None]);
+}
+
+#[test]
 fn a_worker_is_started_on_demand_and_used_again() {
     let mut pool = Pool::new(CONFIG);
     pool.request(Ticket(1), request(1, 0)).unwrap();

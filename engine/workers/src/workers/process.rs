@@ -404,3 +404,80 @@ fn log(level: Level, author: &Author, text: &str, label: &Label) {
     };
     label.lines().add(author, author.is_replaying(), level, text);
 }
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_channel::Operation as Ask;
+    use halfmoon_channel::{ChannelConfig, Data, Doorbell, Incoming, Invoke, WorkerSide};
+    use halfmoon_host::Invocation;
+    use halfmoon_wire::{FunctionName, InstanceId};
+
+    use super::*;
+
+    /// Both sides of a worker that runs one invocation.
+    fn running() -> (WorkerProcess, WorkerSide) {
+        let channel =
+            EngineSide::create(&ChannelConfig::default(), &Doorbell::new().unwrap()).unwrap();
+        let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
+        let mut worker = WorkerSide::connect_in_process(&memory, doorbell, "test").unwrap();
+        let mut process = WorkerProcess::new(
+            channel,
+            RegionId(1),
+            Version([0; 32]),
+            Label::default(),
+            Duration::ZERO,
+        );
+        process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+
+        let input = Data::Inline(b"");
+        let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
+        process.channel.invoke(&invoke).unwrap();
+        worker.receive().unwrap();
+        let author = Author::of(&Invocation {
+            function: &FunctionName::recorded("f"),
+            instance: InstanceId(1),
+            root: InstanceId(1),
+            voice: 0,
+            is_replaying: false,
+            attempt: 1,
+            time_limit_ms: 0,
+            input: &Vec::new().into(),
+            tree: &Rc::default(),
+        });
+        let invocation = RunningInvocation::new(
+            Ticket(1),
+            author.into(),
+            Rc::default(),
+            Rc::default(),
+            Duration::ZERO,
+        );
+        process.invocations.insert(Slot::FIRST, invocation);
+        process.session_count = 1;
+        (process, worker)
+    }
+
+    #[test]
+    fn an_answer_before_a_commit_is_sent_once_and_only_when_the_commit_or_the_session_ends() {
+        for is_abandoned in [false, true] {
+            let (mut process, mut worker) = running();
+            let asked = [Ask::TxnBegin, Ask::TxnCommit].map(|it| worker.ask(&it).unwrap());
+            process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+            let answer = |process: &mut WorkerProcess, id, outcome| {
+                process.invocations.get_mut(&Slot::FIRST).unwrap().messages.pop_front();
+                process.reply(Slot::FIRST, id, &outcome).unwrap();
+            };
+
+            answer(&mut process, asked[0], Outcome::Done);
+            assert_eq!(process.channel.unanswered(), 2);
+            if is_abandoned {
+                process.abandon(Slot::FIRST).unwrap();
+            } else {
+                answer(&mut process, asked[1], Outcome::Committed);
+            }
+            assert_eq!(process.channel.unanswered(), 0);
+            for asked in asked {
+                assert!(matches!(worker.receive(), Ok(Incoming::Reply { id, .. }) if id == asked));
+            }
+        }
+    }
+}
