@@ -52,7 +52,8 @@ fn fill(cluster: &mut Cluster, results: u64) -> anyhow::Result<()> {
     let mut calls = cluster.command(&["bench", "call", "--rounds=1", "--seconds=10"]);
     must_run(calls.args(USUAL_CALLS).stdout(Stdio::null()))?;
     cluster.stop();
-    must_run(&mut cluster.command(&["bench", "fill", &results.to_string()]))?;
+    let is_filled = succeeds(&mut cluster.command(&["bench", "fill", &results.to_string()]))?;
+    anyhow::ensure!(is_filled, "the stores are not filled");
     cluster.start()?;
     cluster.wait_for_line("has read the idempotency keys", KEYS_READ_WITHIN)
 }
