@@ -9,8 +9,8 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::notices;
 use crate::run::{cargo, has, must_run, root, succeeds, target};
+use crate::{notices, pgo};
 
 /// Programs that are needed, and the packages that have them on Debian.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -33,6 +33,8 @@ pub(crate) struct Arguments {
     /// Build nothing, and make only the package `halfmoon`, with this program
     #[arg(long, conflicts_with = "without_rdma")]
     program: Option<PathBuf>,
+    #[command(flatten)]
+    training: pgo::Training,
 }
 
 /// Builds the programs and packs them. Prints the names of the packages.
@@ -52,17 +54,16 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
     if arguments.without_rdma {
         println!("--without-rdma has no effect: every build has RDMA, and needs nothing for it");
     }
-    let mut build = cargo();
-    build.args(["build", "--profile=dist", "--quiet", "--package", "halfmoon-cli"]);
-    build.args(["--package", "halfmoon-c", crate::mongodb::FEATURE]);
-    if !succeeds(&mut build)? {
+    let (mut build, program) = pgo::build_in(&target(), "dist")?;
+    pgo::guide(&mut build, "dist", &arguments.training)?;
+    let of_library = ["build", "--profile=dist", "--quiet", "--package=halfmoon-c"];
+    if !succeeds(&mut build)? || !succeeds(cargo().args(of_library))? {
         return Ok(false);
     }
 
-    let built = target().join("dist");
     let packages = Packages::new(&folder, version)?;
-    let program = packages.pack_program(&built.join("halfmoon"))?;
-    let library = packages.pack_library(&built.join("libhalfmoon_c.a"))?;
+    let program = packages.pack_program(&program)?;
+    let library = packages.pack_library(&target().join("dist/libhalfmoon_c.a"))?;
     let archive = packages.pack_archive()?;
     for file in [program, library, archive] {
         println!("{}", file.display());

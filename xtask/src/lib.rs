@@ -18,6 +18,7 @@ pub mod hosts;
 mod mongodb;
 mod notices;
 mod page;
+mod pgo;
 pub mod python;
 pub mod run;
 mod sim;

@@ -9,8 +9,8 @@ use std::sync::OnceLock;
 use anyhow::Context as _;
 
 use crate::build::{self, PROGRAM_UNDER_TEST};
-use crate::notices;
 use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
+use crate::{notices, pgo};
 
 const NAME: &str = "the Python SDK";
 /// The code in Python that is outside of the SDK's folder, as seen from there.
@@ -25,10 +25,12 @@ pub(crate) struct Arguments {
     /// The profile of cargo; `dev` builds faster
     #[arg(long, default_value = "release")]
     profile: String,
+    #[command(flatten)]
+    training: pgo::Training,
 }
 
 /// Makes the wheels of the SDK and of the command, and one without native code for clients.
-pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> {
+pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Result<bool> {
     install_tools()?;
     must_run(tool("pip").args(["install", "--quiet", ZIG]))?;
     for package in [".", "ffi/python"].map(|folder| root().join(folder)) {
@@ -40,7 +42,8 @@ pub(crate) fn wheels(Arguments { profile }: &Arguments) -> anyhow::Result<bool> 
 
     let mut maturin = tool("maturin");
     maturin.current_dir(root()).env("CARGO_TARGET_DIR", target());
-    maturin.arg("build").args(PORTABLE);
+    maturin.args(["build", "--target", &pgo::host()?]).args(PORTABLE);
+    pgo::guide(&mut maturin, profile, training)?;
     let is_built = succeeds(maturin.args(["--profile", profile, "--out"]).arg(&wheels))?;
     println!(
         "to install: pip install --no-index --find-links {} 'halfmoon[dev]'",
@@ -59,7 +62,8 @@ pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
 
 /// Makes the wheels, and installs them as a user does. Returns the command that they have brought.
 pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
-    let is_built = wheels(&Arguments { profile: "release".to_owned() })?;
+    let training = pgo::Training::default();
+    let is_built = wheels(&Arguments { profile: "release".to_owned(), training })?;
     anyhow::ensure!(is_built, "the wheel of the command does not build");
 
     let environment = folder().join("installed");

@@ -1,0 +1,110 @@
+//! Profile-guided optimization: a first build of the command counts its branches under some loads, and the
+//! second one lays out its code by these counts.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{env, fs};
+
+use anyhow::Context as _;
+
+use crate::run::{announce, cargo, has, must_run, target};
+
+/// The arguments of the benchmarks that train a build.
+const LOADS: [&str; 4] = [
+    "functions --rounds=2 --tail-seconds=0 --overload-seconds=0 --transport=tcp",
+    "travel --rounds=1 --load=20,80",
+    "contention --quick",
+    "ops --rounds=20",
+];
+
+/// What the compiler needs for the first build, besides the place of the counts.
+const COUNTING: [&str; 3] = [
+    // The slow link changes no count. To turn it off in the profile would change the names of all functions.
+    "-Clto=off",
+    "-Clinker-plugin-lto=no",
+    // Otherwise it keeps the unused functions of rdma-sys, which call a library that is not linked.
+    "-Clink-arg=-Wl,--gc-sections,-zstart-stop-gc",
+];
+
+#[derive(clap::Args, Default)]
+pub(crate) struct Training {
+    /// Build the command once, without profile-guided optimization
+    #[arg(long)]
+    no_pgo: bool,
+}
+
+/// Trains the command, and lets `build` use the counts. Counts belong to the names of functions, so `build`
+/// has to have the profile, the features and the target of [`build_in`].
+pub(crate) fn guide(build: &mut Command, profile: &str, training: &Training) -> anyhow::Result<()> {
+    if training.no_pgo || profile == "dev" {
+        return Ok(());
+    }
+    let Some(mut merge) = profdata()?.map(Command::new) else {
+        eprintln!("this build is not profile-guided; for that: rustup component add llvm-tools");
+        return Ok(());
+    };
+    let folder = target().join("pgo");
+    let (counts, merged) = (folder.join("counts"), folder.join(format!("{profile}.profdata")));
+
+    let (mut first, program) = build_in(&folder, profile)?;
+    let generate = format!("-Cprofile-generate={}", counts.display());
+    must_run(add_flags(&mut first, &[&COUNTING[..], &[&generate]].concat()))?;
+    train(&program, &counts).context("the training has failed; --no-pgo builds without it")?;
+
+    // Code that has not run, such as that of RDMA, is left out. With counts of 0, it would be made small.
+    must_run(merge.args(["merge", "--sparse", "--output"]).args([&merged, &counts]))?;
+    add_flags(build, &[&format!("-Cprofile-use={}", merged.display())]);
+    Ok(())
+}
+
+fn train(program: &Path, counts: &Path) -> anyhow::Result<()> {
+    if counts.exists() {
+        fs::remove_dir_all(counts)?;
+    }
+    fs::create_dir(counts)?;
+    for load in LOADS {
+        let mut bench = Command::new(program);
+        announce(bench.arg("bench").args(load.split(' ')));
+        // The user's settings may name a real cluster.
+        must_run(bench.env_clear().current_dir(counts).stdout(Stdio::null()))?;
+    }
+    Ok(())
+}
+
+/// What builds the command in this folder, and where the command then is.
+pub(crate) fn build_in(folder: &Path, profile: &str) -> anyhow::Result<(Command, PathBuf)> {
+    let (mut build, host) = (cargo(), host()?);
+    build.args(["build", "--quiet", "--package=halfmoon-cli", crate::mongodb::FEATURE]);
+    build.args(["--profile", profile, "--target", &host, "--target-dir"]).arg(folder);
+    Ok((build, folder.join(host).join(profile).join("halfmoon")))
+}
+
+/// The target of this machine.
+pub(crate) fn host() -> anyhow::Result<String> {
+    rustc("--print=host-tuple")
+}
+
+/// Adds flags of the compiler to those in `RUSTFLAGS`.
+fn add_flags<'a>(build: &'a mut Command, flags: &[&str]) -> &'a mut Command {
+    let own = env::var("RUSTFLAGS").unwrap_or_default();
+    let all: Vec<_> = own.split_whitespace().chain(flags.iter().copied()).collect();
+    build.env("CARGO_ENCODED_RUSTFLAGS", all.join("\x1f"))
+}
+
+/// The program that merges counts. It has to be of the compiler's version of LLVM.
+fn profdata() -> anyhow::Result<Option<PathBuf>> {
+    let of_rustup = Path::new(&rustc("--print=target-libdir")?).with_file_name("bin/llvm-profdata");
+    if of_rustup.exists() {
+        return Ok(Some(of_rustup));
+    }
+    let version = rustc("-vV")?;
+    let major = version.split_once("LLVM version: ").and_then(|(_, rest)| rest.split('.').next());
+    let name = format!("llvm-profdata-{}", major.context("rustc names no version of LLVM")?);
+    Ok(has(&name).then(|| name.into()))
+}
+
+/// What the compiler prints for this option.
+fn rustc(option: &str) -> anyhow::Result<String> {
+    let output = Command::new("rustc").arg(option).output().context("cannot run rustc")?;
+    Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
