@@ -29,6 +29,8 @@ const SETTINGS: [&str; 3] = ["shared_buffers=512MB", "max_wal_size=4GB", "wal_ke
 const STANDBYS_WITHIN: Duration = Duration::from_secs(30);
 /// How often expired keys are deleted.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
+/// A load fails if none is deleted this long after the first one has expired.
+const DELETED_WITHIN: Duration = Duration::from_secs(10);
 
 /// Starts the primary and its standbys, in this order.
 pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec<Server>> {
@@ -95,26 +97,43 @@ pub(super) async fn load(
             Ok(())
         }
     };
-    let janitor = connect(primary).await?;
-    tokio::select! {
-        calls = closed_loop(clients, lasting, request) => Ok(calls),
-        Err(error) = expire(&janitor, keep) => Err(error),
-    }
+    let mut janitor = Janitor::new(primary, keep).await?;
+    let calls = tokio::select! {
+        calls = closed_loop(clients, lasting, request) => calls,
+        Err(error) = janitor.run() => return Err(error),
+    };
+    let had_to_delete = lasting > keep + DELETED_WITHIN;
+    anyhow::ensure!(janitor.deleted > 0 || !had_to_delete, "no expired key was deleted");
+    Ok(calls)
 }
 
-/// Deletes the keys that expire from now on. Those of earlier loads go at the pace at which they came.
-async fn expire(janitor: &Client, keep: Duration) -> anyhow::Result<Infallible> {
-    janitor.batch_execute("set synchronous_commit = off; set enable_seqscan = off").await?;
-    let delete = format!(
-        "delete from calls where at < now() - interval '{} s'
-         and at < (select min(at) from calls) + interval '{} s'",
-        keep.as_secs(),
-        EXPIRE_EVERY.as_secs()
-    );
-    let mut ticks = tokio::time::interval(EXPIRE_EVERY);
-    loop {
-        ticks.tick().await;
-        janitor.batch_execute(&delete).await?;
+/// Deletes expired keys.
+struct Janitor {
+    client: Client,
+    delete: String,
+    /// How many it has deleted under the load.
+    deleted: u64,
+}
+
+impl Janitor {
+    /// Clears away what has expired since the last load. Halfmoon does that between its loads, too.
+    async fn new(primary: &Server, keep: Duration) -> anyhow::Result<Self> {
+        let client = connect(primary).await?;
+        let delete =
+            format!("delete from calls where at < now() - interval '{} s'", keep.as_secs());
+        if client.execute(&delete, &[]).await? > 0 {
+            client.batch_execute("vacuum (truncate false) calls").await?;
+        }
+        client.batch_execute("set synchronous_commit = off; set enable_seqscan = off").await?;
+        Ok(Self { client, delete, deleted: 0 })
+    }
+
+    async fn run(&mut self) -> anyhow::Result<Infallible> {
+        let mut ticks = tokio::time::interval(EXPIRE_EVERY);
+        loop {
+            ticks.tick().await;
+            self.deleted += self.client.execute(&self.delete, &[]).await?;
+        }
     }
 }
 
