@@ -158,6 +158,10 @@ const ELSEWHERE: &[Rule] = &[
     Rule::NewResultLapses,
     Rule::LapseUncoversInit,
     Rule::LapseNotWritten,
+    // `engine/workers/src/workers/process.rs` and `engine/workers/src/pool/tests.rs`
+    Rule::HeldAnswerLost,
+    Rule::AnswerHeldWithoutCommit,
+    Rule::ForeignAssignmentTaken,
     // `storage/core/tests/replica.rs`
     Rule::UnknownRecordsKept,
     // `storage/node/tests/node/fold.rs`

@@ -1,14 +1,20 @@
 //! The client for Rust programs against a cluster.
 
+use std::ops::RangeInclusive;
+
 use halfmoon_api::functions::DeployQuery;
 use halfmoon_api::invocations::{ListQuery, Output, Progress, ResumeQuery, State};
 use halfmoon_api::status::PeerRole;
 use halfmoon_api::tables::{Protocol, SetTableQuery};
 use halfmoon_api::{Client, Credentials, Error, ErrorCode, Outcome, Request};
+use halfmoon_meta::FileStore;
+use halfmoon_wire::{NodeId, Role};
+use rustix::process::{Signal, kill_process};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::support::{Dev, Scratch, TIMEOUT, block_on, example, halfmoon, text};
+use crate::failover::active_sequencer;
+use crate::support::{Dev, Scratch, TIMEOUT, block_on, example, halfmoon, process_of, text};
 
 async fn send<T>(client: &Client, request: Request<T>) -> Result<T, Error> {
     client.send(&request.timeout(TIMEOUT)).await
@@ -103,21 +109,46 @@ async fn park_and_cancel(client: &Client) {
     assert_eq!(cancelled.unwrap_err().code, ErrorCode::Cancelled);
 }
 
-#[test]
-fn a_client_and_commands_that_spread_read_their_own_writes_at_all_engines() {
-    let scratch = Scratch::new();
+/// A cluster with three engines, their addresses, and a client that uses all of them.
+fn spreading(scratch: &Scratch) -> (Dev, String, Client) {
     let dev = Dev::start_with(&scratch.path("data"), &["--engines", "3"]);
     dev.deploy(&example("counter"));
     let servers = Vec::from_iter(dev.engines.iter().map(ToString::to_string)).join(",");
     let client = Client::new(&servers, &Credentials::default()).unwrap().spread();
+    (dev, servers, client)
+}
+
+async fn count_and_look(client: &Client, numbers: RangeInclusive<u32>) {
+    for number in numbers {
+        for function in ["count", "look"] {
+            let count = client.call(function, &format!("{function}-{number}"), "a").await;
+            assert_eq!(count.unwrap(), number.to_string());
+        }
+    }
+}
+
+#[test]
+fn a_client_that_spreads_reads_its_own_writes_while_nodes_die() {
+    let scratch = Scratch::new();
+    let (_dev, _, client) = spreading(&scratch);
+    let store = FileStore::open(scratch.path("data/meta")).unwrap();
+    let sequencer = active_sequencer(&store).0;
+    let victims =
+        [(Role::Engine, NodeId(22)), (Role::Sequencer, sequencer), (Role::Storage, NodeId(1))];
     block_on(async {
-        for number in 1..=300 {
-            for function in ["count", "look"] {
-                let count = client.call(function, &format!("{function}-{number}"), "a").await;
-                assert_eq!(count.unwrap(), number.to_string());
-            }
+        for (before, (role, node)) in (0..).step_by(100).zip(victims) {
+            count_and_look(&client, before + 1..=before + 50).await;
+            kill_process(process_of(&store, role, node), Signal::KILL).unwrap();
+            count_and_look(&client, before + 51..=before + 100).await;
         }
     });
+}
+
+#[test]
+fn a_client_and_commands_that_spread_read_their_own_writes_at_all_engines() {
+    let scratch = Scratch::new();
+    let (dev, servers, client) = spreading(&scratch);
+    block_on(count_and_look(&client, 1..=300));
 
     let requests = || {
         Vec::from_iter(dev.engines.iter().map(|engine| -> u64 {

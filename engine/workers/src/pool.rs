@@ -358,7 +358,8 @@ impl Pool {
     /// Takes the next action if that gives this request its worker.
     pub fn poll_assignment(&mut self, ticket: Ticket) -> Option<WorkerId> {
         let Some(&Action::Assign(assigned, id)) = self.actions.front() else { return None };
-        (assigned == ticket).then(|| self.actions.pop_front()).map(|_| id)
+        let is_own = assigned == ticket || broken!(ForeignAssignmentTaken);
+        is_own.then(|| self.actions.pop_front()).map(|_| id)
     }
 
     /// The number of worker processes. Those that start and those that end count, too.

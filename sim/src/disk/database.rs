@@ -7,7 +7,10 @@ use std::convert::Infallible;
 use std::ops::{Bound, RangeInclusive};
 use std::sync::Arc;
 
-use halfmoon_fold::{Key, Outcome, Partition, StoreContents, Task, TaskResult, Writes};
+use halfmoon_fold::key::Kind;
+use halfmoon_fold::{
+    Key, Names, Outcome, Partition, StoreContents, Task, TaskResult, Writes, lapses_at,
+};
 use halfmoon_storage::{
     BinaryPiece, KeyValue, KeyValueEvent, LogKind, Page, Pair, Put, Selection, Synced,
 };
@@ -174,6 +177,7 @@ impl DatabaseFiles {
         if let TaskResult::Folded { upto, .. } = result {
             self.folded = upto;
         }
+        check_packing(&writes);
         let changed = writes.keys().cloned().collect();
         let lapsed = self.current.0.iter().filter(|(key, value)| result.drops(key, value));
         writes.extend(lapsed.map(|(key, _)| (key.clone(), None)));
@@ -234,6 +238,19 @@ impl DatabaseFiles {
                 let page = self.view.as_ref().map(|view| view.page(after));
                 self.scanned(id, page.unwrap_or_default())
             }
+        }
+    }
+}
+
+/// The real store packs short results. That must change neither their bytes nor their expiry.
+fn check_packing(writes: &Writes) {
+    let mut names = Names::default();
+    for (key, value) in writes.iter().filter(|(key, _)| Kind::Result.matches(key)) {
+        if let Some(result) = value
+            && let Some(packed) = names.pack(key, result)
+        {
+            assert_eq!(names.unpack(key, &packed), *value, "a packed result loses nothing");
+            assert_eq!(lapses_at(key, &packed), lapses_at(key, result), "F8");
         }
     }
 }

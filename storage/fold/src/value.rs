@@ -47,7 +47,12 @@ pub fn lapses_at(key: &[u8], stored: &[u8]) -> Option<u64> {
     if !Kind::Result.matches(key) {
         return None;
     }
-    packed::expiry_ns(stored).or_else(|| short_until(&KeptRoot::decode(stored).ok()?, stored.len()))
+    match packed::expiry_ns(stored) {
+        None if stored.len() < SHORT_BELOW_BYTES => {
+            short_until(&KeptRoot::decode(stored).ok()?, stored.len())
+        }
+        packed => packed,
+    }
 }
 
 /// The same for a result that has `len` bytes. A result is short only if it names no stored value.

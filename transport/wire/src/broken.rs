@@ -598,6 +598,12 @@ rules! {
     LapseUncoversInit,
     /// A store forgets in a crash which results have lapsed.
     LapseNotWritten,
+    /// An answer that has waited for that to a commit is never sent.
+    HeldAnswerLost,
+    /// An answer waits although no commit follows.
+    AnswerHeldWithoutCommit,
+    /// A new request takes the worker that was assigned to another one.
+    ForeignAssignmentTaken,
     /// A client's request gets a seat although its function has no memory.
     AdmittedWithoutMemory,
     /// A root from the log gets a seat although its function has no memory.

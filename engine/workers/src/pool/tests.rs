@@ -88,6 +88,13 @@ fn a_request_takes_its_worker_at_once_but_passes_no_other_action() {
 }
 
 #[test]
+#[should_panic = "left == right"]
+fn a_request_that_takes_the_worker_of_another_is_found() {
+    broken::set(Some(broken::Broken::ForeignAssignmentTaken));
+    a_request_takes_its_worker_at_once_but_passes_no_other_action();
+}
+
+#[test]
 fn a_worker_is_started_on_demand_and_used_again() {
     let mut pool = Pool::new(CONFIG);
     pool.request(Ticket(1), request(1, 0)).unwrap();

@@ -18,6 +18,7 @@ use halfmoon_host::sync::Notify;
 use halfmoon_host::{TreeNotes, ValueAnswer};
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::RegionId;
+use halfmoon_wire::broken;
 
 use super::cancelled::Unfinished;
 use super::held_up::AsyncThread;
@@ -286,16 +287,17 @@ impl WorkerProcess {
         outcome: &Outcome<'_>,
     ) -> Result<(), SendError> {
         if let Some(invocation) = self.invocations.get_mut(&slot) {
-            if let Some(earlier) = invocation.done_before_commit.take() {
+            if let Some(earlier) = invocation.done_before_commit.take()
+                && !broken!(HeldAnswerLost)
+            {
                 invocation.note_answer(earlier, self.now);
                 self.channel.reply_in(slot, earlier, &Outcome::Done)?;
             }
             // The function waits for its commit anyway, and would wake up in vain.
             let next = invocation.messages.front().map(|next| &next.message);
-            if matches!(
-                (outcome, next),
-                (Outcome::Done, Some(Message::Ask(_, Operation::TxnCommit)))
-            ) {
+            let commits_next = matches!(next, Some(Message::Ask(_, Operation::TxnCommit)))
+                || broken!(AnswerHeldWithoutCommit);
+            if commits_next && matches!(outcome, Outcome::Done) {
                 invocation.done_before_commit = Some(operation_id);
                 return Ok(());
             }
@@ -410,6 +412,7 @@ mod tests {
     use halfmoon_channel::Operation as Ask;
     use halfmoon_channel::{ChannelConfig, Data, Doorbell, Incoming, Invoke, WorkerSide};
     use halfmoon_host::Invocation;
+    use halfmoon_wire::broken::Broken;
     use halfmoon_wire::{FunctionName, InstanceId};
 
     use super::*;
@@ -478,6 +481,29 @@ mod tests {
             for asked in asked {
                 assert!(matches!(worker.receive(), Ok(Incoming::Reply { id, .. }) if id == asked));
             }
+        }
+    }
+
+    #[test]
+    fn any_other_answer_is_sent_at_once() {
+        let (mut process, mut worker) = running();
+        let id = worker.ask(&Ask::TxnBegin).unwrap();
+        process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+        process.invocations.get_mut(&Slot::FIRST).unwrap().messages.pop_front();
+        process.reply(Slot::FIRST, id, &Outcome::Done).unwrap();
+        assert_eq!(process.channel.unanswered(), 0);
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        let held: fn() =
+            an_answer_before_a_commit_is_sent_once_and_only_when_the_commit_or_the_session_ends;
+        for (bug, test) in [
+            (Broken::HeldAnswerLost, held),
+            (Broken::AnswerHeldWithoutCommit, any_other_answer_is_sent_at_once),
+        ] {
+            broken::set(Some(bug));
+            assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
         }
     }
 }
