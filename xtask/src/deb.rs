@@ -54,10 +54,15 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
     if arguments.without_rdma {
         println!("--without-rdma has no effect: every build has RDMA, and needs nothing for it");
     }
-    let (mut build, program) = pgo::build_in(&target(), "dist")?;
-    pgo::guide(&mut build, "dist", &arguments.training)?;
+    let of_program = ["build", "--quiet", "--package=halfmoon-cli", crate::mongodb::FEATURE];
+    let program = pgo::build(
+        cargo().args(of_program),
+        cargo().args(of_program),
+        "dist",
+        &arguments.training,
+    )?;
     let of_library = ["build", "--profile=dist", "--quiet", "--package=halfmoon-c"];
-    if !succeeds(&mut build)? || !succeeds(cargo().args(of_library))? {
+    if !succeeds(cargo().args(of_library))? {
         return Ok(false);
     }
 

@@ -125,7 +125,7 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Monitoring(arguments) => return faults::command("monitoring", &arguments),
         Command::Hosts(arguments) => return faults::command("hosts", &arguments),
         Command::Deb(arguments) => return deb::command(&arguments),
-        Command::Wheels(arguments) => return python::wheels(&arguments),
+        Command::Wheels(arguments) => return python::wheels(&arguments).map(|()| true),
     };
     Ok(tally.failed.is_empty())
 }

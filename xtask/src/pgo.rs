@@ -7,7 +7,7 @@ use std::{env, fs};
 
 use anyhow::Context as _;
 
-use crate::run::{announce, cargo, has, must_run, target};
+use crate::run::{announce, has, must_run, succeeds, target};
 
 /// The arguments of the benchmarks that train a build.
 const LOADS: [&str; 4] = [
@@ -18,10 +18,12 @@ const LOADS: [&str; 4] = [
 ];
 
 /// What the compiler needs for the first build, besides the place of the counts.
-const COUNTING: [&str; 3] = [
+const COUNTING: [&str; 4] = [
     // The slow link changes no count. To turn it off in the profile would change the names of all functions.
     "-Clto=off",
     "-Clinker-plugin-lto=no",
+    // Zig cannot link the code that writes the counts.
+    "-Clinker=cc",
     // Otherwise it keeps the unused functions of rdma-sys, which call a library that is not linked.
     "-Clink-arg=-Wl,--gc-sections,-zstart-stop-gc",
 ];
@@ -33,28 +35,35 @@ pub(crate) struct Training {
     no_pgo: bool,
 }
 
-/// Trains the command, and lets `build` use the counts. Counts belong to the names of functions, so `build`
-/// has to have the profile, the features and the target of [`build_in`].
-pub(crate) fn guide(build: &mut Command, profile: &str, training: &Training) -> anyhow::Result<()> {
+/// Builds the command with `second`, and returns its path. If LLVM's tools are there, `first` makes the build
+/// that is trained. Both must use the same tool and features: counts belong to the names of functions, and
+/// these depend on how cargo is run.
+pub(crate) fn build(
+    first: &mut Command,
+    second: &mut Command,
+    profile: &str,
+    training: &Training,
+) -> anyhow::Result<PathBuf> {
     if training.no_pgo || profile == "dev" {
-        return Ok(());
+        return build_in(&target(), second, profile);
     }
     let Some(mut merge) = profdata()?.map(Command::new) else {
         eprintln!("this build is not profile-guided; for that: rustup component add llvm-tools");
-        return Ok(());
+        return build_in(&target(), second, profile);
     };
     let folder = target().join("pgo");
     let (counts, merged) = (folder.join("counts"), folder.join(format!("{profile}.profdata")));
 
-    let (mut first, program) = build_in(&folder, profile)?;
     let generate = format!("-Cprofile-generate={}", counts.display());
-    must_run(add_flags(&mut first, &[&COUNTING[..], &[&generate]].concat()))?;
-    train(&program, &counts).context("the training has failed; --no-pgo builds without it")?;
+    add_flags(first, &[&COUNTING[..], &[&generate]].concat());
+    build_in(&folder, first, profile)
+        .and_then(|program| train(&program, &counts))
+        .context("the training has failed; --no-pgo builds without it")?;
 
     // Code that has not run, such as that of RDMA, is left out. With counts of 0, it would be made small.
     must_run(merge.args(["merge", "--sparse", "--output"]).args([&merged, &counts]))?;
-    add_flags(build, &[&format!("-Cprofile-use={}", merged.display())]);
-    Ok(())
+    add_flags(second, &[&format!("-Cprofile-use={}", merged.display())]);
+    build_in(&target(), second, profile)
 }
 
 fn train(program: &Path, counts: &Path) -> anyhow::Result<()> {
@@ -71,24 +80,20 @@ fn train(program: &Path, counts: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What builds the command in this folder, and where the command then is.
-pub(crate) fn build_in(folder: &Path, profile: &str) -> anyhow::Result<(Command, PathBuf)> {
-    let (mut build, host) = (cargo(), host()?);
-    build.args(["build", "--quiet", "--package=halfmoon-cli", crate::mongodb::FEATURE]);
-    build.args(["--profile", profile, "--target", &host, "--target-dir"]).arg(folder);
-    Ok((build, folder.join(host).join(profile).join("halfmoon")))
-}
-
-/// The target of this machine.
-pub(crate) fn host() -> anyhow::Result<String> {
-    rustc("--print=host-tuple")
+/// Runs a build in this folder, and returns the path of the command.
+fn build_in(folder: &Path, build: &mut Command, profile: &str) -> anyhow::Result<PathBuf> {
+    // With a target, the flags of the compiler do not hold for build scripts and macros.
+    let host = rustc("--print=host-tuple")?;
+    build.args(["--profile", profile, "--target", &host]).env("CARGO_TARGET_DIR", folder);
+    anyhow::ensure!(succeeds(build)?, "the command does not build");
+    Ok(folder.join(host).join(if profile == "dev" { "debug" } else { profile }).join("halfmoon"))
 }
 
 /// Adds flags of the compiler to those in `RUSTFLAGS`.
-fn add_flags<'a>(build: &'a mut Command, flags: &[&str]) -> &'a mut Command {
+fn add_flags(build: &mut Command, flags: &[&str]) {
     let own = env::var("RUSTFLAGS").unwrap_or_default();
     let all: Vec<_> = own.split_whitespace().chain(flags.iter().copied()).collect();
-    build.env("CARGO_ENCODED_RUSTFLAGS", all.join("\x1f"))
+    build.env("CARGO_ENCODED_RUSTFLAGS", all.join("\x1f"));
 }
 
 /// The program that merges counts. It has to be of the compiler's version of LLVM.

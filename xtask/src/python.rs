@@ -30,7 +30,7 @@ pub(crate) struct Arguments {
 }
 
 /// Makes the wheels of the SDK and of the command, and one without native code for clients.
-pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Result<bool> {
+pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Result<()> {
     install_tools()?;
     must_run(tool("pip").args(["install", "--quiet", ZIG]))?;
     for package in [".", "ffi/python"].map(|folder| root().join(folder)) {
@@ -40,16 +40,21 @@ pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Res
     let sdk = build_wheel(profile, &PORTABLE, &wheels)?;
     make_pure_wheel(&sdk, &wheels.join("client"))?;
 
-    let mut maturin = tool("maturin");
-    maturin.current_dir(root()).env("CARGO_TARGET_DIR", target());
-    maturin.args(["build", "--target", &pgo::host()?]).args(PORTABLE);
-    pgo::guide(&mut maturin, profile, training)?;
-    let is_built = succeeds(maturin.args(["--profile", profile, "--out"]).arg(&wheels))?;
+    let [mut first, mut second] = ["maturin"; 2].map(tool);
+    for maturin in [&mut first, &mut second] {
+        maturin.current_dir(root()).arg("build").args(PORTABLE);
+    }
+    pgo::build(
+        first.arg("--auditwheel=skip"),
+        second.arg("--out").arg(&wheels),
+        profile,
+        training,
+    )?;
     println!(
         "to install: pip install --no-index --find-links {} 'halfmoon[dev]'",
         wheels.display()
     );
-    Ok(is_built)
+    Ok(())
 }
 
 /// Makes the wheels and installs them, as one of many checks.
@@ -63,8 +68,7 @@ pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
 /// Makes the wheels, and installs them as a user does. Returns the command that they have brought.
 pub(crate) fn command_from_wheel() -> anyhow::Result<PathBuf> {
     let training = pgo::Training::default();
-    let is_built = wheels(&Arguments { profile: "release".to_owned(), training })?;
-    anyhow::ensure!(is_built, "the wheel of the command does not build");
+    wheels(&Arguments { profile: "release".to_owned(), training })?;
 
     let environment = folder().join("installed");
     let program = |name: &str| environment.join("bin").join(name);

@@ -486,7 +486,7 @@ mod tests {
 
     #[test]
     fn any_other_answer_is_sent_at_once() {
-        let (mut process, mut worker) = running();
+        let (mut process, worker) = running();
         let id = worker.ask(&Ask::TxnBegin).unwrap();
         process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
         process.invocations.get_mut(&Slot::FIRST).unwrap().messages.pop_front();
