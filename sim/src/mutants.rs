@@ -122,6 +122,8 @@ const ELSEWHERE: &[Rule] = &[
     // `sequencer/core/src/leases.rs`
     Rule::SeveralHeirsTooEarly,
     Rule::IdleLogHoldsCopy,
+    Rule::IdleLogHoldsKeys,
+    Rule::IdleLogGrows,
     // `engine/client/src/watch/tests.rs`
     Rule::CutEngineKeepsCalls,
     Rule::DeafSequencerStays,

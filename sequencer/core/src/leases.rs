@@ -29,6 +29,9 @@ pub const SAFE_POINT_PERIOD_NS: u64 = 500_000_000;
 /// delete replaced data in a few steps, and each step waits for the next safe point.
 pub const SAFE_POINTS_AFTER: u64 = 16;
 
+/// After those, it gets one this often, in ns. Results expire by the time of the last folded record.
+const IDLE_PERIOD_NS: u64 = 30_000_000_000;
+
 /// The engine's incarnation has no lease: it was evicted, or a later incarnation has replaced it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("this incarnation of the engine is over")]
@@ -369,8 +372,8 @@ impl Leases {
     /// Returns the next safe point and start of the log, if it is time to put them into the stream.
     ///
     /// A large move from `current` is made at once. A small one waits until the last move was some time ago.
-    /// An idle log gets at most [`SAFE_POINTS_AFTER`] more safe points, unless a member copies the state.
-    /// That copy may wait for a damaged value which only its source has not deleted yet.
+    /// An idle log gets [`SAFE_POINTS_AFTER`] more safe points, and then only rare ones, unless a member copies
+    /// the state. That copy may wait for a damaged value which only its source has not deleted yet.
     pub fn next_safe_point(
         &mut self,
         now_ns: u64,
@@ -392,14 +395,20 @@ impl Leases {
         let start = log.folded.min(self.least_applied()).min(current.safe_point.prev());
         let moves = [(current.safe_point, safe_point), (current.start, start)];
 
+        // A log that is not folded, as on full disks, must not grow by itself.
+        let waited_ns = now_ns.saturating_sub(self.last_safe_point_ns);
+        let is_folded = log.folded >= current.safe_point || broken!(IdleLogGrows);
+        let needs_time = waited_ns >= IDLE_PERIOD_NS && is_folded && !broken!(IdleLogHoldsKeys);
+        let is_wanted = needs_time || (log.has_copy && !broken!(IdleLogHoldsCopy));
+
         // Safe points are records, too. Without this limit, each one would be a reason for the next.
         let limit = SeqNum(log.last_non_safe_point.0.saturating_add(SAFE_POINTS_AFTER));
-        let limit = if log.has_copy && !broken!(IdleLogHoldsCopy) { SeqNum::MAX } else { limit };
+        let limit = if is_wanted { SeqNum::MAX } else { limit };
         let makes_progress = moves.iter().any(|(from, to)| to.min(&limit) > from);
 
         let is_far =
             moves.iter().any(|(from, to)| to.0 >= from.0.saturating_add(SAFE_POINT_STRIDE));
-        let is_due = now_ns.saturating_sub(self.last_safe_point_ns) >= self.safe_point_period_ns;
+        let is_due = waited_ns >= self.safe_point_period_ns;
         if !makes_progress || !(is_far || is_due) {
             return None;
         }
@@ -578,8 +587,13 @@ mod tests {
         use halfmoon_wire::broken::{self, Broken};
         let heirs: fn() = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
         let idle: fn() = an_idle_log_gets_a_limited_number_of_safe_points;
-        for (bug, test) in [(Broken::SeveralHeirsTooEarly, heirs), (Broken::IdleLogHoldsCopy, idle)]
-        {
+        let time: fn() = the_time_of_an_idle_log_goes_on_while_it_is_folded;
+        for (bug, test) in [
+            (Broken::SeveralHeirsTooEarly, heirs),
+            (Broken::IdleLogHoldsCopy, idle),
+            (Broken::IdleLogHoldsKeys, time),
+            (Broken::IdleLogGrows, time),
+        ] {
             broken::set(Some(bug));
             assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
         }
@@ -745,6 +759,20 @@ mod tests {
         let with_copy = LogProgress { has_copy: true, ..after(SAFE_POINTS_AFTER) };
         let next = leases.next_safe_point(2 * SAFE_POINT_PERIOD_NS, point(5000, 0), with_copy);
         assert_eq!(next, Some(point(5001, 0)));
+    }
+
+    #[test]
+    fn the_time_of_an_idle_log_goes_on_while_it_is_folded() {
+        let mut leases = Leases::new(LEASE_NS, 0);
+        connect(&mut leases, 0, ENGINE_A, Incarnation(1)).unwrap();
+        leases.note_report(0, ENGINE_A, Incarnation(1), SeqNum(501), SeqNum(501)).unwrap();
+
+        let mut next =
+            |now_ns, folded| leases.next_safe_point(now_ns, point(500, 498), progress(folded, 9));
+        assert_eq!(next(IDLE_PERIOD_NS - 1, 500), None);
+        assert_eq!(next(IDLE_PERIOD_NS, 499), None);
+        assert_eq!(next(IDLE_PERIOD_NS, 500), Some(point(501, 499)));
+        assert_eq!(next(2 * IDLE_PERIOD_NS - 1, 500), None);
     }
 
     #[test]

@@ -165,6 +165,10 @@ rules! {
     OwnValueFillsNoHole,
     /// Garbage collection rests in an idle cluster, although a copy may wait for it.
     IdleLogHoldsCopy,
+    /// The time of an idle log stands still, so that no idempotency key expires.
+    IdleLogHoldsKeys,
+    /// An idle log gets safe points for ever, although they are not folded.
+    IdleLogGrows,
     /// An engine keeps its calls, although its own cut link leaves it too few working state stores.
     CutEngineKeepsCalls,
     /// An engine that commits is content with a sequencer that learns of no commit.
