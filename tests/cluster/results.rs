@@ -1,9 +1,11 @@
 //! Results outlive the log, for as long as they are kept.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::long_calls::{COLLECTING, count, open_gate, until_trimmed};
-use crate::support::{Dev, Scratch, block_on, example, halfmoon, post, text};
+use crate::support::{Dev, Scratch, TIMEOUT, block_on, example, halfmoon, post, text};
 use crate::waiting::until;
 
 /// What `halfmoon invocations show` prints. `None` if there is no such invocation.
@@ -105,5 +107,23 @@ fn a_key_can_be_used_anew_once_its_result_is_deleted() {
         .await;
         assert_eq!(count(&dev, "started").await.count, 2);
         assert!(dev.stop());
+    });
+}
+
+#[test]
+fn a_key_expires_in_an_idle_cluster() {
+    let scratch = Scratch::new();
+    // The safe points that follow a call are over sooner.
+    let dev = Dev::start_with(&scratch.path("data"), &["--keep-results-s=20"]);
+    dev.deploy(&example("unruly"));
+    block_on(async {
+        assert_eq!(call(&dev, "key", "idle").await, "1");
+        // A repeated request appends nothing.
+        let new_call = async {
+            while call(&dev, "key", "idle").await != "2" {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        };
+        tokio::time::timeout(3 * TIMEOUT, new_call).await.expect("the key expires");
     });
 }

@@ -28,6 +28,8 @@ pub static HALFMOON: LazyLock<&str> = LazyLock::new(|| match std::env::var("PROG
 
 /// How long anything may take before a test gives up.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// A test that fails shows this much of the log of its cluster.
+const LOG_LINES_SHOWN: usize = 100;
 
 /// A `halfmoon dev` with all processes that it has started.
 pub struct Dev {
@@ -213,6 +215,12 @@ impl Drop for Dev {
             kill_process_tree(self.pid());
         }
         self.process.wait().ok();
+        if std::thread::panicking() {
+            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+            let lines = Vec::from_iter(log.lines());
+            let last = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
+            eprintln!("the log of the cluster ends with:\n{last}");
+        }
     }
 }
 

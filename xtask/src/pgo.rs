@@ -2,12 +2,12 @@
 //! second one lays out its code by these counts.
 
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{env, fs};
 
 use anyhow::Context as _;
 
-use crate::run::{announce, has, must_run, succeeds, target};
+use crate::run::{has, must_run, succeeds, target};
 
 /// The arguments of the benchmarks that train a build.
 const LOADS: [&str; 4] = [
@@ -73,9 +73,9 @@ fn train(program: &Path, counts: &Path) -> anyhow::Result<()> {
     fs::create_dir(counts)?;
     for load in LOADS {
         let mut bench = Command::new(program);
-        announce(bench.arg("bench").args(load.split(' ')));
+        bench.arg("bench").args(load.split(' ')).current_dir(counts);
         // The user's settings may name a real cluster.
-        must_run(bench.env_clear().current_dir(counts).stdout(Stdio::null()))?;
+        anyhow::ensure!(succeeds(bench.env_clear())?, "`bench {load}` has failed");
     }
     Ok(())
 }

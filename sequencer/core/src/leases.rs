@@ -29,8 +29,9 @@ pub const SAFE_POINT_PERIOD_NS: u64 = 500_000_000;
 /// delete replaced data in a few steps, and each step waits for the next safe point.
 pub const SAFE_POINTS_AFTER: u64 = 16;
 
-/// After those, it gets one this often, in ns. Results expire by the time of the last folded record.
-const IDLE_PERIOD_NS: u64 = 30_000_000_000;
+/// After those, it gets one this often, in ns. Results expire by the time of the last folded record, which is up
+/// to three of these periods old.
+const IDLE_PERIOD_NS: u64 = 15_000_000_000;
 
 /// The engine's incarnation has no lease: it was evicted, or a later incarnation has replaced it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -397,7 +398,7 @@ impl Leases {
 
         // A log that is not folded, as on full disks, must not grow by itself.
         let waited_ns = now_ns.saturating_sub(self.last_safe_point_ns);
-        let is_folded = log.folded >= current.safe_point || broken!(IdleLogGrows);
+        let is_folded = log.folded >= current.safe_point.prev() || broken!(IdleLogGrows);
         let needs_time = waited_ns >= IDLE_PERIOD_NS && is_folded && !broken!(IdleLogHoldsKeys);
         let is_wanted = needs_time || (log.has_copy && !broken!(IdleLogHoldsCopy));
 
@@ -769,10 +770,10 @@ mod tests {
 
         let mut next =
             |now_ns, folded| leases.next_safe_point(now_ns, point(500, 498), progress(folded, 9));
-        assert_eq!(next(IDLE_PERIOD_NS - 1, 500), None);
-        assert_eq!(next(IDLE_PERIOD_NS, 499), None);
-        assert_eq!(next(IDLE_PERIOD_NS, 500), Some(point(501, 499)));
-        assert_eq!(next(2 * IDLE_PERIOD_NS - 1, 500), None);
+        assert_eq!(next(IDLE_PERIOD_NS - 1, 499), None);
+        assert_eq!(next(IDLE_PERIOD_NS, 498), None);
+        assert_eq!(next(IDLE_PERIOD_NS, 499), Some(point(501, 499)));
+        assert_eq!(next(2 * IDLE_PERIOD_NS - 1, 499), None);
     }
 
     #[test]
