@@ -55,9 +55,5 @@ fn fill(cluster: &mut Cluster, results: u64) -> anyhow::Result<()> {
     let is_filled = succeeds(&mut cluster.command(&["bench", "fill", &results.to_string()]))?;
     anyhow::ensure!(is_filled, "the stores are not filled");
     cluster.start()?;
-    // Real clusters have long results, too. One of them makes each fold look for old results.
-    let long_input = format!("[1,{:2000}]", 100);
-    let mut call = cluster.command(&["invoke", "update_sized", &long_input, "--key=long"]);
-    must_run(call.stdout(Stdio::null()))?;
     cluster.wait_for_line("has read the idempotency keys", KEYS_READ_WITHIN)
 }
