@@ -29,8 +29,8 @@ pub const SAFE_POINT_PERIOD_NS: u64 = 500_000_000;
 /// delete replaced data in a few steps, and each step waits for the next safe point.
 pub const SAFE_POINTS_AFTER: u64 = 16;
 
-/// After those, it gets one this often, in ns. Results expire by the time of the last folded record, which is up
-/// to three of these periods old.
+/// After those, it gets one this often, in ns. Results expire by the time of the last folded record, which
+/// is up to three of these periods old.
 const IDLE_PERIOD_NS: u64 = 15_000_000_000;
 
 /// The engine's incarnation has no lease: it was evicted, or a later incarnation has replaced it.
@@ -373,8 +373,8 @@ impl Leases {
     /// Returns the next safe point and start of the log, if it is time to put them into the stream.
     ///
     /// A large move from `current` is made at once. A small one waits until the last move was some time ago.
-    /// An idle log gets [`SAFE_POINTS_AFTER`] more safe points, and then only rare ones, unless a member copies
-    /// the state. That copy may wait for a damaged value which only its source has not deleted yet.
+    /// An idle log gets [`SAFE_POINTS_AFTER`] more safe points, and then only rare ones, unless a member
+    /// copies the state. That copy may wait for a damaged value which only its source has not deleted yet.
     pub fn next_safe_point(
         &mut self,
         now_ns: u64,
