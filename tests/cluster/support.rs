@@ -210,6 +210,7 @@ impl Dev {
 }
 
 impl Drop for Dev {
+    #[expect(clippy::print_stderr, reason = "the test runner shows it with the failure")]
     fn drop(&mut self) {
         if matches!(self.process.try_wait(), Ok(None)) {
             kill_process_tree(self.pid());
