@@ -116,7 +116,7 @@ struct Janitor {
 }
 
 impl Janitor {
-    /// Clears away what has expired since the last load. Halfmoon does that between its loads, too.
+    /// Clears away what has expired since the last load. Halfmoon needs no deletions for that.
     async fn new(primary: &Server, keep: Duration) -> anyhow::Result<Self> {
         let client = connect(primary).await?;
         let delete =
