@@ -182,6 +182,11 @@ const ELSEWHERE: &[Rule] = &[
     // `storage/node/src/state/store/merging/tests.rs`, `storage/node/src/role/room.rs` and
     // `engine/roots/src/base/growth.rs`
     Rule::LongValuesUnclaimed,
+    Rule::UnfinishedFilesKept,
+    Rule::MergeOutlastsFailure,
+    Rule::ReplacedFileUnfinished,
+    Rule::ListedFileUnfinished,
+    Rule::FullDiskForgotten,
     Rule::NoRoomKeptForMerge,
     Rule::OneFullMemberRefuses,
     // `storage/node/src/state/store/large/tests.rs`

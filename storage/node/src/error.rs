@@ -311,15 +311,10 @@ impl NodeError {
     pub(crate) fn store(path: &Path) -> impl FnOnce(fjall::Error) -> Self {
         let path = path.to_owned();
         move |source| {
-            let is_disk_full = if let fjall::Error::Io(error)
-            | fjall::Error::Storage(fjall::LsmError::Io(error)) = &source
-            {
-                is_full(error)
-            } else {
-                // `Poisoned` means that a thread of the database has failed without saying why.
-                matches!(source, fjall::Error::Poisoned)
-                    && room(&path).is_some_and(|room| room < ROOM_LEAST_BYTES)
-            };
+            // `Poisoned` means that a thread of the database has failed without saying why.
+            let is_disk_full = is_store_full(&source)
+                || (matches!(source, fjall::Error::Poisoned)
+                    && room(&path).is_some_and(|room| room < ROOM_LEAST_BYTES));
             if is_disk_full { Self::Full { path } } else { Self::Store { path, source } }
         }
     }
@@ -360,6 +355,12 @@ impl NodeError {
 /// Whether the error means that there is no room.
 fn is_full(error: &io::Error) -> bool {
     [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded].contains(&error.kind())
+}
+
+/// Whether the embedded database says that there is no room.
+pub(crate) fn is_store_full(error: &fjall::Error) -> bool {
+    use fjall::Error::{Io, Storage};
+    matches!(error, Io(error) | Storage(fjall::LsmError::Io(error)) if is_full(error))
 }
 
 /// How many bytes the node can still write to the file system of `path`. `None` if the system does not say.

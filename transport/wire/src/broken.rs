@@ -279,6 +279,16 @@ rules! {
     MergePassesMerge,
     /// A merge claims no room for the long values that it writes again.
     LongValuesUnclaimed,
+    /// The files of a merge that has found no room stay on the disk.
+    UnfinishedFilesKept,
+    /// A merge goes on after another one has failed, so the files of that one cannot be deleted.
+    MergeOutlastsFailure,
+    /// A file that a merge has replaced is deleted with the unfinished ones, although a reader needs it.
+    ReplacedFileUnfinished,
+    /// The files of a failed merge are deleted, although the list on the disk has them.
+    ListedFileUnfinished,
+    /// A node ends if its database has failed on a full disk, and the disk has room again.
+    FullDiskForgotten,
     /// A storage node keeps no room for the merge that frees deleted values.
     NoRoomKeptForMerge,
     /// Engines refuse growth although a quorum has room.

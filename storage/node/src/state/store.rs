@@ -28,6 +28,7 @@ mod results;
 mod room;
 mod separate;
 mod size;
+mod unfinished;
 mod view;
 mod walk;
 mod writeback;
@@ -219,9 +220,14 @@ impl Store {
         setup: &StoreSetup,
     ) -> Result<PartWriter, NodeError> {
         let stagger = setup.stagger;
-        let ((merges, requests), merged) = (sync_channel(1), part.clone());
+        let ((merges, requests), merged, failures) =
+            (sync_channel(1), part.clone(), reports.clone());
         self.spawn("store-merge", move || match merged.merged_by {
-            MergedBy::Database => merge::run(&merged, requests, stagger),
+            MergedBy::Database => {
+                if let Err(error) = merge::run(&merged, &requests, stagger) {
+                    failures.send(Err(merged.failed()(error)));
+                }
+            }
             MergedBy::Node => merging::run(&merged, &requests, stagger),
         })?;
 

@@ -226,9 +226,14 @@ impl Embedded {
         Ok(true)
     }
 
+    /// Fails if the database's own thread has failed.
+    pub(super) fn check(&self) -> fjall::Result<()> {
+        self.database.persist(PersistMode::Buffer)
+    }
+
     /// Gives the database's own thread some time. Fails if that thread has failed.
     pub(super) fn wait_a_moment(&self) -> fjall::Result<()> {
-        self.database.persist(PersistMode::Buffer)?;
+        self.check()?;
         std::thread::sleep(CHECK_EVERY);
         Ok(())
     }
@@ -243,7 +248,13 @@ impl Embedded {
     pub(super) fn failed(&self) -> impl FnOnce(fjall::Error) -> NodeError {
         |error| {
             let Some(what) = self.describe_damage(&error) else {
-                return NodeError::store(&self.path)(error);
+                // Only the next write learns that a thread of the database has failed, and not why. That
+                // write may have waited until the disk has room again.
+                let was_full = matches!(error, fjall::Error::Poisoned) && self.room.was_short();
+                return match was_full && !broken!(FullDiskForgotten) {
+                    true => NodeError::Full { path: self.path.clone() },
+                    false => NodeError::store(&self.path)(error),
+                };
             };
             match super::give_up(&self.store) {
                 Ok(()) => NodeError::StateDamaged { path: self.path.clone(), what },

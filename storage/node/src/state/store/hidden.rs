@@ -16,6 +16,7 @@ use lsm_tree::{Guard as _, IterGuardImpl};
 
 use super::embedded::{CHECK_EVERY, Embedded};
 use super::levels::{Levels, Step};
+use crate::state::entry::parse_u64;
 pub(super) use frame::Frame;
 
 /// The most checks whether the readers of old files have ended. The checks take at least a second in all.
@@ -199,6 +200,12 @@ pub(super) fn file_numbers(keyspace: &Keyspace) -> [Vec<u64>; 2] {
     let version = keyspace.tree.current_version();
     let tables = version.iter_tables().map(lsm_tree::Table::id).collect();
     [tables, version.blob_files.iter().map(lsm_tree::BlobFile::id).collect()]
+}
+
+/// Whether the disk has a later list of files than the database uses. A failed flush can leave it so.
+pub(super) fn is_list_on_disk_ahead(keyspace: &Keyspace) -> std::io::Result<bool> {
+    let current = std::fs::read(keyspace.path().join(lsm_tree::file::CURRENT_VERSION_FILE))?;
+    Ok(parse_u64(&current).is_none_or(|number| number > keyspace.tree.current_version().id()))
 }
 
 /// The first key of each table file.

@@ -12,15 +12,17 @@ use std::time::{Duration, Instant};
 use fjall::Keyspace;
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Base, StoreContents as _};
+use halfmoon_wire::broken;
 
 use super::embedded::{Change, Embedded};
 use super::hidden::{self, delete_old_files, table_bytes};
 use super::results::Cutoff;
+use crate::error::is_store_full;
 use crate::limits::{
-    STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE, STORE_GARBAGE_BYTES,
-    STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR, STORE_MERGE_REST_MAX,
-    STORE_MERGED_MAX_BYTES, STORE_SHORT_GARBAGE_BYTES, STORE_SHORT_GARBAGE_SHARE,
-    STORE_UNMERGED_MAX,
+    ROOM_CHECK_EVERY, STORE_APART_BYTES, STORE_BUFFER_MAX_BYTES, STORE_COSTLY_GARBAGE_SHARE,
+    STORE_GARBAGE_BYTES, STORE_GARBAGE_SHARE, STORE_MERGE_PAUSE, STORE_MERGE_REST_FACTOR,
+    STORE_MERGE_REST_MAX, STORE_MERGED_MAX_BYTES, STORE_SHORT_GARBAGE_BYTES,
+    STORE_SHORT_GARBAGE_SHARE, STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
 
@@ -166,23 +168,38 @@ pub(super) fn catch_up(embedded: &Embedded) -> fjall::Result<()> {
     Ok(())
 }
 
-/// Merges the tables on request. If a merge fails, for example because the disk is full, deleted values stay
-/// until the database merges the tables by itself.
-pub(super) fn run(embedded: &Embedded, requests: Receiver<()>, stagger: Stagger) {
-    let mut earliest = Instant::now();
-    for () in &requests {
+/// Merges the tables on request. If a merge fails, deleted values stay until the database merges the tables
+/// by itself.
+///
+/// Fails if a merge has filled the disk, also one of the database's own. Only opening the store deletes the
+/// files of such a merge, and no write may come to notice them.
+pub(super) fn run(
+    embedded: &Embedded,
+    requests: &Receiver<()>,
+    stagger: Stagger,
+) -> fjall::Result<()> {
+    let (mut is_requested, mut earliest) = (false, Instant::now());
+    loop {
+        match requests.recv_timeout(ROOM_CHECK_EVERY) {
+            Ok(()) => is_requested = true,
+            Err(RecvTimeoutError::Timeout) if embedded.room.is_short() => embedded.check()?,
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+        }
         // One merge serves all requests that come during the pause.
-        while let Some(pause) = earliest.checked_duration_since(Instant::now()) {
-            if requests.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
-                return;
-            }
+        let began = Instant::now();
+        if began < earliest || !std::mem::take(&mut is_requested) {
+            continue;
         }
 
-        let began = Instant::now();
         for keyspace in [&embedded.cells, &embedded.values] {
-            if let Err(error) = merge(embedded, keyspace) {
-                tracing::warn!(store = %embedded.path.display(), %error,
-                    "deleted values still take room on the disk");
+            match merge(embedded, keyspace) {
+                Ok(()) => {}
+                Err(error) if is_store_full(&error) && !broken!(UnfinishedFilesKept) => {
+                    return Err(error);
+                }
+                Err(error) => tracing::warn!(store = %embedded.path.display(), %error,
+                    "deleted values still take room on the disk"),
             }
         }
         earliest = Instant::now() + pause_after(began.elapsed(), stagger);
@@ -229,6 +246,7 @@ fn merge(embedded: &Embedded, keyspace: &Keyspace) -> fjall::Result<()> {
 mod tests {
     use fjall::{AbstractTree as _, Readable as _};
 
+    use super::super::unfinished::Unfinished;
     use super::*;
 
     fn table_files(keyspace: &Keyspace) -> usize {
@@ -243,6 +261,28 @@ mod tests {
 
         merge(&embedded, &embedded.values).unwrap();
         assert_eq!(table_files(&embedded.values), 1);
+    }
+
+    #[test]
+    fn a_merge_that_fills_the_disk_has_the_store_opened_again_which_deletes_its_files() {
+        for bug in [None, Some(broken::Broken::UnfinishedFilesKept)] {
+            let dir = tempfile::tempdir().unwrap();
+            let embedded = Embedded::open(dir.path()).unwrap();
+            embedded.values.insert("b", "value").unwrap();
+            let (merges, requests) = std::sync::mpsc::channel();
+            merges.send(()).unwrap();
+            drop(merges);
+
+            broken::set(bug);
+            let serve = || run(&embedded, &requests, Stagger::default());
+            let ended = Unfinished::new(&embedded.values).watch(u64::MAX, serve);
+            broken::set(None);
+            assert_eq!(ended.is_err_and(|it| embedded.failed()(it).is_disk_full()), bug.is_none());
+            assert_eq!(table_files(&embedded.values), 2);
+
+            drop(embedded);
+            assert_eq!(table_files(&Embedded::open(dir.path()).unwrap().values), 1);
+        }
     }
 
     #[test]

@@ -4,22 +4,26 @@
 //! On request, the part is also *cleaned*: everything is merged down into the last level, which removes
 //! deleted values. Only a merge that has all keys of a file of long values can rewrite that file.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use fjall::Keyspace;
+use halfmoon_wire::broken;
 
 use super::embedded::{CHECK_EVERY, Embedded};
 use super::hidden::{self, make};
 use super::levels::{LAST, Levels, Step};
 use super::merge::pause_after;
 use super::results::Cutoff;
-use super::room::{Merged, rewritten_bytes, try_merge};
-use crate::error::room;
+use super::room::rewritten_bytes;
+use super::unfinished::Unfinished;
+use crate::error::{is_store_full, room};
 use crate::limits::{
-    STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES, STORE_SHORT_GARBAGE_SHARE, STORE_UNMERGED_MAX,
+    ROOM_LOG_AFTER, ROOM_RETRY_MIN, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
+    STORE_SHORT_GARBAGE_SHARE, STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
 
@@ -47,8 +51,18 @@ struct Merges {
     cleaning: Option<Cleaning>,
     /// The version of the files at the last [`Step::Small`]. If they still have it, no such step is due.
     small_step_at: Option<u64>,
-    /// No step is tried before this time, because the last one has found no room.
-    next_trial: Instant,
+    unfinished: Arc<Unfinished>,
+    /// When a step has failed last.
+    failed_at: Option<Instant>,
+}
+
+/// On what terms a step begins.
+#[derive(Clone, Copy)]
+enum Terms {
+    /// Its claim fits into the free bytes of the disk. Writes and other programs may still take them.
+    Fits { room: u64 },
+    /// It is only tried (`room.rs`).
+    Tried { room: u64 },
 }
 
 /// A step under way.
@@ -58,7 +72,7 @@ struct Merge {
     claimed_bytes: u64,
     /// How far the cleaning is after this step, if the step belongs to it.
     cleaning: Option<Cleaning>,
-    thread: JoinHandle<fjall::Result<Merged>>,
+    thread: JoinHandle<fjall::Result<()>>,
 }
 
 /// How far a cleaning is.
@@ -146,7 +160,8 @@ impl Merges {
             under_way: Vec::new(),
             cleaning: None,
             small_step_at: None,
-            next_trial: Instant::now(),
+            unfinished: Unfinished::new(keyspace),
+            failed_at: None,
         }
     }
 
@@ -161,6 +176,12 @@ impl Merges {
     /// Notes which steps have ended, and begins those that are due. The disk has `room` free bytes.
     fn go_on(&mut self, room: u64) -> fjall::Result<()> {
         self.end_steps()?;
+        if self.unfinished.exist() && self.under_way.is_empty() && !broken!(UnfinishedFilesKept) {
+            self.unfinished.delete()?;
+        }
+        if self.unfinished.exist() || self.has_failed_within(ROOM_RETRY_MIN) {
+            return Ok(());
+        }
         let (version, levels) = hidden::levels(&self.keyspace);
 
         let cleaned_level = self.next_to_clean(&levels);
@@ -176,7 +197,7 @@ impl Merges {
         let bytes = levels.bytes_in(0..=LAST);
         let is_cramped = self.may_try() && bytes > self.small_bytes && bytes >= room / 2;
         if is_cramped && self.small_step_at.replace(version) != Some(version) {
-            self.begin(Step::Small, 0, Some(room), false)?;
+            self.begin(Step::Small, 0, Terms::Tried { room }, false)?;
         }
         Ok(())
     }
@@ -189,7 +210,9 @@ impl Merges {
         room: u64,
         is_cleaning: bool,
     ) -> fjall::Result<()> {
-        let Step::Merge { from, .. } = step else { return self.begin(step, 0, None, is_cleaning) };
+        let Step::Merge { from, .. } = step else {
+            return self.begin(step, 0, Terms::Fits { room }, is_cleaning);
+        };
         let tables = levels.bytes_in(step.levels());
         let bytes = tables + rewritten_bytes(&self.keyspace, step.levels())?;
         let shared = self.embedded.room.clone();
@@ -201,11 +224,11 @@ impl Merges {
         // Half of the room is left to the writes that come meanwhile. They need the merges of level 0.
         if bytes < room / 2 {
             if claim_if(&|claimed| from == 0 || bytes + claimed < room / 2) {
-                self.begin(step, bytes, None, is_cleaning)?;
+                self.begin(step, bytes, Terms::Fits { room }, is_cleaning)?;
             }
         } else if from == 0 || is_cleaning && (tables <= self.small_bytes || shared.is_short()) {
             if self.may_try() && claim_if(&|claimed| claimed == 0) {
-                self.begin(step, bytes, Some(room), is_cleaning)?;
+                self.begin(step, bytes, Terms::Tried { room }, is_cleaning)?;
             }
         } else if is_cleaning {
             self.end_cleaning(NO_ROOM);
@@ -214,7 +237,11 @@ impl Merges {
     }
 
     fn may_try(&self) -> bool {
-        self.under_way.is_empty() && Instant::now() >= self.next_trial
+        self.under_way.is_empty() && !self.has_failed_within(STORE_MERGE_PAUSE)
+    }
+
+    fn has_failed_within(&self, time: Duration) -> bool {
+        self.failed_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// The level with which the cleaning goes on. Ends the cleaning if there is none.
@@ -248,12 +275,11 @@ impl Merges {
         self.cleaning = None;
     }
 
-    /// Begins a step. It is only tried if `tried_in` gives the free bytes of the disk.
     fn begin(
         &mut self,
         step: Step,
         claimed_bytes: u64,
-        tried_in: Option<u64>,
+        terms: Terms,
         is_cleaning: bool,
     ) -> fjall::Result<()> {
         let cleaning = is_cleaning.then(|| match step.levels().into_inner() {
@@ -261,16 +287,17 @@ impl Merges {
             (_, into) => Cleaning::Reached(into),
         });
         let (embedded, keyspace) = (self.embedded.clone(), self.keyspace.clone());
-        let builder = std::thread::Builder::new().name("store-merge".to_owned());
-        let thread = builder.spawn(move || {
-            let merge = || make(step, &embedded, &keyspace);
-            match tried_in {
-                Some(room) => try_merge(&embedded, &keyspace, room, merge),
-                None => merge().map(|()| Merged::Done),
-            }
-        })?;
-        let step = tried_in.map_or(step, |_| Step::Small);
-        self.under_way.push(Merge { step, claimed_bytes, cleaning, thread });
+        let floor = embedded.room.floor_bytes() + hidden::buffered_bytes(&embedded.database);
+        // A disk may have less than that from the start, and only a merge makes room.
+        let (counts_as, floor) = match terms {
+            Terms::Fits { room } => (step, floor.min(room / 8)),
+            Terms::Tried { room } => (Step::Small, floor.min(room / 2)),
+        };
+
+        let unfinished = self.unfinished.clone();
+        let merge = move || unfinished.watch(floor, || make(step, &embedded, &keyspace));
+        let thread = std::thread::Builder::new().name("store-merge".to_owned()).spawn(merge)?;
+        self.under_way.push(Merge { step: counts_as, claimed_bytes, cleaning, thread });
         Ok(())
     }
 
@@ -278,17 +305,18 @@ impl Merges {
         while let Some(index) = self.under_way.iter().position(|it| it.thread.is_finished()) {
             let Merge { claimed_bytes, cleaning, thread, .. } = self.under_way.remove(index);
             self.embedded.room.claimed.fetch_sub(claimed_bytes, Ordering::Relaxed);
-            match thread.join().unwrap_or(Err(fjall::Error::Poisoned)) {
-                Ok(Merged::Done) => self.cleaning = cleaning.or(self.cleaning),
-                Ok(Merged::NoRoom) => {
-                    self.next_trial = Instant::now() + STORE_MERGE_PAUSE;
-                    if cleaning.is_some() {
-                        self.end_cleaning(NO_ROOM);
-                    }
-                }
-                Err(error) if cleaning.is_some() => self.end_cleaning(&error.to_string()),
-                Err(error) => return Err(error),
+            let Err(error) = thread.join().unwrap_or(Err(fjall::Error::Poisoned)) else {
+                self.cleaning = cleaning.or(self.cleaning);
+                continue;
+            };
+            match (is_store_full(&error), cleaning) {
+                (true, Some(_)) => self.end_cleaning(NO_ROOM),
+                (false, Some(_)) => self.end_cleaning(&error.to_string()),
+                (true, None) if self.has_failed_within(ROOM_LOG_AFTER) => {}
+                (true, None) => tracing::warn!(store = %self.embedded.path.display(), "{NO_ROOM}"),
+                (false, None) => return Err(error),
             }
+            self.failed_at = Some(Instant::now());
         }
         Ok(())
     }

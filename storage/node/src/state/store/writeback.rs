@@ -20,8 +20,8 @@ use halfmoon_fold::key::Kind;
 use super::embedded::Embedded;
 use super::hidden::{self, LsmError};
 use super::results::{Cutoff, ShortResults};
-use super::room::check_trial;
 use super::size::SizeGauge;
+use super::unfinished;
 use crate::limits::STORE_WATCH_EVERY;
 
 /// How often the thread looks whether the database has begun to write files.
@@ -114,13 +114,17 @@ impl CompactionFilter for BrakedMerge {
                     io::Error::other("the node stops, and merges after its next start").into()
                 );
             }
-            check_trial()?;
+            unfinished::check_room()?;
             self.next_stop = Instant::now() + STEP;
         }
         if !Kind::Result.matches(item.key()) || hidden::is_long(&item) {
             return Ok(Verdict::Keep);
         }
         Ok(self.cutoff.verdict(item.key(), &item.value()?))
+    }
+
+    fn finish(self: Box<Self>) {
+        unfinished::note_replaceable();
     }
 }
 

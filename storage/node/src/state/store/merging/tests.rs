@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use fjall::AbstractTree as _;
+use fjall::{AbstractTree as _, Readable as _};
 use halfmoon_wire::broken::{self, Broken};
 
 use super::super::embedded::{Caches, MergedBy};
-use super::super::room::list_files;
+use super::super::unfinished::list_files;
 use super::*;
+use crate::NodeError;
 
 const PLENTY: u64 = u64::MAX;
 
@@ -36,6 +37,21 @@ impl Merges {
             std::thread::sleep(CHECK_EVERY);
             self.go_on(room).unwrap();
         }
+    }
+
+    /// Merges a level into the next one on this thread. With a floor of [`PLENTY`], that finds no room.
+    fn merge(&self, from: u8, floor: u64) -> fjall::Result<()> {
+        let step = Step::Merge { from, into: from + 1 };
+        self.unfinished.watch(floor, || make(step, &self.embedded, &self.keyspace))
+    }
+
+    /// Begins a step into the last level, which lasts until the result is dropped.
+    fn begin_endless(&mut self) -> std::sync::mpsc::Sender<()> {
+        let (end, ended) = std::sync::mpsc::channel();
+        let thread = std::thread::spawn(move || ended.recv().or(Ok(())));
+        let step = Step::Merge { from: LAST - 1, into: LAST };
+        self.under_way.push(Merge { step, claimed_bytes: 0, cleaning: None, thread });
+        end
     }
 
     fn clean(&mut self, room: u64) {
@@ -74,10 +90,7 @@ fn reads_get_the_last_values_while_levels_are_merged_and_cleaned() {
 fn buffers_are_merged_while_a_merge_into_the_last_level_does_not_end() {
     let dir = tempfile::tempdir().unwrap();
     let mut merges = open(dir.path());
-    let (end, ended) = std::sync::mpsc::channel();
-    let thread = std::thread::spawn(move || ended.recv().or(Ok(Merged::Done)));
-    let step = Step::Merge { from: LAST - 1, into: LAST };
-    merges.under_way.push(Merge { step, claimed_bytes: 0, cleaning: None, thread });
+    let end = merges.begin_endless();
 
     for _ in 0..=STORE_UNMERGED_MAX {
         merges.write(0..9, b"value");
@@ -159,17 +172,18 @@ fn a_merge_that_is_tried_in_vain_deletes_its_files_and_no_others() {
     let merges = open(dir.path());
     let Merges { embedded, keyspace, .. } = &merges;
     (1..=2).for_each(|value| merges.write(0..9, &[value; 2000]));
-    embedded.room.set_margin(PLENTY, true);
 
     let mut expected = None;
-    let tried = try_merge(embedded, keyspace, PLENTY, || {
+    let tried = merges.unfinished.watch(PLENTY, || {
         merges.write(5..9, &[3; 2000]);
         expected = list_files(keyspace).ok();
         let result = make(Step::Merge { from: 0, into: 1 }, embedded, keyspace);
         assert_ne!(list_files(keyspace).ok(), expected);
         result
     });
-    assert_eq!((tried.unwrap(), list_files(keyspace).ok()), (Merged::NoRoom, expected));
+    assert!(is_store_full(&tried.unwrap_err()));
+    merges.unfinished.delete().unwrap();
+    assert_eq!(list_files(keyspace).ok(), expected);
 
     drop(merges);
     let mut merges = open(dir.path());
@@ -189,4 +203,93 @@ fn a_merge_that_is_ended_loses_nothing_and_writes_fail_instead_of_waiting() {
 
     drop(merges);
     assert_eq!(*open(dir.path()).keyspace.get([0; 4]).unwrap().unwrap(), [2]);
+}
+
+/// Asserts that something holds for a store with six overlapping buffers, and that it does not with this bug.
+fn holds_without(bug: Broken, holds: impl Fn(Merges) -> bool) {
+    for bug in [None, Some(bug)] {
+        let dir = tempfile::tempdir().unwrap();
+        let merges = open(dir.path());
+        (1..=6).for_each(|value| merges.write(0..9, &[value; 2000]));
+        broken::set(bug);
+        assert_eq!(holds(merges), bug.is_none(), "with {bug:?}");
+        broken::set(None);
+    }
+}
+
+#[test]
+fn a_merge_whose_room_is_taken_leaves_no_file_and_is_made_later() {
+    holds_without(Broken::UnfinishedFilesKept, |mut merges| {
+        let before = list_files(&merges.keyspace).unwrap();
+        // The claim fits into the room that the merge is told. The disk has far less.
+        merges.embedded.room.set_margin(PLENTY, false);
+        merges.settle(0, PLENTY);
+        assert!(merges.failed_at.take().is_some());
+        let after = list_files(&merges.keyspace).unwrap();
+
+        merges.embedded.room.set_margin(0, false);
+        merges.settle(0, PLENTY);
+        after == before && merges.keyspace.l0_table_count() == 0
+    });
+}
+
+#[test]
+fn after_a_failed_merge_the_others_end() {
+    holds_without(Broken::MergeOutlastsFailure, |merges| {
+        merges.merge(0, PLENTY).unwrap_err();
+        merges.merge(0, 0).is_err()
+    });
+}
+
+#[test]
+fn no_file_is_deleted_while_a_merge_is_under_way() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut merges = open(dir.path());
+    (1..=2).for_each(|value| merges.write(0..9, &[value]));
+    let end = merges.begin_endless();
+    merges.merge(0, PLENTY).unwrap_err();
+    let files = list_files(&merges.keyspace).unwrap();
+
+    merges.settle(1, PLENTY);
+    assert_eq!(list_files(&merges.keyspace).unwrap(), files);
+    drop(end);
+    merges.settle(0, PLENTY);
+    assert!(!list_files(&merges.keyspace).unwrap().contains(files.last().unwrap()));
+}
+
+#[test]
+fn a_reader_keeps_its_replaced_files_when_unfinished_ones_are_deleted() {
+    holds_without(Broken::ReplacedFileUnfinished, |merges| {
+        let reader = merges.embedded.database.snapshot();
+        let needed = list_files(&merges.keyspace).unwrap();
+        merges.merge(0, 0).unwrap();
+        merges.merge(1, PLENTY).unwrap_err();
+        merges.unfinished.delete().unwrap();
+        list_files(&merges.keyspace).unwrap().is_superset(&needed)
+            && *reader.get(&merges.keyspace, [0; 4]).unwrap().unwrap() == [6; 2000]
+    });
+}
+
+#[test]
+fn the_files_of_a_failed_merge_stay_if_the_disk_may_list_them() {
+    holds_without(Broken::ListedFileUnfinished, |merges| {
+        merges.merge(0, PLENTY).unwrap_err();
+        let files = list_files(&merges.keyspace).unwrap();
+        let path = merges.keyspace.path().join("current");
+        let mut current = std::fs::read(&path).unwrap();
+        current[0] += 1;
+        std::fs::write(path, current).unwrap();
+        merges.unfinished.delete().is_err() && list_files(&merges.keyspace).unwrap() == files
+    });
+}
+
+#[test]
+fn a_failure_that_shows_only_after_a_shortage_counts_as_a_full_disk() {
+    holds_without(Broken::FullDiskForgotten, |Merges { embedded, .. }| {
+        let error = || embedded.failed()(fjall::Error::Poisoned);
+        assert!(matches!(error(), NodeError::Store { .. }));
+        embedded.room.set_margin(0, true);
+        embedded.room.set_margin(0, false);
+        error().is_disk_full()
+    });
 }
