@@ -5,13 +5,15 @@
 
 mod scene;
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use halfmoon_api::{Outcome, Request};
 
 use crate::Program;
 use crate::run::{Tally, cargo, succeeds, target};
 use crate::volume::VolumeKind;
-use scene::{MARGIN_MIB, MEMBERS, Scene, Table, is_refused, until};
+use scene::{Keeps, MARGIN_MIB, MEMBERS, Scene, Table, is_refused, until};
 
 /// The example with the functions and the tables.
 const FUNCTIONS: &str = "each_protocol";
@@ -44,10 +46,10 @@ pub(crate) fn run(Arguments { only, program }: &Arguments) -> anyhow::Result<Tal
     ensure!(succeeds(cargo().args(build))?, "the functions do not build");
 
     let mut tally = Tally::default();
-    let mut case = |name: &str, steps: &dyn Fn(&Scene) -> anyhow::Result<()>| {
+    let mut case = |name: &str, keeps, steps: &dyn Fn(&Scene) -> anyhow::Result<()>| {
         if only.is_empty() || only.iter().any(|text| name.contains(text)) {
             println!("full: {name}");
-            let result = Scene::play(&program, &functions, steps);
+            let result = Scene::play(&program, &functions, keeps, steps);
             tally.add(Tally::judged(
                 &format!("full: {name}"),
                 result.map_err(|it| format!("{it:#}")),
@@ -58,11 +60,12 @@ pub(crate) fn run(Arguments { only, program }: &Arguments) -> anyhow::Result<Tal
         for (bytes, room_mib) in SIZES {
             let steps =
                 |scene: &Scene| fill_and_free(scene, Table::new(scene, name, bytes), room_mib);
-            case(&format!("{name}, {bytes} bytes"), &steps);
+            case(&format!("{name}, {bytes} bytes"), Keeps::Incarnation, &steps);
         }
     }
-    case("calls", &calls);
-    case("one member", &one_member);
+    case("calls", Keeps::Incarnation, &calls);
+    case("one member", Keeps::Incarnation, &one_member);
+    case("another program", Keeps::Process, &another_program);
     Ok(tally)
 }
 
@@ -135,4 +138,25 @@ fn one_member(scene: &Scene) -> anyhow::Result<()> {
     scene.leave(&[1], 4 * MARGIN_MIB)?;
     until("the end of all problems", || Ok(scene.ask(&Request::status())?.problems.is_empty()))?;
     tables.iter().try_for_each(Table::check)
+}
+
+/// Another program takes all room of each member in turn, while that member writes buffers or merges.
+fn another_program(scene: &Scene) -> anyhow::Result<()> {
+    let mut table = Table::new(scene, "halfmoon_write", 900);
+    for (member, after_ms) in MEMBERS.into_iter().cycle().zip([0, 150, 300, 500, 800, 1200]) {
+        for _ in 0..100 {
+            until("a write", || table.write_more())?;
+        }
+        // A shortage begins with a cleaning.
+        scene.leave(&[member], MARGIN_MIB / 2)?;
+        std::thread::sleep(Duration::from_millis(after_ms));
+        scene.take_all(member, Duration::from_secs(3))?;
+
+        scene.leave(&[member], 3 * MARGIN_MIB)?;
+        until("a write", || table.write_more())?;
+        until("the end of all problems", || {
+            Ok(scene.ask(&Request::status())?.problems.is_empty())
+        })?;
+    }
+    table.check()
 }

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use halfmoon_api::functions::DeployQuery;
 use halfmoon_api::objects::{AfterQuery, Batch, Object, PAGE_MAX, ScanQuery};
 use halfmoon_api::{Error, ErrorCode, Outcome, Request};
 use halfmoon_cluster::cluster_nodes;
-use halfmoon_wire::{Incarnation, NodeId, Role};
+use halfmoon_wire::{NodeId, Role};
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 
 use crate::cluster::{Cluster, Dev};
@@ -26,6 +26,14 @@ pub(super) const MARGIN_MIB: u64 = 512;
 const BATCH_BYTES: usize = 2 << 20;
 /// The most objects in one request. The engine writes so many at once, or none of them.
 const BATCH_OBJECTS: usize = 480;
+
+/// What each member has to keep through a case.
+#[derive(Clone, Copy)]
+pub(super) enum Keeps {
+    Incarnation,
+    /// The member may open its directory again.
+    Process,
+}
 
 pub(super) struct Scene {
     dev: Dev,
@@ -57,6 +65,7 @@ impl Scene {
     pub(super) fn play(
         program: &Path,
         functions: &Path,
+        keeps: Keeps,
         steps: &dyn Fn(&Self) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(target())?;
@@ -80,20 +89,24 @@ impl Scene {
         let dev = cluster.start_with(&["--engines=1"], log.into())?;
         let scene = Self { dev, cluster, volumes };
         scene.ask(&Request::deploy(fs::read(functions)?, &DeployQuery::default()))?;
-        let before = scene.incarnations()?;
+        let before = scene.lives(keeps)?;
         steps(&scene).with_context(|| format!("see {}", path.display()))?;
-        ensure!(scene.incarnations()? == before, "a member has ended: see {}", path.display());
+        ensure!(scene.lives(keeps)? == before, "a member has ended: see {}", path.display());
 
         scene.dev.stop()?;
         scene.cluster.verify(&path)?;
         Ok(fs::remove_file(path)?)
     }
 
-    fn incarnations(&self) -> anyhow::Result<Vec<Option<Incarnation>>> {
+    fn lives(&self, keeps: Keeps) -> anyhow::Result<Vec<u64>> {
         self.cluster.wait_until_whole()?;
         let nodes = cluster_nodes::list(&self.cluster.layout.open()?)?.nodes.into_iter();
         let members = nodes.filter(|node| node.role == Role::Storage);
-        Ok(members.map(|node| node.entry.map(|entry| entry.incarnation())).collect())
+        let lives = members.filter_map(|node| node.entry).map(|entry| match keeps {
+            Keeps::Incarnation => entry.incarnation().0,
+            Keeps::Process => entry.pid.into(),
+        });
+        Ok(lives.collect())
     }
 
     pub(super) fn ask<T>(&self, request: &Request<T>) -> anyhow::Result<T> {
@@ -115,6 +128,19 @@ impl Scene {
             let bytes = file.metadata()?.len() + disk.f_bavail * disk.f_frsize - (free_mib << 20);
             file.set_len(bytes)?;
             fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
+        }
+        Ok(())
+    }
+
+    /// Takes all room on the disk of a member for this long, also what the member frees meanwhile.
+    pub(super) fn take_all(&self, node: u32, lasting: Duration) -> anyhow::Result<()> {
+        let path = self.volumes[node as usize - 1].mount_point().join("ballast");
+        let (file, began) = (File::options().append(true).open(path)?, Instant::now());
+        while began.elapsed() < lasting {
+            // This takes as much as there is, and then fails.
+            let end = file.metadata()?.len();
+            fallocate(&file, FallocateFlags::empty(), end, LARGE_VOLUME_BYTES).ok();
+            std::thread::sleep(Duration::from_millis(1));
         }
         Ok(())
     }
