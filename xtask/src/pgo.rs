@@ -28,6 +28,9 @@ const COUNTING: [&str; 4] = [
     "-Clink-arg=-Wl,--gc-sections,-zstart-stop-gc",
 ];
 
+/// The library by which a build is compared with its counts. The command itself may have no names.
+const CHECKED: &str = "halfmoon_storage";
+
 #[derive(clap::Args, Default)]
 pub(crate) struct Training {
     /// Build the command once, without profile-guided optimization
@@ -47,7 +50,7 @@ pub(crate) fn build(
     if training.no_pgo || profile == "dev" {
         return build_in(&target(), second, profile);
     }
-    let Some(mut merge) = profdata()?.map(Command::new) else {
+    let Some(tool) = profdata()? else {
         eprintln!("this build is not profile-guided; for that: rustup component add llvm-tools");
         return build_in(&target(), second, profile);
     };
@@ -61,9 +64,36 @@ pub(crate) fn build(
         .context("the training has failed; --no-pgo builds without it")?;
 
     // Code that has not run, such as that of RDMA, is left out. With counts of 0, it would be made small.
-    must_run(merge.args(["merge", "--sparse", "--output"]).args([&merged, &counts]))?;
+    must_run(Command::new(&tool).args(["merge", "--sparse", "--output"]).args([&merged, &counts]))?;
     add_flags(second, &[&format!("-Cprofile-use={}", merged.display())]);
-    build_in(&target(), second, profile)
+    let program = build_in(&target(), second, profile)?;
+
+    let counted = Command::new(&tool).args(["show", "--function", CHECKED]).arg(merged).output()?;
+    let library = fs::read(newest_library(&program.with_file_name("deps"))?)?;
+    anyhow::ensure!(
+        shares_function(&String::from_utf8(counted.stdout)?, &library),
+        "the counts fit no function of the second build; --no-pgo builds without them"
+    );
+    Ok(program)
+}
+
+/// The last build of [`CHECKED`] in this folder.
+fn newest_library(folder: &Path) -> anyhow::Result<PathBuf> {
+    let is_library = |entry: &fs::DirEntry| {
+        entry.file_name().to_string_lossy().starts_with(&format!("lib{CHECKED}-"))
+            && entry.path().extension().is_some_and(|extension| extension == "rlib")
+    };
+    let builds = fs::read_dir(folder)?.flatten().filter(is_library);
+    let newest = builds.max_by_key(|entry| entry.metadata().and_then(|it| it.modified()).ok());
+    Ok(newest.with_context(|| format!("{} has no {CHECKED}", folder.display()))?.path())
+}
+
+/// Whether the library has a function that `llvm-profdata show` has listed. The compiler ignores counts that
+/// fit no name, and does not say so.
+fn shares_function(listing: &str, library: &[u8]) -> bool {
+    let library = String::from_utf8_lossy(library);
+    let names = listing.lines().filter_map(|line| line.trim().strip_suffix(':'));
+    names.filter(|name| name.contains(CHECKED)).any(|name| library.contains(name))
 }
 
 fn train(program: &Path, counts: &Path) -> anyhow::Result<()> {
@@ -112,4 +142,16 @@ fn profdata() -> anyhow::Result<Option<PathBuf>> {
 fn rustc(option: &str) -> anyhow::Result<String> {
     let output = Command::new("rustc").arg(option).output().context("cannot run rustc")?;
     Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_fit_only_a_build_whose_functions_have_the_same_hashes() {
+        let listing = "Counters:\n  _ZN16halfmoon_storage4turn17h01E:\n    Counters: 3\n";
+        assert!(shares_function(listing, b"\xff_ZN16halfmoon_storage4turn17h01E\0"));
+        assert!(!shares_function(listing, b"Counters\xff_ZN16halfmoon_storage4turn17h02E\0"));
+    }
 }
