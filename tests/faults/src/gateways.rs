@@ -9,6 +9,7 @@ use bytes::Bytes;
 use halfmoon_api::status::Status;
 use halfmoon_api::{Client, Error, Outcome, Request, http, path};
 use hyper::Method;
+use tokio::runtime::Runtime;
 
 /// How long anything may take to end once there are no faults. The limit is generous, because machines can be
 /// slow and the pauses between attempts grow. A real hang exceeds any limit.
@@ -28,9 +29,27 @@ pub(crate) struct Gateways {
     requests: AtomicUsize,
 }
 
+/// One client that spreads its calls over the gateways. It keeps its connections and its cursor.
+pub(crate) struct Spreading {
+    client: Client,
+    runtime: Runtime,
+}
+
+impl Spreading {
+    /// Like [`Gateways::call`].
+    pub(crate) fn call(&self, call: Request<Outcome>, within: Duration) -> Result<Outcome, Error> {
+        self.runtime.block_on(self.client.send(&limited(call, within)))
+    }
+}
+
 impl Gateways {
     pub(crate) fn new(addresses: Vec<SocketAddr>) -> Self {
         Self { addresses, requests: AtomicUsize::new(0) }
+    }
+
+    pub(crate) fn spreading(&self) -> Spreading {
+        let client = Client::of_servers(self.addresses.iter().map(|address| (*address).into()));
+        Spreading { client: client.spread(), runtime: runtime() }
     }
 
     fn next(&self) -> SocketAddr {
@@ -44,7 +63,7 @@ impl Gateways {
 
     /// Sends a call to one gateway, once, and waits this long for the answer.
     pub(crate) fn call(&self, call: Request<Outcome>, within: Duration) -> Result<Outcome, Error> {
-        self.ask(&call.deadline(within - DEADLINE_MARGIN).timeout(within))
+        self.ask(&limited(call, within))
     }
 
     /// Sends a POST with a text to one gateway, once.
@@ -98,7 +117,15 @@ pub(crate) fn is_ready(node: SocketAddr) -> bool {
     block_on(http::Client::new(node).send(call)).is_ok_and(|reply| reply.status == 200)
 }
 
+fn limited(call: Request<Outcome>, within: Duration) -> Request<Outcome> {
+    call.deadline(within - DEADLINE_MARGIN).timeout(within)
+}
+
 fn block_on<T>(request: impl Future<Output = T>) -> T {
+    runtime().block_on(request)
+}
+
+fn runtime() -> Runtime {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime needs only a few file descriptors").block_on(request)
+    runtime.expect("a runtime needs only a few file descriptors")
 }

@@ -15,7 +15,7 @@ use super::draw::{self, Dice};
 use super::{Account, KEEP_RESULTS, Programs};
 use crate::chaos::plan::Random;
 use crate::chaos::stage::{Stage, lock};
-use crate::gateways::ANSWER_WITHIN;
+use crate::gateways::{ANSWER_WITHIN, Spreading};
 
 /// A program that reads more gets no wait. Before lane version 8, a call with over 4 MiB of answers cannot
 /// wait.
@@ -48,8 +48,15 @@ pub(super) struct Client<'a> {
     stage: &'a Stage,
     account: &'a Account,
     dice: Dice,
-    /// The cursor of the last answer, if it had one.
-    cursor: Option<u64>,
+    route: Route,
+}
+
+/// How a client reaches the engines, and sees its own writes there.
+enum Route {
+    /// It asks them in turn, with the cursor of the last answer, if that had one.
+    InTurn { cursor: Option<u64> },
+    /// It leaves both to the library.
+    Spread(Box<Spreading>),
 }
 
 impl<'a> Client<'a> {
@@ -59,7 +66,11 @@ impl<'a> Client<'a> {
         account: &'a Account,
         seed: u64,
     ) -> Self {
-        Self { programs, stage, account, dice: Dice(Random(seed)), cursor: None }
+        let route = match account.client {
+            1 => Route::Spread(Box::new(stage.gateways.spreading())),
+            _ => Route::InTurn { cursor: None },
+        };
+        Self { programs, stage, account, dice: Dice(Random(seed)), route }
     }
 
     /// Runs programs until the faults are over.
@@ -169,10 +180,11 @@ impl<'a> Client<'a> {
         if *end != End::Look {
             lock(&self.account.ledger).answered = *number;
         }
-        self.cursor = answer
-            .reply
-            .as_ref()
-            .map_or_else(|error| error.cursor, |returned| Some(returned.cursor));
+        match (&mut self.route, &answer.reply) {
+            (Route::InTurn { cursor }, Ok(returned)) => *cursor = Some(returned.cursor),
+            (Route::InTurn { cursor }, Err(error)) => *cursor = error.cursor,
+            (Route::Spread(_), _) => self.programs.count("answered to a client that spreads"),
+        }
         self.stage.note_answer();
         self.programs.count("answered");
         if ops.iter().any(|op| matches!(op, Op::Sleep(_) | Op::Promise(_))) {
@@ -215,16 +227,20 @@ impl<'a> Client<'a> {
     ) -> anyhow::Result<Reply> {
         let call =
             request(&format!("{}.run", self.account.namespace), serde_json::to_vec(program)?);
-        let call = match self.cursor {
-            Some(cursor) if !self.dice.one_in(4) => call.cursor(cursor),
-            Some(_) | None => call.linearizable(),
-        };
         let (call, within) = match key {
             Some(key) => (call.key(key), ANSWER_WITHIN),
             None => (call, KEYLESS_WITHIN),
         };
 
-        match self.stage.gateways.call(call, within) {
+        let gateways = &self.stage.gateways;
+        let outcome = match &self.route {
+            Route::InTurn { cursor: Some(cursor) } if !self.dice.one_in(4) => {
+                gateways.call(call.cursor(*cursor), within)
+            }
+            Route::InTurn { .. } => gateways.call(call.linearizable(), within),
+            Route::Spread(client) => client.call(call, within),
+        };
+        match outcome {
             Err(Error::Answered(error)) if !matches!(error.status, 408 | 429 | 503) => {
                 Ok(Err(error))
             }
