@@ -2,6 +2,8 @@
 //! find it. A panic also counts as finding the bug. Each bug is run in a process of its own, so that a panic
 //! does not end the others.
 
+mod bugs;
+
 use std::io;
 use std::ops::Range;
 use std::panic::resume_unwind;
@@ -12,40 +14,38 @@ use std::thread;
 use halfmoon_protocol::broken::Broken as ProtocolRule;
 use halfmoon_sim::plan::{Plan, Scenario, Snapshots, Story};
 use halfmoon_sim::run;
-use halfmoon_wire::broken::Broken as Rule;
+
+use self::bugs::{OF_FUNCTIONS, OF_THE_LOG};
 
 /// The number of seeds within which a planted bug has to be found.
 const SEEDS_MAX: u64 = 2000;
-
-/// Most rules from this one on show only in runs with functions, and most earlier ones also without.
-const FIRST_OF_FUNCTIONS: Rule = Rule::ResultForgotten;
 
 /// The seeds of the other scenarios come this many times later.
 const UNLIKELY_DELAY: u64 = 8;
 
 /// The bugs that one story shows best. Its seeds come first.
-const IN_STORIES: &[(Rule, Story)] = &[
-    (Rule::TwinNotAsked, Story::Clone),
-    (Rule::EarlierTwinStays, Story::FrozenClone),
-    (Rule::EarlierTwinCounts, Story::FrozenClone),
-    (Rule::EarlierTwinUsed, Story::FrozenClone),
-    (Rule::ForkedDiskTrusted, Story::Fork),
-    (Rule::ShrunkLogTrusted, Story::YoungDisk),
-    (Rule::UnmarkedFoldCounts, Story::YoungDisk),
-    (Rule::DeletionForgotten, Story::YoungDisk),
-    (Rule::OldDiskTrusted, Story::MostDisks),
-    (Rule::CommittedRecordsCut, Story::MostDisksAndMetadata),
-    (Rule::UsedEpochBegun, Story::EpochTwice),
+const IN_STORIES: &[(&str, Story)] = &[
+    ("TwinNotAsked", Story::Clone),
+    ("EarlierTwinStays", Story::FrozenClone),
+    ("EarlierTwinCounts", Story::FrozenClone),
+    ("EarlierTwinUsed", Story::FrozenClone),
+    ("ForkedDiskTrusted", Story::Fork),
+    ("ShrunkLogTrusted", Story::YoungDisk),
+    ("UnmarkedFoldCounts", Story::YoungDisk),
+    ("DeletionForgotten", Story::YoungDisk),
+    ("OldDiskTrusted", Story::MostDisks),
+    ("CommittedRecordsCut", Story::MostDisksAndMetadata),
+    ("UsedEpochBegun", Story::EpochTwice),
 ];
 
 /// The bugs that show only under faults that stay.
-const UNDER_LASTING_FAULTS: &[Rule] = &[
-    Rule::StuckEngineStays,
-    Rule::UnfitEngineTakesWork,
-    Rule::OwnTroubleIsFailure,
-    Rule::DesertedSequencerStays,
-    Rule::StrandedEngineDeposes,
-    Rule::StandstillUnnamed,
+const UNDER_LASTING_FAULTS: &[&str] = &[
+    "StuckEngineStays",
+    "UnfitEngineTakesWork",
+    "OwnTroubleIsFailure",
+    "DesertedSequencerStays",
+    "StrandedEngineDeposes",
+    "StandstillUnnamed",
 ];
 
 /// The exit code of a run that could not begin, for example because its rule is unknown. `clap` uses the same
@@ -86,290 +86,15 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::AwakeHolderUncounted,
 ];
 
-/// The bugs that the simulator seldom or never finds. `cargo xtask mutants` plants them, and the tests in the
-/// files named below have to find them.
-const ELSEWHERE: &[Rule] = &[
-    // `transport/tls/src/lanes.rs` and `transport/tcp/src/tls.rs`. Simulated nodes have no certificates.
-    Rule::OtherClusterTrusted,
-    Rule::OtherNodeTrusted,
-    // `storage/meta/tests/stores/cluster.rs`. All simulated nodes speak the same versions.
-    Rule::VersionFalls,
-    // `storage/meta/src/cluster/members/model.rs`
-    Rule::RemovedWithoutRefill,
-    Rule::ResizedUnsettled,
-    Rule::EarlierRefillCounts,
-    Rule::RefilledFromTooFew,
-    Rule::UsualSourcesAfterRemoval,
-    Rule::RefillsEndEarly,
-    // `engine/client/tests/client/forwarders.rs`
-    Rule::LaggingForwarderKept,
-    Rule::ForwarderNotReplaced,
-    Rule::TasksDelayForwarding,
-    Rule::ForwardingStarvesTasks,
-    // `engine/node/src/tests/overload.rs`, and `engine/roots/src/calls/sleepers/pages.rs` for the marks
-    Rule::AdmittedWithoutMemory,
-    Rule::QueuedWithoutMemory,
-    Rule::AnswerUncounted,
-    Rule::AbandonedCallBegins,
-    Rule::CrowdAdmitted,
-    Rule::DroppedClientUncounted,
-    Rule::DesertedCallGoesFirst,
-    Rule::LateStartUnpaid,
-    Rule::NewLimitsUnseen,
-    Rule::MarksShareOnePage,
-    Rule::SendingNeighboursKilled,
-    Rule::SpoilerSharesWorkers,
-    // `sequencer/core/src/leases.rs`
-    Rule::SeveralHeirsTooEarly,
-    Rule::IdleLogHoldsCopy,
-    Rule::IdleLogHoldsKeys,
-    Rule::IdleLogGrows,
-    // `engine/client/src/watch/tests.rs`
-    Rule::CutEngineKeepsCalls,
-    Rule::DeafSequencerStays,
-    // `sequencer/core/src/fitness/tests.rs`
-    Rule::SharedTroubleEvicts,
-    Rule::SlowEngineAlwaysEvicted,
-    Rule::UnfitEngineInherits,
-    // `sequencer/core/src/takeover/tests.rs`
-    Rule::TakeoverUnasked,
-    Rule::OneMemberDeposes,
-    Rule::OldAnswerCounts,
-    Rule::OldMemberObjects,
-    Rule::NeverGivesWay,
-    // `sequencer/core/src/order/tests.rs`. Only a cluster that has known a thousand engines forgets one.
-    Rule::EvictedReturns,
-    Rule::StartUncommitted,
-    // `storage/fold/tests/model.rs`. No simulated root runs long enough for a checkpoint.
-    Rule::BinaryOfCheckpointDeleted,
-    Rule::BinaryOfLineageDeleted,
-    Rule::OldNoteDeletesBinary,
-    Rule::EndOfEarlierRootKept,
-    Rule::StampOutlivesResult,
-    Rule::ForeignStampTrusted,
-    Rule::NewerBaseUnread,
-    Rule::NamingBaseUnread,
-    Rule::NoteInOtherPart,
-    Rule::NeedInOtherPart,
-    Rule::SlicesOutOfOrder,
-    Rule::NamingResultLapses,
-    Rule::FirstInitUnread,
-    Rule::NotedResultUnread,
-    Rule::FingerprintNotPacked,
-    // `storage/node/src/state/store/results/tests.rs`
-    Rule::NewResultLapses,
-    Rule::LapseUncoversInit,
-    Rule::LapseNotWritten,
-    // `engine/workers/src/workers/process.rs` and `engine/workers/src/pool/tests.rs`
-    Rule::HeldAnswerLost,
-    Rule::AnswerHeldWithoutCommit,
-    Rule::ForeignAssignmentTaken,
-    // `storage/core/tests/replica.rs`
-    Rule::UnknownRecordsKept,
-    // `storage/node/tests/node/fold.rs`
-    Rule::TombstoneDeletedDuringRefill,
-    Rule::BaseNewerThanCursor,
-    Rule::TombstoneDeletedEarly,
-    Rule::LateCellTaken,
-    Rule::BinaryPutForgotten,
-    Rule::ResultDeletedEarly,
-    // `storage/node/src/state/store/gaps/tests.rs`. The simulator has a database of its own.
-    Rule::GapOutlivesWrite,
-    Rule::GapMissesWrite,
-    // `storage/node/src/state/store/parts/tests.rs` and `storage/node/src/state/store/levels.rs`
-    Rule::FurthestPartCounts,
-    Rule::MergePassesMerge,
-    // `storage/node/src/state/store/merging/tests.rs`, `storage/node/src/role/room.rs` and
-    // `engine/roots/src/base/growth.rs`
-    Rule::LongValuesUnclaimed,
-    Rule::UnfinishedFilesKept,
-    Rule::MergeOutlastsFailure,
-    Rule::ReplacedFileUnfinished,
-    Rule::ListedFileUnfinished,
-    Rule::FullDiskForgotten,
-    Rule::NoRoomKeptForMerge,
-    Rule::OneFullMemberRefuses,
-    // `storage/node/src/state/store/large/tests.rs`
-    Rule::SegmentFreedUnderReader,
-    Rule::SegmentFreedBeforeFlush,
-    Rule::MoveUndoesWrite,
-    // `storage/node/src/state/store/flaws/tests.rs`
-    Rule::MendTakesAnyValue,
-    // `storage/node/src/state/store/model.rs`
-    Rule::PersistedInMemory,
-    Rule::UseCountedTooLow,
-    // `storage/node/src/state/tests.rs`
-    Rule::CopyFoldedTooFar,
-    Rule::OvertakenReadCached,
-    Rule::MovedWriteMissed,
-    Rule::StampTrustedAfterCopy,
-    Rule::CopiedBaseForgotten,
-    Rule::BookmarkBeforeValues,
-    Rule::BookmarkOutlivesLoss,
-    // `storage/node/src/copy/tests.rs`
-    Rule::BookmarkForgetsFolded,
-    Rule::DigestLacksValues,
-    Rule::OlderValueFillsHole,
-    Rule::HoleInWritesPassed,
-    Rule::HoleCountsAsFolded,
-    Rule::OwnValueFillsNoHole,
-    Rule::NeededOldStoreFreed,
-    // `storage/node/tests/node/view.rs` and `storage/backup/src/cut.rs`. The simulator makes no backups.
-    Rule::ViewMissesWrites,
-    Rule::ViewHasLaterWrites,
-    Rule::ViewFoldedFurther,
-    Rule::CutBeyondViews,
-    Rule::CutBeforeWrites,
-    // `engine/roots/src/tests.rs`
-    Rule::FilterFromLaggingNode,
-    Rule::FilterTakesOldList,
-    Rule::FilterAnswersEarly,
-    Rule::FilterForgetsRecent,
-    Rule::RenewalMissesInit,
-    Rule::TooOldIsAbsent,
-    Rule::DeploymentTooLate,
-    Rule::ReachOfLatestDeployment,
-    Rule::WallsBeforeUpgrade,
-    Rule::OldBinaryAsked,
-    Rule::StreakOutlastsSuccess,
-    Rule::UnaskedEffect,
-    Rule::TrimmedChangeMissed,
-    Rule::GivenUpWithEffects,
-    Rule::OutageIsFailure,
-    Rule::FinishUnnoticed,
-    Rule::CancelEndsPause,
-    // `engine/roots/src/tests/stores.rs`. The simulator has one cluster, and restores none.
-    Rule::StoreListedFirst,
-    Rule::RowNewerThanCursor,
-    Rule::OwnerUnchecked,
-    Rule::RestoredUsesTable,
-    Rule::AdoptedUndrained,
-    Rule::DrainedBelowFloor,
-    Rule::RestoredBaseExported,
-    Rule::OlderStoreAdopted,
-    Rule::CallOutlivesAdoption,
-    Rule::AnyAnswerLifts,
-    Rule::CachedRowOutlivesRefusal,
-    // `engine/roots/src/tests/stores.rs`, which tries each order of two exports and a failover.
-    Rule::OvertakenExportNoted,
-    Rule::ExportsCounted,
-    // `engine/roots/src/tests/stores/pace.rs`
-    Rule::ExportInterrupts,
-    Rule::CachedRowOutlivesWrite,
-    Rule::CachedRowOutlivesAdoption,
-    // `engine/node/src/stores`, with a model of MongoDB, and with real servers.
-    Rule::GateOnlyRead,
-    Rule::ReceiptUnchecked,
-    Rule::CommitWithoutMajority,
-    Rule::StaleSnapshotRefuses,
-    // `engine/roots/src/tests/cache.rs`
-    Rule::WrittenBaseCached,
-    Rule::OvertakenBaseCached,
-    Rule::CacheIgnoresCursor,
-    // `engine/roots/src/base/journal/tests.rs`
-    Rule::JournalOfLastAttempt,
-    Rule::JournalLacksWrite,
-    Rule::JournalHasLostBatch,
-    // `engine/roots/src/base/journal/tests/stops.rs`
-    Rule::StoppedAnywhere,
-    Rule::StoppedAfterSending,
-    Rule::SendingNotCarried,
-    Rule::StopPassed,
-    Rule::StopWithOwnUndos,
-    // `engine/roots/src/calls/admission/budgets.rs` and `tests.rs`
-    Rule::FailureRewarded,
-    Rule::NoOwnBeds,
-    Rule::QueuedTakesAnySeat,
-    // `engine/node/src/tests/queues.rs` and `acts.rs`
-    Rule::RetryIgnoresRate,
-    Rule::ForceReplays,
-    Rule::ForceNeedsStart,
-    Rule::CancelNeedsFunction,
-    Rule::CancelDismissesDoubt,
-    Rule::CancelledIsFailed,
-    Rule::ListMissesWoken,
-    Rule::HoldersCancelledFirst,
-    Rule::ReleaseSplitsKey,
-    Rule::BinaryOfWaiterDropped,
-    Rule::SpawnedIntoOldLine,
-    Rule::EntriesInAnyOrder,
-    Rule::UndoWaitsForRate,
-    Rule::DebtUnpaid,
-    Rule::ChoiceWithoutStarts,
-    Rule::OutdatedAttemptGoesOn,
-    Rule::NoRehearsal,
-    Rule::UnknownInputPasses,
-    Rule::QuestionNotLogged,
-    Rule::QuestionsNotCarried,
-    Rule::OwnQuestionsCompared,
-    Rule::ReplacedErasesFields,
-    Rule::CurrentKeepsFields,
-    Rule::UnfitInputEnds,
-    Rule::WrappedErrorEnds,
-    Rule::UndeclaredStaysRefused,
-    Rule::NanWritten,
-    Rule::MapsUnsorted,
-    Rule::RoundSkipsQueue,
-    Rule::PrivateIsPublic,
-    Rule::ReleaseMissesEntry,
-    Rule::EntryMissesRelease,
-    Rule::ForceNeedsImage,
-    Rule::CancelDropsSiblings,
-    Rule::CancelAmongResultsLost,
-    Rule::UnreadableResultUndoes,
-    Rule::UnjoinedDoubtDropped,
-    Rule::TimeoutNotPassedOn,
-    Rule::AncestorsForgotten,
-    // `engine/node/src/tests/suspended.rs`
-    Rule::HeirSuspends,
-    Rule::RivalUnannounced,
-    Rule::UnmarkBeforeWake,
-    // `engine/node/src/tests/providers.rs`, `sagas.rs` and `flights.rs`
-    Rule::RivalSendsEffect,
-    Rule::SentWithoutOwnTry,
-    Rule::TriesNotCarried,
-    Rule::CalleeLimitsIgnored,
-    Rule::CalleesNotAwaited,
-    Rule::CancelSendsAgain,
-    Rule::UndoNotShielded,
-    Rule::FlightDropped,
-    Rule::OnePinIsEnough,
-    Rule::GivenUpIsFailure,
-    Rule::LimitsNotInherited,
-    Rule::ReadIsProgress,
-    Rule::CancelAtAnyEffect,
-    Rule::CancelStopsEveryEffect,
-    Rule::FlightTakesPlace,
-    Rule::MovedWithoutFlight,
-    Rule::OldCancelCutsEffect,
-    Rule::CallerToldFirst,
-    Rule::MovedRootIsDue,
-    Rule::AnyStepPins,
-    Rule::MovesBehindLog,
-    // `engine/node/src/tests/kinds.rs`, `equivalence.rs`, `inputs.rs` and `rounds.rs`
-    Rule::DeclarationDecides,
-    Rule::LogForgetsKind,
-    Rule::ParentToldFirst,
-    Rule::CancelStartsChild,
-    Rule::OrphanUnlisted,
-    Rule::UndoChildNotShielded,
-    Rule::UndoInheritsLimits,
-    Rule::InputsNotCompared,
-    Rule::InputsNotCarried,
-    Rule::RoundNotTold,
-    // `engine/gateway/src/tokens.rs`
-    Rule::InvokeAllowsCancel,
-    // `engine/node/src/tests/rounds.rs`, `keys.rs` and `lineages.rs`
-    Rule::RoundForgetsCancel,
-    Rule::KeyNamesCall,
-    Rule::SpawnKeepsDeployment,
-];
+/// The bugs outside of the protocols that the simulator has to find.
+fn rules() -> impl Iterator<Item = &'static str> {
+    OF_THE_LOG.iter().chain(OF_FUNCTIONS).copied()
+}
 
 /// Plants every bug, each in a process of its own and one on each processor, and prints what has found it.
 /// Succeeds if all bugs were found.
 pub(crate) fn plant_all() -> ExitCode {
-    let rules = Rule::ALL.iter().filter(|rule| !ELSEWHERE.contains(rule));
-    let mut names: Vec<String> = rules.map(|rule| format!("{rule:?}")).collect();
+    let mut names: Vec<String> = rules().map(str::to_owned).collect();
     names.extend(PROTOCOL_RULES.iter().map(|rule| format!("{rule:?}")));
 
     let next = AtomicUsize::new(0);
@@ -423,7 +148,7 @@ fn finding_of(name: &str, code: Option<i32>, last_line: &str) -> io::Result<Opti
 
 /// Plants one bug, and runs seeds until one finds it. Succeeds if none does.
 pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode {
-    let rule = Rule::ALL.iter().find(|rule| format!("{rule:?}") == name).copied();
+    let rule = rules().find(|rule| *rule == name);
     let protocol = PROTOCOL_RULES.iter().find(|rule| format!("{rule:?}") == name).copied();
     if rule.is_none() && protocol.is_none() {
         eprintln!("there is no rule {name}");
@@ -446,8 +171,8 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
 
 /// Puts seeds into the order in which they find a bug soonest. A run with functions takes six times as long
 /// as one with the log alone.
-fn likeliest_first(seeds: Range<u64>, rule: Option<Rule>) -> Vec<u64> {
-    let needs_functions = rule.is_none_or(|rule| rule >= FIRST_OF_FUNCTIONS);
+fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
+    let needs_functions = rule.is_none_or(|rule| OF_FUNCTIONS.contains(&rule));
     let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
     let needs_lasting = rule.is_some_and(|rule| UNDER_LASTING_FAULTS.contains(&rule));
     let story = IN_STORIES.iter().find(|(of, _)| Some(*of) == rule).map(|(_, story)| *story);

@@ -7,16 +7,13 @@ use clap::builder::PossibleValuesParser;
 
 use crate::run::{self, Tally, cargo, succeeds};
 use crate::stages::{self, Selection, Suite};
-use crate::{build, mongodb, test};
+use crate::{build, mongodb, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
 
 /// After this time, only the stages begin that always run. So a slow machine ends within 90 minutes, too.
 const OPTIONAL_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
-
-/// The name of every test that plants bugs.
-const PLANTED: &str = "each_planted_bug_is_found";
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -90,10 +87,16 @@ pub(crate) fn endless() -> anyhow::Result<Tally> {
 /// Plants the bugs that tests have to find, and returns whether every bug was caught.
 /// (`cargo xtask sim --mutants` plants those that the simulator has to find.)
 ///
-/// The program `mutants` plants the bugs of the protocols, and prints which test has caught each. The tests
-/// named `each_planted_bug_is_found` plant those of other packages. `cargo xtask test --all` does both, too.
+/// The program `mutants` plants the bugs of the protocols, and prints which test has caught each. Tests plant
+/// those of other packages. `cargo xtask test --all` does both, too.
 pub(crate) fn mutants() -> anyhow::Result<bool> {
-    let tally = test::run(&test::Arguments::named(PLANTED))?;
+    let files = tidy::files()?;
+    let names = tidy::planted::test_names(&files);
+    let mut tally = test::named(names.iter().copied())?;
+    tally.add(mongodb::planted_bugs()?);
+    tally.print_details();
+    println!("{tally}");
+
     let mut command = cargo();
     command.args(["run", "--quiet", "--package", "halfmoon-protocol"]);
     command.args(["--features", "mutants", "--bin", "mutants"]);

@@ -38,13 +38,6 @@ pub(crate) struct Arguments {
     _rdma: bool,
 }
 
-impl Arguments {
-    /// Only the tests whose names contain this.
-    pub(crate) fn named(filter: &str) -> Self {
-        Self { filter: Some(filter.to_owned()), ..Self::default() }
-    }
-}
-
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     if arguments.all {
         return Selection::of(Suite::QuickTests..=Suite::AllTests).run();
@@ -84,6 +77,11 @@ pub(crate) fn slow() -> anyhow::Result<Tally> {
         slow::names()?.iter().map(String::as_str),
         Some(&build::program()?),
     )
+}
+
+/// Runs the unit and integration tests whose names contain one of these.
+pub(crate) fn named<'a>(names: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Tally> {
+    cargo_tests(&Arguments::default(), names, None)
 }
 
 pub(crate) fn all_doctests() -> anyhow::Result<Tally> {

@@ -4,6 +4,7 @@ mod docs;
 mod floors;
 mod licence;
 mod packages;
+pub(crate) mod planted;
 mod source;
 mod stand_ins;
 mod text;
@@ -53,6 +54,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
             violations.extend(floors::check(file));
         }
     }
+    violations.extend(planted::check(&files));
     violations.extend(docs::check(&metadata, &files)?);
 
     for Violation { path, line, message } in &violations {
@@ -67,7 +69,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 }
 
 /// All text files that git tracks, and new ones that it does not ignore.
-fn files() -> anyhow::Result<Vec<TextFile>> {
+pub(crate) fn files() -> anyhow::Result<Vec<TextFile>> {
     let mut command = Command::new("git");
     command.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
     let output = command.output().context("cannot run git")?;

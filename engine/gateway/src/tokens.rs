@@ -517,7 +517,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "assertion")]
     fn each_planted_bug_is_found() {
-        halfmoon_wire::broken::set(Some(halfmoon_wire::broken::Broken::InvokeAllowsCancel));
+        halfmoon_wire::broken::set(Some("InvokeAllowsCancel"));
         a_token_that_calls_does_not_cancel();
     }
 

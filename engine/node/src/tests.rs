@@ -75,7 +75,7 @@ use halfmoon_roots::command::{
 use halfmoon_roots::stores::{StoreParts, memory};
 use halfmoon_roots::{Engine, Parts, Scratch, carry_out};
 use halfmoon_transport::{ExposeError, Memory, RegionId};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{
     Condition, FunctionName, Incarnation, InstanceId, NodeId, RunId, SeqNum, Tag, tag,
@@ -192,7 +192,7 @@ impl Spawner for ThreadWorkers {
         }
         let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
         // A bug in the SDK is planted in the worker's first thread.
-        let bug = Broken::ALL.iter().copied().find(|bug| broken::is(*bug));
+        let bug = broken::planted();
         std::thread::spawn(move || {
             broken::set(bug);
             halfmoon::testing::serve_in_process(&app, &memory, doorbell);
@@ -574,16 +574,6 @@ fn keyed(function: &str, key: &str, input: &[u8]) -> Invoke {
 /// A client's request without a key.
 fn unkeyed(function: &str, input: &[u8]) -> Invoke {
     Invoke { keyed: false, ..keyed(function, "drawn", input) }
-}
-
-/// Plants each bug, and checks that the test beside it fails.
-fn assert_found(bugs: &[(Broken, fn())]) {
-    for &(bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
 }
 
 fn assert_cancelled(outcome: &Invoked) {

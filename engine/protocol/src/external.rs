@@ -94,6 +94,7 @@ pub async fn note_export<O: Ops>(
 ) -> ProtocolResult<bool, O> {
     let begun = last_begun(table);
     let is_overtaken = number_in(ops, &begun, at).await? != number;
+    // A later export may go to a standby.
     if is_overtaken && !halfmoon_wire::broken!(OvertakenExportNoted) {
         return Ok(false);
     }

@@ -63,6 +63,7 @@ impl Positions {
     pub fn passed_on(self, launch: Launch) -> Lineage {
         let (declared_at, spawns_at) = match launch {
             Launch::ChildOf(_) => (Some(self.declared_at), Some(self.spawns_at)),
+            // With its spawner's deployment, a loop of spawned roots would never get new code.
             Launch::Plain if halfmoon_wire::broken!(SpawnKeepsDeployment) => {
                 (Some(self.declared_at), Some(self.declared_at))
             }

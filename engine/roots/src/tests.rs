@@ -18,7 +18,7 @@ use halfmoon_client::testing::{SharedLog, World};
 use halfmoon_host::Host;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::value::Value;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use halfmoon_wire::{RecordKind, SeqNum, Tag};
 
@@ -133,32 +133,26 @@ fn the_engine_refuses_a_call_and_a_spawn_whose_input_is_too_long() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::TooOldIsAbsent, long::an_invocation_whose_snapshot_is_trimmed_starts_over),
-        (Broken::DeploymentTooLate, deployments::a_late_deployment_is_refused),
+        ("TooOldIsAbsent", long::an_invocation_whose_snapshot_is_trimmed_starts_over),
+        ("DeploymentTooLate", deployments::a_late_deployment_is_refused),
         (
-            Broken::OldBinaryAsked,
+            "OldBinaryAsked",
             long::an_invocation_without_effects_does_not_hold_the_log_back_while_it_rests,
         ),
         (
-            Broken::ReachOfLatestDeployment,
+            "ReachOfLatestDeployment",
             walls::a_later_deployment_does_not_change_the_reach_of_a_root_that_has_begun,
         ),
-        (
-            Broken::WallsBeforeUpgrade,
-            walls::a_reach_counts_once_no_engine_of_an_older_release_is_left,
-        ),
-        (Broken::StreakOutlastsSuccess, resting::a_failing_function_makes_no_quick_attempts),
-        (Broken::UnaskedEffect, long::side_effects_made_without_asking_are_replayed),
-        (Broken::TrimmedChangeMissed, secrets::a_change_is_seen_before_and_after_its_trim),
-        (
-            Broken::PlanByEngineClock,
-            plans::an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone,
-        ),
-        (Broken::TimesForgotten, plans::no_time_runs_twice_whatever_clocks_and_deployments_do),
-        (Broken::GivenUpWithEffects, every_event_in_every_stage_keeps_the_rules),
-        (Broken::OutageIsFailure, every_event_in_every_stage_keeps_the_rules),
-        (Broken::FinishUnnoticed, every_event_in_every_stage_keeps_the_rules),
-        (Broken::CancelEndsPause, every_event_in_every_stage_keeps_the_rules),
+        ("WallsBeforeUpgrade", walls::a_reach_counts_once_no_engine_of_an_older_release_is_left),
+        ("StreakOutlastsSuccess", resting::a_failing_function_makes_no_quick_attempts),
+        ("UnaskedEffect", long::side_effects_made_without_asking_are_replayed),
+        ("TrimmedChangeMissed", secrets::a_change_is_seen_before_and_after_its_trim),
+        ("PlanByEngineClock", plans::an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone),
+        ("TimesForgotten", plans::no_time_runs_twice_whatever_clocks_and_deployments_do),
+        ("GivenUpWithEffects", every_event_in_every_stage_keeps_the_rules),
+        ("OutageIsFailure", every_event_in_every_stage_keeps_the_rules),
+        ("FinishUnnoticed", every_event_in_every_stage_keeps_the_rules),
+        ("CancelEndsPause", every_event_in_every_stage_keeps_the_rules),
     ]);
 }
 
@@ -166,13 +160,13 @@ fn each_planted_bug_is_found() {
 fn each_planted_bug_of_the_filter_of_kept_results_is_found() {
     let model = crate::base::kept_filter::model::no_root_with_a_kept_result_is_excluded;
     assert_found(&[
-        (Broken::FilterMissesInit, model),
-        (Broken::FilterAnswersEarly, model),
-        (Broken::FilterFromLaggingNode, model),
-        (Broken::FilterIgnoresGap, model),
-        (Broken::FilterTakesOldList, model),
-        (Broken::FilterForgetsRecent, model),
-        (Broken::RenewalMissesInit, model),
+        ("FilterMissesInit", model),
+        ("FilterAnswersEarly", model),
+        ("FilterFromLaggingNode", model),
+        ("FilterIgnoresGap", model),
+        ("FilterTakesOldList", model),
+        ("FilterForgetsRecent", model),
+        ("RenewalMissesInit", model),
     ]);
 }
 
@@ -180,10 +174,10 @@ fn each_planted_bug_of_the_filter_of_kept_results_is_found() {
 fn each_planted_bug_of_the_cache_is_found() {
     let model = cache::each_read_gets_the_value_at_its_cursor;
     assert_found(&[
-        (Broken::CacheMissesWrite, model),
-        (Broken::WrittenBaseCached, model),
-        (Broken::OvertakenBaseCached, model),
-        (Broken::CacheIgnoresCursor, model),
+        ("CacheMissesWrite", model),
+        ("WrittenBaseCached", model),
+        ("OvertakenBaseCached", model),
+        ("CacheIgnoresCursor", model),
     ]);
 }
 
@@ -192,58 +186,48 @@ fn each_planted_bug_of_external_tables_is_found() {
     let restore = stores::a_restored_cluster_adopts_the_newest_value_of_each_object;
     let cached = stores::pace::a_row_is_fetched_once_after_each_eviction_and_adoption;
     assert_found(&[
-        (Broken::CachedRowOutlivesWrite, cached),
-        (Broken::CachedRowOutlivesAdoption, cached),
+        ("CachedRowOutlivesWrite", cached),
+        ("CachedRowOutlivesAdoption", cached),
         (
-            Broken::ExportInterrupts,
+            "ExportInterrupts",
             stores::pace::the_put_of_another_engine_is_left_alone_but_not_for_ever,
         ),
-        (Broken::ExportBeyondSafePoint, stores::an_export_leaves_later_writes_in_the_cluster),
-        (Broken::ExportFromLaggingNode, stores::an_export_waits_for_a_node_that_has_folded_the_log),
-        (Broken::EvictedAfterWrite, stores::an_export_leaves_later_writes_in_the_cluster),
+        ("ExportBeyondSafePoint", stores::an_export_leaves_later_writes_in_the_cluster),
+        ("ExportFromLaggingNode", stores::an_export_waits_for_a_node_that_has_folded_the_log),
+        ("EvictedAfterWrite", stores::an_export_leaves_later_writes_in_the_cluster),
         (
-            Broken::EvictedBeforePut,
+            "EvictedBeforePut",
             stores::an_object_stays_in_the_cluster_while_the_store_does_not_take_it,
         ),
-        (Broken::DeletionNotExported, stores::objects_move_to_the_store_and_deletions_follow),
-        (Broken::StoreListedFirst, stores::a_scan_finds_an_object_that_moves_meanwhile),
-        (Broken::RowNewerThanCursor, stores::a_reader_gets_nothing_that_is_newer_than_its_cursor),
-        (Broken::RowRankIgnored, stores::the_store_in_memory_conforms),
-        (Broken::RowBelowFloor, stores::the_store_in_memory_conforms),
-        (Broken::OwnerUnchecked, stores::the_store_in_memory_conforms),
-        (Broken::FloorBeyondSafePoint, stores::the_floor_lets_running_calls_write),
-        (Broken::RestoredUsesTable, restore),
-        (Broken::AdoptedUndrained, restore),
-        (Broken::DrainedBelowFloor, restore),
-        (Broken::RestoredBaseExported, stores::a_restored_base_does_not_overwrite_a_newer_row),
+        ("DeletionNotExported", stores::objects_move_to_the_store_and_deletions_follow),
+        ("StoreListedFirst", stores::a_scan_finds_an_object_that_moves_meanwhile),
+        ("RowNewerThanCursor", stores::a_reader_gets_nothing_that_is_newer_than_its_cursor),
+        ("RowRankIgnored", stores::the_store_in_memory_conforms),
+        ("RowBelowFloor", stores::the_store_in_memory_conforms),
+        ("OwnerUnchecked", stores::the_store_in_memory_conforms),
+        ("FloorBeyondSafePoint", stores::the_floor_lets_running_calls_write),
+        ("RestoredUsesTable", restore),
+        ("AdoptedUndrained", restore),
+        ("DrainedBelowFloor", restore),
+        ("RestoredBaseExported", stores::a_restored_base_does_not_overwrite_a_newer_row),
         (
-            Broken::GuardNotInherited,
+            "GuardNotInherited",
             adoptions::whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else,
         ),
-        (Broken::OlderStoreAdopted, stores::a_store_that_lacks_evicted_objects_is_not_adopted),
-        (Broken::CallOutlivesAdoption, stores::a_call_from_before_an_adoption_is_parked),
-        (Broken::GoneBackUnnoticed, stores::a_store_that_has_gone_back_is_refused),
-        (Broken::HeaderVouchesAlone, stores::a_table_waits_for_the_end_of_a_restore),
-        (Broken::AnyAnswerLifts, stores::the_answer_of_one_shard_does_not_end_a_refusal),
+        ("OlderStoreAdopted", stores::a_store_that_lacks_evicted_objects_is_not_adopted),
+        ("CallOutlivesAdoption", stores::a_call_from_before_an_adoption_is_parked),
+        ("GoneBackUnnoticed", stores::a_store_that_has_gone_back_is_refused),
+        ("HeaderVouchesAlone", stores::a_table_waits_for_the_end_of_a_restore),
+        ("AnyAnswerLifts", stores::the_answer_of_one_shard_does_not_end_a_refusal),
         (
-            Broken::CachedRowOutlivesRefusal,
+            "CachedRowOutlivesRefusal",
             stores::a_row_from_a_shard_that_has_gone_back_leaves_the_cache,
         ),
-        (Broken::CellsUncounted, stores::a_store_that_has_gone_back_is_refused),
-        (Broken::OvertakenExportNoted, stores::no_failover_between_exports_hides_a_loss),
-        (Broken::ExportsCounted, stores::no_failover_between_exports_hides_a_loss),
-        (Broken::UnsentIsUnknown, stores::a_call_whose_write_was_not_sent_is_not_set_aside),
-        (Broken::UnsentPutKept, stores::a_write_that_was_not_sent_is_not_made_later),
-        (Broken::SentIsWithdrawn, stores::a_call_whose_write_is_unknown_leaves_a_log_that_fills_up),
+        ("CellsUncounted", stores::a_store_that_has_gone_back_is_refused),
+        ("OvertakenExportNoted", stores::no_failover_between_exports_hides_a_loss),
+        ("ExportsCounted", stores::no_failover_between_exports_hides_a_loss),
+        ("UnsentIsUnknown", stores::a_call_whose_write_was_not_sent_is_not_set_aside),
+        ("UnsentPutKept", stores::a_write_that_was_not_sent_is_not_made_later),
+        ("SentIsWithdrawn", stores::a_call_whose_write_is_unknown_leaves_a_log_that_fills_up),
     ]);
-}
-
-/// Plants each bug, and checks that the test beside it fails.
-fn assert_found(bugs: &[(Broken, fn())]) {
-    for &(bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
 }

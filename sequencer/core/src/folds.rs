@@ -72,7 +72,7 @@ impl Folds {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken::{self, assert_found};
 
     use super::*;
 
@@ -91,11 +91,8 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        broken::set(Some(Broken::UnmarkedFoldCounts));
         let test = a_fold_counts_for_deletions_only_as_far_as_the_disk_marks_cover_it;
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed);
+        assert_found(&[("UnmarkedFoldCounts", test)]);
     }
 
     #[test]

@@ -585,20 +585,16 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, Broken};
+        use halfmoon_wire::broken::{self, assert_found};
         let heirs: fn() = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
         let idle: fn() = an_idle_log_gets_a_limited_number_of_safe_points;
         let time: fn() = the_time_of_an_idle_log_goes_on_while_it_is_folded;
-        for (bug, test) in [
-            (Broken::SeveralHeirsTooEarly, heirs),
-            (Broken::IdleLogHoldsCopy, idle),
-            (Broken::IdleLogHoldsKeys, time),
-            (Broken::IdleLogGrows, time),
-        ] {
-            broken::set(Some(bug));
-            assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-        }
-        broken::set(None);
+        assert_found(&[
+            ("SeveralHeirsTooEarly", heirs),
+            ("IdleLogHoldsCopy", idle),
+            ("IdleLogHoldsKeys", time),
+            ("IdleLogGrows", time),
+        ]);
     }
 
     #[test]

@@ -663,10 +663,7 @@ fn nodes_that_were_away_catch_up_across_takeovers_and_no_committed_record_is_los
 
 #[test]
 fn a_node_that_keeps_records_of_forgotten_epochs_is_found_out() {
-    broken::set(Some(broken::Broken::UnknownRecordsKept));
-    let has_passed = std::panic::catch_unwind(|| run_all_rounds(1)).is_ok();
-    broken::set(None);
-    assert!(!has_passed);
+    broken::assert_found(&[("UnknownRecordsKept", || run_all_rounds(1))]);
 }
 
 #[test]
@@ -691,11 +688,8 @@ fn a_node_keeps_records_that_it_knows_to_be_committed_and_refuses_a_log_without_
 
 #[test]
 fn each_planted_bug_is_found() {
-    broken::set(Some(broken::Broken::CommittedRecordsCut));
     let test = a_node_keeps_records_that_it_knows_to_be_committed_and_refuses_a_log_without_them;
-    let has_passed = std::panic::catch_unwind(test).is_ok();
-    broken::set(None);
-    assert!(!has_passed);
+    broken::assert_found(&[("CommittedRecordsCut", test)]);
 }
 
 #[test]

@@ -164,6 +164,7 @@ impl FoldShare {
             stamp,
         };
         changes.write_bases(store, contents.writes, ahead_upto)?;
+        // An Init that a Finish repeats must not be written over the first one.
         let known_upto =
             if broken!(FirstInitUnread) { ahead_upto } else { ahead_upto.max(first.prev()) };
         changes.write_results(store, combine_roots(contents.roots), known_upto)?;

@@ -930,43 +930,31 @@ fn a_binary_of_very_many_pieces_is_deleted_by_several_tasks() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken::assert_found;
     let unread = a_fold_that_skips_reads_leaves_the_same_store_as_one_that_reads_every_base;
-    let bugs: [(Broken, fn()); 17] = [
-        (Broken::NamingResultLapses, a_root_leaves_its_result_for_as_long_as_it_is_kept),
-        (Broken::FirstInitUnread, short::a_fold_that_skips_reads_keeps_the_same_results),
-        (Broken::NotedResultUnread, short::a_fold_that_skips_reads_keeps_the_same_results),
-        (Broken::FingerprintNotPacked, short::each_result_is_unpacked_to_its_bytes),
-        (Broken::SlicesOutOfOrder, a_root_leaves_its_result_for_as_long_as_it_is_kept),
-        (Broken::NewerBaseUnread, unread),
-        (Broken::NamingBaseUnread, unread),
-        (Broken::NoteInOtherPart, sweeps_find_every_stored_value_that_nothing_names),
-        (Broken::NeedInOtherPart, a_replaced_binary_is_kept_for_any_suspended_root),
+    assert_found(&[
+        ("NamingResultLapses", a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        ("FirstInitUnread", short::a_fold_that_skips_reads_keeps_the_same_results),
+        ("NotedResultUnread", short::a_fold_that_skips_reads_keeps_the_same_results),
+        ("FingerprintNotPacked", short::each_result_is_unpacked_to_its_bytes),
+        ("SlicesOutOfOrder", a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        ("NewerBaseUnread", unread),
+        ("NamingBaseUnread", unread),
+        ("NoteInOtherPart", sweeps_find_every_stored_value_that_nothing_names),
+        ("NeedInOtherPart", a_replaced_binary_is_kept_for_any_suspended_root),
+        ("StampOutlivesResult", a_result_that_has_replaced_an_expired_one_does_not_expire_with_it),
+        ("ForeignStampTrusted", a_copied_result_does_not_expire_with_the_note_of_an_earlier_one),
+        ("EndOfEarlierRootKept", a_copied_root_does_not_get_the_end_of_an_earlier_one),
+        ("ResultForgotten", a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        ("OldNoteDeletesBinary", a_note_from_before_its_replacement_deletes_no_binary),
+        ("UsedBinaryDeleted", a_binary_is_deleted_once_no_function_uses_it),
         (
-            Broken::StampOutlivesResult,
-            a_result_that_has_replaced_an_expired_one_does_not_expire_with_it,
-        ),
-        (
-            Broken::ForeignStampTrusted,
-            a_copied_result_does_not_expire_with_the_note_of_an_earlier_one,
-        ),
-        (Broken::EndOfEarlierRootKept, a_copied_root_does_not_get_the_end_of_an_earlier_one),
-        (Broken::ResultForgotten, a_root_leaves_its_result_for_as_long_as_it_is_kept),
-        (Broken::OldNoteDeletesBinary, a_note_from_before_its_replacement_deletes_no_binary),
-        (Broken::UsedBinaryDeleted, a_binary_is_deleted_once_no_function_uses_it),
-        (
-            Broken::BinaryOfCheckpointDeleted,
+            "BinaryOfCheckpointDeleted",
             a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it,
         ),
         (
-            Broken::BinaryOfLineageDeleted,
+            "BinaryOfLineageDeleted",
             a_replaced_binary_is_kept_while_a_checkpointed_or_detached_root_may_run_it,
         ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let has_passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!has_passed, "no assertion fails with {bug:?}");
-    }
+    ]);
 }

@@ -281,10 +281,8 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, Broken};
-        broken::set(Some(Broken::OtherNodeTrusted));
+        use halfmoon_wire::broken::{self, assert_found};
         let test = a_certificate_is_for_one_role_and_one_number;
-        assert!(std::panic::catch_unwind(test).is_err());
-        broken::set(None);
+        assert_found(&[("OtherNodeTrusted", test)]);
     }
 }

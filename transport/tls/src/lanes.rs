@@ -500,11 +500,9 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, Broken};
-        broken::set(Some(Broken::OtherClusterTrusted));
+        use halfmoon_wire::broken::{self, assert_found};
         let test = nodes_of_two_clusters_with_one_authority_do_not_accept_each_other;
-        assert!(std::panic::catch_unwind(test).is_err());
-        broken::set(None);
+        assert_found(&[("OtherClusterTrusted", test)]);
     }
 
     /// Checks that `bytes` arrive as they were sent. The encrypted bytes arrive in pieces that do not end

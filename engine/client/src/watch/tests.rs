@@ -1,7 +1,7 @@
 //! Tests two troubles that are harmless alone, and stop an engine together.
 
 use halfmoon_wire::Epoch;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 
 use super::*;
 
@@ -66,11 +66,5 @@ fn a_sequencer_that_misses_a_member_has_to_go_only_if_it_learns_of_no_commit() {
 fn each_planted_bug_is_found() {
     let engine: fn() = a_late_store_blocks_only_the_engine_that_alone_misses_another_member;
     let sequencer: fn() = a_sequencer_that_misses_a_member_has_to_go_only_if_it_learns_of_no_commit;
-    for (bug, test) in
-        [(Broken::CutEngineKeepsCalls, engine), (Broken::DeafSequencerStays, sequencer)]
-    {
-        broken::set(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-    }
-    broken::set(None);
+    assert_found(&[("CutEngineKeepsCalls", engine), ("DeafSequencerStays", sequencer)]);
 }

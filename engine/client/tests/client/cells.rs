@@ -6,7 +6,7 @@ use std::sync::Arc;
 use halfmoon_client::testing::World;
 use halfmoon_client::{Cell, LentMemory, StateError, Value};
 use halfmoon_transport::{HeapMemory, Memory, memory};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 
 use super::{bytes, key, rank};
 
@@ -71,11 +71,8 @@ fn a_list_is_not_sure_of_a_key_whose_deletion_a_node_has_missed() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    broken::set(Some(Broken::ScanTrustsOneNode));
     let test = a_list_is_not_sure_of_a_key_whose_deletion_a_node_has_missed;
-    let passed = std::panic::catch_unwind(test).is_ok();
-    broken::set(None);
-    assert!(!passed);
+    assert_found(&[("ScanTrustsOneNode", test)]);
 }
 
 #[test]

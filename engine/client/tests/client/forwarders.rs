@@ -4,7 +4,7 @@ use halfmoon_client::testing::{ENGINE, World};
 use halfmoon_client::{Appended, Driver, FixedDirectory};
 use halfmoon_tcp::Tcp;
 use halfmoon_wire::NodeId;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 
 use crate::{TAG, append, request};
 
@@ -133,15 +133,10 @@ fn the_tasks_of_a_forwarder_wait_for_its_records_to_leave_but_only_for_one_turn(
 fn each_planted_bug_is_found() {
     let hanging: fn() = an_engine_leaves_a_forwarder_that_hangs_and_returns_to_it_later;
     let waiting = the_tasks_of_a_forwarder_wait_for_its_records_to_leave_but_only_for_one_turn;
-    for (bug, test) in [
-        (Broken::LaggingForwarderKept, hanging),
-        (Broken::ForwarderNotReplaced, hanging),
-        (Broken::TasksDelayForwarding, waiting),
-        (Broken::ForwardingStarvesTasks, waiting),
-    ] {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?}");
-    }
+    assert_found(&[
+        ("LaggingForwarderKept", hanging),
+        ("ForwarderNotReplaced", hanging),
+        ("TasksDelayForwarding", waiting),
+        ("ForwardingStarvesTasks", waiting),
+    ]);
 }

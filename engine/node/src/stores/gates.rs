@@ -141,6 +141,7 @@ async fn put_part<D: Documents>(
     receipt: Option<u64>,
 ) -> Tried<Header> {
     let mut txn = table.begin().await?;
+    // A put that only read its gate would not conflict with a transfer or a prune.
     if !broken!(GateOnlyRead) {
         txn.touch_gates(gate.clone()).await?; // D3
     }

@@ -7,7 +7,7 @@ use halfmoon::{Error, Function, Queue};
 use halfmoon_roots::command::{
     Cancelled, Command, Ended, Filter, Invoke, Invoked, RootStatus, State, Wait,
 };
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Body, Entry, Stored};
 use halfmoon_wire::{InstanceId, Origin, RecordKind, RunId, tag, wait};
 use tokio::sync::oneshot;
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use super::kinds::done;
 use super::providers::{Provider, tries};
 use super::suspended::app_with;
-use super::{Gate, TestEngine, assert_found, keyed};
+use super::{Gate, TestEngine, keyed};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -256,25 +256,19 @@ fn a_cancel_of_many_starts_none_of_them_and_none_of_their_children() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::ForceReplays, force_ends_a_call_whatever_its_stream_has),
-        (Broken::ForceNeedsStart, force_ends_a_call_whatever_its_stream_has),
+        ("ForceReplays", force_ends_a_call_whatever_its_stream_has),
+        ("ForceNeedsStart", force_ends_a_call_whatever_its_stream_has),
         (
-            Broken::ForceNeedsImage,
+            "ForceNeedsImage",
             force_ends_a_sleeper_whose_image_cannot_be_read_and_its_line_and_its_parent_go_on,
         ),
-        (Broken::CancelDismissesDoubt, a_call_in_doubt_stays_listed_until_it_is_dismissed),
-        (Broken::CancelledIsFailed, a_call_that_passes_its_cancel_on_is_listed_as_cancelled),
+        ("CancelDismissesDoubt", a_call_in_doubt_stays_listed_until_it_is_dismissed),
+        ("CancelledIsFailed", a_call_that_passes_its_cancel_on_is_listed_as_cancelled),
         (
-            Broken::CancelNeedsFunction,
+            "CancelNeedsFunction",
             a_cancel_ends_a_child_whose_function_was_removed_between_its_rounds,
         ),
-        (
-            Broken::ListMissesWoken,
-            a_list_gets_the_calls_that_are_woken_or_suspended_while_it_is_made,
-        ),
-        (
-            Broken::HoldersCancelledFirst,
-            a_cancel_of_many_starts_none_of_them_and_none_of_their_children,
-        ),
+        ("ListMissesWoken", a_list_gets_the_calls_that_are_woken_or_suspended_while_it_is_made),
+        ("HoldersCancelledFirst", a_cancel_of_many_starts_none_of_them_and_none_of_their_children),
     ]);
 }

@@ -2,12 +2,12 @@
 
 use halfmoon::Function;
 use halfmoon_roots::command::{Invoke, Invoked, Wait};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::wait::Ready;
 
 use super::launches::{HOUR_NS, returns};
 use super::suspended::{HEIR, app_with};
-use super::{AWAKE_MAX, Gate, TestEngine, assert_found, keyed};
+use super::{AWAKE_MAX, Gate, TestEngine, keyed};
 
 /// More calls than an engine wakes at once.
 const CALLS: usize = 3 * AWAKE_MAX;
@@ -70,5 +70,5 @@ fn the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine() {
 #[test]
 fn each_planted_bug_is_found() {
     let test = the_backlog_of_one_function_is_late_by_itself_and_outlasts_its_engine;
-    assert_found(&[(Broken::MarkWaitsForRoom, test)]);
+    assert_found(&[("MarkWaitsForRoom", test)]);
 }

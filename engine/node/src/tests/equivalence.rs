@@ -17,13 +17,13 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, Error, JsonFunction, Limits, Result, Uuid};
 use halfmoon_roots::command::{Choice, Command, Ended, Retry, RootStatus, State};
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::wait::digest;
 use serde_json::{Value, json};
 use tokio::sync::oneshot;
 
 use super::kinds::{Kind, LONG};
-use super::{BINARY, Gate, TestEngine, assert_found, keyed, returned};
+use super::{BINARY, Gate, TestEngine, keyed, returned};
 use types::{ACCOUNTS, Added, First, Form, Mended, ROUNDS, Removed, Renamed};
 
 const SAGAS_DEFAULT: u64 = 24;
@@ -453,28 +453,26 @@ fn each_planted_bug_is_found() {
             trouble,
         }
     }
-    let bugs: [(Broken, fn()); 5] = [
-        (Broken::ReplacedErasesFields, || {
+    let bugs: [(&str, fn()); 5] = [
+        ("ReplacedErasesFields", || {
             run_and_audit(with(Trouble::Slow), &[Act::Retype(0)], Kind::Plain)
         }),
-        (Broken::UnfitInputEnds, || {
+        ("UnfitInputEnds", || {
             run_and_audit(
                 with(Trouble::Slow),
                 &[Act::Retype(4), Act::Remind, Act::Trim],
                 Kind::Plain,
             );
         }),
-        (Broken::DeclarationDecides, || {
+        ("DeclarationDecides", || {
             run_and_audit(
                 with(Trouble::Silent),
                 &[Act::Trim, Act::Release(Kind::Queued)],
                 Kind::Plain,
             );
         }),
-        (Broken::ParentToldFirst, || {
-            run_and_audit(with(Trouble::Slow), &[Act::Cancel], Kind::Queued)
-        }),
-        (Broken::UndoChildNotShielded, || {
+        ("ParentToldFirst", || run_and_audit(with(Trouble::Slow), &[Act::Cancel], Kind::Queued)),
+        ("UndoChildNotShielded", || {
             run_and_audit(with(Trouble::NoRefunds), &[Act::CancelAll], Kind::Queued);
         }),
     ];

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use halfmoon::{App, Function, Limits, Protocol, Table};
 use halfmoon_roots::command::{Ended, RootStatus};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::wait::Due;
 use halfmoon_wire::{InstanceId, SeqNum, tag};
 
 use super::providers::{Provider, calling_pay, tries};
 use super::suspended::app_with;
-use super::{Gate, TestEngine, assert_found};
+use super::{Gate, TestEngine};
 
 impl TestEngine {
     /// Fills the log until the root `id` has come to its end. Then trims it, and lifts its limit.
@@ -215,21 +215,12 @@ fn a_callee_that_computes_is_not_ended_while_the_log_has_room() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::FlightDropped, a_root_moves_while_the_side_effect_of_its_callee_runs),
-        (
-            Broken::OnePinIsEnough,
-            an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further,
-        ),
-        (
-            Broken::AnyStepPins,
-            an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further,
-        ),
-        (Broken::MovedRootIsDue, a_root_moves_while_the_side_effect_of_its_callee_runs),
-        (
-            Broken::MovesBehindLog,
-            a_root_does_not_move_past_a_result_that_another_attempt_has_recorded,
-        ),
-        (Broken::FlightTakesPlace, a_root_moves_while_the_side_effect_of_its_callee_runs),
-        (Broken::MovedWithoutFlight, a_callee_that_computes_is_not_ended_while_the_log_has_room),
+        ("FlightDropped", a_root_moves_while_the_side_effect_of_its_callee_runs),
+        ("OnePinIsEnough", an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further),
+        ("AnyStepPins", an_heir_does_not_move_a_root_with_a_callee_that_may_have_come_further),
+        ("MovedRootIsDue", a_root_moves_while_the_side_effect_of_its_callee_runs),
+        ("MovesBehindLog", a_root_does_not_move_past_a_result_that_another_attempt_has_recorded),
+        ("FlightTakesPlace", a_root_moves_while_the_side_effect_of_its_callee_runs),
+        ("MovedWithoutFlight", a_callee_that_computes_is_not_ended_while_the_log_has_room),
     ]);
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use halfmoon::{App, Error, Function};
 use halfmoon_registry::manifest::Version;
 use halfmoon_roots::command::{Choice, Ended};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::version::{LINEAGES, REPAIRS};
 use halfmoon_wire::{Incarnation, InstanceId, NodeId};
 
 use super::kinds::{Kind, done};
 use super::suspended::{HEIR, app_with};
-use super::{Gate, TestEngine, assert_found};
+use super::{Gate, TestEngine};
 
 /// Whom the function pays. It fails at an empty name, and its callee at `?`.
 type Employees = Arc<Mutex<&'static [&'static str]>>;
@@ -258,14 +258,11 @@ fn the_input_of_a_callee_that_has_had_no_effect_may_be_mended() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::InputsNotCompared, another_input_parks_the_call_until_a_person_accepts_it),
-        (Broken::InputsNotCarried, another_input_parks_the_call_until_a_person_accepts_it),
-        (Broken::ChoiceWithoutStarts, an_heir_compares_the_inputs_from_before_a_resume),
-        (
-            Broken::OutdatedAttemptGoesOn,
-            an_attempt_makes_no_further_call_once_another_version_is_chosen,
-        ),
-        (Broken::NoRehearsal, the_inputs_of_a_call_from_before_an_upgrade_are_compared),
-        (Broken::UnknownInputPasses, an_input_that_no_rehearsal_brings_out_has_to_be_accepted),
+        ("InputsNotCompared", another_input_parks_the_call_until_a_person_accepts_it),
+        ("InputsNotCarried", another_input_parks_the_call_until_a_person_accepts_it),
+        ("ChoiceWithoutStarts", an_heir_compares_the_inputs_from_before_a_resume),
+        ("OutdatedAttemptGoesOn", an_attempt_makes_no_further_call_once_another_version_is_chosen),
+        ("NoRehearsal", the_inputs_of_a_call_from_before_an_upgrade_are_compared),
+        ("UnknownInputPasses", an_input_that_no_rehearsal_brings_out_has_to_be_accepted),
     ]);
 }

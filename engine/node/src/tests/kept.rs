@@ -4,12 +4,12 @@ use halfmoon::{App, Error, Function};
 use halfmoon_client::testing::{ENGINE, INCARNATION};
 use halfmoon_roots::command::{Command, Invoked};
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use tokio::sync::oneshot;
 
 use super::launches::returns;
 use super::suspended::HEIR;
-use super::{Gate, TestEngine, assert_found, keyed, returned, unkeyed};
+use super::{Gate, TestEngine, keyed, returned, unkeyed};
 
 impl TestEngine {
     fn keep(&mut self, id: InstanceId) -> Invoked {
@@ -100,5 +100,5 @@ fn a_request_with_another_input_is_not_said_to_go_on() {
 #[test]
 fn each_planted_bug_is_found() {
     let test = a_kept_root_outlasts_its_engine_whether_it_runs_or_waits_for_a_worker;
-    assert_found(&[(Broken::RunningWithoutInit, test)]);
+    assert_found(&[("RunningWithoutInit", test)]);
 }

@@ -5,10 +5,10 @@ use halfmoon_protocol::ids;
 use halfmoon_registry::manifest::Protocol;
 use halfmoon_roots::command::{Ended, Invoke, Invoked};
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 
 use super::inherited::{app, foreign_init, heir, invoke_with_wrong_input};
-use super::{Gate, TestEngine, assert_found, keyed, returned};
+use super::{Gate, TestEngine, keyed, returned};
 
 #[test]
 fn a_request_with_the_logged_input_succeeds_even_if_one_with_another_input_came_first() {
@@ -160,5 +160,5 @@ fn two_spawned_calls_with_one_key_share_no_random_numbers() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    assert_found(&[(Broken::KeyNamesCall, two_spawned_calls_with_one_key_share_no_random_numbers)]);
+    assert_found(&[("KeyNamesCall", two_spawned_calls_with_one_key_share_no_random_numbers)]);
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Result};
 use halfmoon_roots::command::{Choice, Command, Ended, Filter, RootStatus, State};
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::{RunId, tag};
 use tokio::sync::oneshot;
 
+use super::TestEngine;
 use super::providers::{Provider, calling_pay, tries};
 use super::suspended::app_with;
-use super::{TestEngine, assert_found};
 
 /// The timeout of functions. Virtual time passes while they compute.
 pub(super) const LONG: Duration = Duration::from_secs(600);
@@ -308,29 +308,23 @@ fn a_callee_that_would_wait_now_parks_its_call() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
+        ("CancelStartsChild", a_success_during_a_cancel_counts_and_the_next_payment_is_not_begun),
+        ("OrphanUnlisted", the_doubt_of_a_child_whose_parent_is_gone_is_listed),
         (
-            Broken::CancelStartsChild,
-            a_success_during_a_cancel_counts_and_the_next_payment_is_not_begun,
-        ),
-        (Broken::OrphanUnlisted, the_doubt_of_a_child_whose_parent_is_gone_is_listed),
-        (
-            Broken::UndoInheritsLimits,
+            "UndoInheritsLimits",
             the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls,
         ),
-        (Broken::LogForgetsKind, an_heir_learns_from_the_log_how_a_call_was_begun),
+        ("LogForgetsKind", an_heir_learns_from_the_log_how_a_call_was_begun),
         (
-            Broken::TimeoutNotPassedOn,
+            "TimeoutNotPassedOn",
             the_limits_of_a_call_are_for_its_side_effects_and_not_for_its_undo_calls,
         ),
+        ("CancelDropsSiblings", the_successes_among_several_calls_count_and_the_cancel_is_not_lost),
         (
-            Broken::CancelDropsSiblings,
+            "CancelAmongResultsLost",
             the_successes_among_several_calls_count_and_the_cancel_is_not_lost,
         ),
-        (
-            Broken::CancelAmongResultsLost,
-            the_successes_among_several_calls_count_and_the_cancel_is_not_lost,
-        ),
-        (Broken::UnreadableResultUndoes, a_result_that_cannot_be_decoded_undoes_nothing),
-        (Broken::UnjoinedDoubtDropped, the_doubt_of_a_call_that_is_not_joined_is_listed),
+        ("UnreadableResultUndoes", a_result_that_cannot_be_decoded_undoes_nothing),
+        ("UnjoinedDoubtDropped", the_doubt_of_a_call_that_is_not_joined_is_listed),
     ]);
 }

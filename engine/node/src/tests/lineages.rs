@@ -10,7 +10,7 @@ use halfmoon_client::testing::{SharedLog, World};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
 use halfmoon_roots::secrets::Change;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Entry, Lineage};
 use halfmoon_wire::version::{LINEAGES, WAITING};
 use halfmoon_wire::{FunctionName, InstanceId, Origin, RecordKind, RecordRef, Tag};
@@ -19,7 +19,7 @@ use tokio::sync::oneshot;
 
 use super::launches::returns;
 use super::suspended::{HEIR, app_with};
-use super::{TestEngine, assert_found, assert_parked, keyed, returned};
+use super::{TestEngine, assert_parked, keyed, returned};
 
 /// The UUIDs that functions have drawn, each with the function's input.
 type Drawn = Arc<Mutex<BTreeSet<(Vec<u8>, String)>>>;
@@ -226,16 +226,13 @@ fn a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_no
 fn each_planted_bug_is_found() {
     assert_found(&[
         (
-            Broken::RepeatFailsForCall,
+            "RepeatFailsForCall",
             a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_now,
         ),
-        (Broken::ScheduleSeedDrawn, a_planned_time_has_the_same_names_in_each_cluster),
+        ("ScheduleSeedDrawn", a_planned_time_has_the_same_names_in_each_cluster),
+        ("SecretNotKept", a_replay_gets_a_removed_secret_where_it_has_read_it_and_nowhere_else),
         (
-            Broken::SecretNotKept,
-            a_replay_gets_a_removed_secret_where_it_has_read_it_and_nowhere_else,
-        ),
-        (
-            Broken::SpawnKeepsDeployment,
+            "SpawnKeepsDeployment",
             a_spawned_root_finds_a_function_that_is_removed_unless_its_own_is_removed_too,
         ),
     ]);

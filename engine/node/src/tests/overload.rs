@@ -6,14 +6,14 @@ use halfmoon::{Function, Queue};
 use halfmoon_api::queues::QueuesQuery;
 use halfmoon_host::budget::{Account, Charge};
 use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
 
 use super::launches::{HOUR_NS, returns};
 use super::providers::{Provider, tries};
 use super::suspended::app_with;
-use super::{BINARY, Gate, TestEngine, assert_found, keyed, returned};
+use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 /// A time limit that no test reaches.
 const LONG: Duration = Duration::from_secs(600);
@@ -294,30 +294,27 @@ fn each_planted_bug_is_found() {
     let inputs = inputs_beyond_a_share_are_refused_and_an_heir_leaves_them_on_disk;
     let crowd = once_clients_give_up_late_ones_are_refused_and_new_ones_go_first;
     assert_found(&[
-        (Broken::AdmittedWithoutMemory, inputs),
-        (Broken::QueuedWithoutMemory, inputs),
+        ("AdmittedWithoutMemory", inputs),
+        ("QueuedWithoutMemory", inputs),
         (
-            Broken::AnswerUncounted,
+            "AnswerUncounted",
             results_count_until_they_are_read_and_those_without_room_are_kept_or_refused,
         ),
-        (Broken::AbandonedCallBegins, a_call_without_key_effect_or_client_does_not_begin),
-        (Broken::CrowdAdmitted, crowd),
+        ("AbandonedCallBegins", a_call_without_key_effect_or_client_does_not_begin),
+        ("CrowdAdmitted", crowd),
+        ("DroppedClientUncounted", clients_that_leave_just_before_their_turn_show_an_overload_too),
+        ("DesertedCallGoesFirst", crowd),
         (
-            Broken::DroppedClientUncounted,
-            clients_that_leave_just_before_their_turn_show_an_overload_too,
-        ),
-        (Broken::DesertedCallGoesFirst, crowd),
-        (
-            Broken::LateStartUnpaid,
+            "LateStartUnpaid",
             calls_that_have_waited_for_a_worker_since_their_turns_still_keep_to_the_rate,
         ),
-        (Broken::NewLimitsUnseen, wider_limits_reach_the_backlog_even_if_their_engine_is_killed),
+        ("NewLimitsUnseen", wider_limits_reach_the_backlog_even_if_their_engine_is_killed),
         (
-            Broken::SendingNeighboursKilled,
+            "SendingNeighboursKilled",
             the_worker_of_a_cancelled_call_is_killed_only_after_the_side_effects_of_others,
         ),
         (
-            Broken::SpoilerSharesWorkers,
+            "SpoilerSharesWorkers",
             timeouts_of_one_function_do_not_spread_the_calls_of_another_one_over_all_workers,
         ),
     ]);

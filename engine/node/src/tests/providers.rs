@@ -8,11 +8,11 @@ use halfmoon::{Ctx, Error, Function, Limits, Protocol, Result, Table};
 use halfmoon_client::testing::{ENGINE, INCARNATION};
 use halfmoon_roots::command::{Ended, Invoked, RootStatus};
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::version::WAITING;
 
 use super::suspended::{HEIR, app_with};
-use super::{Gate, TestEngine, assert_found, assert_parked, keyed, returned};
+use super::{Gate, TestEngine, assert_parked, keyed, returned};
 
 /// A provider that counts its requests, and refuses the first ones.
 #[derive(Clone)]
@@ -319,16 +319,16 @@ fn a_callee_gives_up_at_the_limit_of_its_call() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::SentWithoutOwnTry, an_heir_does_not_send_what_the_dead_engine_may_have_sent),
-        (Broken::TriesNotCarried, the_tries_of_a_callee_count_on_after_the_log_is_trimmed),
-        (Broken::CalleeLimitsIgnored, a_callee_is_attempted_as_often_as_it_declares),
-        (Broken::CalleesNotAwaited, a_failing_callee_does_not_end_the_side_effect_of_another),
-        (Broken::RivalSendsEffect, a_rival_sends_no_side_effect),
+        ("SentWithoutOwnTry", an_heir_does_not_send_what_the_dead_engine_may_have_sent),
+        ("TriesNotCarried", the_tries_of_a_callee_count_on_after_the_log_is_trimmed),
+        ("CalleeLimitsIgnored", a_callee_is_attempted_as_often_as_it_declares),
+        ("CalleesNotAwaited", a_failing_callee_does_not_end_the_side_effect_of_another),
+        ("RivalSendsEffect", a_rival_sends_no_side_effect),
         (
-            Broken::GivenUpIsFailure,
+            "GivenUpIsFailure",
             a_step_at_its_limit_is_in_doubt_and_is_listed_although_its_client_is_told,
         ),
-        (Broken::LimitsNotInherited, a_callee_gives_up_at_the_limit_of_its_call),
-        (Broken::ReadIsProgress, a_function_that_reads_more_in_each_attempt_is_parked),
+        ("LimitsNotInherited", a_callee_gives_up_at_the_limit_of_its_call),
+        ("ReadIsProgress", a_function_that_reads_more_in_each_attempt_is_parked),
     ]);
 }

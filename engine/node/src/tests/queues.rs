@@ -9,7 +9,7 @@ use halfmoon_registry::manifest::Manifest;
 use halfmoon_roots::command::{
     Command, Deployed, Ended, Invoke, Invoked, NotDone, RootStatus, Wait,
 };
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::version::{REPAIRS, WAITING};
 use halfmoon_wire::{InstanceId, wait};
 use tokio::sync::oneshot;
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 use super::launches::HOUR_NS;
 use super::providers::{Provider, tries};
 use super::suspended::{HEIR, app_with};
-use super::{Gate, TestEngine, assert_found, keyed, returned};
+use super::{Gate, TestEngine, keyed, returned};
 
 const KEYED: Queue = Queue::new("q").by("/0");
 const HOUR: Duration = Duration::from_secs(3600);
@@ -451,30 +451,18 @@ fn a_queue_is_not_deployed_before_all_nodes_know_queues() {
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::RetryIgnoresRate, a_rate_counts_retries_and_holds_no_root_meanwhile),
+        ("RetryIgnoresRate", a_rate_counts_retries_and_holds_no_root_meanwhile),
         (
-            Broken::UndoWaitsForRate,
+            "UndoWaitsForRate",
             an_undo_call_does_not_wait_for_the_rate_of_the_function_that_has_noted_it,
         ),
-        (Broken::DebtUnpaid, a_function_that_goes_on_after_its_last_try_waits_for_the_rate),
-        (
-            Broken::ReleaseSplitsKey,
-            a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls,
-        ),
-        (
-            Broken::ReleaseMissesEntry,
-            a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check,
-        ),
-        (
-            Broken::EntryMissesRelease,
-            calls_that_a_release_of_other_keys_overtakes_enter_their_new_lines,
-        ),
-        (Broken::SpawnedIntoOldLine, old_code_spawns_into_the_line_that_a_key_has_now),
-        (Broken::BinaryOfWaiterDropped, the_waiters_of_a_removed_function_run_its_last_version),
-        (
-            Broken::EntriesInAnyOrder,
-            overdue_starts_of_all_functions_enter_in_the_order_of_their_times,
-        ),
-        (Broken::AncestorsForgotten, a_call_cannot_wait_for_an_ancestor),
+        ("DebtUnpaid", a_function_that_goes_on_after_its_last_try_waits_for_the_rate),
+        ("ReleaseSplitsKey", a_release_that_changes_the_keys_is_refused_while_the_queue_has_calls),
+        ("ReleaseMissesEntry", a_release_of_other_keys_is_refused_if_a_call_enters_after_its_check),
+        ("EntryMissesRelease", calls_that_a_release_of_other_keys_overtakes_enter_their_new_lines),
+        ("SpawnedIntoOldLine", old_code_spawns_into_the_line_that_a_key_has_now),
+        ("BinaryOfWaiterDropped", the_waiters_of_a_removed_function_run_its_last_version),
+        ("EntriesInAnyOrder", overdue_starts_of_all_functions_enter_in_the_order_of_their_times),
+        ("AncestorsForgotten", a_call_cannot_wait_for_an_ancestor),
     ]);
 }

@@ -11,7 +11,7 @@ use halfmoon_roots::command::{
     Choice, Command, DeployBinary, Ended, Invoke, Invoked, Resumed, RootStatus, Wait,
 };
 use halfmoon_wire::InstanceId;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::{self, assert_found};
 use halfmoon_wire::version::QUESTIONS;
 use halfmoon_workers::binaries::Binaries;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use super::kinds::{Kind, done};
 use super::suspended::app_with;
-use super::{BINARY, Gate, TestEngine, assert_found, keyed, returned};
+use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 const SECOND: &[u8] = b"second";
 const MAIL: JsonFunction<()> = JsonFunction::new("mail");
@@ -442,13 +442,13 @@ fn only_functions_and_operators_start_a_private_function() {
 fn each_planted_bug_is_found() {
     for case in cases().values() {
         for name in &case.bugs {
-            broken::set(Broken::ALL.iter().copied().find(|bug| format!("{bug:?}") == *name));
+            broken::set(Some(name.clone().leak()));
             assert!(std::panic::catch_unwind(|| run(case)).is_err(), "{name} is not found");
         }
     }
     assert_found(&[
-        (Broken::QuestionNotLogged, an_heir_finds_the_questions_in_the_log),
-        (Broken::RoundSkipsQueue, a_loop_enters_its_new_queue_with_its_next_round),
-        (Broken::PrivateIsPublic, only_functions_and_operators_start_a_private_function),
+        ("QuestionNotLogged", an_heir_finds_the_questions_in_the_log),
+        ("RoundSkipsQueue", a_loop_enters_its_new_queue_with_its_next_round),
+        ("PrivateIsPublic", only_functions_and_operators_start_a_private_function),
     ]);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use halfmoon::{Error, Function};
 use halfmoon_roots::command::{Choice, Ended, Invoked, RootStatus};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::Body;
 use halfmoon_wire::version::LINEAGES;
 use halfmoon_wire::wait;
@@ -13,7 +13,7 @@ use halfmoon_wire::wait;
 use super::kinds::cancelled;
 use super::providers::Provider;
 use super::suspended::app_with;
-use super::{TestEngine, assert_found, keyed, returned};
+use super::{TestEngine, keyed, returned};
 
 #[test]
 fn each_round_has_its_own_random_numbers_and_children_and_leaves_nothing() {
@@ -109,7 +109,7 @@ fn a_call_that_waits_is_resumed_with_the_version_that_is_named_and_waits_again()
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
-        (Broken::RoundForgetsCancel, a_cancel_that_was_not_told_reaches_a_later_round),
-        (Broken::RoundNotTold, a_loop_that_never_waits_is_told_at_the_end_of_its_round),
+        ("RoundForgetsCancel", a_cancel_that_was_not_told_reaches_a_later_round),
+        ("RoundNotTold", a_loop_that_never_waits_is_told_at_the_end_of_its_round),
     ]);
 }

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use halfmoon::{App, Error, Function, Limits};
 use halfmoon_roots::command::{Command, Ended, Filter, Restarted, RootStatus, State};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use tokio::sync::oneshot;
 
+use super::TestEngine;
 use super::providers::{Provider, tries};
 use super::suspended::app_with;
-use super::{TestEngine, assert_found};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -309,24 +309,18 @@ fn a_function_that_is_stopped_goes_no_further_although_it_would_not_fail_again()
 fn each_planted_bug_is_found() {
     assert_found(&[
         (
-            Broken::CancelSendsAgain,
+            "CancelSendsAgain",
             a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again,
         ),
+        ("OldCancelCutsEffect", a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect),
         (
-            Broken::OldCancelCutsEffect,
-            a_cancel_that_an_earlier_round_was_told_of_stops_no_side_effect,
-        ),
-        (
-            Broken::CallerToldFirst,
+            "CallerToldFirst",
             a_cancel_reaches_a_call_that_is_retrying_or_parked_and_sends_nothing_again,
         ),
-        (Broken::UndoNotShielded, a_cancel_does_not_reach_an_undo_call),
+        ("UndoNotShielded", a_cancel_does_not_reach_an_undo_call),
+        ("CancelAtAnyEffect", a_healthy_call_without_limits_does_not_stop_between_two_side_effects),
         (
-            Broken::CancelAtAnyEffect,
-            a_healthy_call_without_limits_does_not_stop_between_two_side_effects,
-        ),
-        (
-            Broken::CancelStopsEveryEffect,
+            "CancelStopsEveryEffect",
             a_healthy_call_without_limits_does_not_stop_between_two_side_effects,
         ),
     ]);

@@ -9,7 +9,7 @@ use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_roots::command::{
     Cancelled, Command, Ended, Invoke, Invoked, Resolve, Resolved, Resumed, RootStatus, Wait,
 };
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
 use halfmoon_wire::version::QUESTIONS;
@@ -17,7 +17,7 @@ use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
-use super::{BINARY, Gate, TestEngine, assert_found, assert_parked, keyed, returned};
+use super::{BINARY, Gate, TestEngine, assert_parked, keyed, returned};
 
 pub(super) const HEIR: (NodeId, Incarnation) = (NodeId(10), Incarnation(1));
 
@@ -349,13 +349,10 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
 fn each_planted_bug_is_found() {
     assert_found(&[
         (
-            Broken::HeirSuspends,
+            "HeirSuspends",
             a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full,
         ),
-        (Broken::RivalUnannounced, an_engine_says_that_it_attempts_the_run_of_another),
-        (
-            Broken::UnmarkBeforeWake,
-            a_root_waits_for_its_promise_without_the_log_and_without_its_engine,
-        ),
+        ("RivalUnannounced", an_engine_says_that_it_attempts_the_run_of_another),
+        ("UnmarkBeforeWake", a_root_waits_for_its_promise_without_the_log_and_without_its_engine),
     ]);
 }

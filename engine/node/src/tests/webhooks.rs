@@ -4,13 +4,13 @@ use halfmoon::webhook::{Request, Response, Webhook};
 use halfmoon::{App, Ctx, Function, Protocol, Result, Table};
 use halfmoon_roots::command::{Command, Invoke};
 use halfmoon_roots::webhooks::Found;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Body, Entry, Init, Lineage, Seed, Stored};
 use halfmoon_wire::{Origin, RecordKind, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::suspended::HEIR;
-use super::{BINARY, Gate, TestEngine, assert_found, keyed, returned};
+use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 impl TestEngine {
     /// A delivery of the event `key` to the webhook `f`.
@@ -145,11 +145,11 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
 fn each_planted_bug_is_found() {
     assert_found(&[
         (
-            Broken::KeyFreedAfterEffect,
+            "KeyFreedAfterEffect",
             an_answer_that_asks_for_another_delivery_frees_the_key_unless_something_has_changed,
         ),
         (
-            Broken::JoinsOtherRun,
+            "JoinsOtherRun",
             a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engine_has_the_event,
         ),
     ]);

@@ -74,7 +74,7 @@ impl Base {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken;
 
     use super::*;
 
@@ -93,7 +93,7 @@ mod tests {
 
         let goes_on = || hindered(Growth::Bulk, [dire, roomy, roomy]).is_empty();
         assert!(goes_on());
-        broken::set(Some(Broken::OneFullMemberRefuses));
+        broken::set(Some("OneFullMemberRefuses"));
         assert!(!goes_on());
         broken::set(None);
     }

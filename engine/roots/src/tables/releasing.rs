@@ -129,6 +129,7 @@ pub(crate) async fn deploy(
         .await
         .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))?;
 
+    // Beyond the horizon, storage nodes may have deleted the binary.
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
     release(&base, &*backlog, horizon, prune, |registry| Ok(binary.record(registry))).await
 }

@@ -90,7 +90,7 @@ fn a_request_takes_its_worker_at_once_but_passes_no_other_action() {
 #[test]
 #[should_panic = "left == right"]
 fn a_request_that_takes_the_worker_of_another_is_found() {
-    broken::set(Some(broken::Broken::ForeignAssignmentTaken));
+    broken::set(Some("ForeignAssignmentTaken"));
     a_request_takes_its_worker_at_once_but_passes_no_other_action();
 }
 

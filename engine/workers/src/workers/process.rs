@@ -412,7 +412,7 @@ mod tests {
     use halfmoon_channel::Operation as Ask;
     use halfmoon_channel::{ChannelConfig, Data, Doorbell, Incoming, Invoke, WorkerSide};
     use halfmoon_host::Invocation;
-    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::broken::assert_found;
     use halfmoon_wire::{FunctionName, InstanceId};
 
     use super::*;
@@ -498,12 +498,9 @@ mod tests {
     fn each_planted_bug_is_found() {
         let held: fn() =
             an_answer_before_a_commit_is_sent_once_and_only_when_the_commit_or_the_session_ends;
-        for (bug, test) in [
-            (Broken::HeldAnswerLost, held),
-            (Broken::AnswerHeldWithoutCommit, any_other_answer_is_sent_at_once),
-        ] {
-            broken::set(Some(bug));
-            assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-        }
+        assert_found(&[
+            ("HeldAnswerLost", held),
+            ("AnswerHeldWithoutCommit", any_other_answer_is_sent_at_once),
+        ]);
     }
 }

@@ -1,5 +1,5 @@
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::health::Fitness::{Fit, Stuck, Unfit};
 
 use super::*;
@@ -66,13 +66,9 @@ fn a_shared_trouble_changes_nothing_whoever_notices_it_or_its_end_first() {
 fn each_planted_bug_is_found() {
     let alone: fn() = a_stuck_engine_hands_its_roots_to_fit_ones_and_gets_more_time_each_time;
     let shared: fn() = a_shared_trouble_changes_nothing_whoever_notices_it_or_its_end_first;
-    for (bug, test) in [
-        (Broken::SlowEngineAlwaysEvicted, alone),
-        (Broken::UnfitEngineInherits, alone),
-        (Broken::SharedTroubleEvicts, shared),
-    ] {
-        broken::set(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-    }
-    broken::set(None);
+    assert_found(&[
+        ("SlowEngineAlwaysEvicted", alone),
+        ("UnfitEngineInherits", alone),
+        ("SharedTroubleEvicts", shared),
+    ]);
 }

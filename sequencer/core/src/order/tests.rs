@@ -430,21 +430,12 @@ fn a_damaged_log_is_not_replayed() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 2] = [
+    use halfmoon_wire::broken::assert_found;
+    assert_found(&[
         (
-            Broken::StartUncommitted,
+            "StartUncommitted",
             appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved,
         ),
-        (
-            Broken::EvictedReturns,
-            an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed,
-        ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
+        ("EvictedReturns", an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed),
+    ]);
 }

@@ -5,7 +5,7 @@
 //! standby that misses it asks once. The first sequencer is active at the start. A sequencer without any link
 //! stands for one that is dead.
 
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 
 use super::*;
 
@@ -307,20 +307,11 @@ fn a_sequencer_that_recovers_needs_a_quorum_of_every_member_set() {
 #[test]
 fn each_planted_bug_is_found() {
     let every_graph = in_every_graph_there_is_one_takeover_if_it_helps_and_otherwise_none;
-    let bugs: [(Broken, fn()); 5] = [
-        (Broken::TakeoverUnasked, every_graph),
-        (Broken::OneMemberDeposes, every_graph),
-        (Broken::NeverGivesWay, every_graph),
-        (Broken::OldAnswerCounts, what_a_member_has_said_long_ago_does_not_count),
-        (
-            Broken::OldMemberObjects,
-            with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes,
-        ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
+    assert_found(&[
+        ("TakeoverUnasked", every_graph),
+        ("OneMemberDeposes", every_graph),
+        ("NeverGivesWay", every_graph),
+        ("OldAnswerCounts", what_a_member_has_said_long_ago_does_not_count),
+        ("OldMemberObjects", with_nodes_of_an_earlier_release_a_takeover_that_helps_still_comes),
+    ]);
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::FileStore;
 use halfmoon_meta::marks::{self, Entrant, History, Keeper, Mark, Process, Progress, Step};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::{Incarnation, NodeId, SeqNum};
 
 use crate::cluster::Cluster;
@@ -78,21 +78,9 @@ fn an_epoch_that_a_quorum_has_promised_to_another_sequencer_is_not_opened() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    let cases: [(Broken, fn()); 3] = [
-        (
-            Broken::EarlierTwinCounts,
-            a_storage_node_does_not_count_once_a_later_process_has_its_mark,
-        ),
-        (Broken::ShrunkLogTrusted, a_member_that_comes_back_with_less_than_it_has_reported_is_old),
-        (
-            Broken::UsedEpochBegun,
-            an_epoch_that_a_quorum_has_promised_to_another_sequencer_is_not_opened,
-        ),
-    ];
-    for (bug, test) in cases {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
+    assert_found(&[
+        ("EarlierTwinCounts", a_storage_node_does_not_count_once_a_later_process_has_its_mark),
+        ("ShrunkLogTrusted", a_member_that_comes_back_with_less_than_it_has_reported_is_old),
+        ("UsedEpochBegun", an_epoch_that_a_quorum_has_promised_to_another_sequencer_is_not_opened),
+    ]);
 }

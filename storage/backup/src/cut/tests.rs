@@ -225,13 +225,8 @@ fn only_views_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    for rule in [Broken::CutBeyondViews, Broken::CutBeforeWrites] {
-        broken::set(Some(rule));
-        let passed = std::panic::catch_unwind(|| (0..SEEDS).for_each(run)).is_ok();
-        broken::set(None);
-        assert!(!passed, "no seed finds the planted bug {rule:?}");
-    }
+    let test = || (0..SEEDS).for_each(run);
+    halfmoon_wire::broken::assert_found(&[("CutBeyondViews", test), ("CutBeforeWrites", test)]);
 }
 
 #[test]

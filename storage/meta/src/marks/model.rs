@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use halfmoon_wire::NodeId;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 
 use super::{Entrant, History, Keeper, Process, Progress, Standing, Step, Verdict};
 use crate::{
@@ -234,10 +234,10 @@ fn only_a_directory_with_all_marked_writes_serves_and_one_of_two_twins_ends() {
 #[test]
 fn each_planted_bug_is_found() {
     for (bug, finding) in [
-        (Broken::OldDiskTrusted, "a directory serves without"),
-        (Broken::ForkedDiskTrusted, "a directory serves without"),
-        (Broken::TwinNotAsked, "a twin pushes out"),
-        (Broken::EarlierTwinStays, "two twins go on"),
+        ("OldDiskTrusted", "a directory serves without"),
+        ("ForkedDiskTrusted", "a directory serves without"),
+        ("TwinNotAsked", "a twin pushes out"),
+        ("EarlierTwinStays", "two twins go on"),
     ] {
         broken::set(Some(bug));
         let found = explore();

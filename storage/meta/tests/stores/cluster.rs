@@ -562,10 +562,7 @@ fn a_node_without_a_note_speaks_the_first_version() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    broken::set(Some(Broken::VersionFalls));
+    use halfmoon_wire::broken::assert_found;
     let test = only_the_last_sequencer_can_raise_the_active_version_which_never_falls;
-    let passed = std::panic::catch_unwind(test).is_ok();
-    broken::set(None);
-    assert!(!passed, "the test passes although the version falls");
+    assert_found(&[("VersionFalls", test)]);
 }

@@ -510,20 +510,14 @@ fn a_further_source_sends_only_the_pages_in_which_it_differs() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::Broken;
-    let bugs: [(Broken, fn()); 2] = [
+    use halfmoon_wire::broken::assert_found;
+    assert_found(&[
         (
-            Broken::BookmarkForgetsFolded,
+            "BookmarkForgetsFolded",
             a_copy_goes_on_from_its_bookmark_unless_the_log_lacks_records_after_it,
         ),
-        (Broken::DigestLacksValues, a_further_source_sends_only_the_pages_in_which_it_differs),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let has_passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!has_passed, "no assertion fails with {bug:?}");
-    }
+        ("DigestLacksValues", a_further_source_sends_only_the_pages_in_which_it_differs),
+    ]);
 }
 
 #[test]

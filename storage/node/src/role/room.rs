@@ -189,7 +189,7 @@ impl<D: Disk> Core<D> {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken;
 
     use super::*;
 
@@ -211,7 +211,7 @@ mod tests {
     fn a_shortage_begins_while_there_is_room_for_the_largest_merge() {
         let found = || [150, 149, 82, 65].map(|free| look(free, 0).shortage_after(Shortage::None));
         assert_eq!(found(), Shortage::ALL);
-        broken::set(Some(Broken::NoRoomKeptForMerge));
+        broken::set(Some("NoRoomKeptForMerge"));
         assert_ne!(found(), Shortage::ALL);
         broken::set(None);
     }

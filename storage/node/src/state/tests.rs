@@ -515,32 +515,23 @@ fn a_bookmark_is_removed_if_the_database_has_lost_writes_or_the_copy_is_over() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken::assert_found;
     let overlapping = overlapping::no_reader_gets_an_older_cell_than_was_known_when_it_asked;
-    let bugs: &[(Broken, fn())] = &[
-        (Broken::CopyFoldedTooFar, a_page_says_how_far_the_log_was_folded_before_it_was_read),
-        (Broken::BookmarkBeforeValues, a_bookmark_follows_its_values_into_the_database),
+    assert_found(&[
+        ("CopyFoldedTooFar", a_page_says_how_far_the_log_was_folded_before_it_was_read),
+        ("BookmarkBeforeValues", a_bookmark_follows_its_values_into_the_database),
         (
-            Broken::BookmarkOutlivesLoss,
+            "BookmarkOutlivesLoss",
             a_bookmark_is_removed_if_the_database_has_lost_writes_or_the_copy_is_over,
         ),
         (
-            Broken::CopiedBaseForgotten,
+            "CopiedBaseForgotten",
             bases_may_be_ahead_up_to_the_tail_of_a_welcome_or_up_to_a_copied_one,
         ),
-        (Broken::OvertakenReadCached, overlapping),
-        (Broken::MovedWriteMissed, overlapping),
-        (
-            Broken::StampTrustedAfterCopy,
-            the_stamp_differs_between_nodes_between_starts_and_after_a_copy,
-        ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(*bug));
-        let has_passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!has_passed, "no assertion fails with {bug:?}");
-    }
+        ("OvertakenReadCached", overlapping),
+        ("MovedWriteMissed", overlapping),
+        ("StampTrustedAfterCopy", the_stamp_differs_between_nodes_between_starts_and_after_a_copy),
+    ]);
 }
 
 #[test]

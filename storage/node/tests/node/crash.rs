@@ -89,9 +89,9 @@ fn a_crash_at_any_point_of_a_fold_or_a_trim_loses_nothing() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::Broken;
-    assert_bugs_are_found(&[(
-        Broken::FoldedBeforeDurable,
+    use halfmoon_wire::broken::assert_found;
+    assert_found(&[(
+        "FoldedBeforeDurable",
         a_crash_at_any_point_of_a_fold_or_a_trim_loses_nothing,
     )]);
 }

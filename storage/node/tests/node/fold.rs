@@ -1028,31 +1028,28 @@ fn an_old_value_on_its_way_from_another_member_does_not_outlive_its_tombstone() 
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::broken::assert_found;
     let answers = a_node_answers_requests_for_a_base_only_within_what_it_has_folded;
-    assert_bugs_are_found(&[
-        (Broken::FoldedPastSafePoint, answers),
-        (Broken::BaseNotFolded, answers),
-        (Broken::BaseNewerThanCursor, answers),
-        (Broken::OldBaseCached, answers),
+    assert_found(&[
+        ("FoldedPastSafePoint", answers),
+        ("BaseNotFolded", answers),
+        ("BaseNewerThanCursor", answers),
+        ("OldBaseCached", answers),
+        ("ValueDeletedEarly", a_stored_value_is_kept_as_long_as_a_record_that_names_it_may_come),
+        ("BinaryPutForgotten", a_replaced_binary_is_deleted_unless_it_is_stored_again),
         (
-            Broken::ValueDeletedEarly,
-            a_stored_value_is_kept_as_long_as_a_record_that_names_it_may_come,
-        ),
-        (Broken::BinaryPutForgotten, a_replaced_binary_is_deleted_unless_it_is_stored_again),
-        (
-            Broken::DeletionForgotten,
+            "DeletionForgotten",
             a_deleted_object_has_a_base_until_every_member_has_folded_the_deletion,
         ),
         (
-            Broken::ResultDeletedEarly,
+            "ResultDeletedEarly",
             a_result_can_be_read_until_it_expires_and_is_copied_until_every_member_has_folded_it,
         ),
-        (Broken::TombstoneDeletedEarly, a_tombstone_is_deleted_once_no_older_value_can_come_back),
+        ("TombstoneDeletedEarly", a_tombstone_is_deleted_once_no_older_value_can_come_back),
         (
-            Broken::TombstoneDeletedDuringRefill,
+            "TombstoneDeletedDuringRefill",
             an_old_value_on_its_way_from_another_member_does_not_outlive_its_tombstone,
         ),
-        (Broken::LateCellTaken, a_tombstone_is_deleted_once_no_older_value_can_come_back),
+        ("LateCellTaken", a_tombstone_is_deleted_once_no_older_value_can_come_back),
     ]);
 }

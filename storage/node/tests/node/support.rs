@@ -529,13 +529,3 @@ impl Sequencer {
 pub fn read_watermark(memory: &HeapMemory) -> u64 {
     u64::from_le(memory.words()[0].load(Ordering::Acquire))
 }
-
-/// Plants each bug in turn, and checks that the test which is paired with it fails.
-pub fn assert_bugs_are_found(bugs: &[(broken::Broken, fn())]) {
-    for (bug, test) in bugs {
-        broken::set(Some(*bug));
-        let has_passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!has_passed, "no assertion fails with {bug:?}");
-    }
-}

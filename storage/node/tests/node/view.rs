@@ -216,11 +216,11 @@ fn a_tombstone_that_is_repeated_counts_with_its_cursor() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::broken::assert_found;
     let test = a_view_has_what_was_accepted_before_it_and_nothing_later;
-    assert_bugs_are_found(&[
-        (Broken::ViewMissesWrites, test),
-        (Broken::ViewHasLaterWrites, test),
-        (Broken::ViewFoldedFurther, a_view_that_waits_for_a_write_is_not_folded_beyond_its_log),
+    assert_found(&[
+        ("ViewMissesWrites", test),
+        ("ViewHasLaterWrites", test),
+        ("ViewFoldedFurther", a_view_that_waits_for_a_write_is_not_folded_beyond_its_log),
     ]);
 }

@@ -3,13 +3,13 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::catch_unwind;
+
 use std::rc::Rc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{join, join3};
 use halfmoon_registry::Owner;
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use tokio::sync::oneshot;
 
 use super::*;
@@ -228,14 +228,9 @@ fn a_stale_snapshot_is_neither_read_nor_taken_for_a_loss() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    let bugs: [(Broken, fn()); 3] = [
-        (Broken::GateOnlyRead, no_row_arrives_after_a_transfer_or_a_prune_that_forbids_it),
-        (Broken::ReceiptUnchecked, a_table_that_has_the_number_of_an_export_has_all_its_rows),
-        (Broken::StaleSnapshotRefuses, a_stale_snapshot_is_neither_read_nor_taken_for_a_loss),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        assert!(catch_unwind(test).is_err(), "{bug:?} is not found");
-    }
-    broken::set(None);
+    assert_found(&[
+        ("GateOnlyRead", no_row_arrives_after_a_transfer_or_a_prune_that_forbids_it),
+        ("ReceiptUnchecked", a_table_that_has_the_number_of_an_export_has_all_its_rows),
+        ("StaleSnapshotRefuses", a_stale_snapshot_is_neither_read_nor_taken_for_a_loss),
+    ]);
 }

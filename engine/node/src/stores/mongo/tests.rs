@@ -13,7 +13,7 @@ use halfmoon_connections::RUNTIME;
 use halfmoon_registry::Owner;
 use halfmoon_roots::stores::conformance;
 use halfmoon_roots::stores::contract::{Answering, Store};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use mongodb::bson::doc;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
@@ -81,7 +81,7 @@ impl Asked {
 
 /// Tries a write once on this thread, which has the planted bug.
 #[expect(clippy::unwrap_in_result, reason = "only the errors of the write are tested")]
-fn write_with(bug: Option<Broken>, address: &str, action: Action) -> Tried<Answer> {
+fn write_with(bug: Option<&'static str>, address: &str, action: Action) -> Tried<Answer> {
     let mongo = Arc::new(Mongo::new(address.as_bytes(), &Default::default()).unwrap());
     // The get finds the tie.
     RUNTIME
@@ -177,7 +177,7 @@ fn what_is_wrong_with_an_address_is_named_without_its_password() {
 }
 
 /// Whether a put is taken although the table is transferred while it is under way (D3).
-fn passes_transfer(bug: Option<Broken>, set: &mut Set, key: &'static [u8]) -> bool {
+fn passes_transfer(bug: Option<&'static str>, set: &mut Set, key: &'static [u8]) -> bool {
     let (address, admin) = (set.address(), set.primary().admin());
     let pause = |mode| {
         doc! { "configureFailPoint": "hangDuringBatchInsert", "mode": mode,
@@ -210,7 +210,7 @@ fn on_a_replica_set_each_planted_bug_is_found() {
     let primary = set.primary().host.clone();
     let secondary = set.members.iter().find(|member| member.host != primary).unwrap().admin();
     secondary.run("admin", &doc! { "fsync": 1, "lock": true });
-    for (bug, key) in [(Some(Broken::CommitWithoutMajority), b"a"), (None, b"b")] {
+    for (bug, key) in [(Some("CommitWithoutMajority"), b"a"), (None, b"b")] {
         let answer = write_with(bug, &asked.address, put(key, 1, Some(b"v")));
         assert_eq!(answer.is_ok(), bug.is_some(), "{answer:?}");
     }
@@ -218,7 +218,7 @@ fn on_a_replica_set_each_planted_bug_is_found() {
     asked.until_done(&Action::Create);
 
     assert!(!passes_transfer(None, &mut set, b"c"));
-    assert!(passes_transfer(Some(Broken::GateOnlyRead), &mut set, b"d"));
+    assert!(passes_transfer(Some("GateOnlyRead"), &mut set, b"d"));
 }
 
 #[test]

@@ -205,19 +205,13 @@ fn a_batch_is_in_the_journal_only_once_the_log_has_it() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    use halfmoon_wire::broken::{self, Broken};
-    let bugs: [(Broken, fn()); 3] = [
-        (Broken::JournalHasLostBatch, a_batch_is_in_the_journal_only_once_the_log_has_it),
-        (Broken::JournalOfLastAttempt, a_woken_root_gets_the_answers_of_its_longest_attempt),
+    use halfmoon_wire::broken::assert_found;
+    assert_found(&[
+        ("JournalHasLostBatch", a_batch_is_in_the_journal_only_once_the_log_has_it),
+        ("JournalOfLastAttempt", a_woken_root_gets_the_answers_of_its_longest_attempt),
         (
-            Broken::JournalLacksWrite,
+            "JournalLacksWrite",
             journals_are_not_whole_until_an_attempt_gets_past_an_unanswered_write,
         ),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?} is not found");
-    }
+    ]);
 }

@@ -81,6 +81,7 @@ impl Table {
             }
             Action::Put { rows: new, export, .. } => {
                 header.exports = match export {
+                    // With a count, two copies of a store could have the same number and different rows.
                     Some(_) if broken!(ExportsCounted) => header.exports + 1,
                     number => header.exports.max(number.unwrap_or(0)),
                 };

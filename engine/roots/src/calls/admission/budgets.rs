@@ -74,7 +74,7 @@ impl Budgets {
 #[cfg(test)]
 mod tests {
     use halfmoon_wire::NodeId;
-    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::broken::assert_found;
 
     use super::*;
 
@@ -109,10 +109,7 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        broken::set(Some(Broken::FailureRewarded));
         let test = roots_that_keep_failing_are_woken_slowly_and_ever_faster_once_they_get_further;
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed);
+        assert_found(&[("FailureRewarded", test)]);
     }
 }

@@ -1,7 +1,6 @@
 //! Floods of some functions, in a seeded order, beside a function that has nothing to do with them.
 
 use halfmoon_host::ids::RandomSource;
-use halfmoon_wire::broken::Broken;
 
 use super::*;
 use crate::testing::name;
@@ -52,10 +51,6 @@ fn no_function_keeps_another_one_out() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    for bug in [Broken::NoOwnBeds, Broken::QueuedTakesAnySeat] {
-        broken::set(Some(bug));
-        let passed = std::panic::catch_unwind(no_function_keeps_another_one_out).is_ok();
-        broken::set(None);
-        assert!(!passed, "{bug:?}");
-    }
+    let test = no_function_keeps_another_one_out;
+    broken::assert_found(&[("NoOwnBeds", test), ("QueuedTakesAnySeat", test)]);
 }

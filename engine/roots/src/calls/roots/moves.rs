@@ -64,6 +64,7 @@ pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: b
 }
 
 fn has_flights(tree: &Tree) -> bool {
+    // If a root moved without one, a callee that computes for long would never end.
     tree.flights.are_any_live() || tree.flights.are_any_left() || broken!(MovedWithoutFlight)
 }
 

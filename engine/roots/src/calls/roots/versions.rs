@@ -82,6 +82,7 @@ pub(super) async fn find_starts(
     let is_new =
         attempt.chosen_version().is_some_and(|at| at >= attempt.began() || has_run_another);
     let can_be_accepted = calls.base.log.lane_version() >= REPAIRS;
+    // An earlier release has kept no inputs of calls. Without a rehearsal, any would pass.
     if is_new && can_be_accepted && journals.borrow().lack_starts() && !broken!(NoRehearsal) {
         rehearse(calls, root).await?;
     }

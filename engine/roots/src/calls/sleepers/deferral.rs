@@ -24,6 +24,7 @@ impl Deferral {
         let since_ns = match self {
             Self::Room => now_ns,
             Self::Rate(at_ns) => at_ns.max(now_ns),
+            // If it were due, any engine could wake it, and send its side effects again.
             Self::Move if broken!(MovedRootIsDue) => now_ns,
             Self::Move => now_ns + MOVE_WITHIN_NS,
         };

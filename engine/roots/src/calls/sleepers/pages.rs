@@ -278,7 +278,7 @@ impl Page {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::Broken;
+    use halfmoon_wire::broken::assert_found;
     use halfmoon_wire::wait::line::Line;
     use halfmoon_wire::{InstanceId, SeqNum};
 
@@ -348,11 +348,8 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        broken::set(Some(Broken::MarksShareOnePage));
         let test = the_marks_of_a_busy_queue_do_not_push_out_the_timer_of_another_one;
-        let passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!passed);
+        assert_found(&[("MarksShareOnePage", test)]);
     }
 
     #[test]

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::{Epoch, NodeId, Versions};
 
 use super::refill_sources;
@@ -243,12 +243,12 @@ fn no_sequence_of_changes_loses_a_record_of_the_log() {
 #[test]
 fn each_planted_bug_is_found() {
     for rule in [
-        Broken::RemovedWithoutRefill,
-        Broken::ResizedUnsettled,
-        Broken::EarlierRefillCounts,
-        Broken::RefilledFromTooFew,
-        Broken::UsualSourcesAfterRemoval,
-        Broken::RefillsEndEarly,
+        "RemovedWithoutRefill",
+        "ResizedUnsettled",
+        "EarlierRefillCounts",
+        "RefilledFromTooFew",
+        "UsualSourcesAfterRemoval",
+        "RefillsEndEarly",
     ] {
         broken::set(Some(rule));
         let explored = explore(MEMBERS_MAX, steps_of_state);

@@ -1,7 +1,7 @@
 //! Tests copies and mends whose sources cannot read all that they have.
 
 use halfmoon_fold::{Base, BaseValue, Key};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 
 use super::*;
 use crate::copy::mend::Mend;
@@ -155,18 +155,14 @@ fn each_planted_bug_is_found() {
         a_copy_never_gets_an_older_cell_than_a_quorum_had_and_ends_if_the_newest_is_intact_anywhere;
     let bases =
         bases_come_from_one_source_if_the_log_has_all_that_it_has_not_folded_but_cells_do_not;
-    let bugs: [(Broken, fn()); 5] = [
+    assert_found(&[
         (
-            Broken::OwnValueFillsNoHole,
+            "OwnValueFillsNoHole",
             a_write_that_the_new_member_has_got_fills_a_hole_unless_it_is_older,
         ),
-        (Broken::OlderValueFillsHole, cells),
-        (Broken::HoleInWritesPassed, cells),
-        (Broken::HoleCountsAsFolded, bases),
-        (Broken::NeededOldStoreFreed, the_old_store_is_spared_only_while_the_other_members_answer),
-    ];
-    for (bug, test) in bugs {
-        broken::set(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "no assertion fails with {bug:?}");
-    }
+        ("OlderValueFillsHole", cells),
+        ("HoleInWritesPassed", cells),
+        ("HoleCountsAsFolded", bases),
+        ("NeededOldStoreFreed", the_old_store_is_spared_only_while_the_other_members_answer),
+    ]);
 }

@@ -98,7 +98,7 @@ impl Levels {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::{self, Broken};
+    use halfmoon_wire::broken;
 
     use super::*;
 
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn steps_at_the_same_time_share_no_level() {
         assert!(are_steps_apart());
-        broken::set(Some(Broken::MergePassesMerge));
+        broken::set(Some("MergePassesMerge"));
         assert!(!are_steps_apart());
         broken::set(None);
     }

@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     fn a_merge_that_fills_the_disk_has_the_store_opened_again_which_deletes_its_files() {
-        for bug in [None, Some(broken::Broken::UnfinishedFilesKept)] {
+        for bug in [None, Some("UnfinishedFilesKept")] {
             let dir = tempfile::tempdir().unwrap();
             let embedded = Embedded::open(dir.path()).unwrap();
             embedded.values.insert("b", "value").unwrap();

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use halfmoon_fold::key::{self, Kind};
 use halfmoon_fold::{Delete, Fold, Outcome, StoreContents as _};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::payload::{Body, Entry, Object, Stored};
 use halfmoon_wire::*;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -29,7 +29,7 @@ const CRASHES: u64 = 4;
 
 /// Lets a thread of the store have the planted bug of the test that starts it.
 pub(super) fn with_planted_bug(run: impl FnOnce() + Send) -> impl FnOnce() + Send {
-    let bug = Broken::ALL.iter().copied().find(|rule| broken::is(*rule));
+    let bug = broken::planted();
     move || {
         broken::set(bug);
         run();
@@ -366,8 +366,8 @@ fn a_store_with_three_parts_follows_the_model() {
 #[test]
 fn each_planted_bug_is_found() {
     let bugs = [
-        (Broken::PersistedInMemory, "a persisted write is lost"),
-        (Broken::UseCountedTooLow, "does not fit its pointers"),
+        ("PersistedInMemory", "a persisted write is lost"),
+        ("UseCountedTooLow", "does not fit its pointers"),
     ];
     for (bug, finding) in bugs {
         broken::set(Some(bug));

@@ -51,6 +51,7 @@ impl Cutoff {
     /// What a merge does with an entry (X2).
     pub(super) fn verdict(self, key: &[u8], stored: &[u8]) -> Verdict {
         match self.hides(key, stored) {
+            // Without a trace of the result, its Init would come back.
             true if broken!(LapseUncoversInit) => Verdict::Destroy,
             true => Verdict::Remove,
             false => Verdict::Keep,
@@ -105,6 +106,7 @@ impl ShortResults {
             first_ns = first_ns.min(lapses_at(key, &stored).unwrap_or(u64::MAX));
             batch.insert(values, key, stored);
         }
+        // A new result must not count as lapsed because the clock was ahead before.
         if !broken!(NewResultLapses)
             && self.cutoff_ns.fetch_min(first_ns, Ordering::SeqCst) > first_ns
         {

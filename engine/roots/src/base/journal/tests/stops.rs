@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 
 use super::*;
 
@@ -162,11 +162,11 @@ fn a_function_that_is_stopped_undoes_all_that_any_attempt_has_done() {
 #[test]
 fn each_planted_bug_is_found() {
     for bug in [
-        Broken::StoppedAnywhere,
-        Broken::StoppedAfterSending,
-        Broken::SendingNotCarried,
-        Broken::StopPassed,
-        Broken::StopWithOwnUndos,
+        "StoppedAnywhere",
+        "StoppedAfterSending",
+        "SendingNotCarried",
+        "StopPassed",
+        "StopWithOwnUndos",
     ] {
         broken::set(Some(bug));
         let explored = explore();

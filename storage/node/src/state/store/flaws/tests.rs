@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::time::Instant;
 
 use halfmoon_fold::{Partition, key};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::{ObjectKey, SeqNum, WriteRank};
 
 use super::super::model::rig::{PATIENCE, Rig, list};
@@ -94,7 +94,7 @@ fn a_damaged_value_is_a_hole_until_exactly_that_value_is_offered() {
 
 #[test]
 fn the_planted_bug_is_found_in_segments_and_in_files() {
-    broken::set(Some(Broken::MendTakesAnyValue));
+    broken::set(Some("MendTakesAnyValue"));
     for len in [40_000, 2000] {
         assert!(std::panic::catch_unwind(|| find_and_mend(1, len)).is_err());
     }

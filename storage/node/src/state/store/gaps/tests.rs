@@ -3,7 +3,6 @@
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 
-use halfmoon_wire::broken::Broken;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -111,11 +110,6 @@ fn a_gap_that_fills_up_leaves_few_pieces() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    for bug in [Broken::GapOutlivesWrite, Broken::GapMissesWrite] {
-        broken::set(Some(bug));
-        let test = a_scan_finds_exactly_the_keys_whatever_was_written_during_earlier_scans;
-        let has_passed = std::panic::catch_unwind(test).is_ok();
-        broken::set(None);
-        assert!(!has_passed, "no assertion fails with {bug:?}");
-    }
+    let test = a_scan_finds_exactly_the_keys_whatever_was_written_during_earlier_scans;
+    broken::assert_found(&[("GapOutlivesWrite", test), ("GapMissesWrite", test)]);
 }

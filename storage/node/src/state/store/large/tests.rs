@@ -9,7 +9,7 @@ use std::sync::mpsc::sync_channel;
 use fjall::PersistMode;
 use halfmoon_fold::{Key, Partition, StoreContents as _, key};
 use halfmoon_log::Extent;
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::{NodeId, ObjectKey, SeqNum, ValueId, WriteRank};
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -220,12 +220,12 @@ fn values_read_back_and_garbage_is_freed_through_moves_views_and_crashes() {
 
 #[test]
 fn each_planted_bug_is_found() {
-    for bug in
-        [Broken::SegmentFreedUnderReader, Broken::SegmentFreedBeforeFlush, Broken::MoveUndoesWrite]
-    {
-        broken::set(Some(bug));
-        assert!(std::panic::catch_unwind(|| (0..3).for_each(run)).is_err(), "{bug:?}");
-    }
+    let test = || (0..3).for_each(run);
+    broken::assert_found(&[
+        ("SegmentFreedUnderReader", test),
+        ("SegmentFreedBeforeFlush", test),
+        ("MoveUndoesWrite", test),
+    ]);
 }
 
 #[test]

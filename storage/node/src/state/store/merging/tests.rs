@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use fjall::{AbstractTree as _, Readable as _};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 
 use super::super::embedded::{Caches, MergedBy};
 use super::super::unfinished::list_files;
@@ -149,7 +149,7 @@ fn a_merge_claims_room_for_the_long_values_that_it_writes_again() {
     // Two of the four files are written again, each with five values.
     let claim = || rewritten_bytes(keyspace, LAST..=LAST).unwrap();
     assert_eq!(claim(), 10 * long.len() as u64);
-    broken::set(Some(Broken::LongValuesUnclaimed));
+    broken::set(Some("LongValuesUnclaimed"));
     assert_eq!(claim(), 0);
     broken::set(None);
 }
@@ -206,7 +206,7 @@ fn a_merge_that_is_ended_loses_nothing_and_writes_fail_instead_of_waiting() {
 }
 
 /// Asserts that something holds for a store with six overlapping buffers, and that it does not with this bug.
-fn holds_without(bug: Broken, holds: impl Fn(Merges) -> bool) {
+fn holds_without(bug: &'static str, holds: impl Fn(Merges) -> bool) {
     for bug in [None, Some(bug)] {
         let dir = tempfile::tempdir().unwrap();
         let merges = open(dir.path());
@@ -219,7 +219,7 @@ fn holds_without(bug: Broken, holds: impl Fn(Merges) -> bool) {
 
 #[test]
 fn a_merge_whose_room_is_taken_leaves_no_file_and_is_made_later() {
-    holds_without(Broken::UnfinishedFilesKept, |mut merges| {
+    holds_without("UnfinishedFilesKept", |mut merges| {
         let before = list_files(&merges.keyspace).unwrap();
         // The claim fits into the room that the merge is told. The disk has far less.
         merges.embedded.room.set_margin(PLENTY, false);
@@ -235,7 +235,7 @@ fn a_merge_whose_room_is_taken_leaves_no_file_and_is_made_later() {
 
 #[test]
 fn after_a_failed_merge_the_others_end() {
-    holds_without(Broken::MergeOutlastsFailure, |merges| {
+    holds_without("MergeOutlastsFailure", |merges| {
         merges.merge(0, PLENTY).unwrap_err();
         merges.merge(0, 0).is_err()
     });
@@ -259,7 +259,7 @@ fn no_file_is_deleted_while_a_merge_is_under_way() {
 
 #[test]
 fn a_reader_keeps_its_replaced_files_when_unfinished_ones_are_deleted() {
-    holds_without(Broken::ReplacedFileUnfinished, |merges| {
+    holds_without("ReplacedFileUnfinished", |merges| {
         let reader = merges.embedded.database.snapshot();
         let needed = list_files(&merges.keyspace).unwrap();
         merges.merge(0, 0).unwrap();
@@ -272,7 +272,7 @@ fn a_reader_keeps_its_replaced_files_when_unfinished_ones_are_deleted() {
 
 #[test]
 fn the_files_of_a_failed_merge_stay_if_the_disk_may_list_them() {
-    holds_without(Broken::ListedFileUnfinished, |merges| {
+    holds_without("ListedFileUnfinished", |merges| {
         merges.merge(0, PLENTY).unwrap_err();
         let files = list_files(&merges.keyspace).unwrap();
         let path = merges.keyspace.path().join("current");
@@ -285,7 +285,7 @@ fn the_files_of_a_failed_merge_stay_if_the_disk_may_list_them() {
 
 #[test]
 fn a_failure_that_shows_only_after_a_shortage_counts_as_a_full_disk() {
-    holds_without(Broken::FullDiskForgotten, |Merges { embedded, .. }| {
+    holds_without("FullDiskForgotten", |Merges { embedded, .. }| {
         let error = || embedded.failed()(fjall::Error::Poisoned);
         assert!(matches!(error(), NodeError::Store { .. }));
         embedded.room.set_margin(0, true);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use halfmoon_fold::{BaseValue, key};
-use halfmoon_wire::broken::{self, Broken};
+use halfmoon_wire::broken;
 use halfmoon_wire::{NodeId, ObjectKey, SeqNum, ValueId};
 
 use super::super::tests::Unheard;
@@ -91,7 +91,7 @@ fn a_store_has_durably_what_each_of_its_parts_has() {
     }
     assert_eq!(open().synced(), synced(4, 6));
 
-    broken::set(Some(Broken::FurthestPartCounts));
+    broken::set(Some("FurthestPartCounts"));
     assert_ne!(open().synced(), synced(4, 6));
     broken::set(None);
 

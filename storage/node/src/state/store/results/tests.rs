@@ -1,7 +1,7 @@
 //! Tests what becomes of lapsed results in merges and crashes. The model of the store has results, too.
 
 use halfmoon_fold::{Delete, Partition, StoreContents as _, Task};
-use halfmoon_wire::broken::Broken;
+use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{End, Init, KeptRoot, Mode, Seed, Status, Stored};
 use halfmoon_wire::{FunctionName, NodeId, SeqNum};
 
@@ -135,13 +135,9 @@ fn a_filled_store_has_small_copies_of_its_result_that_expire_evenly() {
 #[test]
 fn each_planted_bug_is_found() {
     let crashes: fn() = a_lapsed_result_stays_away_and_a_new_one_stays_although_the_clock_was_ahead;
-    for (bug, test) in [
-        (Broken::NewResultLapses, crashes),
-        (Broken::LapseNotWritten, crashes),
-        (Broken::LapseUncoversInit, merges_drop_a_lapsed_result_with_its_init),
-    ] {
-        broken::set(Some(bug));
-        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?}");
-    }
-    broken::set(None);
+    assert_found(&[
+        ("NewResultLapses", crashes),
+        ("LapseNotWritten", crashes),
+        ("LapseUncoversInit", merges_drop_a_lapsed_result_with_its_init),
+    ]);
 }
