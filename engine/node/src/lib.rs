@@ -20,8 +20,6 @@ mod node;
 mod status;
 mod stores;
 mod successor;
-#[cfg(test)]
-mod tests;
 
 pub use config::{Config, DRAIN_DEFAULT, STOP_NOTICE_DEFAULT, VERSIONS_KEPT_DEFAULT};
 pub use halfmoon_roots::secrets::SecretsKey;

@@ -1,5 +1,5 @@
 //! Tests of the limits on an engine's roots, and the shared helpers of the other tests. Tests with real
-//! worker processes are in `halfmoon-engine`.
+//! functions and workers are in `tests/calls`.
 
 mod adoptions;
 mod cache;

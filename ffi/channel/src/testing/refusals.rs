@@ -1,7 +1,7 @@
 //! Refuses what a cluster refuses, with the same checks in the same order.
 //!
 //! A cluster has these checks in its sessions and its protocols, where they need a log. So they exist twice,
-//! and `engine/node/src/tests/refusals.rs` runs one list of programs on both.
+//! and `engine/roots/tests/calls/refusals.rs` runs one list of programs on both.
 
 use halfmoon_wire::Refused;
 use halfmoon_wire::limits::{

@@ -1,5 +1,5 @@
 //! Refusals of the engine for tests, together with what only that engine does: crashes and conflicts on
-//! request, and declarations by hand. `engine/node/src/tests/refusals.rs` compares it with a real engine.
+//! request, and declarations by hand. `engine/roots/tests/calls/refusals.rs` compares it with a real engine.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::atomic::{AtomicBool, Ordering};

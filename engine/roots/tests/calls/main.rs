@@ -3,6 +3,12 @@
 //!
 //! Workers are threads that run real functions over real channels. A thread cannot be killed, so a killed
 //! worker only loses its channel, and its thread goes on.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    clippy::unwrap_used,
+    reason = "tests, whose workers are threads"
+)]
 
 mod acts;
 mod backlogs;

@@ -5,7 +5,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::tests::kinds::Kind;
+use crate::kinds::Kind;
 
 /// The rounds of the function `remind`.
 pub(super) const ROUNDS: u8 = 3;
