@@ -11,7 +11,7 @@ use halfmoon_cluster::output::print;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::ratio::Ratio;
+use crate::ratio::{Ratio, STALL_FACTOR};
 use crate::report::JSON;
 use crate::report::page::{Table, digits};
 use crate::rounds::median;
@@ -100,6 +100,8 @@ struct FigureKey {
 #[derive(Clone, Debug)]
 struct Value {
     median: f64,
+    /// A percentile of all calls. Reports of earlier releases have only the median of its rounds.
+    of_all_calls: Option<f64>,
     /// The values of the rounds, as far as the report has them.
     rounds: Vec<f64>,
 }
@@ -156,14 +158,20 @@ fn compare(before: &Run, after: &Run) -> Vec<Change> {
     for (key, before) in figures(before) {
         let Some(after) = after.get(&key) else { continue };
         let FigureKey { benchmark, measured, figure } = key;
-        let ratio = Ratio::unpaired(&before.rounds, &after.rounds);
+        let mut ratio = Ratio::unpaired(&before.rounds, &after.rounds);
+        let of_all_calls = before.of_all_calls.zip(after.of_all_calls);
+        if let Some((before, after)) = of_all_calls.filter(|both| both.0.min(both.1) > 0.0) {
+            ratio = ratio.map(|ratio| ratio.of_all_calls(after / before));
+        }
+
+        let (before, after) = of_all_calls.unwrap_or((before.median, after.median));
         changes.push(Change {
             run: run.clone(),
             benchmark,
             measured,
             figure,
-            before: before.median,
-            after: after.median,
+            before,
+            after,
             ratio,
             is_clear: ratio.is_some_and(|ratio| ratio.is_clear()),
         });
@@ -201,7 +209,8 @@ impl Change {
 
     /// Whether the change is clear, or large and without an interval.
     fn is_notable(&self) -> bool {
-        let is_large = self.before.max(self.after) > self.before.min(self.after) * NOTABLE_FACTOR;
+        let factor = if self.figure.starts_with("max ") { STALL_FACTOR } else { NOTABLE_FACTOR };
+        let is_large = self.before.max(self.after) > self.before.min(self.after) * factor;
         // The number of calls only says how many were measured.
         self.is_clear || self.ratio.is_none() && is_large && self.figure != "calls"
     }
@@ -214,12 +223,18 @@ fn figures(run: &Run) -> BTreeMap<FigureKey, Value> {
         for (index, row) in table.rows.iter().enumerate() {
             let (keys, cells) = row.split_at(table.keys.min(row.len()));
             let mut values = printed(table.columns.iter().skip(table.keys).zip(cells));
+            // This column came with the percentiles of all calls.
+            let is_of_all_calls = values.contains_key("max ms");
             for (figure, rounds) in table.rounds.get(index).into_iter().flatten() {
                 let median = match values.get(figure) {
                     Some(printed) if rounds.is_empty() => printed.median,
                     _ => median(rounds.iter().copied()),
                 };
-                values.insert(figure.clone(), Value { median, rounds: rounds.clone() });
+                let is_percentile =
+                    is_of_all_calls && ["p5", "p9"].iter().any(|it| figure.starts_with(it));
+                let of_all_calls = values.get(figure).filter(|_| is_percentile).map(|it| it.median);
+                values
+                    .insert(figure.clone(), Value { median, of_all_calls, rounds: rounds.clone() });
             }
 
             let key =
@@ -243,7 +258,7 @@ fn printed<'a>(cells: impl Iterator<Item = (&'a String, &'a String)>) -> BTreeMa
             && !column.starts_with("asked")
         {
             let rounds = range.map_or_else(Vec::new, |[low, high]| vec![low, median, high]);
-            values.insert(column.clone(), Value { median, rounds });
+            values.insert(column.clone(), Value { median, of_all_calls: None, rounds });
         }
     }
     values
@@ -278,6 +293,30 @@ mod tests {
         assert_eq!(verdicts(run("120", "111–130", &[3.6, 4.4, 3.9])), ["no difference"; 2]);
         assert_eq!(verdicts(run("300", "290–310", &[103.0, 90.0, 110.0])), ["better", "worse"]);
         assert_eq!(verdicts(run("300", "300–300", &[103.0])), ["no interval"; 2]);
+    }
+
+    #[test]
+    fn a_stall_in_one_round_is_named() {
+        let run = |max: &str, p99: &str, last_round: f64| -> Run {
+            let rounds = [3.0, 3.2, 2.9, 3.1, 3.0, 2.8, 3.3, 3.0, 3.1, last_round];
+            let table = json!({
+                "columns": ["load", "p99 ms", max], "keys": 1,
+                "rows": [["200 a second", p99, "1000"]], "rounds": [{ "p99 ms": rounds }],
+            });
+            serde_json::from_value(json!({ "benchmarks": [{ "name": "call", "table": table }] }))
+                .unwrap()
+        };
+        let p99 = |before: &Run, after: &Run| {
+            let change = compare(before, after).pop().unwrap();
+            (change.after, change.verdict(), change.is_notable())
+        };
+
+        let (calm, stalled) = (run("max ms", "3.10", 3.0), run("max ms", "900", 990.0));
+        assert_eq!(p99(&calm, &stalled), (900.0, "worse in some rounds", true));
+        assert_eq!(p99(&stalled, &calm), (3.1, "better in some rounds", true));
+        assert_eq!(p99(&calm, &run("max ms", "4.00", 5.0)), (4.0, "no difference", false));
+        // An earlier release has only medians of the rounds, which are compared with their like.
+        assert_eq!(p99(&run("failed", "3.00", 990.0), &stalled).1, "no difference");
     }
 
     #[test]

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::benchmark::own_binary;
 use crate::cluster::UP_WITHIN;
-use crate::load::{closed_loop, quantile_ms};
+use crate::load::{Slowest, closed_loop, quantile_ms};
 pub use command::Arguments;
 pub(crate) use command::run;
 pub(crate) use functions::add_to;
@@ -50,6 +50,8 @@ struct Load {
     p50_ms: f64,
     /// The time within which 99 of 100 successful calls ended.
     p99_ms: f64,
+    #[serde(flatten)]
+    slowest: Slowest,
     /// The number of successful calls.
     succeeded: u64,
     /// The number of failed calls.
@@ -211,6 +213,7 @@ async fn load(
         rate_per_s: calls.rate_per_s(),
         p50_ms: quantile_ms(&calls.latency_us, 0.5),
         p99_ms: quantile_ms(&calls.latency_us, 0.99),
+        slowest: Slowest::of(&calls.latency_us),
         succeeded: calls.succeeded(),
         failed: calls.failed,
         failure: calls.failure,

@@ -19,6 +19,7 @@ use halfmoon_api::functions::DeployQuery;
 use halfmoon_api::tables::Protocol;
 use halfmoon_cluster::supervisor::Usage;
 use halfmoon_cluster::{Gateways, Part, wait_until_up};
+use hdrhistogram::Histogram;
 use serde::Serialize;
 use serde_json::json;
 use tokio::time::Instant;
@@ -26,6 +27,7 @@ use tokio::time::Instant;
 use crate::benchmark::own_binary;
 use crate::cluster::{OwnCluster, UP_WITHIN};
 use crate::faults;
+use crate::load::{Slowest, quantile_ms};
 pub use command::Arguments;
 pub(crate) use command::run;
 pub(crate) use functions::add_to;
@@ -81,12 +83,36 @@ struct Sample {
     seconds: f64,
     /// Successful calls per second.
     rate_per_s: f64,
-    /// The median time of a call.
-    p50_ms: f64,
-    /// The time within which 99 of 100 calls ended.
-    p99_ms: f64,
+    #[serde(flatten)]
+    latency: Latency,
     /// The disk and memory usage of all nodes at the end of this interval.
     nodes: Vec<Usage>,
+}
+
+/// The latency of some calls.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+struct Latency {
+    /// The median.
+    p50_ms: f64,
+    /// The time within which 99 of 100 calls end.
+    p99_ms: f64,
+    #[serde(flatten)]
+    slowest: Slowest,
+}
+
+impl Latency {
+    fn of(latency_us: &Histogram<u64>) -> Self {
+        let [p50_ms, p99_ms] = [0.5, 0.99].map(|share| quantile_ms(latency_us, share));
+        Self { p50_ms, p99_ms, slowest: Slowest::of(latency_us) }
+    }
+
+    /// The columns of [`Self::cells`].
+    const HEADER: &str = "   p50 ms    p99 ms  p99.9 ms    max ms";
+
+    fn cells(&self) -> String {
+        let [p999, max] = self.slowest.cells_ms();
+        format!("{:>9.2} {:>9.2} {p999:>9} {max:>9}", self.p50_ms, self.p99_ms)
+    }
 }
 
 /// The results of a load.
@@ -94,6 +120,8 @@ struct Sample {
 struct Outcome {
     /// The figures over time.
     samples: Vec<Sample>,
+    /// The latency of all calls.
+    latency: Latency,
     /// The number of successful calls.
     succeeded: u64,
     /// The number of calls that failed, or had no answer in time.
@@ -128,7 +156,7 @@ async fn run_load(
     deploy(&gateways).await?;
     load::fill(&gateways, options.clients).await?;
 
-    let clients = Clients::start(&gateways, options.clients);
+    let mut clients = Clients::start(&gateways, options.clients);
     let killer = tokio::spawn(kill(Arc::clone(&gateways), options));
 
     let sample_every = (options.lasting / SAMPLES_MAX).max(Duration::from_secs(1));
@@ -150,6 +178,7 @@ async fn run_load(
     let happened = wait_for_sum(&gateways, calls.counted).await?;
     Ok(Outcome {
         samples,
+        latency: calls.latency,
         succeeded: calls.succeeded,
         failed: calls.failed,
         failure: calls.failure,

@@ -26,6 +26,7 @@ use halfmoon_cluster::{Cluster, Part};
 use halfmoon_wire::SeqNum;
 use serde::Serialize;
 
+use crate::load::Slowest;
 use crate::log_client::{LogClient, TAG, nanos};
 use crate::rounds::median;
 pub use command::Arguments;
@@ -362,6 +363,13 @@ fn longest_gap_ns(answers_ns: &[u64], end_ns: Range<u64>) -> u64 {
 /// A percentile of sorted values, or 0 if there are none.
 fn percentile(sorted: &[u64], percent: usize) -> u64 {
     sorted.get(sorted.len().saturating_sub(1) * percent / 100).copied().unwrap_or(0)
+}
+
+/// The slowest of some latencies, which are sorted.
+fn slowest(sorted_ns: &[u64]) -> Slowest {
+    let last = sorted_ns.len().saturating_sub(1) as f64;
+    let at = |share: f64| sorted_ns.get((last * share) as usize).copied();
+    Slowest::new(sorted_ns.len() as u64, |share| ms(at(share).unwrap_or(0)))
 }
 
 #[expect(clippy::cast_precision_loss, reason = "a duration far below 2^53 ns")]

@@ -18,7 +18,7 @@ use crate::load::{Calls, closed_loop};
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution};
-use crate::rounds::{self, COLUMNS, Interval, Load, Medians, Repeats, Rounds, merged, remarks};
+use crate::rounds::{self, COLUMNS, Interval, Load, Overall, Repeats, Rounds, merged, remarks};
 use overload::Overload;
 use tail::Tail;
 
@@ -240,11 +240,11 @@ impl Measured {
     }
 
     /// Plots one figure against the number of clients. `point` selects the figure.
-    fn plot(&self, title: &str, unit: &str, point: fn(&Medians, f64) -> Point) -> String {
+    fn plot(&self, title: &str, unit: &str, point: fn(&Overall, f64) -> Point) -> String {
         let mut lines = Vec::new();
         for (work, _) in WORK {
             let loads = self.with_work(work);
-            let points = loads.map(|load| point(&load.medians, f64::from(load.kind.clients)));
+            let points = loads.map(|load| point(&load.overall, f64::from(load.kind.clients)));
             lines.push(Line::new(work.name, points));
         }
         Plot {
@@ -261,23 +261,23 @@ impl Measured {
 impl Figures for Measured {
     fn table(&self) -> Table {
         let loads = self.rounds.loads.iter();
-        let loads = loads.map(|it| (it.kind.work.name, it.kind.clients.to_string(), &it.medians));
+        let loads = loads.map(|it| (it.kind.work.name, it.kind.clients.to_string(), &it.overall));
         let tail =
-            self.tail.iter().map(|it| (Work::UPDATE.name, "on a schedule".to_owned(), &it.medians));
+            self.tail.iter().map(|it| (Work::UPDATE.name, "on a schedule".to_owned(), &it.overall));
         let all = loads.chain(tail);
 
-        let row = |(work, clients, medians): (&str, String, &Medians)| {
-            [work.to_owned(), clients].into_iter().chain(medians.cells()).collect()
+        let row = |(work, clients, overall): (&str, String, &Overall)| {
+            [work.to_owned(), clients].into_iter().chain(overall.cells()).collect()
         };
         Table::new(&["a call does", "clients"], &COLUMNS, all.clone().map(row).collect())
-            .with_rounds(all.map(|(.., medians)| medians))
+            .with_rounds(all.map(|(.., overall)| overall))
     }
 
     fn plots(&self) -> String {
         let merged = merged(&self.rounds.latencies);
         let loads = merged.iter().map(|(name, latency_us)| ((*name).to_owned(), latency_us));
-        self.plot("Calls per second", "calls/s", Medians::rate_at)
-            + &self.plot("Median latency", "ms", Medians::p50_at)
+        self.plot("Calls per second", "calls/s", Overall::rate_at)
+            + &self.plot("Median latency", "ms", Overall::p50_at)
             + &distribution("Latency of all calls", loads)
             + &self.tail.as_ref().map(Tail::plot).unwrap_or_default()
             + &self.overload.as_ref().map(Overload::plot).unwrap_or_default()
@@ -292,15 +292,15 @@ impl Figures for Measured {
             lines.push(format!(
                 "A call that does {} takes {} ms with {} at once. With {} at once, the rate is {} a second.",
                 work.name,
-                digits(few.medians.p50_ms),
+                digits(few.overall.p50_ms),
                 few.kind.clients,
                 many.kind.clients,
-                digits(many.medians.rate_per_s)
+                digits(many.overall.rate_per_s)
             ));
         }
         lines.extend(self.tail.iter().flat_map(Tail::summary));
         lines.extend(self.overload.iter().flat_map(Overload::summary));
-        lines.extend(remarks(self.rounds.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.rounds.loads.iter().map(|load| &load.overall)));
         lines
     }
 
@@ -309,7 +309,7 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        let of_rounds: u64 = self.rounds.loads.iter().map(|load| load.medians.failed).sum();
+        let of_rounds: u64 = self.rounds.loads.iter().map(|load| load.overall.failed).sum();
         of_rounds
             + self.tail.as_ref().map_or(0, |tail| tail.calls.failed)
             + self.overload.as_ref().map_or(0, Overload::failed)

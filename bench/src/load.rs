@@ -7,6 +7,7 @@
 mod alarm;
 mod open;
 mod pace;
+mod slowest;
 
 use std::future::Future;
 use std::pin::Pin;
@@ -17,6 +18,7 @@ use hdrhistogram::Histogram;
 pub(crate) use open::open_loop_with;
 pub use open::{Arrivals, Schedule, open_loop};
 pub(crate) use pace::{Pace, pace_remarks};
+pub use slowest::Slowest;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::benchmark::{Figures, Name};
 use crate::floors::Floors;
-use crate::load::Calls;
+use crate::load::{Calls, Slowest};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
 use crate::rounds::Interval;
@@ -34,6 +34,8 @@ struct Measurement {
     p50_us: u64,
     /// The latency that 99 of 100 appends do not exceed.
     p99_us: u64,
+    #[serde(flatten)]
+    slowest: Slowest,
 }
 
 /// Appends that were made one at a time, and the floors that were measured at the same pace.
@@ -77,6 +79,7 @@ impl Measured {
 impl Figures for Measured {
     fn table(&self) -> Table {
         let row = |name: &str, load: &Measurement, floor_us: Option<f64>| {
+            let [p999, max] = load.slowest.cells_us();
             vec![
                 name.to_owned(),
                 load.size_bytes.to_string(),
@@ -84,6 +87,8 @@ impl Figures for Measured {
                 digits(load.rate_per_s),
                 load.p50_us.to_string(),
                 load.p99_us.to_string(),
+                p999,
+                max,
                 floor_us.map(digits).unwrap_or_default(),
             ]
         };
@@ -94,7 +99,11 @@ impl Figures for Measured {
         }
         rows.extend(self.points.iter().map(|load| row("under load", load, None)));
         let keys = ["append", "bytes", "in flight"];
-        Table::new(&keys, &["appends/s", "p50 µs", "p99 µs", "floor µs"], rows)
+        Table::new(
+            &keys,
+            &["appends/s", "p50 µs", "p99 µs", "p99.9 µs", "max µs", "floor µs"],
+            rows,
+        )
     }
 
     #[expect(clippy::cast_precision_loss, reason = "latencies and depths, for drawing")]
@@ -162,6 +171,7 @@ impl Measurement {
             rate_per_s: appends.rate_per_s(),
             p50_us: appends.latency_us.value_at_quantile(0.5),
             p99_us: appends.latency_us.value_at_quantile(0.99),
+            slowest: Slowest::of(&appends.latency_us),
         }
     }
 }

@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::apps::work::{Deployed, Operation, Timed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
+use crate::load::Slowest;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars};
 
@@ -49,6 +50,9 @@ pub struct Latency {
     pub p50_us: f64,
     /// The latency that 99 of 100 operations do not exceed.
     pub p99_us: f64,
+    /// The latencies beyond that.
+    #[serde(flatten)]
+    pub slowest: Slowest,
     /// The number of records that one operation appends to the log.
     pub appends: f64,
 }
@@ -132,6 +136,7 @@ impl Measurements {
             operation: self.operation.name(),
             p50_us: quantile_us(0.5),
             p99_us: quantile_us(0.99),
+            slowest: Slowest::new(self.latency_ns.len(), |share| quantile_us(share) / 1e3),
             appends: appends / f64::from(rounds) / f64::from(OPERATIONS_PER_CALL),
         }
     }
@@ -147,16 +152,23 @@ impl Measured {
 impl Figures for Measured {
     fn table(&self) -> Table {
         let row = |latency: &Latency| {
+            let [p999, max] = latency.slowest.cells_us();
             vec![
                 latency.operation.to_owned(),
                 latency.protocol.name().to_owned(),
                 digits(latency.p50_us),
                 digits(latency.p99_us),
+                p999,
+                max,
                 format!("{:.2}", latency.appends),
             ]
         };
         let rows = self.operations.iter().map(row).collect();
-        Table::new(&["operation", "protocol"], &["p50 µs", "p99 µs", "appends"], rows)
+        Table::new(
+            &["operation", "protocol"],
+            &["p50 µs", "p99 µs", "p99.9 µs", "max µs", "appends"],
+            rows,
+        )
     }
 
     fn plots(&self) -> String {

@@ -141,7 +141,7 @@ impl Options {
         }
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
-                let schedule = Schedule::lasting(self.repeats.lasting(), rate);
+                let schedule = Schedule::round(self.repeats.lasting(), rate);
                 rounds.add(open_loop(schedule, self.calls(deployed, rounds.kind, round)).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
@@ -196,9 +196,9 @@ impl Measured {
     /// The median latencies of a protocol, by the share of reads.
     fn latencies_of(&self, store_us: u64, protocol: Protocol) -> Vec<Point> {
         let mut points = Vec::new();
-        for Load { kind, medians } in &self.loads {
+        for Load { kind, overall } in &self.loads {
             if kind.store_us == store_us && kind.protocol == protocol {
-                points.push(medians.p50_at(f64::from(kind.reads_percent)));
+                points.push(overall.p50_at(f64::from(kind.reads_percent)));
             }
         }
         points.sort_unstable_by(|one, other| one.x.total_cmp(&other.x));
@@ -283,11 +283,11 @@ impl Figures for Measured {
             let Kind { store_us, reads_percent, protocol } = load.kind;
             let keys =
                 [protocol.name().to_owned(), reads_percent.to_string(), store_us.to_string()];
-            keys.into_iter().chain(load.medians.cells()).collect()
+            keys.into_iter().chain(load.overall.cells()).collect()
         };
         let keys = ["protocol", "reads %", "store µs"];
         Table::new(&keys, &COLUMNS, self.loads.iter().map(row).collect())
-            .with_rounds(self.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
@@ -309,7 +309,7 @@ impl Figures for Measured {
                 self.stores().into_iter().flat_map(|store_us| self.summary_of(store_us)).collect()
             }
         };
-        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));
         lines
     }
 
@@ -318,7 +318,7 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }
 

@@ -555,10 +555,10 @@ impl Measured {
 }
 
 /// The latency of a load with one client, or else its rate, each with its range.
-const fn figure_of(Load { kind, medians }: &Load) -> (f64, [f64; 2]) {
+const fn figure_of(Load { kind, overall }: &Load) -> (f64, [f64; 2]) {
     match kind.clients {
-        1 => (medians.p50_ms, medians.p50_range_ms),
-        _ => (medians.rate_per_s, medians.rate_range_per_s),
+        1 => (overall.p50_ms, overall.p50_range_ms),
+        _ => (overall.rate_per_s, overall.rate_range_per_s),
     }
 }
 
@@ -566,14 +566,14 @@ const fn figure_of(Load { kind, medians }: &Load) -> (f64, [f64; 2]) {
 fn compare_with_best(loads: &[Load]) -> Option<String> {
     let (own, others) = loads.split_first()?;
     let (work, clients) = (own.kind.work.name(), own.kind.clients);
-    let own = &own.medians;
+    let own = &own.overall;
 
     let by_rate =
-        |one: &&Load, other: &&Load| one.medians.rate_per_s.total_cmp(&other.medians.rate_per_s);
+        |one: &&Load, other: &&Load| one.overall.rate_per_s.total_cmp(&other.overall.rate_per_s);
     let Some(best) = others.iter().max_by(by_rate) else {
         return Some(format!("{work}, {clients} at once: {} a second.", digits(own.rate_per_s)));
     };
-    let (system, best) = (best.kind.system, &best.medians);
+    let (system, best) = (best.kind.system, &best.overall);
 
     let (figures, times_as_fast) = if clients == 1 {
         let (own_ms, best_ms) = (digits(own.p50_ms), digits(best.p50_ms));
@@ -599,11 +599,11 @@ impl Figures for Measured {
         let row = |load: &Load| {
             let Kind { work, clients, system } = load.kind;
             let keys = [work.name(), clients.to_string(), system.to_owned()];
-            keys.into_iter().chain(load.medians.cells()).collect()
+            keys.into_iter().chain(load.overall.cells()).collect()
         };
         let rows = self.loads.iter().map(row).collect();
         Table::new(&["work", "clients", "system"], &COLUMNS, rows)
-            .with_rounds(self.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
@@ -630,7 +630,7 @@ impl Figures for Measured {
             ));
         }
 
-        for Load { kind, medians } in &self.loads {
+        for Load { kind, overall } in &self.loads {
             if kind.system == HALFMOON
                 && matches!(kind.work, Request::Call(_))
                 && let Some(floor_ms) = self.floor_of(*kind)
@@ -638,7 +638,7 @@ impl Figures for Measured {
                 lines.push(format!(
                     "{}, one at a time, takes {} times the floor of its appends, {} ms.",
                     kind.work.name(),
-                    digits(medians.p50_ms / floor_ms),
+                    digits(overall.p50_ms / floor_ms),
                     digits(floor_ms)
                 ));
             }
@@ -654,7 +654,7 @@ impl Figures for Measured {
         lines.extend(has_standbys.then(|| by_hand::METHOD.to_owned()));
         lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
         lines.extend(self.missing.iter().cloned());
-        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));
         lines
     }
 
@@ -663,26 +663,26 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rounds::Medians;
+    use crate::rounds::Overall;
 
     fn load(work: Request, clients: u32, p50_ms: f64) -> Load {
-        let medians = Medians {
+        let overall = Overall {
             rate_per_s: 1.0,
             rate_range_per_s: [1.0; 2],
             p50_ms,
             p50_range_ms: [p50_ms; 2],
             p99_ms: p50_ms,
             calls: 1,
-            ..Medians::default()
+            ..Overall::default()
         };
-        Load { kind: Kind { work, clients, system: HALFMOON }, medians }
+        Load { kind: Kind { work, clients, system: HALFMOON }, overall }
     }
 
     #[test]

@@ -9,6 +9,9 @@ use serde::Serialize;
 /// their memory lie elsewhere.
 const ALIKE_FACTOR: f64 = 1.03;
 
+/// A tail that only some rounds have counts as a difference from this factor on.
+pub(crate) const STALL_FACTOR: f64 = 2.0;
+
 /// The quantile 0.995 of Student's t, from these degrees of freedom on.
 const T: [(f64, f64); 12] = [
     (60.0, 2.66),
@@ -30,6 +33,9 @@ const T: [(f64, f64); 12] = [
 pub(crate) struct Ratio {
     pub(crate) ratio: f64,
     pub(crate) interval: [f64; 2],
+    /// Whether a large ratio of all calls lies outside of the rounds' interval.
+    #[serde(skip)]
+    is_of_some_rounds: bool,
 }
 
 /// The mean of some logarithms.
@@ -57,27 +63,44 @@ impl Ratio {
     fn of(Mean { value, variance, freedom }: Mean) -> Self {
         let t = T.into_iter().find(|(from, _)| freedom >= *from).map_or(0.0, |(_, t)| t);
         let half = t * variance.sqrt();
-        Self { ratio: value.exp(), interval: [value - half, value + half].map(f64::exp) }
+        let interval = [value - half, value + half].map(f64::exp);
+        Self { ratio: value.exp(), interval, is_of_some_rounds: false }
+    }
+
+    /// Takes the ratio of two percentiles of all calls in place of that of the rounds. A stall in one round
+    /// hardly moves the mean of the rounds. The interval grows until it includes the new ratio.
+    pub(crate) fn of_all_calls(self, ratio: f64) -> Self {
+        let [low, high] = self.interval;
+        let is_large = ratio.max(ratio.recip()) >= STALL_FACTOR;
+        let is_of_some_rounds = is_large && !(low..=high).contains(&ratio);
+        Self { ratio, interval: [low.min(ratio), high.max(ratio)], is_of_some_rounds }
     }
 
     /// Whether the figures differ by more than noise.
     pub(crate) fn is_clear(&self) -> bool {
+        self.is_of_some_rounds || self.is_clear_in_rounds()
+    }
+
+    fn is_clear_in_rounds(&self) -> bool {
         self.interval[0] > ALIKE_FACTOR || self.interval[1] < 1.0 / ALIKE_FACTOR
     }
 
     /// Judges the second figure by its name. Rates should be high, and all others low.
     pub(crate) fn verdict(&self, figure: &str) -> &'static str {
-        match (self.is_clear(), (self.ratio > 1.0) == figure.ends_with("/s")) {
-            (false, _) => "no difference",
-            (true, true) => "better",
-            (true, false) => "worse",
+        let is_better = (self.ratio > 1.0) == figure.ends_with("/s");
+        match (self.is_clear_in_rounds(), self.is_of_some_rounds, is_better) {
+            (true, _, true) => "better",
+            (true, _, false) => "worse",
+            (false, true, true) => "better in some rounds",
+            (false, true, false) => "worse in some rounds",
+            (false, false, _) => "no difference",
         }
     }
 }
 
 impl fmt::Display for Ratio {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { ratio, interval: [low, high] } = self;
+        let Self { ratio, interval: [low, high], .. } = self;
         match *high < 1000.0 {
             true => write!(f, "× {ratio:.2} ({low:.2}–{high:.2})"),
             false => write!(f, "× {ratio:.2} (from {low:.2})"),

@@ -126,7 +126,7 @@ impl Measured {
     /// The median latency of the calls of one kind.
     fn p50_ms(&self, protocol: Protocol, crashes_after: Option<u32>) -> Option<f64> {
         let kind = Kind { protocol, crashes_after };
-        Some(self.loads.iter().find(|load| load.kind == kind)?.medians.p50_ms)
+        Some(self.loads.iter().find(|load| load.kind == kind)?.overall.p50_ms)
     }
 
     /// How much longer a call takes if it crashes after this many operations, in ms.
@@ -147,10 +147,10 @@ impl Figures for Measured {
     fn table(&self) -> Table {
         let row = |load: &Load| {
             let keys = [load.kind.protocol.name().to_owned(), load.kind.crash()];
-            keys.into_iter().chain(load.medians.cells()).collect()
+            keys.into_iter().chain(load.overall.cells()).collect()
         };
         Table::new(&["protocol", "crash"], &COLUMNS, self.loads.iter().map(row).collect())
-            .with_rounds(self.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
@@ -185,7 +185,7 @@ impl Figures for Measured {
             "A crash after the last operation costs {}. Without a log, all operations are done again.",
             costs.join(", ")
         )];
-        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));
         lines
     }
 
@@ -194,6 +194,6 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }

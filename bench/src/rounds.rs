@@ -1,7 +1,8 @@
 //! Loads that are measured in several rounds.
 //!
 //! The speed of a machine changes from minute to minute. So each round measures all loads that are to be
-//! compared, one after the other, and the result is the median of all rounds.
+//! compared, one after the other. A rate is the median of the rounds. A percentile is of all their calls: a median
+//! of the rounds' percentiles would hide a stall that only some rounds have.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +13,7 @@ use hdrhistogram::serialization::V2DeflateSerializer;
 use hdrhistogram::serialization::interval_log::{IntervalLogWriterBuilder, Tag};
 use serde::Serialize;
 
-use crate::load::{Calls, Pace, pace_remarks, quantile_ms};
+use crate::load::{Calls, Pace, Slowest, pace_remarks, quantile_ms};
 use crate::report::page::{RoundFigures, digits};
 use crate::report::plot::{Point, is_carried};
 
@@ -38,10 +39,10 @@ impl Repeats {
     }
 }
 
-/// The figures of a load: medians of its rounds.
+/// The figures of a load, over all its rounds.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Medians {
-    /// Successful calls per second.
+pub struct Overall {
+    /// Successful calls per second: the median of the rounds.
     pub rate_per_s: f64,
     /// The rates of the slowest round and of the fastest one.
     pub rate_range_per_s: [f64; 2],
@@ -51,6 +52,9 @@ pub struct Medians {
     pub p50_range_ms: [f64; 2],
     /// The latency that 99 of 100 calls do not exceed.
     pub p99_ms: f64,
+    /// The latencies beyond that.
+    #[serde(flatten)]
+    pub slowest: Slowest,
     /// The number of calls that succeeded, in all rounds.
     pub calls: u64,
     /// The number of calls that failed, in all rounds.
@@ -85,12 +89,12 @@ pub struct Load<Kind> {
     pub kind: Kind,
     /// The figures.
     #[serde(flatten)]
-    pub medians: Medians,
+    pub overall: Overall,
 }
 
-/// The names of the columns that [`Medians::cells`] fills.
-pub(crate) const COLUMNS: [&str; 7] =
-    ["calls/s", "range", "p50 ms", "range", "p99 ms", "failed", "calls"];
+/// The names of the columns that [`Overall::cells`] fills.
+pub(crate) const COLUMNS: [&str; 9] =
+    ["calls/s", "range", "p50 ms", "range", "p99 ms", "p99.9 ms", "max ms", "failed", "calls"];
 
 /// A load, and its calls in each round so far.
 pub(crate) struct Rounds<Kind> {
@@ -119,7 +123,7 @@ impl<Kind: Copy> Measured<Kind> {
         let mut loads = Vec::new();
         let mut latencies = Vec::new();
         for rounds in all {
-            loads.push(Load { kind: rounds.kind, medians: rounds.medians() });
+            loads.push(Load { kind: rounds.kind, overall: rounds.overall() });
             latencies.extend(rounds.intervals());
         }
         Self { loads, latencies }
@@ -136,7 +140,7 @@ impl<Kind> Rounds<Kind> {
         self.calls.push(calls);
     }
 
-    pub(crate) fn medians(&self) -> Medians {
+    pub(crate) fn overall(&self) -> Overall {
         let rates = || self.calls.iter().map(Calls::rate_per_s);
         let all = self.all();
         let mut rounds = RoundFigures::new();
@@ -151,12 +155,13 @@ impl<Kind> Rounds<Kind> {
             }
         }
 
-        Medians {
+        Overall {
             rate_per_s: median(rates()),
             rate_range_per_s: range(rates()),
-            p50_ms: median(self.quantiles_ms(0.5)),
+            p50_ms: quantile_ms(&all.latency_us, 0.5),
             p50_range_ms: range(self.quantiles_ms(0.5)),
-            p99_ms: median(self.quantiles_ms(0.99)),
+            p99_ms: quantile_ms(&all.latency_us, 0.99),
+            slowest: Slowest::of(&all.latency_us),
             calls: all.succeeded(),
             failed: all.failed,
             failure: all.failure,
@@ -196,7 +201,7 @@ impl Interval {
     }
 }
 
-impl Medians {
+impl Overall {
     /// The rate as a point of a plot.
     pub(crate) const fn rate_at(&self, x: f64) -> Point {
         Point { x, y: self.rate_per_s, range: self.rate_range_per_s }
@@ -213,14 +218,17 @@ impl Medians {
     }
 
     /// The texts for a row of a table.
-    pub(crate) fn cells(&self) -> [String; 7] {
+    pub(crate) fn cells(&self) -> [String; 9] {
         let range = |[low, high]: [f64; 2]| format!("{}–{}", digits(low), digits(high));
+        let [p999, max] = self.slowest.cells_ms();
         [
             digits(self.rate_per_s),
             range(self.rate_range_per_s),
             digits(self.p50_ms),
             range(self.p50_range_ms),
             if is_carried(0.99, self.calls) { digits(self.p99_ms) } else { String::new() },
+            p999,
+            max,
             self.failed.to_string(),
             self.calls.to_string(),
         ]
@@ -246,7 +254,7 @@ pub(crate) fn range(values: impl Iterator<Item = f64> + Clone) -> [f64; 2] {
 
 /// What a summary has to say about these loads: their pace, whether their rounds agree, and the first
 /// failure.
-pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Vec<String> {
+pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Overall>) -> Vec<String> {
     let all = Vec::from_iter(all);
     let differs = |[low, high]: [f64; 2]| high > low * ROUNDS_FACTOR_MAX;
     let uneven = all.iter().filter(|it| differs(it.rate_range_per_s) || differs(it.p50_range_ms));
@@ -258,7 +266,7 @@ pub(crate) fn remarks<'a>(all: impl IntoIterator<Item = &'a Medians>) -> Vec<Str
         )
     });
 
-    let failure = all.iter().find_map(|medians| medians.failure.as_ref());
+    let failure = all.iter().find_map(|overall| overall.failure.as_ref());
     let paced =
         all.iter().filter_map(|it| Some((&*it.name, it.pace.as_ref()?, [it.p50_ms, it.p99_ms])));
     let failure = failure.map(|it| format!("the first failure: {it}"));
@@ -312,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_medians_of_the_rounds_and_ranges_span_all_rounds() {
+    fn a_rate_is_the_median_of_the_rounds_and_ranges_span_all_rounds() {
         let mut rounds = Rounds::new((), "load".to_owned());
         rounds.add(calls(9, 10));
         rounds.add(calls(1, 30));
@@ -321,17 +329,33 @@ mod tests {
         with_failure.note(Duration::ZERO, Err(anyhow::anyhow!("refused")));
         rounds.add(with_failure);
 
-        let medians = rounds.medians();
-        assert!((medians.rate_per_s - 20.0).abs() < 0.1, "{medians:?}");
-        assert!((medians.rate_range_per_s[1] - 30.0).abs() < 0.1, "{medians:?}");
-        assert!((medians.p50_ms - 2.0).abs() < 0.1, "{medians:?}");
-        assert!((medians.p50_range_ms[1] - 9.0).abs() < 0.1, "{medians:?}");
-        assert_eq!((medians.failed, medians.failure.as_deref()), (1, Some("refused")));
+        let overall = rounds.overall();
+        assert!((overall.rate_per_s - 20.0).abs() < 0.1, "{overall:?}");
+        assert!((overall.rate_range_per_s[1] - 30.0).abs() < 0.1, "{overall:?}");
+        assert!((overall.p50_ms - 2.0).abs() < 0.1, "{overall:?}");
+        assert!((overall.p50_range_ms[1] - 9.0).abs() < 0.1, "{overall:?}");
+        assert_eq!((overall.failed, overall.failure.as_deref()), (1, Some("refused")));
 
-        let said = remarks([&medians]);
+        let said = remarks([&overall]);
         assert!(said[0].starts_with("warning: in 1 of 1 loads") && said[1].ends_with("refused"));
         rounds.calls.drain(..1);
-        assert_eq!(remarks([&rounds.medians()]), said[1..]);
+        assert_eq!(remarks([&rounds.overall()]), said[1..]);
+    }
+
+    #[test]
+    fn a_stall_in_one_round_of_ten_shows_in_the_percentiles() {
+        let mut rounds = Rounds::new((), "load".to_owned());
+        (0..9).for_each(|_| rounds.add(calls(1, 1000)));
+        rounds.add(calls(900, 200));
+        let cell = |rounds: &Rounds<()>, name| {
+            let column = COLUMNS.iter().position(|column| *column == name).unwrap();
+            rounds.overall().cells()[column].clone()
+        };
+        let cells = ["p50 ms", "p99 ms", "p99.9 ms", "max ms"].map(|name| cell(&rounds, name));
+        assert_eq!(cells, ["1.00", "900", "", "900"]);
+
+        rounds.add(calls(1, 800));
+        assert_eq!(cell(&rounds, "p99.9 ms"), "900");
     }
 
     #[test]

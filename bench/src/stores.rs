@@ -355,17 +355,17 @@ impl Figures for Measured {
     fn table(&self) -> Table {
         let row = |load: &Load<Kind>| {
             let keys = [load.kind.work.name().to_owned(), load.kind.clients.to_string()];
-            keys.into_iter().chain(load.medians.cells()).collect()
+            keys.into_iter().chain(load.overall.cells()).collect()
         };
         Table::new(&["request", "clients"], &COLUMNS, self.loads.iter().map(row).collect())
-            .with_rounds(self.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
-        let bar = |Load { kind, medians }: &Load<Kind>| Bar {
+        let bar = |Load { kind, overall }: &Load<Kind>| Bar {
             name: kind.work.name().to_owned(),
-            value: medians.p50_ms,
-            range: medians.p50_range_ms,
+            value: overall.p50_ms,
+            range: overall.p50_range_ms,
             is_highlighted: kind.work == Work::Step,
         };
         let plot = |loads: &[Load<Kind>; WORK.len()]| {
@@ -378,18 +378,18 @@ impl Figures for Measured {
     fn summary(&self) -> Vec<String> {
         let compare = |[floor, transaction, empty_call, step]: &[Load<Kind>; WORK.len()]| {
             let [least_ms, parts_ms] =
-                [floor, transaction].map(|load| load.medians.p50_ms + empty_call.medians.p50_ms);
+                [floor, transaction].map(|load| load.overall.p50_ms + empty_call.overall.p50_ms);
             format!(
                 "With {} at once, a call with a SQL step takes {} ms. That is {} times a plain \
                  transaction plus an empty keyed call, {} ms, and {} times the floor plus such a call.",
                 step.kind.clients,
-                digits(step.medians.p50_ms),
-                digits(step.medians.p50_ms / parts_ms),
+                digits(step.overall.p50_ms),
+                digits(step.overall.p50_ms / parts_ms),
                 digits(parts_ms),
-                digits(step.medians.p50_ms / least_ms)
+                digits(step.overall.p50_ms / least_ms)
             )
         };
-        let remarks = remarks(self.loads.iter().map(|load| &load.medians));
+        let remarks = remarks(self.loads.iter().map(|load| &load.overall));
         self.by_clients().iter().map(compare).chain(remarks).collect()
     }
 
@@ -398,6 +398,6 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }

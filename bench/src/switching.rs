@@ -196,7 +196,7 @@ impl Load<'_> {
 
     /// Starts calls on a schedule, for the time `lasting`.
     async fn run(&self, protocol: Protocol, reads_percent: u32, lasting: Duration) -> Calls {
-        let schedule = Schedule::lasting(lasting, f64::from(self.rate));
+        let schedule = Schedule::round(lasting, f64::from(self.rate));
         open_loop(schedule, self.calls(protocol, reads_percent)).await
     }
 

@@ -114,11 +114,11 @@ impl Delays {
         self.medians_ns.push(median(round_ns.into_iter().map(|ns| ns as f64)) as u64);
     }
 
-    /// The median of the rounds' medians, in ns. This is the figure to compare.
+    /// The median of all rounds, in ns. This is the figure to compare.
     #[must_use]
     #[expect(clippy::cast_precision_loss, reason = "times far below 2^53 ns")]
     pub fn median_ns(&self) -> f64 {
-        median(self.medians_ns.iter().map(|ns| *ns as f64))
+        self.all_ns.value_at_quantile(0.5) as f64
     }
 }
 

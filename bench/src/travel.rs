@@ -12,7 +12,7 @@ use crate::demo::{Protocol, deploy, fresh_seed, populate, send_mix_request};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{self, COLUMNS, Interval, Medians, Repeats, Rounds, median, remarks};
+use crate::rounds::{self, COLUMNS, Interval, Overall, Repeats, Rounds, median, remarks};
 
 /// The number of clients with which the highest rate is measured.
 const CLIENTS: u32 = 64;
@@ -81,7 +81,7 @@ impl Benchmark for Options {
         for round in 1..=self.repeats.rounds {
             for rounds in &mut loads {
                 let Kind { protocol, asked_per_s, .. } = rounds.kind;
-                let schedule = Schedule::lasting(self.repeats.lasting(), asked_per_s);
+                let schedule = Schedule::round(self.repeats.lasting(), asked_per_s);
                 let request = requests(&gateways, protocol);
                 rounds.add(open_loop(schedule, move |number| request(0, number)).await);
             }
@@ -137,7 +137,7 @@ impl Measured {
 
     /// The load in % up to which all loads are steady. `None`: even the lowest load is not steady.
     fn steady_percent(&self, protocol: Protocol) -> Option<u32> {
-        let is_steady = |load: &&Load| load.medians.p99_ms <= STEADY_FACTOR * load.medians.p50_ms;
+        let is_steady = |load: &&Load| load.overall.p99_ms <= STEADY_FACTOR * load.overall.p50_ms;
         self.loads_under(protocol).take_while(is_steady).last().map(|load| load.kind.load_percent)
     }
 }
@@ -147,19 +147,19 @@ impl Figures for Measured {
         let row = |load: &Load| {
             let Kind { protocol, load_percent, asked_per_s } = load.kind;
             let keys = [protocol.name().to_owned(), load_percent.to_string()];
-            keys.into_iter().chain([digits(asked_per_s)]).chain(load.medians.cells()).collect()
+            keys.into_iter().chain([digits(asked_per_s)]).chain(load.overall.cells()).collect()
         };
         let loads = || Protocol::FIXED.into_iter().flat_map(|protocol| self.loads_under(protocol));
         let figures: Vec<&str> = ["asked/s"].into_iter().chain(COLUMNS).collect();
         Table::new(&["protocol", "load %"], &figures, loads().map(row).collect())
-            .with_rounds(loads().map(|load| &load.medians))
+            .with_rounds(loads().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
-        let plot = |title, point: fn(&Medians, f64) -> Point| {
+        let plot = |title, point: fn(&Overall, f64) -> Point| {
             let line = |protocol: Protocol| {
                 let loads = self.loads_under(protocol);
-                let points = loads.map(|load| point(&load.medians, load.kind.asked_per_s));
+                let points = loads.map(|load| point(&load.overall, load.kind.asked_per_s));
                 Line::new(protocol.name(), points)
             };
             Plot {
@@ -172,8 +172,8 @@ impl Figures for Measured {
             .svg()
         };
 
-        plot("Median latency", Medians::p50_at)
-            + &plot("99th percentile of latency", Medians::p99_at)
+        plot("Median latency", Overall::p50_at)
+            + &plot("99th percentile of latency", Overall::p99_at)
     }
 
     fn summary(&self) -> Vec<String> {
@@ -192,7 +192,7 @@ impl Figures for Measured {
             let name = protocol.name();
             Some(format!("{name}: at most {} requests a second. {steady}", digits(highest_per_s)))
         };
-        let remarks = remarks(self.loads.iter().map(|load| &load.medians));
+        let remarks = remarks(self.loads.iter().map(|load| &load.overall));
         Protocol::FIXED.into_iter().filter_map(about).chain(remarks).collect()
     }
 
@@ -201,6 +201,6 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }

@@ -97,8 +97,14 @@ fn a_users_function_is_measured_on_two_clusters_with_its_stages() {
         let side = &figures["clusters"][index];
         let us = |stage: &str| side["loads"][1]["median_us"][stage].as_f64().unwrap();
         assert!(us("function") > 0.0 && us("sequencer") > 0.0, "{output}");
-        // The first call, 7 to warm up, and 28 in the rounds.
-        assert_eq!(run(dev, &["invoke", "count", "b"]).trim(), "19");
+        // The first call, 7 to warm up, and 28 in the rounds, or more after a stall.
+        let in_rounds: u64 =
+            (0..2).map(|load| side["loads"][load]["calls"].as_u64().unwrap()).sum();
+        assert!(in_rounds >= 28, "{output}");
+        assert_eq!(
+            run(dev, &["invoke", "count", "b"]).trim(),
+            ((8 + in_rounds) / 2 + 1).to_string()
+        );
     }
 
     bench(&scratch, &["compare", "report", "report", "--page=both.html"]);

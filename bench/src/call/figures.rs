@@ -12,14 +12,14 @@ use crate::ratio::Ratio;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution, is_carried};
 use crate::report::stack;
-use crate::rounds::{COLUMNS, Interval, Medians, median, merged, remarks};
+use crate::rounds::{COLUMNS, Interval, Overall, median, merged, remarks};
 
 /// The name of the figure for the processor time of a call.
 const PROCESSOR: &str = "processor µs";
 
 #[derive(Serialize)]
 pub(super) struct Measured {
-    clusters: Vec<Side<Medians>>,
+    clusters: Vec<Side<Overall>>,
     /// The second cluster beside the first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     comparisons: Vec<Comparison>,
@@ -40,13 +40,13 @@ pub(crate) struct Side<M = Plotted> {
 pub(crate) struct Row<M> {
     load: String,
     #[serde(flatten)]
-    medians: M,
+    overall: M,
     /// The stages of the median call, and of the slowest hundredth.
     median_us: Split,
     slowest_us: Split,
 }
 
-/// What the plots need of [`Medians`]. They are drawn from the JSON, so that `compare` can draw them, too.
+/// What the plots need of [`Overall`]. They are drawn from the JSON, so that `compare` can draw them, too.
 #[derive(Deserialize)]
 pub(crate) struct Plotted {
     rate_per_s: f64,
@@ -93,61 +93,74 @@ impl Measured {
         }
     }
 
-    fn rows(&self) -> impl Iterator<Item = &Row<Medians>> {
+    fn rows(&self) -> impl Iterator<Item = &Row<Overall>> {
         self.clusters.iter().flat_map(|side| &side.loads)
     }
 }
 
-impl Row<Medians> {
+impl Row<Overall> {
     fn new(load: Load, track: &Track) -> Self {
-        let mut medians = track.rounds.medians();
+        let mut overall = track.rounds.overall();
         if !track.processor_us.is_empty() {
-            medians.rounds.insert(PROCESSOR.to_owned(), track.processor_us.clone());
+            overall.rounds.insert(PROCESSOR.to_owned(), track.processor_us.clone());
         }
-        let slowest_us = is_carried(0.99, medians.calls).then(|| track.stages.split(0.99..1.0));
+        let slowest_us = is_carried(0.99, overall.calls).then(|| track.stages.split(0.99..1.0));
         let (median_us, slowest_us) =
             (track.stages.split(0.45..0.55), slowest_us.unwrap_or_default());
-        Self { load: load.to_string(), medians, median_us, slowest_us }
+        Self { load: load.to_string(), overall, median_us, slowest_us }
     }
 }
 
 fn compare(trial: &Trial) -> Vec<Comparison> {
     let [first, second] = &trial.tracks[..] else { return Vec::new() };
-    let [first, second] = [first, second].map(|track| Row::new(trial.load, track).medians.rounds);
+    let sides = [first, second].map(|track| Row::new(trial.load, track).overall);
+    let of_all_calls = |ms: fn(&Overall) -> Option<f64>| Some([ms(&sides[0])?, ms(&sides[1])?]);
 
-    let compare_in = |(figure, of_slices): (&'static str, Option<&Vec<f64>>)| {
-        let (first, second) = (first.get(figure).filter(|it| !it.is_empty())?, second.get(figure)?);
+    let compare_in = |(figure, of_slices, of_calls): (_, Option<&Vec<f64>>, Option<[f64; 2]>)| {
+        let [first, second] = sides.each_ref().map(|side| side.rounds.get(figure));
+        let (first, second) = (first.filter(|it| !it.is_empty())?, second?);
         let of_rounds = first.iter().zip(second).map(|(first, second)| second / first).collect();
-        let ratio = Ratio::paired(of_slices.unwrap_or(&of_rounds))?;
-        let [first, second] = [first, second].map(|rounds| median(rounds.iter().copied()));
+        let mut ratio = Ratio::paired(of_slices.unwrap_or(&of_rounds))?;
+        if let (None, Some([first, second])) = (of_slices, of_calls) {
+            ratio = ratio.of_all_calls(second / first);
+        }
+
+        let [first, second] =
+            of_calls.unwrap_or([first, second].map(|rounds| median(rounds.iter().copied())));
         let (load, verdict) = (trial.load.to_string(), ratio.verdict(figure));
         Some(Comparison { load, figure, first, second, ratio, verdict })
     };
     // A slice is too short for a tail.
     let [p50, rate] = trial.ratios.each_ref().map(Some);
-    let figures = [("p50 ms", p50), ("p99 ms", None), ("calls/s", rate), (PROCESSOR, None)];
+    let figures = [
+        ("p50 ms", p50, of_all_calls(|it| Some(it.p50_ms))),
+        ("p99 ms", None, of_all_calls(|it| Some(it.p99_ms))),
+        ("p99.9 ms", None, of_all_calls(|it| it.slowest.p999_ms)),
+        ("calls/s", rate, None),
+        (PROCESSOR, None, None),
+    ];
     figures.into_iter().filter_map(compare_in).collect()
 }
 
 impl Figures for Measured {
     fn table(&self) -> Table {
-        let row = |Row { medians, .. }: &Row<Medians>| {
-            [medians.name.clone()].into_iter().chain(medians.cells()).collect()
+        let row = |Row { overall, .. }: &Row<Overall>| {
+            [overall.name.clone()].into_iter().chain(overall.cells()).collect()
         };
         Table::new(&["load"], &COLUMNS, self.rows().map(row).collect())
-            .with_rounds(self.rows().map(|row| &row.medians))
+            .with_rounds(self.rows().map(|row| &row.overall))
     }
 
     fn plots(&self) -> String {
         let sides = Vec::<Side>::deserialize(serde_json::json!(self.clusters)).unwrap_or_default();
         let merged = merged(&self.latencies);
-        let loads = self.rows().map(|row| (row.medians.name.clone(), &merged[&*row.medians.name]));
+        let loads = self.rows().map(|row| (row.overall.name.clone(), &merged[&*row.overall.name]));
         plots(&sides) + &distribution("Latency of all calls", loads)
     }
 
     fn summary(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for Row { medians: Medians { name, .. }, median_us, slowest_us, .. } in self.rows() {
+        for Row { overall: Overall { name, .. }, median_us, slowest_us, .. } in self.rows() {
             lines.extend(describe(&format!("{name}: the median call"), median_us));
             lines.extend(describe(&format!("{name}: the slowest hundredth"), slowest_us));
         }
@@ -172,7 +185,7 @@ impl Figures for Measured {
         if self.clusters.len() > 1 && self.comparisons.is_empty() {
             lines.push("A comparison needs at least two rounds with successful calls.".to_owned());
         }
-        lines.extend(remarks(self.rows().map(|row| &row.medians)));
+        lines.extend(remarks(self.rows().map(|row| &row.overall)));
         lines
     }
 
@@ -181,7 +194,7 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.rows().map(|row| row.medians.failed).sum()
+        self.rows().map(|row| row.overall.failed).sum()
     }
 }
 
@@ -210,7 +223,7 @@ pub(crate) fn plots(sides: &[Side]) -> String {
 fn plot_by_load(sides: &[Side]) -> String {
     let mut lines = Vec::new();
     for Side { name, loads, .. } in sides.iter().filter(|side| side.loads.len() > 1) {
-        let all = || loads.iter().map(|row| &row.medians);
+        let all = || loads.iter().map(|row| &row.overall);
         let p50 =
             |it: &Plotted| Point { x: it.rate_per_s.round(), y: it.p50_ms, range: it.p50_range_ms };
         lines.push(Line::new(label(name, "p50"), all().map(p50)));

@@ -145,7 +145,7 @@ impl Trial {
         let (mut tracks, mut slice) =
             (Vec::new(), if callers.len() == 1 { round } else { SLICE_MIN });
         for caller in callers {
-            let (calls, _) = caller.load(load, WARM_UP).await;
+            let (calls, _) = caller.load(load, WARM_UP, Schedule::lasting).await;
             let latency = Duration::from_micros(calls.latency_us.value_at_quantile(0.5));
             let gap = calls.elapsed.div_f64(calls.succeeded().max(1) as f64);
             slice = slice.max(SLICE_CALLS_MIN * latency.max(gap));
@@ -164,7 +164,8 @@ impl Trial {
         for _ in 0..self.slices {
             let first = usize::from(random_from(fresh_seed()).is_multiple_of(2));
             for side in (0..callers.len()).map(|turn| (first + turn) % callers.len()) {
-                let (calls, stages) = callers[side].load(self.load, lasting / self.slices).await;
+                let (calls, stages) =
+                    callers[side].load(self.load, lasting / self.slices, Schedule::round).await;
                 slices[side].push([quantile_ms(&calls.latency_us, 0.5), calls.rate_per_s()]);
                 rounds[side].merge(&calls);
                 self.tracks[side].stages.merge(stages);
@@ -206,14 +207,19 @@ impl Caller {
         async move { Ok(returned(caller.gateways.ask(&request).await?)?.server_timing) }
     }
 
-    async fn load(self: &Arc<Self>, load: Load, lasting: Duration) -> (Calls, ByLatency) {
+    async fn load(
+        self: &Arc<Self>,
+        load: Load,
+        lasting: Duration,
+        schedule: fn(Duration, f64) -> Schedule,
+    ) -> (Calls, ByLatency) {
         let caller = Arc::clone(self);
         match load {
             Load::Clients(clients) => {
                 closed_loop_with(clients, lasting, move |_, _| caller.call()).await
             }
             Load::Rate(rate, arrivals) => {
-                let schedule = Schedule { arrivals, ..Schedule::lasting(lasting, rate.into()) };
+                let schedule = Schedule { arrivals, ..schedule(lasting, rate.into()) };
                 open_loop_with(schedule, move |_| caller.call()).await
             }
         }

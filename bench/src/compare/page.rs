@@ -50,8 +50,9 @@ fn bars(runs: &[Run], benchmark: &str) -> String {
     for key in keys {
         let bars = runs.iter().zip(&all).filter_map(|(run, figures)| {
             let value = figures.get(key)?;
-            let range = range(value.rounds.iter().copied().chain([value.median]));
-            Some(Bar { name: run.name.clone(), value: value.median, range, is_highlighted: true })
+            let (rounds, value) = (&value.rounds, value.of_all_calls.unwrap_or(value.median));
+            let range = range(rounds.iter().copied().chain([value]));
+            Some(Bar { name: run.name.clone(), value, range, is_highlighted: true })
         });
         let title = format!("{}: {}", key.measured, key.figure);
         plots += &Bars { title: &title, bars: bars.collect(), extends_to: 0.0 }.svg();

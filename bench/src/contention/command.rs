@@ -61,7 +61,10 @@ fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Round>, 
     };
 
     if !options.json {
-        print("clients  load        calls/s    p50 ms    p99 ms    calls   failed  happened");
+        print(
+            "clients  load        calls/s    p50 ms    p99 ms  p99.9 ms    max ms    calls   failed  \
+             happened",
+        );
     }
 
     let is_compared = [1, MANY_CLIENTS].iter().all(|clients| options.clients.contains(clients));
@@ -81,10 +84,12 @@ fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Round>, 
 fn print_round(round: &Round) {
     let Round { clients, counter, orders, dispatched } = round;
     for (name, load) in [("counter", counter), ("orders", orders)] {
-        let Load { rate_per_s, p50_ms, p99_ms, succeeded, failed, happened, failure } = load;
+        let Load { rate_per_s, p50_ms, p99_ms, slowest, succeeded, failed, happened, failure } =
+            load;
+        let [p999, max] = slowest.cells_ms();
         print(&format!(
-            "{clients:>7}  {name:<9} {rate_per_s:>9.0} {p50_ms:>9.1} {p99_ms:>9.1} {succeeded:>8} \
-             {failed:>8} {happened:>9}"
+            "{clients:>7}  {name:<9} {rate_per_s:>9.0} {p50_ms:>9.1} {p99_ms:>9.1} {p999:>9} {max:>9} \
+             {succeeded:>8} {failed:>8} {happened:>9}"
         ));
         failure.iter().for_each(|failure| print(&format!("  the first failure: {failure}")));
     }

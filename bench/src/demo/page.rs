@@ -2,7 +2,7 @@
 
 use super::results::{self, Verdict};
 use super::{Outcome, time_line};
-use crate::load::quantile_ms;
+use crate::load::{Slowest, quantile_ms};
 use crate::report::page::{Provenance, STYLE, Table, digits, escape};
 use crate::report::plot::{distribution, is_carried};
 
@@ -102,8 +102,17 @@ fn latency_table(outcomes: &[Outcome]) -> Table {
             false => "too few requests".to_owned(),
         };
         let (name, appends) = (outcome.protocol.name().to_owned(), outcome.appends_per_request());
-        vec![name, calls.succeeded().to_string(), format!("{appends:.2}"), ms(0.5), ms(0.9)]
+        let [p999, max] = Slowest::of(&calls.latency_us).cells_ms();
+        let (requests, appends) = (calls.succeeded().to_string(), format!("{appends:.2}"));
+        vec![name, requests, appends, ms(0.5), ms(0.9), p999, max]
     };
-    let figures = ["requests", "appends per request", "median, ms", "9 of 10 within, ms"];
+    let figures = [
+        "requests",
+        "appends per request",
+        "median, ms",
+        "9 of 10 within, ms",
+        "p99.9, ms",
+        "longest, ms",
+    ];
     Table::new(&["protocol"], &figures, outcomes.iter().map(row).collect())
 }

@@ -89,6 +89,7 @@ pub(super) fn json(outcomes: &[Outcome], provenance: &Provenance) -> Value {
             "contradicted": outcome.findings.contradicted,
             "p50_us": latency_us.value_at_quantile(0.5),
             "p99_us": latency_us.value_at_quantile(0.99),
+            "max_us": latency_us.max(),
             "appends_per_request": outcome.appends_per_request(),
             "examples": outcome.findings.examples,
         });
@@ -139,7 +140,8 @@ pub(super) fn other_faults(outcomes: &[Outcome]) -> Vec<String> {
 /// The table for the terminal. It has the kills by role: workers, engines, storage nodes and sequencers.
 pub(super) fn table(outcomes: &[Outcome]) -> String {
     let mut text = String::from(
-        "protocol        p50 ms   p99 ms  appends/req confirmed  effects  kills w/e/s/q   lost  doubled\n",
+        "protocol        p50 ms   p99 ms   max ms  appends/req confirmed  effects  kills w/e/s/q   lost  \
+         doubled\n",
     );
     for outcome in outcomes {
         let latency_us = outcome.latency().latency_us;
@@ -150,10 +152,11 @@ pub(super) fn table(outcomes: &[Outcome]) -> String {
         // Writing to a string cannot fail.
         writeln!(
             text,
-            "{:<14} {:>7} {:>8} {:>12.2} {:>9} {:>8} {:>14} {:>6} {:>8}",
+            "{:<14} {:>7} {:>8} {:>8} {:>12.2} {:>9} {:>8} {:>14} {:>6} {:>8}",
             outcome.protocol.name(),
             digits(quantile_ms(&latency_us, 0.5)),
             digits(quantile_ms(&latency_us, 0.99)),
+            digits(quantile_ms(&latency_us, 1.0)),
             outcome.appends_per_request(),
             outcome.acknowledged,
             outcome.findings.effects,

@@ -13,7 +13,7 @@ use halfmoon_verify::Report;
 use serde_json::json;
 
 use super::figures::{Figure, Space, Verdict, figures, space};
-use super::{Options, Outcome, Sample, compare, run_load, sleepers, sum_of_counters};
+use super::{Latency, Options, Outcome, Sample, compare, run_load, sleepers, sum_of_counters};
 use crate::cluster::{
     Local, OwnCluster, Shape, log_files_hint, run_until_interrupted, verify, with_directory,
 };
@@ -135,7 +135,7 @@ async fn load_and_restart(
     };
 
     if !options.json {
-        print("minutes   calls/s    p50 ms    p99 ms");
+        print(&format!("minutes   calls/s {}", Latency::HEADER));
     }
 
     let own = OwnCluster::start(state, SHAPE, &options.local.settings, common)?;
@@ -151,8 +151,8 @@ async fn load_and_restart(
 }
 
 fn print_sample(sample: &Sample) {
-    let Sample { seconds, rate_per_s, p50_ms, p99_ms, .. } = sample;
-    print(&format!("{:>7.1} {rate_per_s:>9.0} {p50_ms:>9.1} {p99_ms:>9.1}", seconds / 60.0));
+    let Sample { seconds, rate_per_s, latency, .. } = sample;
+    print(&format!("{:>7.1} {rate_per_s:>9.0} {}", seconds / 60.0, latency.cells()));
 }
 
 fn show(options: &Arguments, results: &RunResults) {
@@ -174,6 +174,8 @@ fn show(options: &Arguments, results: &RunResults) {
         ));
     }
 
+    let Latency { p50_ms, p99_ms, slowest } = outcome.latency;
+    print(&format!("all calls: p50 {p50_ms:.1} ms, p99 {p99_ms:.1} ms, {}", slowest.described()));
     let Outcome { succeeded, failed, counted, happened, kills, live_bytes, .. } = outcome;
     print(&format!(
         "calls {succeeded}, failed {failed}; counted {counted}, happened {happened}; kills {kills}"

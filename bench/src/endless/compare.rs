@@ -9,8 +9,7 @@ use halfmoon_cluster::settings::NodeSettings;
 use serde_json::json;
 
 use super::command::{Arguments, SHAPE};
-use super::figures::{Latency, latency};
-use super::{Options, run_load};
+use super::{Latency, Options, run_load};
 use crate::cluster::{OwnCluster, run_until_interrupted, with_directory};
 use crate::rounds::median;
 
@@ -41,7 +40,7 @@ impl Garbage {
 
 pub(super) fn run(options: &Arguments, pairs: u32, common: &Common) -> anyhow::Result<ExitCode> {
     if !options.json {
-        print("garbage    p50 ms    p99 ms");
+        print(&format!("garbage   {}", Latency::HEADER));
     }
 
     let mut measured = Vec::new();
@@ -94,12 +93,10 @@ fn measure(options: &Arguments, garbage: Garbage, common: &Common) -> anyhow::Re
     })?;
     anyhow::ensure!(outcome.is_exact(), "a call failed or did not happen once: {outcome:?}");
 
-    let latency = latency(&outcome);
     if !options.json {
-        let name = garbage.name();
-        print(&format!("{name:<9} {:>7.2} {:>9.2}", latency.p50_ms, latency.p99_ms));
+        print(&format!("{:<9} {}", garbage.name(), outcome.latency.cells()));
     }
-    Ok(latency)
+    Ok(outcome.latency)
 }
 
 /// Divides a figure with garbage collection by the same figure without it. Returns the median of all pairs.

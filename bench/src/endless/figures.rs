@@ -7,7 +7,6 @@ use serde::Serialize;
 
 use super::trend::{Measurement, Trend};
 use super::{Outcome, Sample};
-use crate::rounds::median;
 
 /// A trend leaves out the beginning of the load: this much time, or a third of the load's duration if that is
 /// less.
@@ -129,21 +128,6 @@ fn bar_of_height(share: f64) -> char {
     BARS[BARS.len() - 1]
 }
 
-/// The usual latency of a load's calls.
-#[derive(Clone, Copy, Debug, Serialize)]
-pub(super) struct Latency {
-    /// The median.
-    pub(super) p50_ms: f64,
-    /// The time within which 99 of 100 calls end.
-    pub(super) p99_ms: f64,
-}
-
-/// The medians of the latencies of all samples.
-pub(super) fn latency(outcome: &Outcome) -> Latency {
-    let median_of = |figure: fn(&Sample) -> f64| median(outcome.samples.iter().map(figure));
-    Latency { p50_ms: median_of(|sample| sample.p50_ms), p99_ms: median_of(|sample| sample.p99_ms) }
-}
-
 /// The disk space that a storage node has used, and its limit, in MiB.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct Space {
@@ -188,8 +172,8 @@ pub(super) fn figures(outcome: &Outcome) -> Vec<Figure> {
         Figure::judged("memory, sequencer", "MiB", memory("sequencer"), SEQUENCER_NOISE_MIB),
         Figure::judged("memory, storage", "MiB", memory("storage"), STORAGE_NOISE_MIB),
         Figure::judged("memory, engine", "MiB", memory("engine"), ENGINE_NOISE_MIB),
-        Figure::new("latency, p50", "ms", over_time(|sample| sample.p50_ms)),
-        Figure::new("latency, p99", "ms", over_time(|sample| sample.p99_ms)),
+        Figure::new("latency, p50", "ms", over_time(|sample| sample.latency.p50_ms)),
+        Figure::new("latency, p99", "ms", over_time(|sample| sample.latency.p99_ms)),
         Figure::new("calls per second", "/s", over_time(|sample| sample.rate_per_s)),
     ]
 }
@@ -217,10 +201,11 @@ mod tests {
     use halfmoon_cluster::supervisor::Usage;
 
     use super::*;
+    use crate::endless::Latency;
 
     fn sample(minute: u32, nodes: Vec<Usage>) -> Sample {
         let seconds = f64::from(minute) * 60.0;
-        Sample { seconds, rate_per_s: 100.0, p50_ms: 5.0, p99_ms: 20.0, nodes }
+        Sample { seconds, rate_per_s: 100.0, latency: Latency::default(), nodes }
     }
 
     fn engine(process: u32, mib: u32) -> Usage {

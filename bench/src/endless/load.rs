@@ -13,8 +13,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::functions::{CUSTOMERS, CUSTOMERS_WITH_PHOTO, Customer};
-use super::{CARTS_NAMESPACE, NAMESPACE, Sample, Usage};
-use crate::load::{histogram, quantile_ms};
+use super::{CARTS_NAMESPACE, Latency, NAMESPACE, Sample, Usage};
+use crate::load::histogram;
 use crate::random::random_from;
 
 /// How long a call may take, with all attempts, before it counts as failed.
@@ -26,6 +26,8 @@ const COUNTERS: u64 = 64;
 pub(super) struct Clients {
     running: JoinSet<()>,
     shared: Arc<Shared>,
+    /// The latencies of all earlier samples, in µs.
+    sampled_us: Histogram<u64>,
 }
 
 /// What all clients share: the flag that stops them, and the figures of their calls so far.
@@ -43,6 +45,7 @@ struct Shared {
 
 /// The calls of a whole load.
 pub(super) struct AllCalls {
+    pub(super) latency: Latency,
     pub(super) succeeded: u64,
     pub(super) failed: u64,
     /// The error of the first failed call.
@@ -135,22 +138,22 @@ impl Clients {
         for client in 0..clients {
             running.spawn(send_calls(Arc::clone(gateways), Arc::clone(&shared), client));
         }
-        Self { running, shared }
+        Self { running, shared, sampled_us: histogram() }
     }
 
     /// The figures since the last sample. `at` is the time since the load began, and `elapsed` is the time
     /// since the last sample.
-    pub(super) fn sample(&self, at: Duration, elapsed: Duration, nodes: Vec<Usage>) -> Sample {
+    pub(super) fn sample(&mut self, at: Duration, elapsed: Duration, nodes: Vec<Usage>) -> Sample {
         let mut latency_us = self.shared.latency_us.lock().unwrap_or_else(PoisonError::into_inner);
         #[expect(clippy::cast_precision_loss, reason = "a count of calls, far below 2^53")]
         let calls = latency_us.len() as f64;
         let sample = Sample {
             seconds: at.as_secs_f64(),
             rate_per_s: calls / elapsed.as_secs_f64(),
-            p50_ms: quantile_ms(&latency_us, 0.5),
-            p99_ms: quantile_ms(&latency_us, 0.99),
+            latency: Latency::of(&latency_us),
             nodes,
         };
+        self.sampled_us += &*latency_us;
         latency_us.reset();
         sample
     }
@@ -161,7 +164,9 @@ impl Clients {
         while let Some(ended) = self.running.join_next().await {
             ended?;
         }
+        self.sampled_us += &*self.shared.latency_us.lock().unwrap_or_else(PoisonError::into_inner);
         Ok(AllCalls {
+            latency: Latency::of(&self.sampled_us),
             succeeded: self.shared.succeeded.load(Ordering::Relaxed),
             failed: self.shared.failed.load(Ordering::Relaxed),
             failure: self.shared.failure.get().cloned(),

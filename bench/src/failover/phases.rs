@@ -36,6 +36,9 @@ pub(super) struct Phases {
     pub(super) noticed_ms: Option<f64>,
     /// How long the node was down.
     pub(super) down_ms: f64,
+    /// The latencies of each phase.
+    #[serde(skip)]
+    pub(super) latencies_ns: [Vec<u64>; 3],
 }
 
 /// The moments of a run, in ns.
@@ -73,6 +76,7 @@ pub(super) fn measure(appends: &[Append], moments: Moments) -> Phases {
         stall_back_ms: ms(longest_gap_ns(&answers_ns, back_ns..u64::MAX)),
         noticed_ms: noticed_ns.map(|at_ns| ms(at_ns.saturating_sub(died_ns))),
         down_ms: Duration::from_nanos(back_ns.saturating_sub(died_ns)).as_secs_f64() * 1e3,
+        latencies_ns: [before, down, back],
     }
 }
 

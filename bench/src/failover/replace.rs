@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use super::{
     ANSWERS_WITHIN, Answer, Append, Arguments, BUSY_PAUSE_NS, SharedAppends, answers_ns, append,
-    latencies_ns, longest_gap_ns, ms, payload, percentile,
+    latencies_ns, longest_gap_ns, ms, payload, percentile, slowest,
 };
 use crate::log_client::{LogClient, nanos};
 use crate::random::random_from;
@@ -56,6 +56,9 @@ struct Phase {
     p50_ms: f64,
     /// The latency that 99 of 100 of them do not exceed.
     p99_ms: f64,
+    /// The same for 999 of 1,000, if there are enough.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    p999_ms: Option<f64>,
     /// The longest latency of these appends.
     latency_max_ms: f64,
     /// The longest gap between two consecutive acknowledgements, of all gaps that ended in this phase.
@@ -249,6 +252,7 @@ fn measure(appends: &[Append], begin_ns: u64, phase_ends: &[PhaseEnd]) -> Vec<Ph
             appends: latencies_ns.len() as u64,
             p50_ms: ms(percentile(&latencies_ns, 50)),
             p99_ms: ms(percentile(&latencies_ns, 99)),
+            p999_ms: slowest(&latencies_ns).p999_ms,
             latency_max_ms: ms(latencies_ns.last().copied().unwrap_or(0)),
             gap_ms: ms(longest_gap_ns(&answers_ns, from_ns..*end_ns)),
         });

@@ -4,7 +4,7 @@
 use halfmoon_cluster::output::print;
 use serde_json::{Value, json};
 
-use super::{Phases, Run, median_and_worst};
+use super::{Phases, Run, median_and_worst, ms, percentile, slowest};
 
 pub(super) const HEADER: &str = "       before ms          node down ms              back ms   p50, by \
      before   longest stall ms  lane lost\n  run   p50     p99       p50     p99       p50     p99    \
@@ -35,18 +35,23 @@ fn of_all_runs(runs: &[Run], figure: fn(&Phases) -> f64) -> (f64, f64) {
     median_and_worst(runs.iter().filter_map(|run| run.phases.as_ref()).map(figure))
 }
 
+/// The latencies of each phase in all runs together, sorted.
+fn latencies_ns(runs: &[Run]) -> [Vec<u64>; 3] {
+    std::array::from_fn(|phase| {
+        let all = runs.iter().filter_map(|run| run.phases.as_ref());
+        let mut all = Vec::from_iter(all.flat_map(|it| &it.latencies_ns[phase]).copied());
+        all.sort_unstable();
+        all
+    })
+}
+
 pub(super) fn show(runs: &[Run]) {
-    let median = |figure| of_all_runs(runs, figure).0;
-    print(&format!(
-        "p50 and p99, medians: {:.2} and {:.2} ms before, {:.2} and {:.2} ms while the node is down, \
-         {:.2} and {:.2} ms after it is back",
-        median(|phases| phases.p50_before_ms),
-        median(|phases| phases.p99_before_ms),
-        median(|phases| phases.p50_down_ms),
-        median(|phases| phases.p99_down_ms),
-        median(|phases| phases.p50_back_ms),
-        median(|phases| phases.p99_back_ms),
-    ));
+    let phases = ["before", "while the node is down", "after it is back"];
+    for (phase, all) in phases.into_iter().zip(latencies_ns(runs)) {
+        let [p50, p99] = [50, 99].map(|percent| ms(percentile(&all, percent)));
+        let slowest = slowest(&all).described();
+        print(&format!("all appends {phase}: p50 {p50:.2} ms, p99 {p99:.2} ms, {slowest}"));
+    }
 
     let (down, down_worst) = of_all_runs(runs, |phases| phases.p50_down_ratio);
     let (back, back_worst) = of_all_runs(runs, |phases| phases.p50_back_ratio);
@@ -86,16 +91,17 @@ pub(super) fn as_json(runs: &[Run]) -> Value {
     let worst = |figure| of_all_runs(runs, figure).1;
     let lane_lost_ms = lane_lost_ms(runs);
     let (lost_median_ms, lost_worst_ms) = median_and_worst(lane_lost_ms.iter().copied());
+    let [before, down, back] = latencies_ns(runs);
 
     // If no lane went down, there is no figure.
     let if_any = |ms: f64| (!lane_lost_ms.is_empty()).then_some(ms);
     json!({
-        "p50_before_ms": median(|phases| phases.p50_before_ms),
-        "p99_before_ms": median(|phases| phases.p99_before_ms),
-        "p50_down_ms": median(|phases| phases.p50_down_ms),
-        "p99_down_ms": median(|phases| phases.p99_down_ms),
-        "p50_back_ms": median(|phases| phases.p50_back_ms),
-        "p99_back_ms": median(|phases| phases.p99_back_ms),
+        "p50_before_ms": ms(percentile(&before, 50)),
+        "p99_before_ms": ms(percentile(&before, 99)),
+        "p50_down_ms": ms(percentile(&down, 50)),
+        "p99_down_ms": ms(percentile(&down, 99)),
+        "p50_back_ms": ms(percentile(&back, 50)),
+        "p99_back_ms": ms(percentile(&back, 99)),
         "p50_down_median_ratio": median(|phases| phases.p50_down_ratio),
         "p50_down_worst_ratio": worst(|phases| phases.p50_down_ratio),
         "p50_back_median_ratio": median(|phases| phases.p50_back_ratio),

@@ -13,7 +13,7 @@ use super::Caller;
 use crate::load::{Calls, EndedCall, Notes, Schedule, open_loop_with, quantile_ms};
 use crate::report::page::digits;
 use crate::report::plot::{Axis, Line, Plot, Point, Width, is_carried};
-use crate::rounds::{Interval, Medians, Rounds};
+use crate::rounds::{Interval, Overall, Rounds};
 
 const NAME: &str = "update on a schedule";
 /// The load is cut into this many rounds, so that it can be compared with another one.
@@ -28,7 +28,7 @@ pub(super) struct Tail {
     bare_flush: Option<Series>,
     /// The figures of the calls for the table.
     #[serde(skip)]
-    pub(super) medians: Medians,
+    pub(super) overall: Overall,
 }
 
 /// The latencies of calls or flushes. They count from the scheduled starts.
@@ -78,7 +78,7 @@ impl Tail {
             async move { call.await.map(|()| (due, round)) }
         };
         let (all, ByTime { mut samples, rounds }) = open_loop_with(schedule, call).await;
-        let medians = medians(&all, rounds);
+        let overall = overall(&all, rounds);
         samples.all = all;
 
         let mut bare_flush = None;
@@ -86,7 +86,7 @@ impl Tail {
             let times = flushes.await?.context("cannot flush beside the cluster")?;
             bare_flush = Some(Samples::in_turn(schedule, times.concat()).series(lasting));
         }
-        Ok(Self { rate_per_s, calls: samples.series(lasting), bare_flush, medians })
+        Ok(Self { rate_per_s, calls: samples.series(lasting), bare_flush, overall })
     }
 
     fn all_series(&self) -> impl Iterator<Item = (&'static str, &Series)> {
@@ -184,13 +184,13 @@ impl Notes<(Duration, usize)> for ByTime {
     }
 }
 
-fn medians(all: &Calls, parts: [Calls; ROUNDS]) -> Medians {
+fn overall(all: &Calls, parts: [Calls; ROUNDS]) -> Overall {
     let mut rounds = Rounds::new((), NAME.to_owned());
     for part in parts.into_iter().filter(|part| part.succeeded() > 0) {
         let elapsed = all.elapsed.mul_f64(part.succeeded() as f64 / all.succeeded() as f64);
         rounds.add(Calls { elapsed, pace: all.pace.clone(), ..part });
     }
-    Medians { failed: all.failed, ..rounds.medians() }
+    Overall { failed: all.failed, ..rounds.overall() }
 }
 
 /// Starts the bare writer. Nothing waits for its thread if the benchmark is interrupted.

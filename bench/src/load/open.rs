@@ -2,6 +2,8 @@
 
 use std::future::Future;
 use std::io;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -9,7 +11,7 @@ use halfmoon_api::http::Stopwatch;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Handle};
 use tokio::task::{JoinSet, yield_now};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::alarm::Alarm;
 use super::pace::{Pace, Queueing};
@@ -25,6 +27,8 @@ const RATE_PER_THREAD: f64 = 10_000.0;
 const BEHIND_MAX: Duration = Duration::from_secs(30);
 /// The time that threads get before the first call is due.
 const HEAD_START: Duration = Duration::from_millis(1);
+/// This long before a further call is due, its thread decides whether it starts. Tokio's timers are coarse.
+const DECIDED_BEFORE: Duration = Duration::from_millis(2);
 
 /// How the starts of calls are spread.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
@@ -40,8 +44,11 @@ pub enum Arrivals {
 pub struct Schedule {
     /// The number of calls that start in a second.
     pub rate_per_s: f64,
-    /// The total number of calls.
+    /// The number of calls.
     pub count: u64,
+    /// Whether further calls start until those are answered. Otherwise, a stall near the end counts only for
+    /// the few calls that were left.
+    pub goes_on: bool,
     /// How their starts are spread.
     pub arrivals: Arrivals,
     /// The most calls of one thread that are under way at once. Further calls wait, and their latency
@@ -54,7 +61,13 @@ impl Schedule {
     #[must_use]
     pub fn lasting(duration: Duration, rate_per_s: f64) -> Self {
         let count = (duration.as_secs_f64() * rate_per_s).ceil() as u64;
-        Self { rate_per_s, count, arrivals: Arrivals::Even, in_flight_max: IN_FLIGHT_MAX }
+        let (arrivals, in_flight_max) = (Arrivals::Even, IN_FLIGHT_MAX);
+        Self { rate_per_s, count, goes_on: false, arrivals, in_flight_max }
+    }
+
+    /// The same for one round or slice of a load. It [goes on](Self::goes_on) through a stall.
+    pub(crate) fn round(duration: Duration, rate_per_s: f64) -> Self {
+        Self { goes_on: true, ..Self::lasting(duration, rate_per_s) }
     }
 
     /// When a call starts on an even schedule.
@@ -64,7 +77,8 @@ impl Schedule {
 
     /// The number and the start of each call.
     fn starts(self, seed: u64) -> impl Iterator<Item = (u64, Duration)> {
-        (0..self.count).scan(0.0, move |gaps: &mut f64, index| {
+        let end = if self.goes_on { u64::MAX } else { self.count };
+        (0..end).scan(0.0, move |gaps: &mut f64, index| {
             let start = Duration::from_secs_f64(*gaps / self.rate_per_s);
             *gaps += match self.arrivals {
                 Arrivals::Even => 1.0,
@@ -152,7 +166,8 @@ async fn generate(
         }
     }
     // The last call has its share of the time, too.
-    let last_gap = schedule.starts(seed).last().map(|(_, start)| start + schedule.start_of(1));
+    let last = Schedule { goes_on: false, ..schedule }.starts(seed).last();
+    let last_gap = last.map(|(_, start)| start + schedule.start_of(1));
     (begin.elapsed().max(last_gap.unwrap_or_default()), pace, failures)
 }
 
@@ -165,20 +180,40 @@ async fn start_calls(
     let (mut alarm, mut running) = (Alarm::new()?, JoinSet::new());
     let (mut pace, mut queueing, mut errors) =
         (Pace::default(), Queueing::new(schedule), Vec::new());
-    let mut note = |ended: Result<_, tokio::task::JoinError>| match ended {
-        Ok((number, latency)) => queueing.note(number, latency),
-        Err(panic) => errors.push(panic.to_string()),
+    // The calls under way that are among the schedule's count.
+    let awaited = AtomicU64::new(0);
+    let mut note = |ended: Result<_, tokio::task::JoinError>| {
+        let is_awaited = !matches!(ended, Ok((number, _)) if number >= schedule.count);
+        awaited.store(awaited.load(Relaxed).saturating_sub(is_awaited.into()), Relaxed);
+        match ended {
+            Ok((number, latency)) => queueing.note(number, latency),
+            Err(panic) => errors.push(panic.to_string()),
+        }
     };
 
     // A call that waits for room is late because of the cluster, and so are those behind it.
     let (mut had_no_room, mut ended_at) = (None, None);
     for (number, due) in starts {
         std::iter::from_fn(|| running.try_join_next()).for_each(&mut note);
+        if number < schedule.count {
+            awaited.fetch_add(1, Relaxed);
+        } else {
+            let until = due - DECIDED_BEFORE;
+            while Instant::now() < until
+                && let Ok(Some(ended)) = timeout_at(until, running.join_next()).await
+            {
+                note(ended);
+            }
+            if awaited.load(Relaxed) == 0 {
+                break;
+            }
+        }
+
         if running.len() >= schedule.in_flight_max {
             running.join_next().await.into_iter().for_each(&mut note);
             had_no_room = Some(Instant::now());
             if due.elapsed() > BEHIND_MAX {
-                ended_at = Some(number);
+                ended_at = Some(number).filter(|sent| *sent < schedule.count);
                 break;
             }
         }
@@ -247,6 +282,23 @@ mod tests {
             Schedule { in_flight_max: 2, ..Schedule::lasting(Duration::from_millis(1), 9e3) };
         let calls = open_loop(schedule, panicking_call).await;
         assert_eq!((calls.failed, calls.succeeded()), (schedule.count, 0));
+    }
+
+    #[tokio::test]
+    async fn a_round_goes_on_while_one_of_its_calls_stalls() {
+        // The last call of the round is answered once twenty further ones were due.
+        let (started, _) = tokio::sync::watch::channel(0);
+        let call = move |number| {
+            started.send_replace(number);
+            let mut started = started.subscribe();
+            async move {
+                let stall = started.wait_for(|latest| number != 4 || *latest >= 24);
+                tokio::time::timeout(Duration::from_secs(30), stall).await??;
+                Ok(())
+            }
+        };
+        let calls = open_loop(Schedule::round(Duration::from_millis(5), 1000.0), call).await;
+        assert!(calls.failed == 0 && calls.succeeded() >= 25, "{calls:?}");
     }
 
     #[tokio::test]

@@ -200,12 +200,15 @@ fn as_json(options: &Arguments, measured: &Measured) -> serde_json::Value {
 }
 
 fn show(options: &Arguments, measured: &Measured) {
-    print("one append at a time   D µs   F µs   3D+F   p50 µs   p99 µs   p50 / (3D+F)");
+    print(
+        "one append at a time   D µs   F µs   3D+F   p50 µs   p99 µs p99.9 µs   max µs   p50 / (3D+F)",
+    );
     for (name, single) in
         [("idle, on a schedule", &measured.idle), ("back to back", &measured.back_to_back)]
     {
+        let [p999, max] = single.append.slowest.cells_us();
         print(&format!(
-            "{name:<21} {:>6.0} {:>6.0} {:>6.0} {:>8} {:>8} {:>14.2}",
+            "{name:<21} {:>6.0} {:>6.0} {:>6.0} {:>8} {:>8} {p999:>8} {max:>8} {:>14.2}",
             single.floors.d_us,
             single.floors.f_us,
             single.floors.append_us(),
@@ -215,10 +218,11 @@ fn show(options: &Arguments, measured: &Measured) {
         ));
     }
 
-    print("  bytes  in flight   appends/s   p50 µs   p99 µs");
+    print("  bytes  in flight   appends/s   p50 µs   p99 µs p99.9 µs   max µs");
     for point in &measured.points {
+        let [p999, max] = point.slowest.cells_us();
         print(&format!(
-            "{:>7} {:>10} {:>11.0} {:>8} {:>8}",
+            "{:>7} {:>10} {:>11.0} {:>8} {:>8} {p999:>8} {max:>8}",
             point.size_bytes, point.depth, point.rate_per_s, point.p50_us, point.p99_us
         ));
     }

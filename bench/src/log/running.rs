@@ -14,7 +14,7 @@ use crate::apps::work::{Deployed, Operation, Timed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::cluster::Survey;
 use crate::demo::Protocol;
-use crate::load::{Calls, quantile_ms};
+use crate::load::{Calls, Slowest, quantile_ms};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars, distribution, is_carried};
 use crate::rounds::Interval;
@@ -42,6 +42,8 @@ struct OfEngine {
     appends: u64,
     p50_ms: f64,
     p99_ms: f64,
+    #[serde(flatten)]
+    slowest: Slowest,
     /// `None` if the engine does not tell its ways to the other nodes.
     floor_ms: Option<f64>,
 }
@@ -75,6 +77,7 @@ impl Benchmark for Options {
                 appends: appends.succeeded(),
                 p50_ms: quantile_ms(&appends.latency_us, 0.5),
                 p99_ms: quantile_ms(&appends.latency_us, 0.99),
+                slowest: Slowest::of(&appends.latency_us),
                 floor_ms: floor.map(|floor| floor.as_secs_f64() * 1e3),
             });
         }
@@ -106,9 +109,18 @@ impl Figures for Measured {
             let p99 = is_carried(0.99, of.appends).then(|| digits(of.p99_ms));
             let (p99, floor) =
                 (p99.unwrap_or_default(), of.floor_ms.map(digits).unwrap_or_default());
-            vec![of.engine.clone(), digits(of.p50_ms), p99, floor, of.appends.to_string()]
+            let [p999, max] = of.slowest.cells_ms();
+            vec![
+                of.engine.clone(),
+                digits(of.p50_ms),
+                p99,
+                p999,
+                max,
+                floor,
+                of.appends.to_string(),
+            ]
         };
-        let figures = ["p50 ms", "p99 ms", "floor ms", "appends"];
+        let figures = ["p50 ms", "p99 ms", "p99.9 ms", "max ms", "floor ms", "appends"];
         Table::new(&["appended by"], &figures, self.engines.iter().map(row).collect())
     }
 

@@ -96,7 +96,7 @@ pub(super) async fn run(
         for (rounds, bytes) in loads.iter_mut().zip(&mut logged_bytes) {
             let before = log_bytes(&gateways).await?;
             let Kind { reads_percent, protocol, .. } = rounds.kind;
-            let schedule = Schedule::lasting(options.repeats.lasting(), rate);
+            let schedule = Schedule::round(options.repeats.lasting(), rate);
             let calls = open_loop(schedule, loader.calls(protocol, reads_percent, round)).await;
             let grown = log_bytes(&gateways).await?.saturating_sub(before);
             bytes.push(grown as f64 / calls.succeeded().max(1) as f64);
@@ -111,7 +111,7 @@ pub(super) async fn run(
     for (loads, bytes) in
         loads.chunks(Protocol::FIXED.len()).zip(logged_bytes.chunks(Protocol::FIXED.len()))
     {
-        let p50_ms = std::array::from_fn(|index| loads[index].medians().p50_ms);
+        let p50_ms = std::array::from_fn(|index| loads[index].overall().p50_ms);
         let logged = std::array::from_fn(|index| median(bytes[index].iter().copied()));
         shares.push(Share::new(loads[0].kind.reads_percent, options.operations, p50_ms, logged));
     }

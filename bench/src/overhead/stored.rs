@@ -68,13 +68,13 @@ impl Swept {
 
 impl Figures for Swept {
     fn table(&self) -> Table {
-        let row = |Load { kind, medians }: &Load| {
+        let row = |Load { kind, overall }: &Load| {
             let keys = [kind.protocol.name().to_owned(), kind.reads_percent.to_string()];
-            keys.into_iter().chain(medians.cells()).collect()
+            keys.into_iter().chain(overall.cells()).collect()
         };
         let rows = self.measured.loads.iter().map(row).collect();
         Table::new(&["protocol", "reads %"], &COLUMNS, rows)
-            .with_rounds(self.measured.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.measured.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
@@ -90,7 +90,7 @@ impl Figures for Swept {
             format!("{comparison} Published: {} % less.", published::BELOW_BOKI),
             format!("{} Published: from {} % on.", self.describe_crossing(), published::CROSSING),
         ];
-        lines.extend(remarks(self.measured.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.measured.loads.iter().map(|load| &load.overall)));
         lines
     }
 

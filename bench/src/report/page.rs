@@ -6,7 +6,7 @@ use halfmoon_cluster::LaneTraffic;
 use serde::{Deserialize, Serialize};
 
 use crate::benchmark::Results;
-use crate::rounds::Medians;
+use crate::rounds::Overall;
 
 /// The CSS of all pages.
 pub(crate) const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:60rem;margin:2rem auto;\
@@ -72,8 +72,8 @@ impl Table {
     }
 
     /// Adds the measurements behind the rows, in their order.
-    pub(crate) fn with_rounds<'a>(self, rows: impl IntoIterator<Item = &'a Medians>) -> Self {
-        Self { rounds: rows.into_iter().map(|medians| medians.rounds.clone()).collect(), ..self }
+    pub(crate) fn with_rounds<'a>(self, rows: impl IntoIterator<Item = &'a Overall>) -> Self {
+        Self { rounds: rows.into_iter().map(|overall| overall.rounds.clone()).collect(), ..self }
     }
 
     /// The table for a terminal.

@@ -222,14 +222,14 @@ impl Store {
 
 impl Figures for Measured {
     fn table(&self) -> Table {
-        let row = |Load { kind, medians }: &Load<Kind>| {
+        let row = |Load { kind, overall }: &Load<Kind>| {
             [kind.store.to_owned(), kind.clients.to_string()]
                 .into_iter()
-                .chain(medians.cells())
+                .chain(overall.cells())
                 .collect()
         };
         Table::new(&["reads from", "clients"], &COLUMNS, self.reads.loads.iter().map(row).collect())
-            .with_rounds(self.reads.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.reads.loads.iter().map(|load| &load.overall))
     }
 
     fn plots(&self) -> String {
@@ -239,7 +239,7 @@ impl Figures for Measured {
     fn summary(&self) -> Vec<String> {
         let rate =
             |it: &Rate| format!("{} gets {} rows a second.", it.store, digits(it.rows_per_second));
-        let remarks = remarks(self.reads.loads.iter().map(|load| &load.medians));
+        let remarks = remarks(self.reads.loads.iter().map(|load| &load.overall));
         self.exports.iter().map(rate).chain(remarks).collect()
     }
 
@@ -248,6 +248,6 @@ impl Figures for Measured {
     }
 
     fn failed(&self) -> u64 {
-        self.reads.loads.iter().map(|load| load.medians.failed).sum()
+        self.reads.loads.iter().map(|load| load.overall.failed).sum()
     }
 }

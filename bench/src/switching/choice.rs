@@ -9,7 +9,7 @@ use super::{Load, Options, PROTOCOLS, Prefer, admin};
 use crate::demo::Protocol;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
-use crate::rounds::{COLUMNS, Interval, Medians, Rounds, median, range, remarks};
+use crate::rounds::{COLUMNS, Interval, Overall, Rounds, median, range, remarks};
 
 /// The pause after a load, before the size of the log is read. Some records of a call are appended only after
 /// its answer.
@@ -31,7 +31,7 @@ struct SteadyLoad {
     /// The protocols that the table had at the ends of the rounds. Under `auto`, there may be two.
     logged_by: BTreeSet<String>,
     #[serde(flatten)]
-    medians: Medians,
+    overall: Overall,
     /// The growth of the log for each call: the median of all rounds.
     log_bytes: f64,
     /// The lowest and the highest growth in a round.
@@ -99,7 +99,7 @@ impl Measurements {
             reads_percent: self.reads_percent,
             protocol: self.rounds.kind,
             logged_by: self.logged_by.clone(),
-            medians: self.rounds.medians(),
+            overall: self.rounds.overall(),
             log_bytes: median(self.log_bytes.iter().copied()),
             log_bytes_range: range(self.log_bytes.iter().copied()),
             costs: match prefer {
@@ -146,12 +146,12 @@ impl Choice {
                 format!("{:.0}", self.percent_of_better(load)),
                 load.logged_by.iter().map(String::as_str).collect::<Vec<_>>().join(", "),
             ];
-            keys.into_iter().chain(load.medians.cells()).chain(figures).collect()
+            keys.into_iter().chain(load.overall.cells()).chain(figures).collect()
         };
         let more_figures = ["log B/call", "range", "% of better", "logged by"];
         let figures: Vec<&str> = COLUMNS.into_iter().chain(more_figures).collect();
         Table::new(&["reads %", "protocol"], &figures, self.loads.iter().map(row).collect())
-            .with_rounds(self.loads.iter().map(|load| &load.medians))
+            .with_rounds(self.loads.iter().map(|load| &load.overall))
     }
 
     pub(super) fn plot(&self) -> String {
@@ -201,12 +201,12 @@ impl Choice {
                 "The system left its table with {protocol} at each of these shares."
             ));
         }
-        lines.extend(remarks(self.loads.iter().map(|load| &load.medians)));
+        lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));
         lines
     }
 
     pub(super) fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.medians.failed).sum()
+        self.loads.iter().map(|load| load.overall.failed).sum()
     }
 }
 

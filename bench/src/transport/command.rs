@@ -23,6 +23,7 @@ use super::peer::Peer;
 use super::perftest::{self, Perftest, Server};
 use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, raw, serve};
 use crate::benchmark::Results;
+use crate::load::Slowest;
 use crate::report::page::{Table, digits};
 use crate::rounds::median;
 
@@ -161,7 +162,15 @@ pub(crate) fn results(options: &Arguments, address: SocketAddr) -> Results {
         Ok(report) => (report.summary(), report.table_rows(), report.json(options)),
         Err(error) => (vec![format!("not measured: {error:#}")], Vec::new(), Value::Null),
     };
-    let columns = ["one way p50, µs", "p99", "samples", "64 B messages/s", "1 MiB writes, MiB/s"];
+    let columns = [
+        "one way p50, µs",
+        "p99",
+        "p99.9",
+        "max",
+        "samples",
+        "64 B messages/s",
+        "1 MiB writes, MiB/s",
+    ];
     Results {
         name: "transport",
         title: "Lanes between two hosts",
@@ -378,6 +387,7 @@ impl Report {
                 "median_most_ns": most,
                 "p99_ns": delays.all_ns.value_at_quantile(0.99),
                 "p999_ns": delays.all_ns.value_at_quantile(0.999),
+                "max_ns": delays.all_ns.max(),
                 "to_sleeping_sockets": self.ratio_to_sockets(delays, Polling::Sleeping),
                 "to_spinning_sockets": self.ratio_to_sockets(delays, Polling::Busy),
             })
@@ -436,11 +446,14 @@ impl Report {
                 };
                 let (samples, has_rates) =
                     (delays.all_ns.len(), index == 0 && row.transport.is_some());
+                let [p999, max] = slowest(delays).cells_us();
                 rows.push(vec![
                     row.name(),
                     delays.bytes.to_string(),
                     digits(delays.median_ns() / 1000.0),
                     shown(samples >= P99_SAMPLES_MIN, us(delays.all_ns.value_at_quantile(0.99))),
+                    p999,
+                    max,
                     samples.to_string(),
                     shown(has_rates, median(rates_per_s.iter().copied())),
                     shown(has_rates, median(bandwidths_per_s.iter().copied()) / MIB),
@@ -453,7 +466,7 @@ impl Report {
     /// Describes the report for people.
     fn lines(&self) -> Vec<String> {
         let head = "one-way delay             bytes  p50 µs (least–most of rounds)   p99 µs  p99.9 µs  \
-                    to sockets that sleep, spin";
+                    max µs  to sockets that sleep, spin";
         let mut lines = vec![head.to_owned()];
         for row in &self.rows {
             lines.extend(row.measured.delays.iter().map(|delays| self.delay_line(row, delays)));
@@ -490,24 +503,27 @@ impl Report {
 
     fn delay_line(&self, row: &Row, delays: &Delays) -> String {
         let (least, most) = spread(delays);
-        let percentile = |quantile: f64| us(delays.all_ns.value_at_quantile(quantile));
+        let [p999, max] = slowest(delays).cells_us();
         let ratio = |polling| {
             let ratio = self.ratio_to_sockets(delays, polling);
             ratio.map_or("–".to_owned(), |ratio| format!("{ratio:.2}"))
         };
         format!(
-            "{:<22} {:>8} {:>8.2} ({:.2}–{:.2}) {:>12.2} {:>9.2}  {:>8} {:>8}",
+            "{:<22} {:>8} {:>8.2} ({:.2}–{:.2}) {:>12.2} {p999:>9} {max:>7}  {:>8} {:>8}",
             row.name(),
             delays.bytes,
             delays.median_ns() / 1000.0,
             us(least),
             us(most),
-            percentile(0.99),
-            percentile(0.999),
+            us(delays.all_ns.value_at_quantile(0.99)),
             ratio(Polling::Sleeping),
             ratio(Polling::Busy)
         )
     }
+}
+
+fn slowest(delays: &Delays) -> Slowest {
+    Slowest::new(delays.all_ns.len(), |share| us(delays.all_ns.value_at_quantile(share)) / 1e3)
 }
 
 /// The lowest and the highest of the rounds' medians, in ns.

@@ -10,8 +10,9 @@ import sys
 import tempfile
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import psycopg
 
@@ -57,7 +58,7 @@ def dbos(database: str) -> Iterator[dict[str, str]]:
     with subprocess.Popen([*command, f"--workers={os.cpu_count()}"], cwd=HERE, env=environment) as server:
         try:
             address, deadline = f"http://127.0.0.1:{port}/count", time.monotonic() + START_MAX_S
-            while not load(address, 1, 1)[0]:
+            while not load(address, 1, 1).rate_per_s:
                 assert time.monotonic() < deadline, "DBOS does not start"
                 time.sleep(0.2)
             yield {"DBOS": address}
@@ -65,14 +66,36 @@ def dbos(database: str) -> Iterator[dict[str, str]]:
             server.terminate()
 
 
-def load(address: str, clients: int, seconds: int) -> tuple[float, float, float]:
-    """Returns the calls per second, their median latency in ms, and the number of errors."""
+class Round(NamedTuple):
+    rate_per_s: float
+    errors: float
+    latencies_ms: list[float]
+
+    @property
+    def median_ms(self) -> float:
+        return statistics.median(self.latencies_ms or [0])
+
+
+def load(address: str, clients: int, seconds: int) -> Round:
     options = ["-t1", f"-c{clients}", f"-d{seconds}s", "--timeout=30s", f"-s{HERE / 'post.lua'}"]
     done = subprocess.run(["wrk", *options, address, "--", uuid.uuid4().hex], capture_output=True, text=True)
     if done.returncode != 0:
-        return 0, 0, 1
-    rate, latency_ms, errors = map(float, done.stdout.splitlines()[-1].split())
-    return rate, latency_ms, errors
+        return Round(0, 1, [])
+    figures, latencies = done.stdout.splitlines()[-2:]
+    rate, errors = map(float, figures.split())
+    pairs = (pair.split(":") for pair in latencies.split())
+    return Round(rate, errors, [int(us) / 1e3 for us, calls in pairs for _ in range(int(calls))])
+
+
+def percentiles(rounds: list[Round]) -> str:
+    """The median, p99, p99.9 and the maximum of all calls. A percentile needs ten slower calls."""
+    every = sorted(ms for one in rounds for ms in one.latencies_ms) or [0]
+
+    def cell(share: float) -> str:
+        is_carried = share in (0.5, 1) or len(every) * (1 - share) >= 10
+        return f"{every[int((len(every) - 1) * share)]:8.2f}" if is_carried else " " * 8
+
+    return " ".join(map(cell, (0.5, 0.99, 0.999, 1)))
 
 
 def main() -> None:
@@ -84,7 +107,7 @@ def main() -> None:
     arguments = parser.parse_args()
 
     with halfmoon(arguments.halfmoon, arguments.rust) as own, dbos(arguments.postgres) as peer:
-        results: dict[tuple[str, int], list[tuple[float, float, float]]] = {}
+        results: dict[tuple[str, int], list[Round]] = {}
         for round in range(ROUNDS + 1):
             for title, address in (own | peer).items():
                 # The first round starts workers and connections, and does not count.
@@ -92,21 +115,23 @@ def main() -> None:
                     result = load(address, clients, arguments.seconds)
                     results.setdefault((title, clients), []).extend([result] if round else [])
                 # The calls that the clients have left behind end meanwhile.
-                time.sleep(0.1 + 2 * result[1] / 1000)
+                time.sleep(0.1 + 2 * result.median_ms / 1000)
 
-    print(f"{'':8} {'clients':>7} {'calls/s':>8} {'p50, ms':>8} {'errors':>6}  calls/s of each round")
+    columns = " ".join(f"{name:>8}" for name in ("calls/s", "p50 ms", "p99 ms", "p99.9 ms", "max ms"))
+    print(f"{'':8} {'clients':>7} {columns} {'errors':>6}  calls/s of each round")
     for (title, clients), rounds in sorted(results.items(), key=lambda item: item[0][1]):
-        rates, latencies_ms, errors = zip(*rounds, strict=True)
-        medians = f"{statistics.median(rates):8.0f} {statistics.median(latencies_ms):8.2f}"
-        print(f"{title:8} {clients:7} {medians} {sum(errors):6.0f} ", *(f"{rate:.0f}" for rate in rates))
+        rates, errors = [one.rate_per_s for one in rounds], sum(one.errors for one in rounds)
+        figures = f"{statistics.median(rates):8.0f} {percentiles(rounds)} {errors:6.0f} "
+        print(f"{title:8} {clients:7} {figures}", *(f"{rate:.0f}" for rate in rates))
 
     # Each ratio is the median of those of the rounds.
-    def ratio(first: str, second: str, clients: int, column: int) -> float:
+    def ratio(first: str, second: str, clients: int, figure: Callable[[Round], float]) -> float:
         pairs = zip(results[first, clients], results[second, clients], strict=True)
-        return statistics.median(one[column] / other[column] for one, other in pairs)
+        return statistics.median(figure(one) / figure(other) for one, other in pairs)
 
     for title in ("Python", "asyncio"):
-        latency, rate = ratio(title, "Rust", CLIENTS[0], 1), ratio(title, "DBOS", CLIENTS[-1], 0)
+        latency = ratio(title, "Rust", CLIENTS[0], lambda one: one.median_ms)
+        rate = ratio(title, "DBOS", CLIENTS[-1], lambda one: one.rate_per_s)
         print(f"{title}: {latency:.2f} times the latency of Rust, {rate:.1f} times the calls of DBOS")
 
 

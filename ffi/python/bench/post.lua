@@ -14,5 +14,10 @@ end
 function done(summary, latency)
   local errors = summary.errors
   local failed = errors.status + errors.timeout + errors.connect + errors.read + errors.write
-  print(summary.requests / summary.duration * 1e6, latency:percentile(50) / 1e3, failed)
+  print(summary.requests / summary.duration * 1e6, failed)
+  -- Each latency in microseconds, with the number of its calls.
+  for index = 1, #latency do
+    io.write(string.format("%d:%d ", latency(index)))
+  end
+  print()
 end

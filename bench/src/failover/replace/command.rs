@@ -84,15 +84,16 @@ fn count_values(directory: &Path) -> anyhow::Result<u64> {
 
 fn show(options: &Arguments, results: &RunResults) {
     let RunResults { replaced, findings, report, values_on_new } = results;
-    print("phase    lasted s   appends   p50 ms   p99 ms   max ms   gap ms");
+    print("phase    lasted s   appends   p50 ms   p99 ms p99.9 ms   max ms   gap ms");
     for phase in &replaced.phases {
         print(&format!(
-            "{:<8} {:>8.1} {:>9} {:>8.2} {:>8.2} {:>8.1} {:>8.1}",
+            "{:<8} {:>8.1} {:>9} {:>8.2} {:>8.2} {:>8} {:>8.1} {:>8.1}",
             phase.name,
             phase.lasted_s,
             phase.appends,
             phase.p50_ms,
             phase.p99_ms,
+            phase.p999_ms.map(|ms| format!("{ms:.2}")).unwrap_or_default(),
             phase.latency_max_ms,
             phase.gap_ms
         ));
