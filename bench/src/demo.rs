@@ -10,6 +10,7 @@ mod requests;
 mod results;
 mod time_line;
 
+use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -207,22 +208,22 @@ async fn measure_latencies(
     say_lane_traffic(gateways, say);
 
     for slice in 1..=options.slices {
+        let mut medians = Vec::new();
         for outcome in &mut *outcomes {
             let MeasuredMix { calls, appends } =
                 measure_mix(gateways, options.app, outcome, options.slice).await;
-            say(format!(
-                "mix, slice {slice} of {}: {:<14} p50 {:>6} ms, p99 {:>6} ms, {} failed",
-                options.slices,
-                outcome.protocol.name(),
-                digits(quantile_ms(&calls.latency_us, 0.5)),
-                digits(quantile_ms(&calls.latency_us, 0.99)),
-                calls.failed,
-            ));
+            let (name, p50) =
+                (outcome.protocol.name(), digits(quantile_ms(&calls.latency_us, 0.5)));
+            medians.push(match calls.failed {
+                0 => format!("{name} {p50}"),
+                failed => format!("{name} {p50} ({failed} failed)"),
+            });
 
             outcome.requests += calls.succeeded();
             outcome.appends += appends;
             outcome.slices.push(calls);
         }
+        say(format!("mix, slice {slice} of {}, p50 in ms: {}", options.slices, medians.join(", ")));
     }
     remarks(outcomes).into_iter().for_each(say);
 }
@@ -307,10 +308,17 @@ async fn change_during_faults(
         clients.spawn(client.run());
     }
 
-    let progress = |faults: &Faults| {
+    let say_faults = |faults: &Faults| {
         let answered = answers.len() - answers_to_mix;
         let (name, faults) = (protocol.name(), faults.described());
         say(format!("kills under {name:<14} {faults}; {answered} changes answered"));
+    };
+    // A file gets the first faults, and their total.
+    let (is_watched, is_first) = (std::io::stdout().is_terminal(), AtomicBool::new(true));
+    let progress = |faults: &Faults| {
+        if is_first.swap(false, Ordering::Relaxed) || is_watched {
+            say_faults(faults);
+        }
     };
     let mut changing_functions = Vec::new();
     for function in options.app.functions().changes {
@@ -326,6 +334,7 @@ async fn change_during_faults(
     faults_go_on.store(false, Ordering::Release);
     let confirmed_at = clients.join_all().await.concat();
     let (faults, events) = faults?;
+    say_faults(&faults);
     outcome.faults = faults;
     outcome.time_line = TimeLine::new(began, &events, &confirmed_at);
 

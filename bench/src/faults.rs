@@ -241,7 +241,6 @@ pub async fn carry_out(
             let was_in_change = kill_worker(&gateways, &changes, target, tick as usize).await;
             done.workers += note(Instant::now(), Fault::WorkerKilled, was_in_change.is_some());
             done.aimed += u32::from(was_in_change == Some(true));
-            progress(&done);
         }
 
         for role in Role::ALL {
