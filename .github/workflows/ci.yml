@@ -17,16 +17,29 @@ concurrency:
 jobs:
   ci:
     runs-on: ubuntu-latest
-    timeout-minutes: ${{ github.event_name == 'schedule' && 180 || 90 }}
+    timeout-minutes: ${{ github.event_name == 'schedule' && 360 || 90 }}
     container:
       # `.ci/run` installs packages of Debian 12, and `cost` has counts for this compiler.
       image: rust:1.95-bookworm
-      # The tests use io_uring, mount file systems, and start hosts in namespaces.
-      options: --privileged --init
+      # The tests use io_uring, mount file systems, and start hosts in namespaces. They can limit the writes of
+      # a control group only in the host's hierarchy.
+      options: --privileged --init --cgroupns=host
+      volumes:
+        - /usr/local/lib/android:/unused/android
+        - /usr/share/dotnet:/unused/dotnet
     steps:
-      - uses: actions/checkout@v4
+      - name: Free disk space, of which runners promise only 14 GB
+        run: find /unused -mindepth 2 -delete
+      - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
-      - run: .ci/run ${{ github.event_name == 'schedule' && '--all' || '' }}
+      - name: Install what the profile-guided wheels and the tests of MongoDB need
+        if: github.event_name == 'schedule'
+        run: |
+          rustup component add llvm-tools
+          curl --fail --silent --show-error --location --output /usr/local/bin/micromamba \
+            https://github.com/mamba-org/micromamba-releases/releases/latest/download/micromamba-linux-64
+          chmod +x /usr/local/bin/micromamba
+      - run: .ci/run ${{ github.event_name == 'schedule' && '--all --no-skips' || '' }}

@@ -127,7 +127,7 @@ fn add_flags(build: &mut Command, flags: &[&str]) {
 }
 
 /// The program that merges counts. It has to be of the compiler's version of LLVM.
-fn profdata() -> anyhow::Result<Option<PathBuf>> {
+pub(crate) fn profdata() -> anyhow::Result<Option<PathBuf>> {
     let of_rustup = Path::new(&rustc("--print=target-libdir")?).with_file_name("bin/llvm-profdata");
     if of_rustup.exists() {
         return Ok(Some(of_rustup));

@@ -59,10 +59,14 @@ pub(crate) fn wheels(Arguments { profile, training }: &Arguments) -> anyhow::Res
 
 /// Makes the wheels and installs them, as one of many checks.
 pub(crate) fn check_wheels() -> anyhow::Result<Tally> {
-    Ok(match why_unavailable() {
-        Some(why) => Tally::skip("wheels", why),
-        None => Tally::judged("wheels", command_from_wheel().map(drop)),
-    })
+    if let Some(why) = why_unavailable() {
+        return Ok(Tally::skip("wheels", why));
+    }
+    let mut tally = Tally::judged("wheels", command_from_wheel().map(drop));
+    if pgo::profdata()?.is_none() {
+        tally.add(Tally::skip("the profile-guided wheel", "rustup component add llvm-tools"));
+    }
+    Ok(tally)
 }
 
 /// Makes the wheels, and installs them as a user does. Returns the command that they have brought.
