@@ -226,7 +226,7 @@ fn only_views_of_the_latest_epoch_that_fit_the_cut_are_chosen() {
 #[test]
 fn each_planted_bug_is_found() {
     let test = || (0..SEEDS).for_each(run);
-    halfmoon_wire::broken::assert_found(&[("CutBeyondViews", test), ("CutBeforeWrites", test)]);
+    broken::assert_found(&[("CutBeyondViews", test), ("CutBeforeWrites", test)]);
 }
 
 #[test]
