@@ -259,7 +259,7 @@ impl LogAudit {
 
     /// Checks a move of the safe point.
     fn check_safe_point(&mut self, new: SafePoint, flaw: &mut impl FnMut(LogFlaw)) {
-        let SafePoint { safe_point: after, start } = new;
+        let SafePoint { safe_point: after, start, .. } = new;
         let before = std::mem::replace(&mut self.safe_point, after);
         if after < before {
             flaw(LogFlaw::SafePointWentBack { before, after });
@@ -312,7 +312,7 @@ mod tests {
 
         /// Adds a record that moves the safe point. The log is not trimmed.
         fn add_safe_point(&mut self, safe_point: u64) {
-            let moved = SafePoint { safe_point: SeqNum(safe_point), start: SeqNum::ZERO };
+            let moved = SafePoint::new(SeqNum(safe_point), SeqNum::ZERO);
             self.add(|record| {
                 record.kind = RecordKind::SafePoint;
                 record.payload = moved.to_bytes().leak();

@@ -418,6 +418,7 @@ impl Leases {
         Some(SafePoint {
             safe_point: safe_point.max(current.safe_point),
             start: start.max(current.start),
+            ..current
         })
     }
 
@@ -709,7 +710,7 @@ mod tests {
     }
 
     const fn point(safe_point: u64, start: u64) -> SafePoint {
-        SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) }
+        SafePoint::new(SeqNum(safe_point), SeqNum(start))
     }
 
     /// The progress of a log that is committed up to 10,000.

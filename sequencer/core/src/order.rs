@@ -32,7 +32,7 @@ pub const ENGINES_KEPT: usize = 1024;
 pub const INCARNATIONS_MAX: usize = 16;
 
 /// The safe point before the first one is set.
-const NO_SAFE_POINT: SafePoint = SafePoint { safe_point: SeqNum::ZERO, start: SeqNum::ZERO };
+const NO_SAFE_POINT: SafePoint = SafePoint::new(SeqNum::ZERO, SeqNum::ZERO);
 
 /// The result of an append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -373,7 +373,7 @@ impl Order {
         if self.last_epoch == Epoch(0) && seq > SeqNum(1) {
             self.next = seq;
             // The log before this record is trimmed, which only a committed safe point can have allowed.
-            self.committed_safe_point = SafePoint { safe_point: seq, start: seq.prev() };
+            self.committed_safe_point = SafePoint::new(seq, seq.prev());
             self.latest_safe_point = self.committed_safe_point;
             self.forgotten_evictions = seq.prev();
             self.tags.trim(seq.prev());
@@ -419,7 +419,7 @@ impl Order {
         let safe_point = self.latest_safe_point.safe_point.max(to.safe_point);
         // Everything from the safe point on may still be needed.
         let start = self.latest_safe_point.start.max(to.start.min(safe_point.prev()));
-        SafePoint { safe_point, start }
+        SafePoint::new(safe_point, start)
     }
 
     /// Notes that the record at `seq` moves the safe point.
@@ -444,7 +444,7 @@ impl Order {
             return None;
         }
 
-        let SafePoint { safe_point, start } = self.latest_safe_point;
+        let SafePoint { safe_point, start, .. } = self.latest_safe_point;
         let belongs_to_root = append.horizon != SeqNum::MAX;
         let least = if belongs_to_root { safe_point } else { start };
         let is_below = |condition: Condition| match condition {

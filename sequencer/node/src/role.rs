@@ -617,7 +617,7 @@ impl Core {
 
     fn publish_metrics(&mut self) {
         if let Stage::Open(open) = &self.stage {
-            let SafePoint { safe_point, start } = open.order.latest_safe_point();
+            let SafePoint { safe_point, start, .. } = open.order.latest_safe_point();
             self.counts.epoch = self.epoch.0;
             self.counts.tail = open.order.tail().0;
             self.counts.committed = open.commit.committed().0;

@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn the_newest_safe_point_up_to_a_position_is_found() {
-        let safe_point = |seq| SafePoint { safe_point: SeqNum(seq), start: SeqNum(0) };
+        let safe_point = |seq| SafePoint::new(SeqNum(seq), SeqNum(0));
         let mut safe_points = SafePoints::default();
         // The record at 10 names the safe point 1, the one at 20 names 2, and so on.
         for seq in 1..=100 {

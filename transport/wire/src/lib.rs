@@ -21,6 +21,7 @@ pub mod payload;
 mod record;
 mod refused;
 pub mod registry;
+mod retention;
 pub mod scan;
 mod state;
 pub mod tag;
@@ -45,6 +46,7 @@ pub use record::{
     TagPlace, encoded_len,
 };
 pub use refused::Refused;
+pub use retention::Retention;
 pub use state::{
     Clue, Landing, ObjectKey, Outline, StateReply, StateRequest, StateView, StoredCell, StoredItem,
     ValueSource,

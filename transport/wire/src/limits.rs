@@ -75,6 +75,10 @@ pub const SHORT_SLEEP_NS: u64 = 100_000_000;
 /// adjusted. In that case, the time in the log stands still until the clock has caught up.
 pub const CLOCK_WRONG_NS: u64 = 1_000_000_000;
 
+/// Two clocks agree if they differ by no more than this, in ns. Clocks that a time server sets differ by far
+/// less. If the log goes from one such clock to another, its time does not go back.
+pub const CLOCK_TOLERANCE_NS: u64 = CLOCK_WRONG_NS / 2;
+
 /// The most calls and spawns of one tree whose inputs are remembered for another version. They take 3 MiB of
 /// an engine's memory.
 pub const STARTS_MAX: usize = 100_000;

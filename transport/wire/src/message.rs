@@ -14,7 +14,7 @@
 //! | [`Message::Stream`] | sequencer → all; engine → engine | there are new records |
 //! | [`Message::Heartbeat`] | sequencer → standby, storage | regularly, as long as the sequencer works |
 //! | [`Message::AskContact`], [`Message::Contact`] | standby ⇄ storage | the standby misses the active sequencer |
-//! | [`Message::Health`] | engine ⇄ sequencer ⇄ storage | nodes find out who can work |
+//! | [`Message::Health`] | engine ⇄ sequencer ⇄ storage | nodes find out who can work, and compare their clocks and settings |
 //! | [`Message::Seal`], [`Message::Sealed`] | sequencer ⇄ storage | an epoch begins |
 //! | [`Message::Durable`] | storage → sequencer | the node has flushed records |
 //! | [`Message::Folded`], [`Message::Progress`] | storage ⇄ sequencer | garbage is collected |

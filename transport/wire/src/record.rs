@@ -13,8 +13,8 @@ use bytemuck::{Pod, Zeroable};
 
 use crate::limits::{HEIRS_MAX, RECORD_MAX_BYTES, TAGS_MAX};
 use crate::{
-    Crc32c, DecodeError, Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, Reader, SeqNum,
-    Tag, Writer,
+    Crc32c, DecodeError, Epoch, Incarnation, InstanceId, LocalId, NodeId, Origin, Reader,
+    Retention, SeqNum, Tag, Writer,
 };
 
 /// Bytes of a record before its tags.
@@ -130,6 +130,9 @@ pub struct SafePoint {
     /// The log is trimmed up to this position once this record is committed. A quorum has folded the log up
     /// to there into its state stores.
     pub start: SeqNum,
+    /// How long the results are kept that are folded up to the safe point. `None`: each member follows its
+    /// own setting.
+    pub retention: Option<Retention>,
 }
 
 /// Bytes of a record with this many tags, and a payload of this length.
@@ -412,11 +415,21 @@ impl Evict {
 }
 
 impl SafePoint {
+    /// A safe point without a retention.
+    #[must_use]
+    pub const fn new(safe_point: SeqNum, start: SeqNum) -> Self {
+        Self { safe_point, start, retention: None }
+    }
+
     /// The payload's bytes.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        Writer(&mut bytes).seq(self.safe_point).seq(self.start);
+        let mut out = Writer(&mut bytes);
+        out.seq(self.safe_point).seq(self.start);
+        if let Some(retention) = self.retention {
+            retention.encode(&mut out);
+        }
         bytes
     }
 
@@ -425,7 +438,9 @@ impl SafePoint {
         let mut reader = Reader::new(bytes, "safe point record");
         let safe_point = reader.seq()?;
         let start = if reader.rest().is_empty() { SeqNum::ZERO } else { reader.seq()? };
+        let has_retention = !reader.rest().is_empty();
+        let retention = has_retention.then(|| Retention::decode(&mut reader)).transpose()?;
         reader.finish()?;
-        Ok(Self { safe_point, start })
+        Ok(Self { safe_point, start, retention })
     }
 }

@@ -3,7 +3,7 @@
 #![allow(missing_docs, reason = "tests")]
 
 use halfmoon_fuzz::Fuzzer;
-use halfmoon_wire::health::{Fitness, Health, Standing};
+use halfmoon_wire::health::{EngineCheck, Fitness, Health, Probe, ProbeAnswer, Setting, Standing};
 use halfmoon_wire::*;
 use proptest::prelude::*;
 
@@ -160,13 +160,29 @@ fn health_samples() -> impl Iterator<Item = Health> {
             awaited: vec![NodeId(2), NodeId(3)],
             is_slow: tail.is_some(),
             must_stand_aside: tail.is_none(),
+            problems: tail.iter().map(|_| "a clock is wrong".to_owned()).collect(),
         }))
     };
+    let (epoch, settings) = (Epoch(4), vec![Setting::new("collect", true)]);
     let others = [
         standing(None),
         standing(Some(SeqNum(9))),
         Health::AskDeserted,
         Health::Deserted(Epoch(4)),
+        Health::Probe(Probe { epoch, asked_ns: 5, log_time_ns: Some(6) }),
+        Health::ProbeAnswer(Box::new(ProbeAnswer {
+            epoch,
+            asked_ns: 5,
+            clock_ns: 7,
+            log_time_ns: None,
+            keep_results_ns: Some(8),
+            settings: settings.clone(),
+        })),
+        Health::EngineCheck(Box::new(EngineCheck {
+            fitness: Fitness::Fit,
+            clock_ahead_ns: -9,
+            settings,
+        })),
     ];
     Fitness::ALL.into_iter().map(Health::Fitness).chain(others)
 }

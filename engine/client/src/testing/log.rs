@@ -112,7 +112,7 @@ impl SharedLog {
         self.safe_point = below;
         self.window_start = self.window_start.max(below);
         let (safe_point, start) = (SeqNum(below), SeqNum(below - 1));
-        let payload = SafePoint { safe_point, start }.to_bytes();
+        let payload = SafePoint::new(safe_point, start).to_bytes();
         self.put(RecordKind::SafePoint, Origin::default(), &[], &payload);
     }
 
@@ -194,7 +194,7 @@ impl SharedLog {
     /// Moves the safe point to this position, and trims nothing.
     pub fn move_safe_point(&mut self, to: u64) {
         self.safe_point = to;
-        let payload = SafePoint { safe_point: SeqNum(to), start: SeqNum::ZERO }.to_bytes();
+        let payload = SafePoint::new(SeqNum(to), SeqNum::ZERO).to_bytes();
         self.put(RecordKind::SafePoint, Origin::default(), &[], &payload);
     }
 

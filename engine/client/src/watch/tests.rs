@@ -27,6 +27,7 @@ fn findings(troubles: &Troubles) -> Findings {
             awaited: Vec::new(),
             is_slow: false,
             must_stand_aside: false,
+            problems: Vec::new(),
         };
         watch.note_standing(SEQUENCER, standing);
         for member in members.iter_mut().filter(|it| Some(it.node.0) != troubles.silent) {

@@ -218,7 +218,7 @@ fn records_beyond_the_limit_are_refused_until_others_are_applied() {
 #[test]
 fn the_safe_point_moves_when_its_record_is_applied() {
     let mut view = entered(1, 1);
-    let payload = SafePoint { safe_point: SeqNum(1), start: SeqNum::ZERO }.to_bytes();
+    let payload = SafePoint::new(SeqNum(1), SeqNum::ZERO).to_bytes();
     let moved = TestRecord {
         seq: 2,
         epoch: 1,
@@ -236,7 +236,7 @@ fn the_safe_point_moves_when_its_record_is_applied() {
 
 /// The record of a new safe point. It trims the log up to `start`.
 fn safe_point_record(seq: u64, safe_point: u64, start: u64) -> TestRecord {
-    let point = SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) };
+    let point = SafePoint::new(SeqNum(safe_point), SeqNum(start));
     TestRecord { kind: RecordKind::SafePoint, payload: point.to_bytes(), ..data(seq, 1) }
 }
 

@@ -44,7 +44,7 @@ fn nothing_after(tag: u64, after: u64) -> Condition {
 }
 
 const fn point(safe_point: u64, start: u64) -> SafePoint {
-    SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) }
+    SafePoint::new(SeqNum(safe_point), SeqNum(start))
 }
 
 /// The refusal of an append whose condition with this index fails. The append has lost to the record at

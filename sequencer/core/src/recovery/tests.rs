@@ -270,7 +270,7 @@ impl Cluster {
             return;
         };
         let committed = commit.committed();
-        let to = SafePoint { safe_point: committed, start: SeqNum(committed.0 / 2) };
+        let to = SafePoint::new(committed, SeqNum(committed.0 / 2));
         recovered.order.move_safe_point(0, to, &mut recovered.window);
     }
 

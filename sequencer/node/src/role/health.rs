@@ -51,6 +51,7 @@ impl Core {
             awaited: Vec::new(),
             is_slow: self.health.stalls.is_slow(),
             must_stand_aside: false,
+            problems: Vec::new(),
         };
 
         match &mut self.stage {

@@ -164,7 +164,7 @@ impl Storage {
             }
         }
 
-        let Some(SafePoint { safe_point, start }) = last else { return SeqNum::ZERO };
+        let Some(SafePoint { safe_point, start, .. }) = last else { return SeqNum::ZERO };
         if start > self.start {
             let epochs = self.history();
             self.epoch_at_start = epochs.iter().rev().find(|epoch| epoch.first <= start).copied();

@@ -27,7 +27,7 @@ fn is_start(batch: &[u8]) -> bool {
 /// Appends a record to a log.
 fn append(log: &mut Log, epoch: Epoch, kind: RecordKind) {
     let (seq, mut bytes) = (log.accepted().end.next(), Vec::new());
-    let payload = &SafePoint { safe_point: seq.prev(), start: SeqNum::ZERO }.to_bytes();
+    let payload = &SafePoint::new(seq.prev(), SeqNum::ZERO).to_bytes();
     let (origin, horizon, tags) = (Origin::default(), SeqNum::ZERO, &[]);
     NewRecord { seq, epoch, time_ns: 7, origin, horizon, kind, tags, payload }.encode(&mut bytes);
     if let Ok(checked) = log.accepted().check(&bytes) {

@@ -423,7 +423,7 @@ impl Sequencer {
     pub fn report_progress(&mut self, progress: Progress) {
         let Progress { safe_point, start, folded_by_all } = progress;
         let safe_point = if safe_point == 0 { self.end + 1 } else { safe_point };
-        let content = SafePoint { safe_point: SeqNum(safe_point), start: SeqNum(start) };
+        let content = SafePoint::new(SeqNum(safe_point), SeqNum(start));
         self.order(RecordKind::SafePoint, &[], &content.to_bytes());
         let (epoch, committed) = (Epoch(self.epoch), SeqNum(self.end));
         self.peer.send(&Message::Progress {

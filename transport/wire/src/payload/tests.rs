@@ -259,7 +259,12 @@ fn other_payloads() -> Vec<Vec<u8>> {
     vec![
         Open { members: vec![NodeId(1), NodeId(2)] }.to_bytes(),
         Evict { engine: NodeId(1), incarnation: Incarnation(2), heirs: vec![engine; 2] }.to_bytes(),
-        SafePoint { safe_point: SeqNum(9), start: SeqNum(3) }.to_bytes(),
+        SafePoint::new(SeqNum(9), SeqNum(3)).to_bytes(),
+        SafePoint {
+            retention: Some(crate::Retention::new(7)),
+            ..SafePoint::new(SeqNum(9), SeqNum(3))
+        }
+        .to_bytes(),
         loads::encode(&[("hotels".to_owned(), Load { first_writes: 1, ..Load::default() })]),
         KeptRoot { init: init(1), end }.encode(),
         transition.encode(),

@@ -120,7 +120,7 @@ impl Model {
     /// Refuses an append that names too old a position. For an append of a root, the limit is the safe point.
     /// An append without a root has the horizon `SeqNum::MAX`, and its limit is the start of the log.
     fn judge_horizon(&self, request: &Request) -> Option<Verdict> {
-        let SafePoint { safe_point, start } = self.latest_safe_point;
+        let SafePoint { safe_point, start, .. } = self.latest_safe_point;
         let least = if request.horizon == SeqNum::MAX { start } else { safe_point };
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < least,
