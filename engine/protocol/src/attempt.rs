@@ -361,6 +361,12 @@ impl<O: Ops> Attempt<O> {
         self.transaction.as_ref().is_some_and(|open| open.own.is_some())
     }
 
+    /// Whether this instance takes part in a transaction of a caller.
+    #[must_use]
+    pub fn is_in_callers_transaction(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|open| open.own.is_none())
+    }
+
     /// The numbers of the calls that were begun and not joined, in the order of their beginning.
     pub fn outstanding(&self) -> impl Iterator<Item = u32> {
         self.outstanding.iter().copied()

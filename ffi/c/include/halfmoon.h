@@ -305,7 +305,8 @@ int32_t hm_delete(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key
 
 /* Runs `body` so that all its reads and writes happen at one moment, or not at all. If others have
  * changed what the body read, it runs again, until it commits. Use only hm_txn_ functions inside
- * it. */
+ * it. If any operation of the body is refused, nothing is committed, even if the body returns HM_OK.
+ * This then returns the status of that refusal. */
 int32_t hm_transaction(hm_ctx *ctx, hm_body body, void *user);
 
 /* Reads an object inside a transaction. Returns HM_OK and a value, or HM_ABSENT. */

@@ -4,7 +4,7 @@ use std::ffi::{CString, c_char, c_void};
 use std::time::{Duration, SystemTime};
 
 use halfmoon::webhook::{Request, Response};
-use halfmoon::{Ctx, Error, Level, Limits, Pending, Result, Txn, Until, Value};
+use halfmoon::{Ctx, Error, Level, Limits, Pending, Refusal, Result, Txn, Until, Value};
 
 use crate::app::{
     HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_IN_DOUBT, HM_INVALID, HM_OK, HM_REFUSED,
@@ -27,6 +27,8 @@ pub struct hm_ctx<'a> {
     last_error: Option<Error>,
     /// The text of `last_error`, for `hm_error_text`.
     last_error_text: CString,
+    /// Whether the body of a transaction has asked this handle for an operation.
+    is_misused: bool,
     /// `None` if the function is no webhook.
     exchange: Option<Exchange>,
 }
@@ -45,6 +47,8 @@ pub struct hm_txn<'a, 'b> {
     txn: &'a mut Txn<'b>,
     /// The last error of an operation.
     last_error: Option<Error>,
+    /// Whether an operation has had an argument that is not valid.
+    has_invalid_argument: bool,
 }
 
 /// A value that came from the engine. Free it with hm_value_free.
@@ -95,6 +99,7 @@ impl<'a> hm_ctx<'a> {
             retry: None,
             last_error: None,
             last_error_text: CString::default(),
+            is_misused: false,
             exchange: None,
         }
     }
@@ -153,6 +158,21 @@ impl<'a> hm_ctx<'a> {
         status
     }
 
+    /// Refuses an operation in a transaction's body or a side effect. Returns the status for it.
+    fn refuse_here(&mut self) -> i32 {
+        self.is_misused = true;
+        self.note_error(NOT_ALLOWED_HERE.into())
+    }
+
+    /// Refuses an operation for its arguments. The function may take part in its caller's transaction.
+    fn refuse_arguments(&mut self) -> i32 {
+        match &mut self.ctx {
+            Some(ctx) => halfmoon::note_refusal(ctx, invalid_argument()),
+            None => self.is_misused = true,
+        }
+        HM_INVALID
+    }
+
     /// Runs an operation, and passes its result to `deliver`, which gives it to C. Returns the status for C.
     fn run<T>(
         &mut self,
@@ -160,7 +180,7 @@ impl<'a> hm_ctx<'a> {
         deliver: impl FnOnce(T) -> i32,
     ) -> i32 {
         let Some(ctx) = self.ctx.as_deref_mut() else {
-            return self.note_error(NOT_ALLOWED_HERE.into());
+            return self.refuse_here();
         };
         match operation(ctx) {
             Ok(value) => deliver(value),
@@ -172,6 +192,12 @@ impl<'a> hm_ctx<'a> {
 /// The error of an operation that a transaction's body or a side effect may not use.
 const NOT_ALLOWED_HERE: &str = "this operation is not allowed in a transaction or side effect";
 
+/// The refusal of an operation that has returned `HM_INVALID` at once.
+fn invalid_argument() -> Error {
+    let text = "an operation has had a null pointer, or a name that is not UTF-8".to_owned();
+    Error::Refused { code: Refusal::NotAllowed, text }
+}
+
 impl hm_ctx<'_> {
     /// Runs a side effect, unless its result is recorded already. Passes the recorded result to `deliver`,
     /// which gives it to C. Returns the status for C.
@@ -181,7 +207,7 @@ impl hm_ctx<'_> {
         deliver: impl FnOnce(Value) -> i32,
     ) -> i32 {
         let Some(inner) = self.ctx.take() else {
-            return self.note_error(NOT_ALLOWED_HERE.into());
+            return self.refuse_here();
         };
 
         let recorded = inner.try_side_effect(|| {
@@ -243,8 +269,16 @@ macro_rules! context {
 }
 
 /// Unwraps the result of `text` or `bytes`. If the argument from C was not valid, the calling function
-/// returns `HM_INVALID`.
+/// returns `HM_INVALID`. With a handle, that counts as a refused operation of it.
 macro_rules! parse {
+    ($handle:expr, $parsed:expr) => {{
+        // SAFETY: as below.
+        let parsed = unsafe { $parsed };
+        match parsed {
+            Some(parsed) => parsed,
+            None => return context!($handle).refuse_arguments(),
+        }
+    }};
     ($parsed:expr) => {{
         // SAFETY: by the header's rules texts end with a NUL, bytes are as many as their length
         // says, and both stay as they are during the call.
@@ -427,7 +461,7 @@ pub unsafe extern "C" fn hm_read(
     key_len: usize,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
     context!(ctx).run(
         |ctx| ctx.read(table, key),
         // SAFETY: by the header's rules `out` is null or may be written.
@@ -448,13 +482,13 @@ pub unsafe extern "C" fn hm_read_many(
     out: *mut *mut hm_value,
 ) -> i32 {
     if count > 0 && (keys.is_null() || key_lens.is_null() || out.is_null()) {
-        return HM_INVALID;
+        return context!(ctx).refuse_arguments();
     }
-    let (table, mut wanted) = (parse!(text(table)), Vec::new());
+    let (table, mut wanted) = (parse!(ctx, text(table)), Vec::new());
     for index in 0..count {
         // SAFETY: by the header's rules both arrays have `count` entries.
         let (key, len) = unsafe { (*keys.add(index), *key_lens.add(index)) };
-        wanted.push(parse!(bytes(key, len)));
+        wanted.push(parse!(ctx, bytes(key, len)));
     }
 
     context!(ctx).run(
@@ -493,7 +527,7 @@ pub unsafe extern "C" fn hm_read_latest(
     key_len: usize,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
     context!(ctx).run(
         |ctx| ctx.read_latest(table, key),
         // SAFETY: by the header's rules `out` is null or may be written.
@@ -511,8 +545,8 @@ pub unsafe extern "C" fn hm_write(
     data: *const u8,
     len: usize,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
-    let data = parse!(bytes(data, len));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
+    let data = parse!(ctx, bytes(data, len));
     context!(ctx).run(|ctx| ctx.write(table, key, data), |()| HM_OK)
 }
 
@@ -524,32 +558,39 @@ pub unsafe extern "C" fn hm_delete(
     key: *const u8,
     key_len: usize,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
     context!(ctx).run(|ctx| ctx.delete(table, key), |()| HM_OK)
 }
 
 /// Runs `body` so that all its reads and writes happen at one moment, or not at all. If others have
 /// changed what the body read, it runs again, until it commits. Use only hm_txn_ functions inside
-/// it.
+/// it. If any operation of the body is refused, nothing is committed, even if the body returns HM_OK.
+/// This then returns the status of that refusal.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_transaction(
     ctx: *mut hm_ctx<'_>,
     body: hm_body,
     user: *mut c_void,
 ) -> i32 {
-    let Some(body) = body else { return HM_INVALID };
+    let Some(body) = body else { return context!(ctx).refuse_arguments() };
     let Some(inner) = context!(ctx).ctx.take() else {
-        return context!(ctx).note_error(NOT_ALLOWED_HERE.into());
+        return context!(ctx).refuse_here();
     };
 
+    context!(ctx).is_misused = false;
     let user = UserData(user);
     let mut status = HM_OK;
     let outcome = inner.transaction(|txn| {
-        let mut handle = hm_txn { txn, last_error: None };
+        let mut handle = hm_txn { txn, last_error: None, has_invalid_argument: false };
         // SAFETY: by the header's rules `body` is a function of this type. What it is given lives until it
         // returns.
         status = unsafe { body(&raw mut handle, user.pointer()) };
+        // SAFETY: `ctx` was not null, and the body does not use it any more.
+        let is_misused = unsafe { std::mem::take(&mut (*ctx).is_misused) };
         match (status, handle.last_error) {
+            // The SDK knows of all other refusals.
+            (HM_OK, _) if is_misused => Err(NOT_ALLOWED_HERE.into()),
+            (HM_OK, _) if handle.has_invalid_argument => Err(invalid_argument()),
             (HM_OK, _) => Ok(()),
             (HM_RETRY, _) => Err(Error::retry("a transaction's body wants another attempt")),
             (_, Some(error)) => Err(error),
@@ -570,6 +611,12 @@ pub unsafe extern "C" fn hm_transaction(
 }
 
 impl hm_txn<'_, '_> {
+    /// Refuses an operation for its arguments. Returns the status for C.
+    const fn refuse_arguments(&mut self) -> i32 {
+        self.has_invalid_argument = true;
+        HM_INVALID
+    }
+
     /// Passes the result of an operation to `deliver`, which gives it to C, or notes the operation's error.
     /// Returns the status for C.
     fn finish<T>(&mut self, result: Result<T>, deliver: impl FnOnce(T) -> i32) -> i32 {
@@ -593,7 +640,7 @@ pub unsafe extern "C" fn hm_txn_read(
     key_len: usize,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
     let txn = context!(txn);
     let read = txn.txn.read(table, key);
     // SAFETY: by the header's rules `out` is null or may be written.
@@ -610,8 +657,8 @@ pub unsafe extern "C" fn hm_txn_write(
     data: *const u8,
     len: usize,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
-    let data = parse!(bytes(data, len));
+    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
+    let data = parse!(txn, bytes(data, len));
     let txn = context!(txn);
     let written = txn.txn.write(table, key, data);
     txn.finish(written, |()| HM_OK)
@@ -625,7 +672,7 @@ pub unsafe extern "C" fn hm_txn_delete(
     key: *const u8,
     key_len: usize,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
+    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
     let txn = context!(txn);
     let deleted = txn.txn.delete(table, key);
     txn.finish(deleted, |()| HM_OK)
@@ -641,7 +688,7 @@ pub unsafe extern "C" fn hm_call(
     input_len: usize,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     context!(ctx).run(
         |ctx| ctx.call(function, input),
         // SAFETY: by the header's rules `out` is null or may be written.
@@ -658,9 +705,9 @@ pub unsafe extern "C" fn hm_call_async(
     input_len: usize,
     out: *mut *mut hm_pending,
 ) -> i32 {
-    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     if out.is_null() {
-        return HM_INVALID;
+        return context!(ctx).refuse_arguments();
     }
     let boxed = |pending| Box::into_raw(Box::new(hm_pending(pending)));
     context!(ctx).run(
@@ -678,7 +725,7 @@ pub unsafe extern "C" fn hm_join(
     out: *mut *mut hm_value,
 ) -> i32 {
     if pending.is_null() {
-        return HM_INVALID;
+        return context!(ctx).refuse_arguments();
     }
     // SAFETY: by the header's rules `pending` came from `hm_call_async` and is not used again.
     let pending = unsafe { Box::from_raw(pending) }.0;
@@ -699,7 +746,7 @@ pub unsafe extern "C" fn hm_spawn(
     input_len: usize,
     out: *mut u8,
 ) -> i32 {
-    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     context!(ctx).run(
         |ctx| ctx.spawn(function, input),
         // SAFETY: by the header's rules `out` is null or has room for 16 bytes.
@@ -735,7 +782,7 @@ pub unsafe extern "C" fn hm_spawn_at(
     input_len: usize,
     out: *mut u8,
 ) -> i32 {
-    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     context!(ctx).run(
         |ctx| ctx.spawn_at(SystemTime::UNIX_EPOCH + Duration::from_nanos(at_ns), function, input),
         // SAFETY: by the header's rules `out` is null or has room for 16 bytes.
@@ -765,9 +812,9 @@ pub unsafe extern "C" fn hm_scan(
     prefix_len: usize,
     page: *mut *mut hm_page,
 ) -> i32 {
-    let (table, prefix) = (parse!(text(table)), parse!(bytes(prefix, prefix_len)));
+    let (table, prefix) = (parse!(ctx, text(table)), parse!(ctx, bytes(prefix, prefix_len)));
     // SAFETY: by the header's rules `page` is null or may be read and written.
-    let Some(page) = (unsafe { page.as_mut() }) else { return HM_INVALID };
+    let Some(page) = (unsafe { page.as_mut() }) else { return context!(ctx).refuse_arguments() };
     let last = std::mem::replace(page, std::ptr::null_mut());
     // SAFETY: by the header's rules a page came from this function, and was not freed.
     let after = match (!last.is_null()).then(|| unsafe { Box::from_raw(last) }.0.next) {
@@ -842,7 +889,7 @@ pub unsafe extern "C" fn hm_wait(
     out: *mut *mut hm_value,
 ) -> i32 {
     if (conditions.is_null() && count > 0) || index.is_null() || out.is_null() {
-        return HM_INVALID;
+        return context!(ctx).refuse_arguments();
     }
     let mut all = Vec::new();
     for number in 0..count {
@@ -853,7 +900,8 @@ pub unsafe extern "C" fn hm_wait(
             all.push(Until::ended(&call.0));
             continue;
         }
-        let (table, key) = (parse!(text(until.table)), parse!(bytes(until.key, until.key_len)));
+        let (table, key) =
+            (parse!(ctx, text(until.table)), parse!(ctx, bytes(until.key, until.key_len)));
         // SAFETY: by the header's rules `seen` is null or was not freed.
         let seen = unsafe { until.seen.as_ref() };
         all.push(Until::changed(table, key, seen.map(|seen| &*seen.0)));
@@ -886,8 +934,8 @@ pub unsafe extern "C" fn hm_resolve(
     data: *const u8,
     len: usize,
 ) -> i32 {
-    let (table, key) = (parse!(text(table)), parse!(bytes(key, key_len)));
-    let data = parse!(bytes(data, len));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
+    let data = parse!(ctx, bytes(data, len));
     context!(ctx)
         .run(|ctx| ctx.resolve(table, key, data), |now| if now == data { HM_OK } else { HM_ABSENT })
 }
@@ -901,7 +949,7 @@ pub unsafe extern "C" fn hm_undo(
     input: *const u8,
     input_len: usize,
 ) -> i32 {
-    let (function, input) = (parse!(text(function)), parse!(bytes(input, input_len)));
+    let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     let undo = |ctx: &mut Ctx| {
         ctx.undo(function, input);
         Ok(())
@@ -988,7 +1036,7 @@ pub unsafe extern "C" fn hm_side_effect(
     user: *mut c_void,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let Some(effect) = effect else { return HM_INVALID };
+    let Some(effect) = effect else { return context!(ctx).refuse_arguments() };
     context!(ctx).run_side_effect(
         |output| {
             // SAFETY: by the header's rules `effect` is a function of this type. What it is given lives until
@@ -1012,7 +1060,7 @@ pub unsafe extern "C" fn hm_try_side_effect(
     user: *mut c_void,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let Some(effect) = effect else { return HM_INVALID };
+    let Some(effect) = effect else { return context!(ctx).refuse_arguments() };
     context!(ctx).run_side_effect(
         // SAFETY: as in `hm_side_effect`.
         |output| unsafe { effect(output, user) },
@@ -1033,5 +1081,10 @@ pub unsafe extern "C" fn hm_log(ctx: *mut hm_ctx<'_>, level: i32, line: *const c
     let line = parse!(text(line));
     let level = u8::try_from(level).ok().and_then(Level::from_code);
     let Some(level) = level else { return HM_INVALID };
-    context!(ctx).run(|ctx| ctx.log(level, line), |()| HM_OK)
+    let ctx = context!(ctx);
+    // A line is no part of a transaction, which may commit without it.
+    if ctx.ctx.is_none() {
+        return ctx.note_error(NOT_ALLOWED_HERE.into());
+    }
+    ctx.run(|ctx| ctx.log(level, line), |()| HM_OK)
 }

@@ -175,6 +175,19 @@ fn the_engine_for_tests_refuses_what_a_c_program_has_not_declared() {
 }
 
 #[test]
+fn a_transaction_commits_nothing_if_its_body_ignores_a_status() {
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/refused.c", folder.path());
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+
+    for mistake in ["v", "k", "n", "u", "r", "c", "-"] {
+        let has_succeeded = engine.invoke("careless", mistake.as_bytes()).unwrap() == returned("");
+        let has_debit = engine.object("accounts", mistake.as_bytes()).is_some();
+        assert_eq!((has_succeeded, has_debit), (mistake == "-", mistake == "-"), "{mistake}");
+    }
+}
+
+#[test]
 fn a_c_webhook_gets_its_request_and_a_secret_and_chooses_its_answer() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/webhook.c", folder.path());

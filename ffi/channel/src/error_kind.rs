@@ -5,6 +5,8 @@
 
 use halfmoon_wire::wait::child;
 
+use crate::message::Cause;
+
 /// The kind of an error with which a function or a side effect has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ErrorKind {
@@ -18,14 +20,23 @@ pub enum ErrorKind {
     Cancelled,
     /// Both of the last two.
     CancelledInDoubt,
+    /// The function takes part in its caller's transaction, and one of its operations was refused. So that
+    /// transaction must not commit.
+    Refused,
 }
 
 impl ErrorKind {
     /// The most bytes that a kind adds to an error.
     pub const SUFFIX_MAX_BYTES: usize = Self::CancelledInDoubt.suffix().len();
 
-    const ALL: [Self; 5] =
-        [Self::Plain, Self::Expected, Self::InDoubt, Self::Cancelled, Self::CancelledInDoubt];
+    const ALL: [Self; 6] = [
+        Self::Plain,
+        Self::Expected,
+        Self::InDoubt,
+        Self::Cancelled,
+        Self::CancelledInDoubt,
+        Self::Refused,
+    ];
 
     const fn suffix(self) -> &'static str {
         match self {
@@ -34,6 +45,7 @@ impl ErrorKind {
             Self::InDoubt => "\x1f(in doubt)",
             Self::Cancelled => "\x1f(cancelled)",
             Self::CancelledInDoubt => "\x1f(cancelled, in doubt)",
+            Self::Refused => "\x1f(refused)",
         }
     }
 
@@ -71,6 +83,14 @@ impl ErrorKind {
         Self::ALL.into_iter().find_map(split).unwrap_or((marked, Self::Plain))
     }
 
+    /// The error of a function that a cancel has stopped in doubt, whether or not it knows of that doubt.
+    #[must_use]
+    pub fn add_doubt(marked: &[u8]) -> Vec<u8> {
+        let (error, kind) = Self::split(marked);
+        let kind = if kind.is_cancelled() { Self::CancelledInDoubt } else { Self::InDoubt };
+        kind.mark(error.to_vec())
+    }
+
     /// The kind of the error in the object of a child. `None`: the child runs, or has a result.
     #[must_use]
     pub fn of_child(value: &[u8]) -> Option<Self> {
@@ -94,6 +114,28 @@ impl ErrorKind {
 
 /// The words with which the SDK refuses a value that would not be read back as it is.
 pub const EXACT_JSON: &str = "JSON value that can be read back";
+
+/// The text of a refusal without the advice at its end, for which each language has its own words.
+#[must_use]
+pub fn without_advice(refusal: &str) -> &str {
+    refusal.split_once("; ").map_or(refusal, |(reason, _)| reason)
+}
+
+/// Why an attempt has failed whose SDK is older than 0.7.0, and so says that only in the text of its retry.
+/// `unknown_name` is the last refusal of a name that the attempt has got.
+#[must_use]
+pub fn cause_in_words(retry: &str, unknown_name: Option<&str>) -> Cause {
+    let unread = ["call has succeeded, but", "has happened, and is not made again"];
+    if unknown_name.is_some_and(|refusal| retry.contains(without_advice(refusal))) {
+        Cause::UnknownName
+    } else if retry.contains(EXACT_JSON) {
+        Cause::InexactJson
+    } else if unread.iter().any(|words| retry.contains(words)) {
+        Cause::UnreadResult
+    } else {
+        Cause::Other
+    }
+}
 
 /// Whether the error of a function that has made no operation says that its input does not parse. All
 /// released SDKs say it in these words, so the rule for such inputs also holds for their programs.
@@ -120,5 +162,25 @@ mod tests {
             }
         }
         assert_eq!(ErrorKind::Plain.mark_text("sold out"), "sold out");
+    }
+
+    #[test]
+    fn the_retries_of_release_0_6_have_their_causes() {
+        let refusal = "table \"t\" was not declared when this call began; declare it (App::table)";
+        let quoted = "table \"t\" was not declared when this call began; declare it (app.table)";
+        for (retry, unknown_name, cause) in [
+            (quoted, Some(refusal), Cause::UnknownName),
+            (quoted, None, Cause::Other),
+            ("it was away when this call began", Some(refusal), Cause::Other),
+            (
+                "the value is not a valid JSON value that can be read back: NaN",
+                None,
+                Cause::InexactJson,
+            ),
+            ("a call has succeeded, but the value is not a valid …", None, Cause::UnreadResult),
+            ("… The side effect has happened, and is not made again", None, Cause::UnreadResult),
+        ] {
+            assert_eq!(cause_in_words(retry, unknown_name), cause, "{retry}");
+        }
     }
 }

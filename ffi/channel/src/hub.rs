@@ -46,6 +46,7 @@ pub(crate) struct Hub {
     /// Whether the engine knows limits of steps.
     pub(crate) knows_step_limits: bool,
     pub(crate) knows_releases: bool,
+    pub(crate) knows_causes: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -113,6 +114,7 @@ impl Hub {
             takes_effect_names: Layout::takes_effect_names(&mapping),
             knows_step_limits: Layout::knows_step_limits(&mapping),
             knows_releases: Layout::knows_releases(&mapping),
+            knows_causes: Layout::knows_causes(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

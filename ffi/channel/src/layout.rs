@@ -51,6 +51,9 @@ const STEP_LIMITS_VERSION: u32 = 6;
 /// The same for the operations from `AboutNext` on.
 const RELEASES_VERSION: u32 = 7;
 
+/// The same for the operations from `Failing` on.
+const CAUSES_VERSION: u32 = 8;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -183,7 +186,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(RELEASES_VERSION),
+            u64::from(CAUSES_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -216,6 +219,11 @@ impl Layout {
     /// Whether the engine that wrote this header knows the operations from `AboutNext` on.
     pub(crate) fn knows_releases(mapping: &Mapping) -> bool {
         Self::knows(mapping, RELEASES_VERSION)
+    }
+
+    /// Whether the engine that wrote this header knows the operations from `Failing` on.
+    pub(crate) fn knows_causes(mapping: &Mapping) -> bool {
+        Self::knows(mapping, CAUSES_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

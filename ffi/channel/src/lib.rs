@@ -48,13 +48,13 @@ pub use arena::{AllocError, Arena, BadBuffer, Buffer};
 pub use bell::Doorbell;
 pub use codec::TooLong;
 pub use engine::{ChannelConfig, ChannelError, EngineSide, Inbox, Inheritance, SendError};
-pub use error_kind::{EXACT_JSON, ErrorKind, is_unfit_input};
+pub use error_kind::{EXACT_JSON, ErrorKind, cause_in_words, is_unfit_input, without_advice};
 #[doc(hidden)]
 pub use halfmoon_wire::broken;
 pub use halfmoon_wire::{many, names, scan, wait};
 pub use layout::{LAYOUT_VERSION, LayoutError, MANY_INVOCATIONS_VERSION};
 pub use message::{
-    Data, EndReason, Finish, Invoke, Level, Refusal, Request, RunsAs, Slot, ToWorker,
+    Cause, Data, EndReason, Finish, Invoke, Level, Refusal, Request, RunsAs, Slot, ToWorker,
 };
 pub use operation::{Operation, OperationOf, Outcome, OutcomeOf};
 pub use ring::RingError;

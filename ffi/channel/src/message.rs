@@ -235,6 +235,20 @@ codes! {
 }
 
 codes! {
+    /// Why an attempt has failed.
+    Cause {
+        /// Anything but the following, such as a retry that the function has asked for.
+        Other = 1,
+        /// A callee or a side effect has succeeded, and the function cannot read its result.
+        UnreadResult = 2,
+        /// A value was refused, because its JSON would not be read back as it is.
+        InexactJson = 3,
+        /// A table or a function was refused, because it is not declared.
+        UnknownName = 4,
+    }
+}
+
+codes! {
     /// How urgent a line of a function's diagnostic log is.
     Level {
         /// A person has to act.

@@ -6,7 +6,7 @@
 use halfmoon_wire::DecodeError;
 
 use crate::codec::{Decoder, EncodeResult, Encoder};
-use crate::message::{Data, EndReason, Refusal};
+use crate::message::{Cause, Data, EndReason, Refusal};
 use crate::tries::StepLimits;
 
 /// An operation, which borrows from a message.
@@ -186,6 +186,12 @@ pub enum OperationOf<Name, Key, Value> {
         /// The error, at most as long as a key.
         why: Key,
     },
+    /// Says why the function has failed, before `Ending` and the end of the attempt. This is not recorded.
+    /// → `Done`.
+    Failing(Cause),
+    /// Asks whether the function takes part in a transaction of its caller. This is not recorded. → `Done` if
+    /// so, otherwise `Absent`.
+    IsInTransaction,
 }
 
 /// The outcome of an operation.
@@ -256,6 +262,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::Ending { .. }
             | Self::AboutNext { .. }
             | Self::IsReplaced
+            | Self::Failing(_)
+            | Self::IsInTransaction
             | Self::Shield => None,
         }
     }
@@ -315,6 +323,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::Shield => OperationOf::Shield,
             Self::AboutNext { digest } => OperationOf::AboutNext { digest },
             Self::IsReplaced => OperationOf::IsReplaced,
+            Self::Failing(cause) => OperationOf::Failing(cause),
+            Self::IsInTransaction => OperationOf::IsInTransaction,
             Self::FailNextWait { why } => OperationOf::FailNextWait { why: to_key(why) },
             Self::KeyNextSpawn { key } => OperationOf::KeyNextSpawn { key: to_key(key) },
             Self::Ending { undos, has_failed, has_panicked } => {
@@ -382,6 +392,8 @@ impl<'a> Operation<'a> {
             Self::AboutNext { digest } => to.0.u8(28).u64(digest),
             Self::IsReplaced => to.0.u8(29),
             Self::FailNextWait { why } => return to.kind(30).key(why),
+            Self::Failing(cause) => to.0.u8(31).u8(cause.code()),
+            Self::IsInTransaction => to.0.u8(32),
         };
         Ok(())
     }
@@ -442,6 +454,8 @@ impl<'a> Operation<'a> {
             28 => Self::AboutNext { digest: from.0.u64()? },
             29 => Self::IsReplaced,
             30 => Self::FailNextWait { why: from.key()? },
+            31 => Self::Failing(from.code(Cause::from_code)?),
+            32 => Self::IsInTransaction,
             other => return from.invalid_value(other),
         })
     }

@@ -33,7 +33,7 @@ use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
 use crate::message::{Data, EndReason, Finish, Invoke, Level, Operation, Request};
 use crate::tries::StepLimits;
-use crate::{Doorbell, RingError};
+use crate::{Doorbell, ErrorKind, RingError};
 pub use journal::Journal;
 pub use launch::{Launch, ProcessLaunch, RunningWorker, ThreadLaunch};
 pub use operations::OwnedOutcome;
@@ -249,7 +249,13 @@ impl Attempt<'_> {
             return Err(FakeError::NotDeterministic { index, recorded, now });
         }
         let why = "the function ended inside a transaction, whose writes are forgotten";
-        Ok(if self.has_own_transaction() { Ended::Failed(why.into()) } else { ended })
+        Ok(match ended {
+            _ if self.has_own_transaction() => Ended::Failed(why.into()),
+            Ended::Failed(error) if self.journal.is_stopped_in_doubt() => {
+                Ended::Failed(ErrorKind::add_doubt(&error))
+            }
+            Ended::Returned(_) | Ended::Failed(_) => ended,
+        })
     }
 }
 
@@ -602,6 +608,7 @@ impl FakeEngine {
         // The SDK sends these by itself, so the numbers that a test gives to `interrupt_at` leave them out.
         if let OwnedOperation::AboutNext { .. }
         | OwnedOperation::IsReplaced
+        | OwnedOperation::IsInTransaction
         | OwnedOperation::FailNextWait { .. } = operation
         {
             return self.execute(attempt, operation);

@@ -398,6 +398,12 @@ impl Sender {
         self.hub.knows_releases
     }
 
+    /// Whether the engine knows the operations from [`Operation::Failing`] on.
+    #[must_use]
+    pub fn knows_causes(&self) -> bool {
+        self.hub.knows_causes
+    }
+
     /// Sends an operation. Returns the id of its answer.
     pub fn ask(&self, operation: &Operation<'_>) -> Result<u64, WorkerError> {
         self.hub.ask(self.slot, operation)

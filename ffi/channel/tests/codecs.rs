@@ -6,7 +6,8 @@ use halfmoon_channel::limits::{
 };
 use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{
-    Buffer, Data, EndReason, Finish, Invoke, Level, Operation, Outcome, Refusal, Request, ToWorker,
+    Buffer, Cause, Data, EndReason, Finish, Invoke, Level, Operation, Outcome, Refusal, Request,
+    ToWorker,
 };
 use halfmoon_fuzz::Fuzzer;
 use proptest::collection::vec;
@@ -98,6 +99,8 @@ impl Parts {
             Operation::Shield,
             Operation::AboutNext { digest: 7 },
             Operation::IsReplaced,
+            Operation::Failing(Cause::ALL[self.code % Cause::ALL.len()]),
+            Operation::IsInTransaction,
             Operation::FailNextWait { why: b"why" },
             Operation::KeyNextSpawn { key: b"key" },
             Operation::Ending { undos: 3, has_failed: true, has_panicked: false },

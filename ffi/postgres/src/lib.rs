@@ -138,7 +138,7 @@ impl Postgres {
         };
 
         let run = |(job, early): Prepared| RUNTIME.block_on(job.run(early, body));
-        outcome::parse(&in_database(ctx, needs, prepare, run)?)
+        in_database(ctx, needs, prepare, run, outcome::parse)
     }
 
     async fn run_async<T: Serialize + DeserializeOwned>(
@@ -151,7 +151,7 @@ impl Postgres {
         let body = async |sql: &mut AsyncSql<'_>| outcome::of_value(&body(sql).await?);
 
         let run = async |(job, early): Prepared| Box::pin(job.run(early, body)).await;
-        outcome::parse(&in_database_async(ctx, needs, prepare, run).await?)
+        in_database_async(ctx, needs, prepare, run, outcome::parse).await
     }
 
     /// What happens before the engine has said whether the transaction has to run.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use halfmoon::Error;
-use halfmoon::embed::{self, Begun, Runner};
+use halfmoon::embed::{self, Begun, Cause, Runner};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::app::choose;
@@ -134,15 +134,24 @@ impl Attempt {
 
 #[pymethods]
 impl Attempt {
-    /// Ends the attempt, so that another one is made. The first reason stays.
-    fn retry(&self, py: Python<'_>, text: String, after: Option<Duration>) -> PyResult<()> {
+    /// Ends the attempt, so that another one is made. The first reason stays. `is_unread` says whether that
+    /// is the result of a callee or a side effect, which the function cannot read.
+    #[pyo3(signature = (text, after, is_unread = false))]
+    fn retry(
+        &self,
+        py: Python<'_>,
+        text: String,
+        after: Option<Duration>,
+        is_unread: bool,
+    ) -> PyResult<()> {
         self.check_process()?;
         let latest = match &mut *lock(&self.progress) {
             Progress::Running(latest) => latest.take(),
             Progress::Finished => return Ok(()),
         };
         latest.inspect(|step| _ = step.abandon(py));
-        self.take_runner()?.end_with(Error::Retry { text, after });
+        let cause = if is_unread { Cause::UnreadResult } else { Cause::Other };
+        self.take_runner()?.end_for(cause, Error::Retry { text, after });
         Ok(())
     }
 

@@ -35,6 +35,9 @@ enum Condition {
     Ended(Py<Pending>),
 }
 
+/// The fields of an [`embed::Origin`].
+type Origin = (Vec<String>, String, Vec<u8>, Vec<String>);
+
 /// The result of a call, or the exception that stands for its error.
 struct Joined(halfmoon::Result<halfmoon::Value>);
 
@@ -86,8 +89,22 @@ impl Operations {
         self.0.get().begin(async move |mut it| it.ctx.write(&table, key, value).await)
     }
 
-    fn note_read(&self, table: &str, key: &[u8], value: &[u8]) -> PyResult<()> {
-        self.0.get().with_runner(|it| it.note_read(table, key, value))
+    /// `rewrite` reads JSON by the table's type, and writes it again. It may raise any exception.
+    fn note_read(&self, table: &str, key: &[u8], value: &[u8], rewrite: Py<PyAny>) -> PyResult<()> {
+        let ignores = move |probe: &[u8]| {
+            let again = Python::attach(|py| rewrite.bind(py).call1((probe,))?.extract::<Vec<u8>>());
+            let nonsense = embed::NONSENSE.trim_matches(['[', ']']);
+            again.is_ok_and(|again| !String::from_utf8_lossy(&again).contains(nonsense))
+        };
+        self.0.get().with_runner(|it| it.note_read(table, key, value, ignores))
+    }
+
+    fn note_refusal(&self, why: &str) -> PyResult<()> {
+        self.0.get().with_runner(|it| it.note_refusal(Error::retry(why)))
+    }
+
+    fn note_unread_result(&self, why: &str) -> PyResult<()> {
+        self.0.get().with_runner(|it| it.note_unread_result(why))
     }
 
     fn note_unreadable(&self, why: &str) -> PyResult<()> {
@@ -98,27 +115,23 @@ impl Operations {
         self.0.get().with_runner(embed::Runner::note_call_by_name)
     }
 
-    fn value_at_risk(&self, table: Text, key: Bytes, json: Bytes) -> PyResult<Step> {
-        self.0.get().begin(async move |mut it| it.value_at_risk(&table, &key, &json).await)
-    }
-
-    /// `rewrite` reads JSON by the table's type, and writes it again. It may raise any exception.
-    fn keep_fields(
+    /// `origins` returns the parts of the value that the function has read.
+    fn with_unknown_fields(
         &self,
-        table: &str,
-        key: &[u8],
-        stored: &[u8],
-        json: &[u8],
-        rewrite: &Bound<'_, PyAny>,
-    ) -> PyResult<Vec<u8>> {
-        let nonsense = embed::NONSENSE.trim_matches(['[', ']']);
-        let ignores = |probe: &[u8]| {
-            let again =
-                rewrite.call1((probe,)).ok().and_then(|again| again.extract::<Bytes>().ok());
-            again.is_some_and(|again| !String::from_utf8_lossy(&again).contains(nonsense))
+        table: Text,
+        key: Bytes,
+        json: Bytes,
+        origins: Py<PyAny>,
+    ) -> PyResult<Step> {
+        let origins = move || {
+            // Without origins, only the contents of the parts are compared.
+            let found = Python::attach(|py| origins.bind(py).call0()?.extract::<Vec<Origin>>());
+            let origin =
+                |(path, table, key, stored_path)| embed::Origin { path, table, key, stored_path };
+            found.unwrap_or_default().into_iter().map(origin).collect()
         };
-        embed::keep_fields(stored, json, &ignores).or_else(|why| {
-            Err(exception(self.0.get().with_runner(|it| it.end_before_loss(table, key, &why))?))
+        self.0.get().begin(async move |mut it| {
+            it.with_unknown_fields(&table, &key, json.to_vec(), origins).await
         })
     }
 

@@ -11,12 +11,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use halfmoon_channel::{ErrorKind, WorkerError, WorkerSide, connect_from_env};
+pub use halfmoon_channel::{Cause, ErrorKind, WorkerError, WorkerSide, connect_from_env};
 use halfmoon_channel::{Incoming, Invocation, RunsAs, Slot, TaskSide, webhook};
 
 use crate::app::Handler;
 #[cfg(feature = "json")]
-pub use crate::json::fields::{NONSENSE, keep_fields};
+pub use crate::json::parts::{NONSENSE, Origin};
+#[cfg(feature = "json")]
+use crate::json::parts::{Origins, Reads};
 use crate::link::{Link, Port};
 pub use crate::mailbox::ROOM_PAUSE;
 use crate::mailbox::{self, Mailbox, Timer};
@@ -143,9 +145,19 @@ impl Runner {
     /// Ends this attempt, so that another one is made. The function's result does not count then. If the
     /// attempt is over already, the first reason stays.
     pub fn end_with(&mut self, error: Error) {
+        self.end_for(Cause::Other, error);
+    }
+
+    /// The same, with the cause that the engine is told.
+    pub fn end_for(&mut self, cause: Cause, error: Error) {
         if self.ctx.ops.link.check().is_ok() {
-            self.ctx.ops.link.end_with(error);
+            self.ctx.ops.link.end_for(cause, error);
         }
+    }
+
+    /// Notes that the other language has refused an operation. So no transaction commits without it.
+    pub fn note_refusal(&mut self, error: Error) {
+        drop(self.ctx.ops.link.refusals.note(error));
     }
 
     /// Notes that the engine does not wait for this attempt any more.
@@ -209,29 +221,38 @@ impl Runner {
         self.ctx.ops.link.flaws.uses_handles = false;
     }
 
-    /// Notes that a stored value or a result does not fit its type.
+    /// Notes that a stored value does not fit its type.
     pub fn note_unreadable(&mut self, why: &str) {
         self.ctx.ops.link.flaws.note_unreadable(&why);
     }
 
-    /// Notes that the function has read an object as JSON. One that does not exist is empty.
-    pub fn note_read(&mut self, table: &str, key: &[u8], value: &[u8]) {
-        self.ctx.ops.remembered.note(table, key, value, |_| false);
+    /// Notes that the result of a call does not fit its type.
+    pub fn note_unread_result(&mut self, why: &str) {
+        self.ctx.ops.link.flaws.note_unread_result(&why);
     }
 
-    /// What the function has read of an object, if this JSON needs [`keep_fields`] before it replaces that.
-    pub async fn value_at_risk(
+    /// Notes that the function has read an object as JSON. One that does not exist is empty. `ignores` says
+    /// whether the type reads a text, and keeps none of the [`NONSENSE`] in it.
+    pub fn note_read(
         &mut self,
         table: &str,
         key: &[u8],
-        json: &[u8],
-    ) -> Result<Option<Vec<u8>>> {
-        Ok(self.ctx.ops.value_at_risk(table, key, json).await?.map(|(value, _)| value))
+        value: &[u8],
+        ignores: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
+    ) {
+        self.ctx.ops.remembered.note(table, key, value, Reads::Foreign(Box::new(ignores)));
     }
 
-    /// Ends the attempt with the error of [`keep_fields`].
-    pub fn end_before_loss(&mut self, table: &str, key: &[u8], why: &str) -> Error {
-        self.ctx.ops.end_before_loss(table, key, why)
+    /// The bytes to write for this JSON. `origins` says which parts of it the function has read, and where.
+    /// It is only asked if the function's version is replaced.
+    pub async fn with_unknown_fields(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        json: Vec<u8>,
+        origins: impl FnOnce() -> Vec<Origin>,
+    ) -> Result<Vec<u8>> {
+        self.ctx.ops.before_write(table, key, json, || Origins::of(&origins())).await
     }
 }
 

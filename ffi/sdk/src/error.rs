@@ -142,6 +142,28 @@ impl Error {
         }
     }
 
+    /// An equal error, if this one says that an operation was refused.
+    pub(crate) fn copy_of_refusal(&self) -> Option<Self> {
+        Some(match self {
+            Self::Refused { code: Refusal::Cancelled, .. } => return None,
+            Self::Refused { code, text } => Self::Refused { code: *code, text: text.clone() },
+            Self::TooLong(too_long) => Self::TooLong(*too_long),
+            Self::Form { wanted, why } => Self::Form { wanted, why: why.clone() },
+            Self::Arena(error) => Self::Arena(*error),
+            Self::Retry { text, after } => Self::Retry { text: text.clone(), after: *after },
+            Self::Callee { function, error } => {
+                Self::Callee { function: function.clone(), error: error.clone() }
+            }
+            Self::App(_)
+            | Self::Expected(_)
+            | Self::InDoubt(_)
+            | Self::NextRound(_)
+            | Self::Cancelled
+            | Self::Ended(_)
+            | Self::Channel(_) => return None,
+        })
+    }
+
     /// The error as the function's caller gets it.
     pub(crate) fn into_bytes(self) -> Vec<u8> {
         match self {

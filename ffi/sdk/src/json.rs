@@ -1,7 +1,9 @@
 //! Handlers, values and calls as JSON.
 
 mod exact;
-pub(crate) mod fields;
+mod fields;
+pub(crate) mod parts;
+mod shapes;
 pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
@@ -120,7 +122,17 @@ fn parse_record<T: DeserializeOwned>(ops: &mut Ops, record: &[u8]) -> Result<T> 
 impl Ops {
     /// Parses the result of a call.
     pub(crate) fn parse_result<T: DeserializeOwned>(&mut self, result: &Value) -> Result<T> {
-        result.json().inspect_err(|why| self.link.flaws.note_unreadable(why))
+        result.json().inspect_err(|why| self.link.flaws.note_unread_result(why))
+    }
+
+    /// Encodes the input of a call. If that fails, the call counts as refused.
+    pub(crate) fn encode_input(&mut self, input: &impl Serialize) -> Result<Vec<u8>> {
+        encode(input).map_err(|error| self.link.refusals.note(error))
+    }
+
+    /// Encodes the value of an object. If that fails, its write counts as refused.
+    pub(crate) fn encode_value(&mut self, value: &impl Serialize) -> Result<Vec<u8>> {
+        encode_stored(value).map_err(|error| self.link.refusals.note(error))
     }
 }
 
@@ -167,7 +179,8 @@ impl Ctx {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?))?;
+        let json = self.ops.encode_value(value)?;
+        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), json))?;
         self.write(table, key, json)
     }
 
@@ -188,13 +201,15 @@ impl Ctx {
         function: &str,
         input: &impl Serialize,
     ) -> Result<T> {
-        let result = self.call(function, encode(input)?)?;
+        let input = self.ops.encode_input(input)?;
+        let result = self.call(function, input)?;
         self.ops.parse_result(&result)
     }
 
     /// Starts a function without waiting for it, like [`Ctx::spawn`].
     pub fn spawn_json(&mut self, function: &str, input: &impl Serialize) -> Result<u128> {
-        self.spawn(function, encode(input)?)
+        let input = self.ops.encode_input(input)?;
+        self.spawn(function, input)
     }
 
     /// Records the result of `effect`, like [`Ctx::side_effect`].
@@ -237,7 +252,8 @@ impl Txn<'_> {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?))?;
+        let json = self.ops.encode_value(value)?;
+        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), json))?;
         self.write(table, key, json)
     }
 }
@@ -270,7 +286,8 @@ impl AsyncCtx {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        let json = self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?).await?;
+        let json = self.ops.encode_value(value)?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json).await?;
         self.write(table, key, json).await
     }
 
@@ -290,13 +307,15 @@ impl AsyncCtx {
         function: &str,
         input: &impl Serialize,
     ) -> Result<T> {
-        let result = self.call(function, encode(input)?).await?;
+        let input = self.ops.encode_input(input)?;
+        let result = self.call(function, input).await?;
         self.ops.parse_result(&result)
     }
 
     /// Starts a function without waiting for it, like [`AsyncCtx::spawn`].
     pub async fn spawn_json(&mut self, function: &str, input: &impl Serialize) -> Result<u128> {
-        self.spawn(function, encode(input)?).await
+        let input = self.ops.encode_input(input)?;
+        self.spawn(function, input).await
     }
 
     /// Records the result of `effect`, like [`AsyncCtx::side_effect`].
@@ -337,7 +356,8 @@ impl AsyncTxn<'_> {
         key: impl AsRef<[u8]>,
         value: &impl Serialize,
     ) -> Result<()> {
-        let json = self.ops.with_unknown_fields(table, key.as_ref(), encode_stored(value)?).await?;
+        let json = self.ops.encode_value(value)?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json).await?;
         self.write(table, key, json).await
     }
 }

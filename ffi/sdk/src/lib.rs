@@ -68,6 +68,7 @@ mod mailbox;
 mod manifest;
 mod ops;
 mod queue;
+mod refusals;
 mod repair;
 mod serve;
 #[cfg(feature = "async")]
@@ -103,6 +104,8 @@ pub use ops::transactions::AsyncTxn;
 pub use ops::transactions::Txn;
 pub use ops::waits::{Changed, Until};
 pub use queue::Queue;
+#[doc(hidden)]
+pub use refusals::note_refusal;
 pub use serve::{ServeError, serve, serve_worker};
 #[cfg(feature = "json")]
 pub use typed::{

@@ -12,12 +12,13 @@ use std::time::{Duration, Instant};
 
 use halfmoon_channel::limits::{OUTSTANDING_MAX, VALUE_MAX_BYTES};
 use halfmoon_channel::{
-    AllocError, Answer, Data, Draft, EndReason, Finish, Incoming, Invocation, Level, Operation,
-    Refusal, Sender, Slot, WorkerError, WorkerSide,
+    AllocError, Answer, Cause, Data, Draft, EndReason, Finish, Incoming, Invocation, Level,
+    Operation, Refusal, Sender, Slot, WorkerError, WorkerSide,
 };
 
 #[cfg(feature = "async")]
 use crate::mailbox::Port as TaskPort;
+use crate::refusals::Refusals;
 use crate::repair::Flaws;
 use crate::{Error, Result};
 
@@ -116,6 +117,7 @@ pub(crate) struct Link {
     /// When the last side effect was recorded, if no operation was sent since.
     effect_recorded_at: Option<Instant>,
     pub(crate) flaws: Flaws,
+    pub(crate) refusals: Refusals,
 }
 
 /// Why a function has to be attempted again, and after how long.
@@ -137,6 +139,7 @@ impl Link {
             retry: None,
             effect_recorded_at: None,
             flaws: Flaws::NONE,
+            refusals: Refusals::NONE,
         }
     }
 
@@ -187,6 +190,11 @@ impl Link {
         self.port.sender().knows_releases()
     }
 
+    /// Whether the engine takes the cause of a failure, and tells a callee that it is in a transaction.
+    pub(crate) fn knows_causes(&self) -> bool {
+        self.port.sender().knows_causes()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }
@@ -219,13 +227,13 @@ impl Link {
             let sender = self.port.sender();
             let no_room = match allocate(sender) {
                 Err(no_room @ (AllocError::Full { .. } | AllocError::TooMany)) => no_room,
-                allocated => return Ok(allocated?),
+                allocated => return allocated.map_err(|error| self.refusals.note(error)),
             };
 
             let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
             let others_may_free = sender.has_other_invocations() && waited < ROOM_WAIT_MAX;
             if !sender.has_lent() && !others_may_free {
-                return Err(no_room.into());
+                return Err(self.refusals.note(no_room));
             }
             if let Some(incoming) = self.port.receive_soon().await? {
                 self.take(incoming)?;
@@ -274,7 +282,7 @@ impl Link {
                 if !self.unanswered.is_empty() {
                     self.port.sender().end_parallel_request();
                 }
-                Err(error.into())
+                Err(self.refusals.note(error))
             }
         }
     }
@@ -333,6 +341,12 @@ impl Link {
         Error::Retry { text, after }
     }
 
+    /// Like [`Self::end_with`], for a flaw of the program.
+    pub(crate) fn end_for(&mut self, cause: Cause, error: Error) -> Error {
+        self.flaws.verdict = cause;
+        self.end_with(error)
+    }
+
     /// Whether the attempt has failed, so that another one has to be made.
     pub(crate) const fn has_failed(&self) -> bool {
         self.retry.is_some()
@@ -359,7 +373,7 @@ impl Link {
                         if matches!(code, Refusal::UnknownTable | Refusal::UnknownFunction) {
                             self.flaws.note_unknown_name(&text);
                         }
-                        Err(Error::Refused { code, text })
+                        Err(self.refusals.note(Error::Refused { code, text }))
                     }
                     Answer::Ended(reason) => Err(Error::Ended(reason)),
                     answer => Ok(answer),

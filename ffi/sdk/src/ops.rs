@@ -34,6 +34,7 @@ use halfmoon_channel::{Answer, Refusal};
 #[cfg(feature = "json")]
 use crate::json::stored::Remembered;
 use crate::link::Link;
+use crate::refusals::Refusals;
 use crate::repair::Flaws;
 use crate::{Error, Function, Limits, Result};
 
@@ -110,7 +111,7 @@ impl Ops {
         self.undos.clear();
         self.next_limits = Limits::new();
         self.met = errors::Met::NOTHING;
-        self.link.flaws = Flaws::NONE;
+        (self.link.flaws, self.link.refusals) = (Flaws::NONE, Refusals::NONE);
     }
 
     /// Takes over the settings of the function that is about to run.
@@ -122,14 +123,12 @@ impl Ops {
     }
 
     /// Refuses an operation that the engine does not know yet.
-    fn check_engine_knows(&self, what: &str) -> Result<()> {
+    fn check_engine_knows(&mut self, what: &str) -> Result<()> {
         if self.link.knows_waits() {
             return Ok(());
         }
-        Err(Error::Refused {
-            code: Refusal::NotAllowed,
-            text: format!("this engine is too old for {what}"),
-        })
+        let text = format!("this engine is too old for {what}");
+        Err(self.link.refusals.note(Error::Refused { code: Refusal::NotAllowed, text }))
     }
 
     /// Ends the attempt if the engine does not know limits of steps yet. The next attempt may run on one that

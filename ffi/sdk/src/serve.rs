@@ -241,6 +241,10 @@ pub(crate) async fn conclude(
         Ok(Err(error)) => Err(Box::pin(ops.end_with_error(error)).await),
         Err(panic) => return ops.link.crashed(&panic).map(|()| Some(panic)),
     };
+    let returned = match ops.link.refusals.first() {
+        Some(refusal) => Box::pin(ops.end_after_refusal(refusal, returned)).await,
+        None => returned,
+    };
     ops.link.finish(returned).await.map(|()| None)
 }
 

@@ -3,9 +3,12 @@
 use std::any::type_name;
 use std::fmt;
 use std::ops::Deref;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use halfmoon_channel::{AlignedBytes, Received};
 
+use crate::repair::Flaws;
 use crate::{Error, Result};
 
 /// What an [`Error::Form`] about the result of a call has wanted.
@@ -20,13 +23,13 @@ pub(crate) const RESULT: &str = "result for its caller";
 /// function returns that [`Error::Form`], nothing is undone: it is attempted again, until it is parked.
 pub struct Value {
     bytes: Received,
-    /// Whether the value is the result of a call.
-    is_result: bool,
+    /// Set if the value is the result of a call. It tells the attempt that such a value was not read.
+    is_unread: Option<Arc<AtomicBool>>,
 }
 
 impl Value {
     pub(crate) const fn new(received: Received) -> Self {
-        Self { bytes: received, is_result: false }
+        Self { bytes: received, is_unread: None }
     }
 
     /// A value in this process's own memory.
@@ -35,17 +38,17 @@ impl Value {
     }
 
     /// This value, as the result of a call.
-    pub(crate) const fn into_result(mut self) -> Self {
-        self.is_result = true;
-        self
+    pub(crate) fn into_result(self, flaws: &mut Flaws) -> Self {
+        Self { is_unread: Some(flaws.flag_for_result()), ..self }
     }
 
     /// The error if this value does not have the form that is wanted.
     pub(crate) fn form_error(&self, wanted: &'static str, why: impl fmt::Display) -> Error {
-        match self.is_result {
-            true => Error::Form { wanted: RESULT, why: format!("it is no {wanted}: {why}") },
-            false => Error::Form { wanted, why: why.to_string() },
-        }
+        let Some(is_unread) = &self.is_unread else {
+            return Error::Form { wanted, why: why.to_string() };
+        };
+        is_unread.store(true, Ordering::Relaxed);
+        Error::Form { wanted: RESULT, why: format!("it is no {wanted}: {why}") }
     }
 
     /// The value as a `T`, without a copy.

@@ -3,6 +3,7 @@
 use std::hash::{BuildHasher as _, RandomState};
 use std::time::{Duration, SystemTime};
 
+use halfmoon::limits::KEY_MAX_BYTES;
 use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Order, Protocol, Result, Txn, Value};
 use halfmoon_programs::{
     Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, WAITS, bumped,
@@ -199,6 +200,7 @@ impl Run {
                 let client = self.client;
                 self.add(ctx.transaction(|txn| Self::of(client).transact(txn, &accesses))?);
             }
+            Op::Refused(accesses) => self.transact_in_vain(ctx, &accesses)?,
             Op::Call(ops) => self.add(ctx.call_json("carry_out", &(self.client, ops))?),
             Op::Parallel(lists) => self.call_at_once(ctx, lists)?,
             Op::Spawn => {
@@ -294,6 +296,17 @@ impl Run {
         let count = one_more(txn.read(BOOKS, TRANSACTIONS)?.as_deref());
         txn.write(BOOKS, TRANSACTIONS, count)?;
         Ok(self.report)
+    }
+
+    fn transact_in_vain(&self, ctx: &mut Ctx, accesses: &[Access]) -> Result<()> {
+        let ended = ctx.transaction(|txn| {
+            drop(txn.write(BOOKS, [0; KEY_MAX_BYTES + 1], ""));
+            Self::of(self.client).transact(txn, accesses)
+        });
+        match ended {
+            Err(Error::TooLong(_)) => Ok(()),
+            ended => ended.and(Err(Error::app("half a transaction is committed"))),
+        }
     }
 
     fn call_at_once(&mut self, ctx: &mut Ctx, lists: Vec<Vec<Access>>) -> Result<()> {

@@ -135,6 +135,8 @@ pub enum Op {
     Fence,
     /// Does all of this in one transaction, which also counts itself in an object of all clients.
     Transaction(Vec<Access>),
+    /// Does the same, but the body ignores a write that the SDK refuses. So nothing of it happens.
+    Refused(Vec<Access>),
     /// Has a blocking function carry out these operations.
     Call(Vec<Self>),
     /// Calls an async function for each list, all at once. No two lists have an object in common.

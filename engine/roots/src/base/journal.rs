@@ -30,6 +30,8 @@
 //! - J11. Beside its entries, a journal keeps the [questions] of its side effects and transactions.
 //! - J12. An attempt that ends at the refusal of a name which is not declared leaves no entry for that. The
 //!   same version gets the refusal again, and a mended one must not.
+//! - J13. The entry that stops a function says whether it had failed at a result that it could not read. It
+//!   may then lack the undo call for that, so it ends in doubt, even in a version that reads the result.
 
 mod handover;
 mod kept;
@@ -194,6 +196,8 @@ impl Asked {
             | Operation::Ending { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced
+            | Operation::Failing(_)
+            | Operation::IsInTransaction
             | Operation::Shield => return None,
         };
         Some(Self { kind, names })
@@ -248,10 +252,12 @@ impl Journal {
         }
     }
 
-    /// Adds the entry that stops the function, with the number of its undo calls (J7).
-    fn push_stop(&mut self, undos: u32) {
+    /// Adds the entry that stops the function, with the number of its undo calls (J7) and its doubt (J13).
+    fn push_stop(&mut self, undos: u32, is_in_doubt: bool) {
         let stop = Asked { kind: Kind::Stop, names: undos.into() };
-        self.push(stop, Some(Recorded::Done), usize::MAX);
+        // Earlier releases do not look at this answer.
+        let answer = if is_in_doubt { Recorded::Absent } else { Recorded::Done };
+        self.push(stop, Some(answer), usize::MAX);
     }
 
     /// Whether the function has done nothing but look, and begin callees.

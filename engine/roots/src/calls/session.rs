@@ -28,7 +28,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 
 use halfmoon_channel::tries::StepLimits;
-use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
+use halfmoon_channel::{Cause, EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::budget::Charge;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::stages::Stage;
@@ -188,6 +188,8 @@ struct Session {
     next_key: Option<Vec<u8>>,
     /// The error with which the attempt fails if its next wait has no outcome at once.
     error_of_wait: Option<String>,
+    /// Why the function has failed, once that is known.
+    cause: Option<Cause>,
     asking: Asking,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
@@ -315,6 +317,7 @@ async fn run_on_worker(
         next_limits: StepLimits::NONE,
         next_key: None,
         error_of_wait: None,
+        cause: None,
         asking: Asking::default(),
         last_written: None,
         would_batch: false,
@@ -464,6 +467,8 @@ impl Session {
                     | Operation::FailNextWait { .. }
                     | Operation::AboutNext { .. }
                     | Operation::IsReplaced
+                    | Operation::Failing(_)
+                    | Operation::IsInTransaction
                     | Operation::Shield),
                 ) => {
                     self.take_notice(id, operation)?;
@@ -583,18 +588,21 @@ impl Session {
         if matches!(&finished, Finished::Crashed(text) if !text.starts_with(OLD_TOO_LONG_ERROR)) {
             self.worker.mark_panicked();
         }
+        if let Finished::Retry { why, .. } = &finished {
+            self.find_cause_in_words(why);
+        }
         self.send_batch().await.map_err(AttemptLost::Stop)?;
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
             Finished::Failed(error) => {
                 self.check_input_fits(&error).map_err(AttemptLost::Stop)?;
-                Err(self.children.with_doubt(error))
+                Err(self.with_recorded_doubt(self.children.with_doubt(error)))
             }
             Finished::Unwound => {
                 return Err(AttemptLost::Failed("the function unwound by itself".to_owned()));
             }
-            Finished::Retry { why, .. } if self.is_final_refusal(&why) => {
+            Finished::Retry { why, .. } if self.is_final_refusal() => {
                 if self.attempt.has_open_transaction() {
                     Box::pin(self.attempt.abandon()).await.map_err(AttemptLost::Stop)?;
                 }

@@ -39,20 +39,24 @@ fn concurrent_calls_on_one_counter_all_count() {
 #[test]
 fn an_update_whose_begin_or_write_is_refused_fails_and_changes_nothing() {
     let around = |ctx: &mut Ctx, _: &[u8]| {
-        ctx.transaction(|txn| {
+        let mut has_failed = false;
+        let ended = ctx.transaction(|txn| {
             txn.write("counters", "k", [10])?;
-            Ok(vec![u8::from(txn.call("count", []).is_err())])
-        })
+            has_failed = txn.call("count", []).is_err();
+            Ok(())
+        });
+        Ok(vec![has_failed.into(), ended.is_err().into()])
     };
     let only_reading = |ctx: &mut Ctx, _: &[u8]| Ok(vec![u8::from(count(ctx, &[]).is_err())]);
     let only_reading = Function::new("only_reading", only_reading).read_only();
     let mut engine =
         TestEngine::new(counters().function("around", around).function_with(only_reading));
 
-    // The update of the callee must not end the transaction of its caller, nor write in it.
-    assert_eq!(engine.result("around", "1", b""), [1]);
+    // The update of the callee must not commit the transaction of its caller. Nor does the caller commit
+    // without that update.
+    assert_eq!(engine.result("around", "1", b""), [1, 1]);
     assert_eq!(engine.result("only_reading", "2", b""), [1]);
-    assert_eq!(engine.result("count", "3", b""), [11]);
+    assert_eq!(engine.result("count", "3", b""), [1]);
 }
 
 /// A call with a slow transaction, whose body runs twice. The first run ends in a conflict. So the second one

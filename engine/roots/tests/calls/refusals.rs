@@ -369,6 +369,8 @@ fn programs() -> impl Iterator<Item = Program> {
 const LARGE_BYTES: usize = 6 * 1024 * 1024;
 /// The key of a promise that gets no value. A call that waits for it is cancelled.
 const NEVER: &str = "never";
+/// With this input, a program says in an error how it has ended.
+const AS_ERROR: &[u8] = b"as an error";
 /// The name and the value of the secret that is set.
 const SECRET: (&str, &str) = ("db", "address");
 
@@ -408,9 +410,12 @@ fn call(ctx: &mut Ctx, program: &str) -> Result<()> {
     pass_on(&ctx.call(program, "")?)
 }
 
-/// Calls a program in a transaction, and ends as that one has.
+/// Calls a program in a transaction, and ends as that one has. After a refusal, it would have no result.
 fn inside(ctx: &mut Ctx, program: &str) -> Result<()> {
-    ctx.transaction(|txn| pass_on(&txn.call(program, "")?))
+    ctx.transaction(|txn| match txn.call(program, AS_ERROR) {
+        Err(Error::Callee { error, .. }) => pass_on(&error),
+        end => pass_on(&end?),
+    })
 }
 
 fn pass_on(end: &[u8]) -> Result<()> {
@@ -483,10 +488,8 @@ fn read_too_much_at_once(ctx: &mut Ctx) -> Result<()> {
 }
 
 fn hold_too_much(ctx: &mut Ctx) -> Result<()> {
-    ctx.transaction(|txn| {
-        txn.write("accounts", "large", vec![0; LARGE_BYTES])?;
-        (0..3).map(|_| txn.read("accounts", "large")).collect::<Result<Vec<_>>>().map(drop)
-    })
+    ctx.write("accounts", "large", vec![0; LARGE_BYTES])?;
+    (0..3).map(|_| ctx.read("accounts", "large")).collect::<Result<Vec<_>>>().map(drop)
 }
 
 /// Gets answers of every kind. The journal then has `excess` bytes more than the most that can be kept.
@@ -546,7 +549,10 @@ fn app() -> App {
         .function("read_one", |ctx, _| ctx.read("accounts", "one").map(|_| Vec::new()));
     programs().fold(app, |app, (name, declare, body, _)| {
         // Virtual time passes while a function computes.
-        let function = Function::new(name, move |ctx, _| end_in_words(body(ctx)));
+        let function = Function::new(name, move |ctx, input| match end_in_words(body(ctx))? {
+            end if input == AS_ERROR && end != PASSES.as_bytes() => Err(Error::app_bytes(end)),
+            end => Ok(end),
+        });
         app.function_with(declare(function.timeout(Duration::from_secs(600))))
     })
 }

@@ -63,16 +63,30 @@ macro_rules! release {
                     match &*does {
                         "remove" => drop((policy.lines.remove(0), std::mem::take(&mut policy.tags))),
                         "double" => policy.lines[0].cents *= 2,
+                        "append" => policy.lines.push(serde_json::from_str(r#"{"cents":9}"#).unwrap()),
+                        "fill" => {
+                            policy.lines[1].cents -= 2;
+                            policy.lines.remove(0);
+                        }
+                        "pass on" => (policy.lines[0].cents, policy.lines[1].cents) = (7, 5),
                         _ => policy.paid += 100,
                     }
                     policy
                 };
                 match &*does {
-                    "update" | "remove" | "double" => POLICIES.change(ctx, "p", edit).map(drop),
+                    "update" | "remove" | "double" | "append" | "fill" | "pass on" => {
+                        POLICIES.change(ctx, "p", edit).map(drop)
+                    }
                     "transaction" => ctx.transaction(|txn| POLICIES.change(txn, "p", edit)).map(drop),
                     "read and write" => {
                         POLICIES.get(ctx, "p").and_then(|it| POLICIES.put(ctx, "p", edit(it)))
                     }
+                    "archive" | "pay and archive" => ctx.transaction(|txn| {
+                        let policy = POLICIES.get(txn, "p")?;
+                        let policy = if does == "archive" { policy.unwrap() } else { edit(policy) };
+                        POLICIES.put(txn, "archived", policy)?;
+                        POLICIES.delete(txn, "p")
+                    }),
                     "wrap a read" => POLICIES.get(ctx, "p").map(drop).map_err(|_| "no policy".into()),
                     "skip a read" => POLICIES.get(ctx, "p").map(drop).or(Ok(())),
                     "use letters" => LETTERS.put(ctx, "a", 1),

@@ -3,7 +3,7 @@
 use super::effects::pause_ns;
 use super::operations::OwnedOperation;
 use super::{Attempt, FakeEngine, OwnedOutcome};
-use crate::message::EndReason;
+use crate::message::{Cause, EndReason};
 
 /// The most attempts of a function that declares no limits. A cluster tries for an hour.
 const ATTEMPTS_DEFAULT: u32 = 4;
@@ -69,6 +69,10 @@ impl FakeEngine {
         attempt: &mut Attempt<'_>,
         operation: &OwnedOperation,
     ) -> Option<OwnedOutcome> {
+        if let OwnedOperation::Failing(cause) = *operation {
+            attempt.journal.lacks_result = cause == Cause::UnreadResult;
+            return Some(OwnedOutcome::Done);
+        }
         let OwnedOperation::Ending { undos, has_failed, .. } = *operation else {
             let is_stopped = !attempt.journal.has_ended && attempt.journal.stop_here().is_some();
             return is_stopped.then_some(OwnedOutcome::Ended(EndReason::Cancelled));

@@ -50,12 +50,25 @@ pub struct Journal {
     pub(super) progress: usize,
     /// The id and the journal of the callee in which the call was parked.
     pub(super) parked_callee: Option<Box<(u128, Self)>>,
-    /// Set if a cancel has stopped the function: the number of entries before that, and of its undo calls.
-    stop: Option<(usize, u32)>,
+    /// Set if a cancel has stopped the function.
+    stop: Option<Stop>,
+    /// Whether this attempt has failed at a result that its function cannot read.
+    pub(super) lacks_result: bool,
     /// Whether this attempt's function has said that it has ended outside of a side effect.
     pub(super) has_ended: bool,
     /// Whether the function has begun its undo calls.
     pub(super) is_undoing: bool,
+}
+
+/// Where a cancel has stopped a function.
+#[derive(Clone, Copy, Debug)]
+struct Stop {
+    /// The number of entries before that place.
+    at: usize,
+    /// The number of the function's undo calls.
+    undos: u32,
+    /// Whether it had failed at a result that it could not read.
+    is_in_doubt: bool,
 }
 
 /// An operation that an attempt has done.
@@ -134,7 +147,7 @@ impl Journal {
     pub(super) fn rewind(&mut self) {
         self.next = 0;
         self.draws = 0;
-        self.has_ended = false;
+        (self.has_ended, self.lacks_result) = (false, false);
         self.outstanding.clear();
 
         // A transaction that has not ended begins anew.
@@ -191,13 +204,18 @@ impl Journal {
         }
         self.next = self.open_transaction.take().unwrap_or(self.next);
         self.entries.truncate(self.next);
-        self.stop = Some((self.next, undos));
+        self.stop = Some(Stop { at: self.next, undos, is_in_doubt: self.lacks_result });
         true
     }
 
     /// The number of the function's undo calls, if it is stopped where this attempt stands.
     pub(super) fn stop_here(&self) -> Option<u32> {
-        self.stop.filter(|(at, _)| *at == self.next).map(|(_, undos)| undos)
+        self.stop.filter(|stop| stop.at == self.next).map(|stop| stop.undos)
+    }
+
+    /// Whether the function is stopped at a result that it could not read.
+    pub(super) fn is_stopped_in_doubt(&self) -> bool {
+        self.stop.is_some_and(|stop| stop.is_in_doubt)
     }
 
     /// Whether the call was parked in an undo call.

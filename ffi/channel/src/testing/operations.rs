@@ -111,6 +111,17 @@ fn place<'a>(
     }
 }
 
+impl Attempt<'_> {
+    fn is_in_callers_transaction(&self) -> OwnedOutcome {
+        let is_in = self.transaction.as_ref().is_some_and(|open| open.is_inherited);
+        if is_in { OwnedOutcome::Done } else { OwnedOutcome::Absent }
+    }
+
+    fn draw(&mut self) -> OwnedOutcome {
+        self.journal.draw(self.instance.id, self.instance.round)
+    }
+}
+
 impl FakeEngine {
     /// Carries out an operation that no earlier attempt has done.
     pub(super) fn execute(
@@ -165,6 +176,8 @@ impl FakeEngine {
             // The journal has the result of a side effect already, and a failed undo call is in the lines.
             OwnedOperation::SideEffectDone { .. }
             | OwnedOperation::Fence
+            | OwnedOperation::AboutNext { .. }
+            | OwnedOperation::Failing(_)
             | OwnedOperation::Ending { .. }
             | OwnedOperation::NotUndone { .. } => OwnedOutcome::Done,
             OwnedOperation::LimitNext(limits) => {
@@ -176,17 +189,15 @@ impl FakeEngine {
                 OwnedOutcome::Done
             }
             // This engine has only one version, and nobody repairs its calls.
-            OwnedOperation::AboutNext { .. } => OwnedOutcome::Done,
             OwnedOperation::IsReplaced | OwnedOperation::FailNextWait { .. } => {
                 OwnedOutcome::Absent
             }
+            OwnedOperation::IsInTransaction => attempt.is_in_callers_transaction(),
             OwnedOperation::Shield => self.shield(attempt),
             OwnedOperation::NextRound { input } => self.end_round(attempt, input),
             OwnedOperation::Now => OwnedOutcome::Time(self.now_ns()),
             OwnedOperation::Wait { request } => self.wait_for(attempt, request),
-            OwnedOperation::Random => {
-                attempt.journal.draw(attempt.instance.id, attempt.instance.round)
-            }
+            OwnedOperation::Random => attempt.draw(),
             OwnedOperation::Secret { name } => self.secret(attempt, name),
         })
     }

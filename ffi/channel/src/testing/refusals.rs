@@ -181,6 +181,8 @@ impl FakeEngine {
             | OwnedOperation::Ending { .. }
             | OwnedOperation::AboutNext { .. }
             | OwnedOperation::IsReplaced
+            | OwnedOperation::Failing(_)
+            | OwnedOperation::IsInTransaction
             | OwnedOperation::Shield
             | OwnedOperation::Secret { .. } => Ok(()),
         }

@@ -52,6 +52,7 @@ class Handle:
         self._attempt = attempt
         self._operations = attempt.operations
         self._turn = Turn(attempt)
+        self._refusals = attempt.refusals
 
     async def _do(self, begin: Callable[P, _native.Step[T]], *args: P.args, **kwargs: P.kwargs) -> T:
         with self._turn:
@@ -64,43 +65,49 @@ class Handle:
             self._operations.note_unreadable(printable(str(error)))
             raise
         if table._codec.decode is not bytes:
-            self._operations.note_read(table.name, key_bytes(key), data or b"")
+            place, data = (table.name, key_bytes(key)), data or b""
+            self._operations.note_read(*place, data, table._rewrite)
+            self._attempt.origins.note(*place, value if table._has_fields else None, len(data))
         return value
 
     async def _encode(self, table: Table[T], key: Key, value: T) -> bytes:
         """A replaced version keeps the fields of the object that it does not know."""
-        encode, decode = table._codec
-        data, place = encode(value), (table.name, key_bytes(key))
-        if decode is bytes or b"{" not in data:
+        (encode, decode), origins = table._codec, self._attempt.origins
+        data = encode(value)
+        if decode is bytes or (b"{" not in data and not origins):
             return data
-        stored = await self._do(self._operations.value_at_risk, *place, data)
-        if stored is None:
-            return data
-        return self._operations.keep_fields(*place, stored, data, lambda it: encode(decode(it)))
+        keep = self._operations.with_unknown_fields
+        return await self._do(keep, table.name, key_bytes(key), data, lambda: origins.of(value))
 
     def _callee(self, function: Function[Any, Any] | str) -> Function[Any, Any]:
         if isinstance(function, str):
             with self._turn:
                 self._operations.note_call_by_name()
-        return function_of(function)
+        with self._refusals:
+            return function_of(function)
 
     def _result(self, function: Function[Any, Out], data: bytes) -> Out:
         try:
             return function._result(data)
         except Unreadable as error:
-            self._operations.note_unreadable(printable(str(error)))
+            self._operations.note_unread_result(printable(str(error)))
             raise
 
     async def read(self, table: Table[T], key: Key) -> T | None:
         """Reads an object."""
-        return self._decode(table, key, await self._do(self._operations.read, table.name, key_bytes(key)))
+        with self._refusals:
+            data = await self._do(self._operations.read, table.name, key_bytes(key))
+        return self._decode(table, key, data)
 
     async def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
         """Reads objects of one table at once. Returns their values in the order of the keys."""
-        if isinstance(keys, str | bytes):
-            raise TypeError("read_many takes several keys, such as a list; read takes one")
-        listed = list(keys)
-        values = await self._do(self._operations.read_many, table.name, [key_bytes(key) for key in listed])
+        with self._refusals:
+            if isinstance(keys, str | bytes):
+                raise TypeError("read_many takes several keys, such as a list; read takes one")
+            listed = list(keys)
+            values = await self._do(
+                self._operations.read_many, table.name, [key_bytes(key) for key in listed]
+            )
         return [self._decode(table, key, data) for key, data in zip(listed, values, strict=True)]
 
     @overload
@@ -113,7 +120,8 @@ class Handle:
         A function that waits or is in a queue becomes a child, so only a function that waits can call it.
         """
         callee = self._callee(function)
-        result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
+        with self._refusals:
+            result = await self._do(self._operations.call, callee.name, callee._input.encode(input))
         return self._result(callee, result)
 
     async def now_ns(self) -> int:
@@ -130,12 +138,14 @@ class AsyncTxn(Handle):
 
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object when the transaction commits."""
-        data = await self._encode(table, key, value)
-        await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
+        with self._refusals:
+            data = await self._encode(table, key, value)
+            await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
 
     async def delete(self, table: Table[Any], key: Key) -> None:
         """Deletes an object when the transaction commits."""
-        await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), None)
+        with self._refusals:
+            await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), None)
 
 
 class AsyncCtx(Handle):
@@ -175,18 +185,20 @@ class AsyncCtx(Handle):
 
     async def read_latest(self, table: Table[T], key: Key) -> T | None:
         """Reads an object as it is now."""
-        return self._decode(
-            table, key, await self._do(self._operations.read_latest, table.name, key_bytes(key))
-        )
+        with self._refusals:
+            data = await self._do(self._operations.read_latest, table.name, key_bytes(key))
+        return self._decode(table, key, data)
 
     async def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
         """Reads the bytes of an object without a copy: `with await ctx.view(table, key) as data:`."""
-        return _lend(await self._do(self._operations.view, table.name, key_bytes(key)))
+        with self._refusals:
+            return _lend(await self._do(self._operations.view, table.name, key_bytes(key)))
 
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object."""
-        data = await self._encode(table, key, value)
-        await self._do(self._operations.write, table.name, key_bytes(key), data)
+        with self._refusals:
+            data = await self._encode(table, key, value)
+            await self._do(self._operations.write, table.name, key_bytes(key), data)
 
     async def draft(self, length: int) -> memoryview:
         """Allocates memory in which to build a long value."""
@@ -194,13 +206,15 @@ class AsyncCtx(Handle):
 
     async def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
         """Writes an object from memory that came from `draft`, and releases `draft`."""
-        owner: Any = draft.obj
-        draft.release()
-        await self._do(self._operations.write_draft, table.name, key_bytes(key), owner)
+        with self._refusals:
+            owner: Any = draft.obj
+            draft.release()
+            await self._do(self._operations.write_draft, table.name, key_bytes(key), owner)
 
     async def delete(self, table: Table[Any], key: Key) -> None:
         """Deletes an object."""
-        await self._do(self._operations.delete, table.name, key_bytes(key))
+        with self._refusals:
+            await self._do(self._operations.delete, table.name, key_bytes(key))
 
     async def fence(self) -> None:
         """Makes earlier writes visible to others before anything that follows."""
@@ -229,9 +243,10 @@ class AsyncCtx(Handle):
         with self._turn:
             while True:
                 await attempt.do(self._operations.begin_transaction())
-                txn = AsyncTxn(attempt)
+                txn, self._refusals.first = AsyncTxn(attempt), attempt.misuse
                 try:
                     result = await body(txn)
+                    attempt.pass_refusal_on()
                 except Fail:
                     if await attempt.do(self._operations.end_transaction(True)):
                         raise
@@ -252,8 +267,9 @@ class AsyncCtx(Handle):
     async def begin_call(self, function: Function[Any, Any] | str, input: object) -> Pending[Any]:
         """Begins to call a function, and does not wait for its end."""
         callee = self._callee(function)
-        data = callee._input.encode(input)
-        return Pending(callee, await self._do(self._operations.begin_call, callee.name, data))
+        with self._refusals:
+            data = callee._input.encode(input)
+            return Pending(callee, await self._do(self._operations.begin_call, callee.name, data))
 
     async def join(self, call: Pending[Out]) -> Out:
         """Waits for the result of a call."""
@@ -318,12 +334,13 @@ class AsyncCtx(Handle):
     async def _spawn(
         self, callee: Function[Any, Any], input: object, key: str | None, at_ns: int | None
     ) -> int:
-        if not isinstance(key, str | None):
-            raise TypeError(f"the key of a spawn is a str, not {type(key).__name__}")
-        encoded = None if key is None else key.encode()
-        return await self._do(
-            self._operations.spawn, callee.name, callee._input.encode(input), encoded, at_ns
-        )
+        with self._refusals:
+            if not isinstance(key, str | None):
+                raise TypeError(f"the key of a spawn is a str, not {type(key).__name__}")
+            encoded = None if key is None else key.encode()
+            return await self._do(
+                self._operations.spawn, callee.name, callee._input.encode(input), encoded, at_ns
+            )
 
     @overload
     def undo(self, function: Function[In, Any], input: In) -> None: ...
@@ -332,7 +349,7 @@ class AsyncCtx(Handle):
     def undo(self, function: Function[Any, Any] | str, input: object) -> None:
         """Notes a call that is made if this function fails."""
         callee = self._callee(function)
-        with self._turn:
+        with self._refusals, self._turn:
             self._operations.undo(callee.name, callee._input.encode(input))
 
     # The world outside

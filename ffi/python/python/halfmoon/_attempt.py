@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import os
 import sys
@@ -12,7 +13,18 @@ from collections.abc import Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
-from halfmoon._errors import Ended, Fail, InDoubt, Misuse, NextRound, Retry
+from halfmoon._errors import (
+    CalleeFailed,
+    Cancelled,
+    Ended,
+    Fail,
+    InDoubt,
+    Misuse,
+    NextRound,
+    Retry,
+    Unreadable,
+)
+from halfmoon._origins import Origins
 from halfmoon._types import T, to_timedelta
 
 if TYPE_CHECKING:
@@ -38,6 +50,7 @@ class Turn:
                 "a context does one operation at a time, and none inside a side effect. In a transaction, "
                 "use the handle that its body gets. To run functions at once, use call_all or begin_call"
             )
+            self._attempt.refusals.first = self._attempt.misuse
             raise self._attempt.misuse
 
     def __exit__(self, *exception: object) -> None:
@@ -46,6 +59,23 @@ class Turn:
     def close(self) -> None:
         """Refuses all further operations."""
         self._lock.acquire(blocking=False)
+
+
+class Refusals:
+    """Remembers an exception that has kept an operation from being made, such as one of an encoder.
+
+    No transaction commits without that operation, even if the function catches the exception.
+    """
+
+    def __init__(self) -> None:
+        self.first: BaseException | None = None
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if self.first is None and not isinstance(error, CalleeFailed | Cancelled | InDoubt | Ended):
+            self.first = error
 
 
 class ThreadLock:
@@ -69,6 +99,8 @@ class Attempt:
         self.operations = _native.Operations(native)
         # Two operations have overlapped. That may depend on timing, so the attempt has no result.
         self.misuse: Misuse | None = None
+        self.refusals = Refusals()
+        self.origins = Origins()
         # The values of the secrets that the function has read.
         self.secrets: set[bytes] = set()
         self._has_loop = has_loop
@@ -107,12 +139,17 @@ class Attempt:
             if not waiter.done():
                 waiter.set_result(None)
 
+    def pass_refusal_on(self) -> None:
+        """Tells the Rust SDK of a refusal, before a transaction or the function ends."""
+        refusal, self.refusals.first = self.refusals.first, None
+        if refusal is not None:
+            self.operations.note_refusal(shorten(describe(refusal)))
+
     def end_with(self, error: BaseException) -> Ended:
         """Y3. Ends the attempt because of an exception that is no result, so that another one is made."""
         if isinstance(error, Retry):
-            self.native.retry(
-                printable(str(error)), None if error.after is None else to_timedelta(error.after)
-            )
+            after = None if error.after is None else to_timedelta(error.after)
+            self.native.retry(printable(str(error)), after, isinstance(error, Unreadable))
         elif isinstance(error, Ended | asyncio.CancelledError):
             self.native.retry(repr(error), None)
         else:
@@ -125,6 +162,9 @@ class Attempt:
         """Tells the engine what the function has returned or raised."""
         if self.misuse is not None:
             outcome = self.misuse
+        # An operation that is still under way ends the attempt anyway.
+        with contextlib.suppress(Misuse):
+            self.pass_refusal_on()
         if isinstance(outcome, bytes):
             step = self.native.finish("returned", outcome)
         elif isinstance(outcome, Fail):

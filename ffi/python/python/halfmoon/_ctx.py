@@ -171,7 +171,8 @@ class Ctx:
         """Runs `body` so that all its reads and writes happen at one moment, or not at all.
 
         The body runs again if others have changed what it has read, so it should have no other effects. If
-        it raises `Fail`, its writes are dropped. Any other exception ends the attempt.
+        it raises `Fail`, its writes are dropped. Any other exception ends the attempt. If an operation
+        of the body or of its callees is refused, nothing is committed, even if the body catches that.
         """
 
         async def run(txn: AsyncTxn) -> T:

@@ -153,7 +153,7 @@ def _is_model(value: object) -> bool:
     return hasattr(value, "__pydantic_fields_set__") and not isinstance(value, type)
 
 
-def _is_root(kind: object) -> bool:
+def is_root(kind: object) -> bool:
     return getattr(kind, "__pydantic_root_model__", False)
 
 
@@ -203,9 +203,14 @@ def _fields(hint: Any) -> list[Field]:
     return fields
 
 
-def _fields_of(value: object) -> list[Field]:
+def fields_of(value: object) -> list[Field]:
     kind: Any = type(value)
     return _fields(kind)
+
+
+def has_fields(hint: object) -> bool:
+    """Whether a type contains a class with fields, which skips those that it does not know."""
+    return any(isinstance(kind, type) and _fields(kind) for kind in _types_in(hint, set()))
 
 
 def _computed(kind: object) -> set[str]:
@@ -213,7 +218,7 @@ def _computed(kind: object) -> set[str]:
 
 
 def _names(kind: Any) -> frozenset[str] | None:
-    if _is_root(kind) or not hasattr(kind, "model_fields"):
+    if is_root(kind) or not hasattr(kind, "model_fields"):
         return None
     names = {name for it in _fields(kind) for name in (it.written, *(path[0] for path in it.read_at))}
     return frozenset(names | _computed(kind))
@@ -307,7 +312,7 @@ def _union_translator(members: list[Any], known: dict[object, Convert | None]) -
         for member, convert in translators:
             while typing.get_origin(member) is typing.Annotated:
                 member = typing.get_args(member)[0]
-            fields = _fields(member) if isinstance(member, type) and not _is_root(member) else []
+            fields = _fields(member) if isinstance(member, type) and not is_root(member) else []
             # An object is taken for a class only if it has just the names that this class writes.
             if not fields or (
                 type(data) is dict and data.keys() == {it.written for it in fields} | _computed(member)
@@ -319,7 +324,7 @@ def _union_translator(members: list[Any], known: dict[object, Convert | None]) -
 
 
 def _class_translator(kind: Any, known: dict[object, Convert | None]) -> Convert | None:
-    if _is_root(kind):
+    if is_root(kind):
         return _translator(_fields(kind)[0].hint, known)
     computed = _computed(kind)
     changes = [
@@ -404,18 +409,18 @@ def _patched(value: Any, data: Any, *, secrets: bool, zones: bool) -> Any:
         # A serializer of the program may have chosen another format.
         return value.isoformat() + suffix if suffix and data[:8] == value.isoformat()[:8] else data
 
-    if _is_root(value):
+    if is_root(value):
         return _patched(value.root, data, secrets=secrets, zones=zones)
     if isinstance(value, (*SEQUENCES, set, frozenset)) and type(data) is list and len(data) == len(value):
         parts = enumerate(value)
     elif isinstance(value, dict) and type(data) is dict and len(data) == len(value):
         parts = zip(data, value.values(), strict=True)
-    elif type(data) is dict and dataclasses.is_dataclass(value) and len(data) == len(_fields_of(value)):
+    elif type(data) is dict and dataclasses.is_dataclass(value) and len(data) == len(fields_of(value)):
         # The model around a dataclass may give its fields other names.
-        named = zip(data, _fields_of(value), strict=True)
+        named = zip(data, fields_of(value), strict=True)
         parts = [(name, getattr(value, field.name)) for name, field in named if field.needs_patches]
     elif type(data) is dict and not isinstance(value, dict):
-        fields = [field for field in _fields_of(value) if field.written in data]
+        fields = [field for field in fields_of(value) if field.written in data]
         parts = [(field.written, getattr(value, field.name)) for field in fields if field.needs_patches]
 
     for place, part in list(parts):
@@ -460,7 +465,7 @@ def _check_equal(value: Any, back: Any, *, is_exact: bool) -> None:
 def _parts_of_fields(
     value: Any, back: Any, *, is_exact: bool
 ) -> Iterator[tuple[object, object, object, bool]]:
-    for field in _fields_of(value):
+    for field in fields_of(value):
         yield (
             field.name,
             getattr(value, field.name),

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypedDict, 
 from halfmoon._codec import Codec, codec_of
 from halfmoon._errors import Fail, Invalid, Retry, Unreadable
 from halfmoon._hints import names_of_caller, resolve
+from halfmoon._models import has_fields
 
 if TYPE_CHECKING:
     from halfmoon import _native
@@ -68,6 +69,13 @@ class Table(Generic[T]):
     @cached_property
     def _codec(self) -> Codec[T]:
         return codec_of(resolve(self._values, self._names), f"a value of table {self.name}", "table")
+
+    @cached_property
+    def _has_fields(self) -> bool:
+        return has_fields(resolve(self._values, self._names))
+
+    def _rewrite(self, data: bytes) -> bytes:
+        return self._codec.encode(self._codec.decode(data))
 
     def _decode(self, key: Key, data: bytes | None) -> T | None:
         try:

@@ -93,15 +93,28 @@ def f(ctx: hm.Ctx, claim: Claim) -> None:
             policy.lines, policy.tags = policy.lines[1:], {}
         elif claim.does == "double":
             policy.lines[0].cents *= 2
-        else:
+        elif claim.does == "append":
+            policy.lines.append(Line(9))  # type: ignore[call-arg]
+        elif claim.does == "fill":
+            policy.lines[1].cents -= 2
+            del policy.lines[0]
+        elif claim.does == "pass on":
+            policy.lines[0].cents, policy.lines[1].cents = 7, 5
+        elif claim.does != "archive":
             policy.paid += 100
         return policy
+
+    def archive(txn: hm.Txn) -> None:
+        txn.write(policies, f"archived {key}", edit(txn.read(policies, key)))
+        txn.delete(policies, key)
 
     before_wait(ctx, claim)
     ctx.promise(promises, key := claim.key)
     match claim.does:
-        case "update" | "remove" | "double":
+        case "update" | "remove" | "double" | "append" | "fill" | "pass on":
             ctx.update(policies, key, edit)
+        case "archive" | "pay and archive":
+            ctx.transaction(archive)
         case "transaction":
             ctx.transaction(lambda txn: txn.write(policies, key, edit(txn.read(policies, key))))
         case "read and write":

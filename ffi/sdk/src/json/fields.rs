@@ -1,219 +1,255 @@
-//! Carries the fields that a type does not know from a stored value into the one that replaces it.
+//! Carries the fields that a type does not know from a stored value into the one that replaces it, or finds
+//! that their place is not certain.
 //!
-//! A field that the new value lacks may have been removed on purpose, such as an entry of a map. It may have
-//! another name now, too. Only the type can tell. So the type is *probed*: it reads the stored value with
-//! nonsense in that field. If it does not mind, it does not know the field.
+//! If a part has an [origin](Origins), that says which one it is. Otherwise, only the two values tell:
+//!
+//! - F1. An object under a name or a key keeps its place, unless it now resembles another stored one more.
+//! - F2. An element of a list is the stored one with the same content. If the list has only grown at its end,
+//!   that is certain. Otherwise, no element that may have turned into it has a value in common with it.
+//! - F3. An object with an unknown field must not be gone while one like it is new, in any value that the
+//!   attempt writes. It may be the same one, changed or moved. Nor may it be copied.
+//!
+//! No rule can tell an element from an equal one that has taken its place.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
-use std::ops::Range;
 
-use serde_json::value::RawValue;
+use halfmoon_channel::broken;
 
-use super::exact::DEPTH_MAX;
+use super::parts::{Origins, Part, Place, Reads, Unknown};
+use super::shapes::has_all_shapes;
 
-/// No type takes this for a value. With this name in it, not even `serde_json::Value` does.
-pub const NONSENSE: &str = r#"[[[[[[{"$serde_json::private::RawValue":0}]]]]]]"#;
-/// The most bytes that a type reads in the probes of one value.
-const PROBED_MAX_BYTES: usize = 256 << 20;
-/// If a map has more entries than this, they count as values of one type.
-const ENTRIES_APART_MAX: usize = 16;
+/// The most pairs of objects that are compared for one write. They take about a second.
+const COMPARISONS_MAX: usize = 8 << 20;
+/// The value that elements have in common if any may have turned into another: they have fewer than two
+/// values, or the function has made the new ones itself.
+const ANY_VALUE: u64 = 0;
 
-/// The JSON `new`, with the fields of `stored` that its type does not know. `ignores` says whether the type
-/// reads a text, and keeps none of the [`NONSENSE`] in it. The error says why a field cannot be kept.
-pub fn keep_fields(
-    stored: &[u8],
-    new: &[u8],
-    ignores: &dyn Fn(&[u8]) -> bool,
-) -> Result<Vec<u8>, String> {
-    let (Some(mut old), Some(fresh)) = (Part::whole(stored), Part::whole(new)) else {
-        return Ok(new.to_vec());
-    };
-    Probes { stored, ignores, answers: BTreeMap::new() }.mark(&mut old, 0)?;
-
-    let mut changes = Changes::default();
-    changes.compare(&old, &fresh);
-    if let Some(name) = changes.homeless() {
-        return Err(format!(
-            "it has changed or moved an element that has the unknown field {name:?}"
-        ));
-    }
-
-    let (mut merged, mut copied) = (Vec::new(), 0);
-    changes.kept.sort_by_key(|(object, _)| object.range_in(new).end);
-    for (object, fields) in changes.kept {
-        let brace = object.range_in(new).end - 1;
-        merged.extend(&new[std::mem::replace(&mut copied, brace)..brace]);
-        merged.extend((!object.fields.is_empty()).then_some(b','));
-        merged.extend(fields.join(",").bytes());
-    }
-    merged.extend(&new[copied..]);
-    Ok(merged)
+/// What an attempt has done to a stored value.
+#[derive(Clone, Copy)]
+pub(super) enum Written<'a> {
+    Nothing,
+    /// It has replaced the value by this JSON.
+    Value(&'a [u8]),
+    /// It has deleted the value, and then written this JSON, unless that is empty.
+    AfterDeletion(&'a [u8]),
 }
 
-/// Whether each object of `stored` has its like in `new`: at the same path, and with the same names. Then no
-/// field is lost. This is the usual case, so it is found without parsing.
-pub(super) fn has_all_shapes(stored: &[u8], new: &[u8]) -> bool {
-    let shapes = shapes_of(new);
-    shapes_of(stored).iter().all(|shape| shapes.contains(shape))
-}
-
-/// A hash for each object, of its names and of those that come before it in the objects around it.
-fn shapes_of(json: &[u8]) -> Vec<u64> {
-    let mix = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-    let (mut shapes, mut around, mut shape, mut text, mut at) =
-        (Vec::new(), Vec::new(), 0, 0..0, 0);
-    while let Some(byte) = json.get(at) {
-        at += 1;
-        match byte {
-            b'"' => {
-                text.start = at;
-                while let Some(letter) = json.get(at).filter(|letter| **letter != b'"') {
-                    at += 1 + usize::from(*letter == b'\\');
-                }
-                at += 1;
-                text.end = at;
-            }
-            b':' => shape = json[text.clone()].iter().fold(shape, mix),
-            b'{' => {
-                around.push(shape);
-                shape = mix(shape, byte);
-            }
-            b'}' => shapes.push(std::mem::replace(&mut shape, around.pop().unwrap_or(0))),
-            _ => {}
-        }
-    }
-    shapes.dedup();
-    shapes
-}
-
-/// A part of a JSON text. An object has fields, and an array has elements.
+/// The objects in a stored value, and what an attempt has done to them.
 #[derive(Default)]
-struct Part<'a> {
-    text: &'a str,
-    fields: BTreeMap<String, Self>,
-    elements: Vec<Self>,
-    /// Whether the part is in a field that the type does not know.
-    is_unknown: bool,
+pub(super) struct Survey {
+    stored: BTreeMap<Place, Object>,
+    /// The stored objects that have each value.
+    by_value: BTreeMap<u64, Vec<Place>>,
+    /// The stored objects that have unknown fields, and are gone. One stands for all with its names.
+    removed: Vec<Place>,
+    added: Vec<Object>,
+    /// The different sets of names among those.
+    added_names: BTreeSet<BTreeSet<String>>,
+    /// The objects that have changed in their place, and have no origin.
+    changed: Vec<(Place, Object)>,
+    /// An unknown field whose element is not certain (F2).
+    uncertain: Option<String>,
 }
 
-impl<'a> Part<'a> {
-    fn whole(json: &'a [u8]) -> Option<Self> {
-        serde_json::from_slice(json).ok().map(|raw| Self::parse(raw, 0))
+/// What is compared of an object in JSON.
+struct Object {
+    origin: Option<Place>,
+    /// The names of its known fields, but for those that are `null`.
+    names: BTreeSet<String>,
+    unknown_names: Vec<String>,
+    values: BTreeSet<u64>,
+    unknown: Option<Unknown>,
+}
+
+impl Object {
+    /// The objects within these parts.
+    fn all_in(parts: Vec<&Part<'_>>, origins: &Origins) -> Vec<(Place, Self)> {
+        let objects = Part::all_in(parts).filter(|part| !part.fields.is_empty());
+        objects.map(|part| (part.place, Self::of(part, origins))).collect()
     }
 
-    fn parse(raw: &'a RawValue, depth: u8) -> Self {
-        let mut part = Self { text: raw.get(), ..Self::default() };
-        let below = |raw| Self::parse(raw, depth + 1);
-        if depth < DEPTH_MAX && part.text.starts_with('{') {
-            let fields: BTreeMap<_, _> = serde_json::from_str(part.text).unwrap_or_default();
-            part.fields = fields.into_iter().map(|(name, raw)| (name, below(raw))).collect();
-        } else if depth < DEPTH_MAX && part.text.starts_with('[') {
-            let elements: Vec<_> = serde_json::from_str(part.text).unwrap_or_default();
-            part.elements = elements.into_iter().map(below).collect();
+    fn of(part: &Part<'_>, origins: &Origins) -> Self {
+        let known = part.known_fields().filter(|(_, field)| field.text != "null");
+        let unknown = part.fields.iter().filter(|(_, field)| field.is_unknown);
+        Self {
+            origin: origins.of_part(part),
+            names: known.map(|(name, _)| name.clone()).collect(),
+            unknown_names: unknown.map(|(name, _)| name.clone()).collect(),
+            values: part.values(),
+            unknown: part.unknown(),
         }
-        part
     }
 
-    fn range_in(&self, whole: &[u8]) -> Range<usize> {
-        let start = self.text.as_ptr().addr() - whole.as_ptr().addr();
-        start..start + self.text.len()
+    /// An unknown field that is not among these names. A type may write fields that it does not read.
+    fn lost_in(&self, names: &BTreeSet<String>) -> Option<&String> {
+        self.unknown_names.iter().find(|name| !names.contains(*name))
     }
 
-    fn known_fields(&self) -> impl Iterator<Item = (&String, &Self)> {
-        self.fields.iter().filter(|(_, field)| !field.is_unknown)
+    fn in_common(&self, other: &Self) -> usize {
+        self.values.intersection(&other.values).count()
+    }
+}
+
+impl Survey {
+    /// Compares a stored value with what is written. Returns that, too, with the unknown fields.
+    pub(super) fn new(
+        (stored, place): (&[u8], Place),
+        reads: &Reads,
+        written: Written<'_>,
+        origins: &Origins,
+    ) -> Result<(Self, Vec<u8>), String> {
+        let json = match written {
+            Written::Nothing => &[],
+            Written::Value(json) | Written::AfterDeletion(json) => json,
+        };
+        let (mut old, new) = (Part::whole(stored, place), Part::whole(json, Place::NEW));
+        if !has_all_shapes(stored, json) {
+            old.probe(stored, reads)?;
+        }
+
+        let mut changes = Changes::new(origins);
+        match written {
+            Written::Nothing => {}
+            Written::Value(_) => changes.compare(&old, &new),
+            Written::AfterDeletion(_) => changes.replace(&old, &new),
+        }
+        let merged = changes.merge_into(json);
+        Ok((Self::of(&old, changes), merged))
     }
 
-    fn shape(&self) -> u64 {
-        hash(Vec::from_iter(self.fields.keys()))
+    fn of(old: &Part<'_>, changes: Changes<'_>) -> Self {
+        let Changes { origins, removed, added, changed, uncertain, .. } = changes;
+        let stored = BTreeMap::from_iter(Object::all_in(vec![old], origins));
+        let mut by_value = BTreeMap::<_, Vec<_>>::new();
+        for (place, object) in &stored {
+            object.values.iter().for_each(|value| by_value.entry(*value).or_default().push(*place));
+        }
+
+        let mut seen = BTreeSet::new();
+        let removed = Part::all_in(removed).map(|part| part.place).filter(|place| {
+            let object = stored.get(place).filter(|it| !it.unknown_names.is_empty());
+            object.is_some_and(|it| seen.insert((&it.names, &it.unknown_names)))
+        });
+        let removed = removed.collect();
+        let added = Vec::from_iter(Object::all_in(added, origins).into_iter().map(|(_, it)| it));
+        let changed = changed.into_iter().map(|(old, new)| (old.place, Object::of(new, origins)));
+        let changed = changed.filter(|(place, new)| {
+            stored.get(place).is_some_and(|old| !old.values.is_subset(&new.values))
+        });
+        let changed = changed.collect();
+        let added_names = added.iter().map(|it| it.names.clone()).collect();
+        Self { stored, by_value, removed, added, added_names, changed, uncertain }
     }
 
-    /// These parts, and all known ones within them.
-    fn all_in(mut parts: Vec<&Self>) -> impl Iterator<Item = &Self> {
-        std::iter::from_fn(move || {
-            let part = parts.pop()?;
-            parts.extend(part.known_fields().map(|(_, field)| field).chain(&part.elements));
-            Some(part)
+    /// Fails unless each unknown field has a certain place after this write. `others` are the other values
+    /// that the attempt has read or written.
+    pub(super) fn check(&self, others: &[&Self]) -> Result<(), String> {
+        let has_unknown = |it: &&Self| it.stored.values().any(|object| object.unknown.is_some());
+        let (is_at_risk, mut comparisons) = (has_unknown(&self), 0);
+        let mut lost = self.uncertain.as_ref().or_else(|| self.homeless_in(self, true));
+        let others = others.iter().filter(|_| !broken!(OtherKeysIgnored));
+        for other in others.clone() {
+            lost =
+                lost.or_else(|| self.homeless_in(other, false).or(other.homeless_in(self, false)));
+        }
+        for source in others.chain([&self]).filter(|it| is_at_risk || has_unknown(it)) {
+            lost = lost.or_else(|| self.taken_from(source, &mut comparisons));
+        }
+
+        match lost {
+            Some(name) => Err(format!(
+                "it has changed or moved an element, and the unknown field {name:?} has no certain place"
+            )),
+            None if comparisons > COMPARISONS_MAX => {
+                Err("it has changed too many similar elements to tell them apart".to_owned())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// An unknown field of a removed object, if an object that `target` adds may be that one (F3). In another
+    /// value, that takes all of its names, because values of different types often share one.
+    fn homeless_in(&self, target: &Self, is_same_value: bool) -> Option<&String> {
+        self.removed.iter().map(|place| &self.stored[place]).find_map(|gone| {
+            let is_like = |names: &&BTreeSet<String>| match is_same_value {
+                true => !gone.names.is_disjoint(names),
+                false => !gone.names.is_empty() && gone.names.is_subset(names),
+            };
+            target.added_names.iter().filter(is_like).find_map(|names| gone.lost_in(names))
         })
     }
 
-    /// A hash of the known fields that have one of these names.
-    fn content(&self, names: &BTreeSet<&String>) -> u64 {
-        let fields = self.known_fields().filter(|(name, _)| names.contains(name));
-        let fields = Vec::from_iter(fields.map(|(name, field)| (name, field.content(names))));
-        let elements = Vec::from_iter(self.elements.iter().map(|element| element.content(names)));
-        hash((fields, elements, (!self.text.starts_with(['{', '['])).then_some(self.text)))
-    }
-}
+    /// An unknown field that is lost or misplaced, if this write has taken an object from `source` (F1, F3).
+    fn taken_from<'a>(&'a self, source: &'a Self, comparisons: &mut usize) -> Option<&'a String> {
+        let copied = self.added.iter().find_map(|new| match new.origin {
+            Some(origin) => source.stored.get(&origin)?.lost_in(&new.names),
+            None => (source.with_any_of(&new.values, comparisons))
+                .filter(|stored| stored.values.is_subset(&new.values))
+                .find_map(|stored| stored.lost_in(&new.names)),
+        });
 
-fn hash(value: impl Hash) -> u64 {
-    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
-}
-
-/// Asks a type about the fields of a stored value.
-struct Probes<'a> {
-    stored: &'a [u8],
-    ignores: &'a dyn Fn(&[u8]) -> bool,
-    /// The answers so far, by a hash of the place in the type. All elements of an array share them.
-    answers: BTreeMap<u64, bool>,
-}
-
-impl Probes<'_> {
-    /// Marks the unknown fields within a part.
-    fn mark(&mut self, part: &mut Part<'_>, place: u64) -> Result<(), String> {
-        part.elements.iter_mut().try_for_each(|element| self.mark(element, hash(place)))?;
-        if part.fields.is_empty() {
-            return Ok(());
-        }
-
-        // A map knows every name.
-        let start = part.range_in(self.stored).start + 1;
-        let is_map = !self.ignores(place, start..start, &format!(r#""\u0000":{NONSENSE},"#))?;
-        let (shape, are_alike) = (part.shape(), is_map && part.fields.len() > ENTRIES_APART_MAX);
-        for (name, field) in &mut part.fields {
-            let range = field.range_in(self.stored);
-            field.is_unknown =
-                !is_map && self.ignores(hash((place, shape, name)), range, NONSENSE)?;
-            if !field.is_unknown {
-                self.mark(field, hash((place, (!are_alike).then_some(name))))?;
-            }
-        }
-        Ok(())
+        let mut changed = self.changed.iter().filter(|_| !broken!(PlaceAlwaysCounts));
+        copied.or_else(|| {
+            changed.find_map(|(place, new)| {
+                let old = &self.stored[place];
+                let (gained, kept) = (&new.values - &old.values, new.in_common(old));
+                let other = (source.with_any_of(&gained, comparisons))
+                    .find(|other| other.unknown != old.unknown && new.in_common(other) > kept)?;
+                old.unknown.as_ref().or(other.unknown.as_ref()).map(|unknown| &unknown.name)
+            })
+        })
     }
 
-    /// Whether the type ignores this text in place of a range.
-    fn ignores(&mut self, place: u64, range: Range<usize>, text: &str) -> Result<bool, String> {
-        let Self { stored, ignores, answers } = self;
-        if answers.len() * stored.len() > PROBED_MAX_BYTES {
-            return Err("the value has too many fields to find the unknown ones".to_owned());
+    /// The stored objects that have one of these values. There are none once the comparisons are used up.
+    fn with_any_of<'a>(
+        &'a self,
+        values: &BTreeSet<u64>,
+        comparisons: &mut usize,
+    ) -> impl Iterator<Item = &'a Object> + use<'a> {
+        let mut lists = Vec::from_iter(values.iter().filter_map(|value| self.by_value.get(value)));
+        *comparisons += lists.iter().map(|places| places.len()).sum::<usize>();
+        if *comparisons > COMPARISONS_MAX {
+            lists.clear();
         }
-        let probe =
-            || ignores(&[&stored[..range.start], text.as_bytes(), &stored[range.end..]].concat());
-        Ok(*answers.entry(place).or_insert_with(probe))
+        lists.into_iter().flatten().map(|place| &self.stored[place])
     }
 }
 
 /// How a new value differs from the stored one.
-#[derive(Default)]
 struct Changes<'a> {
+    origins: &'a Origins,
     /// Objects of the new value, each with the unknown fields that it gets, as JSON.
     kept: Vec<(&'a Part<'a>, Vec<String>)>,
     /// The parts that only the stored value has, and those that only the new one has.
     removed: Vec<&'a Part<'a>>,
     added: Vec<&'a Part<'a>>,
+    /// The objects that may have changed in their place, and what they are now.
+    changed: Vec<(&'a Part<'a>, &'a Part<'a>)>,
+    uncertain: Option<String>,
 }
 
 impl<'a> Changes<'a> {
+    fn new(origins: &'a Origins) -> Self {
+        let (kept, changed) = (Vec::new(), Vec::new());
+        Self { origins, kept, removed: Vec::new(), added: Vec::new(), changed, uncertain: None }
+    }
+
     fn compare(&mut self, old: &'a Part<'a>, new: &'a Part<'a>) {
         let are_both = |bracket| old.text.starts_with(bracket) && new.text.starts_with(bracket);
-        if are_both('{') {
+        if self.origins.of_part(new).is_some_and(|origin| origin != old.place) {
+            self.replace(old, new);
+        } else if are_both('{') {
             self.compare_objects(old, new);
         } else if are_both('[') {
             self.compare_arrays(old, new);
         } else {
-            self.removed.push(old);
-            self.added.push(new);
+            self.replace(old, new);
         }
+    }
+
+    fn replace(&mut self, old: &'a Part<'a>, new: &'a Part<'a>) {
+        self.removed.push(old);
+        self.added.push(new);
     }
 
     fn compare_objects(&mut self, old: &'a Part<'a>, new: &'a Part<'a>) {
@@ -228,36 +264,123 @@ impl<'a> Changes<'a> {
             }
         }
         self.kept.extend((!kept.is_empty()).then_some((new, kept)));
+        self.changed.extend(self.origins.of_part(new).is_none().then_some((old, new)));
         let added = new.fields.iter().filter(|(name, _)| !old.fields.contains_key(*name));
         self.added.extend(added.map(|(_, field)| field));
     }
 
-    /// An element is known by its content, because its index may have changed.
+    /// An element that has changed counts as removed and added, because its index says nothing.
     fn compare_arrays(&mut self, old: &'a Part<'a>, new: &'a Part<'a>) {
         let names =
             Part::all_in(vec![old]).flat_map(Part::known_fields).map(|(name, _)| name).collect();
-        let mut left = BTreeMap::<_, VecDeque<_>>::new();
-        for element in &old.elements {
-            left.entry(element.content(&names)).or_default().push_back(element);
-        }
-        for now in &new.elements {
-            match left.get_mut(&now.content(&names)).and_then(VecDeque::pop_front) {
-                Some(element) => self.compare(element, now),
+        let pairs = self.pair_by_origin(old, new, &names).unwrap_or_else(|| {
+            let pairs = pair_by_content(old, new, &names);
+            self.uncertain =
+                self.uncertain.take().or_else(|| uncertain_field(old, new, &pairs, self.origins));
+            pairs
+        });
+
+        let mut is_left = vec![true; old.elements.len()];
+        for (now, index) in new.elements.iter().zip(pairs) {
+            match index {
+                Some(index) => {
+                    is_left[index] = false;
+                    self.compare(&old.elements[index], now);
+                }
                 None => self.added.push(now),
             }
         }
-        self.removed.extend(left.into_values().flatten());
+        let left = old.elements.iter().zip(is_left).filter(|(_, is_left)| *is_left);
+        self.removed.extend(left.map(|(element, _)| element));
     }
 
-    /// An unknown field of a removed object, if an added one may be that object in another form or place.
-    fn homeless(&self) -> Option<&'a String> {
-        let added = || Part::all_in(self.added.clone());
-        let names: BTreeSet<_> = added().flat_map(|part| part.fields.keys()).collect();
-        // A type may write fields that it does not read.
-        let shapes: BTreeSet<_> = added().map(Part::shape).collect();
-        Part::all_in(self.removed.clone())
-            .filter(|part| part.fields.keys().any(|name| names.contains(name)))
-            .filter(|part| !shapes.contains(&part.shape()))
-            .find_map(|part| Some(part.fields.iter().find(|(_, field)| field.is_unknown)?.0))
+    /// The index of the stored element for each new one. `None`: no element has its origin in this list.
+    fn pair_by_origin(
+        &self,
+        old: &Part<'_>,
+        new: &Part<'_>,
+        names: &BTreeSet<&String>,
+    ) -> Option<Vec<Option<usize>>> {
+        let indexes = BTreeMap::from_iter(old.elements.iter().map(|it| it.place).zip(0..));
+        let origin = |now: &Part<'_>| indexes.get(&self.origins.of_part(now)?).copied();
+        let unchanged = |now: &Part<'_>| {
+            origin(now)
+                .filter(|index: &usize| old.elements[*index].content(names) == now.content(names))
+        };
+        let has_origin = new.elements.iter().any(|now| origin(now).is_some());
+        has_origin.then(|| new.elements.iter().map(unchanged).collect())
     }
+
+    /// The new value, with the fields that are kept.
+    fn merge_into(&mut self, new: &[u8]) -> Vec<u8> {
+        let (mut merged, mut copied) = (Vec::new(), 0);
+        self.kept.sort_by_key(|(object, _)| object.range_in(new).end);
+        for (object, fields) in &self.kept {
+            let brace = object.range_in(new).end - 1;
+            merged.extend(&new[std::mem::replace(&mut copied, brace)..brace]);
+            merged.extend((!object.fields.is_empty()).then_some(b','));
+            merged.extend(fields.join(",").bytes());
+        }
+        merged.extend(&new[copied..]);
+        merged
+    }
+}
+
+/// The index of the stored element for each new one, if one has its content.
+fn pair_by_content(
+    old: &Part<'_>,
+    new: &Part<'_>,
+    names: &BTreeSet<&String>,
+) -> Vec<Option<usize>> {
+    let mut left = BTreeMap::<_, VecDeque<_>>::new();
+    for (index, element) in old.elements.iter().enumerate() {
+        left.entry(element.content(names)).or_default().push_back(index);
+    }
+    new.elements.iter().map(|now| left.get_mut(&now.content(names))?.pop_front()).collect()
+}
+
+/// An unknown field, if another element may have turned into one that is paired by its content (F2).
+fn uncertain_field(
+    old: &Part<'_>,
+    new: &Part<'_>,
+    pairs: &[Option<usize>],
+    origins: &Origins,
+) -> Option<String> {
+    let (len, paired) = (old.elements.len(), BTreeSet::from_iter(pairs.iter().flatten().copied()));
+    let has_only_grown = pairs.iter().copied().take(len).eq((0..len).map(Some));
+    if has_only_grown || broken!(PairedByContent) {
+        return None;
+    }
+
+    // A list that has only lost its first elements counts as certain, even if they have a single value.
+    let is_rest = pairs.iter().copied().eq((len.saturating_sub(pairs.len())..len).map(Some));
+    let values = |element: &Part<'_>| {
+        let mut values = element.values();
+        values.extend((values.len() < 2 && !is_rest || origins.are_known()).then_some(ANY_VALUE));
+        values
+    };
+
+    // Elements that keep their order have not turned into each other.
+    let is_in_order = pairs.iter().flatten().is_sorted();
+    let stored = old.elements.iter().enumerate();
+    let stored =
+        stored.filter(|(index, _)| !is_in_order || !paired.contains(index)).map(|(_, it)| it);
+    let added =
+        new.elements.iter().zip(pairs).filter(|(_, index)| index.is_none()).map(|(it, _)| it);
+    // For each value, two of the different unknown fields that come with it are enough: one differs from any.
+    let mut rivals = BTreeMap::<u64, Vec<Option<Unknown>>>::new();
+    for rival in stored.chain(added) {
+        let unknown = rival.unknown();
+        for value in values(rival) {
+            let known = rivals.entry(value).or_default();
+            known.extend((known.len() < 2 && !known.contains(&unknown)).then(|| unknown.clone()));
+        }
+    }
+
+    paired.into_iter().map(|index| &old.elements[index]).find_map(|element| {
+        let (own, values) = (element.unknown(), values(element));
+        let other =
+            values.iter().filter_map(|it| rivals.get(it)).flatten().find(|it| **it != own)?;
+        own.or_else(|| other.clone()).map(|unknown| unknown.name)
+    })
 }

@@ -1,12 +1,15 @@
 //! What is special about serde's types. `tests/releases.toml` has the cases for all languages.
 
+mod identities;
+
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::fields::{has_all_shapes, keep_fields};
+use super::parts::{Origins, Reads};
+use super::stored::Remembered;
 use super::{encode, encode_stored};
 use crate::Uuid;
 
@@ -28,14 +31,39 @@ enum State {
     Closed,
 }
 
+/// The reads and writes of a replaced version.
+struct Replaced(Remembered);
+
+impl Replaced {
+    fn read<T: DeserializeOwned>(&mut self, key: &str, stored: &str) -> T {
+        let reads = |json: &[u8]| serde_json::from_slice::<T>(json).is_ok();
+        self.0.note("t", key.as_bytes(), stored.as_bytes(), Reads::Rust(reads));
+        serde_json::from_str(stored).unwrap()
+    }
+
+    /// What is written. `None`: the attempt fails.
+    fn write(&mut self, key: &str, value: &impl Serialize, origins: &Origins) -> Option<String> {
+        let (key, mut json) = (key.as_bytes(), encode(value).unwrap());
+        if self.0.is_at_risk("t", key, &json) {
+            self.0.note_write("t", key, &json).ok()?;
+            json = self.0.keep_fields("t", key, origins).ok()?;
+        }
+        String::from_utf8(json).ok()
+    }
+
+    /// Whether the attempt goes on.
+    fn delete(&mut self, key: &str) -> bool {
+        !self.0.note_deletion("t", key.as_bytes())
+            || self.0.keep_fields("t", key.as_bytes(), &Origins::default()).is_ok()
+    }
+}
+
 /// What a replaced version writes after this change.
 fn rewritten<T: Serialize + DeserializeOwned>(stored: &str, change: fn(&mut T)) -> Option<String> {
-    let mut value = serde_json::from_str(stored).ok()?;
+    let mut attempt = Replaced(Remembered::NOTHING);
+    let mut value = attempt.read("k", stored);
     change(&mut value);
-    let (stored, new) = (stored.as_bytes(), encode(&value).ok()?);
-    let kept = keep_fields(stored, &new, &|json| serde_json::from_slice::<T>(json).is_ok()).ok();
-    assert!(!has_all_shapes(stored, &new) || kept.as_ref() == Some(&new));
-    String::from_utf8(kept?).ok()
+    attempt.write("k", &value, &Origins::default())
 }
 
 #[test]
@@ -53,11 +81,39 @@ fn only_unknown_fields_are_kept_whatever_the_attributes_are() {
 #[test]
 fn a_field_follows_its_element_or_the_write_is_refused() {
     type Lists = BTreeMap<char, Vec<Policy>>;
-    let stored = r#"{"a":[{"paid":1,"id":1},{"paid":2}]}"#;
-    let reversed = rewritten::<Lists>(stored, |it| it.values_mut().for_each(|list| list.reverse()));
-    assert_eq!(reversed.unwrap(), r#"{"a":[{"paid":2},{"paid":1,"id":1}]}"#);
+    let reverse = |it: &mut Lists| it.values_mut().for_each(|list| list.reverse());
+    let stored = r#"{"a":[{"paid":1,"note":"x","id":1},{"paid":2,"note":"y"}]}"#;
+    let reversed = r#"{"a":[{"paid":2,"note":"y"},{"paid":1,"note":"x","id":1}]}"#;
+    assert_eq!(rewritten(stored, reverse).unwrap(), reversed);
     let moved = |it: &mut Lists| *it = [('b', it.remove(&'a').unwrap())].into();
     assert_eq!(rewritten(stored, moved), None);
+
+    // One of these may as well have passed 1 on to the other.
+    assert_eq!(rewritten(r#"{"a":[{"paid":1,"id":1},{"paid":2}]}"#, reverse), None);
+    // If the fields are equal, it does not matter.
+    assert!(rewritten(r#"{"a":[{"paid":1,"id":1},{"paid":2,"id":1}]}"#, reverse).is_some());
+}
+
+#[test]
+fn other_objects_are_written_as_usual_unless_a_field_may_have_moved() {
+    let (policy, none) = (|paid| Policy { paid, note: None }, &Origins::default());
+    let begin = || {
+        let mut attempt = Replaced(Remembered::NOTHING);
+        attempt.read::<Policy>("a", r#"{"paid":5,"id":1}"#);
+        attempt.read::<Policy>("b", r#"{"paid":7,"id":2}"#);
+        attempt
+    };
+
+    let mut transfer = begin();
+    assert_eq!(transfer.write("a", &policy(4), none).unwrap(), r#"{"paid":4,"id":1}"#);
+    assert_eq!(transfer.write("b", &policy(8), none).unwrap(), r#"{"paid":8,"id":2}"#);
+    assert_eq!(transfer.write("new", &policy(1), none).unwrap(), r#"{"paid":1}"#);
+    assert!(!transfer.delete("a"), "the new object may be this one");
+
+    let mut removal = begin();
+    assert!(removal.delete("a") && removal.write("log", &json!({ "removed": 5 }), none).is_some());
+    assert_eq!(removal.write("new", &policy(1), none), None);
+    assert_eq!(begin().write("a", &policy(7), none), None);
 }
 
 #[test]

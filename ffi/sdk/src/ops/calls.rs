@@ -45,7 +45,7 @@ impl Ops {
             self.spawn_key.take_if(|_| matches!(kind, CallKind::Spawn | CallKind::SpawnAt(_)));
         if input.len() > INPUT_MAX_BYTES {
             let (what, len) = ("the input", input.len());
-            return Err(TooLong { what, len, limit: INPUT_MAX_BYTES }.into());
+            return Err(self.link.refusals.note(TooLong { what, len, limit: INPUT_MAX_BYTES }));
         }
 
         let payload = self.link.payload(input).await?;
@@ -71,7 +71,7 @@ impl Ops {
                 "the key of a spawn has {} bytes; 1 to {IDEMPOTENCY_KEY_MAX_BYTES} are allowed",
                 key.len()
             );
-            return Err(Error::Refused { code, text });
+            return Err(self.link.refusals.note(Error::Refused { code, text }));
         }
 
         self.need_new_engine("the key of a spawn")?;
@@ -168,8 +168,11 @@ impl Ops {
     /// Waits for the result of a callee: the answer to the request `id`.
     async fn callee_result(&mut self, function: &str, id: u64) -> Result<Value> {
         match self.link.answer(id).await? {
-            Answer::Value(value) => Ok(Value::new(value).into_result()),
-            Answer::CalleeFailed(error) => Err(self.met.of_callee(function, &error, false)),
+            Answer::Value(value) => Ok(Value::new(value).into_result(&mut self.link.flaws)),
+            Answer::CalleeFailed(error) => {
+                self.note_refusal_in_callee(function, &error);
+                Err(self.met.of_callee(function, &error, false))
+            }
             Answer::Instance(child) => {
                 Box::pin(self.join_child(function, child.to_be_bytes())).await
             }

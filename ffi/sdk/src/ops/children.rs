@@ -41,7 +41,7 @@ impl Ops {
 
     fn result_of_child(&mut self, function: &str, end: Option<&[u8]>) -> Result<Value> {
         match end.and_then(child::parse_end) {
-            Some(Ok(result)) => Ok(Value::copy_of(result).into_result()),
+            Some(Ok(result)) => Ok(Value::copy_of(result).into_result(&mut self.link.flaws)),
             Some(Err(error)) => Err(self.met.of_callee(function, error, true)),
             None => Err(unexpected("a child", &Answer::Absent)),
         }

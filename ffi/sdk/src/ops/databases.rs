@@ -7,7 +7,7 @@ use halfmoon_channel::Operation;
 
 use super::Ops;
 use crate::link::ready;
-use crate::{AsyncCtx, Ctx, Result, Secret, Uuid, Value};
+use crate::{AsyncCtx, Ctx, Error, Result, Secret, Uuid, Value};
 
 /// What a side effect in a database needs.
 #[derive(Clone, Copy)]
@@ -31,27 +31,38 @@ pub struct Given {
 }
 
 /// [`Ctx::try_side_effect`], after the operations that the effect needs. `prepare` runs before the engine has
-/// said whether `effect` runs, so it must have no effect, and must not wait.
-pub fn in_database<P>(
+/// said whether `effect` runs, so it must have no effect, and must not wait. `parse` reads the record. If
+/// it asks for another attempt, the effect has happened, and its result is unread.
+pub fn in_database<P, T>(
     ctx: &mut Ctx,
     needs: Needs<'_>,
     prepare: impl FnOnce(Given) -> P,
     effect: impl FnOnce(P) -> Result<Vec<u8>>,
-) -> Result<Value> {
-    ready(ctx.ops.in_database(needs, prepare, async |prepared| effect(prepared)))
+    parse: impl FnOnce(&[u8]) -> Result<T>,
+) -> Result<T> {
+    let record = ready(ctx.ops.in_database(needs, prepare, async |prepared| effect(prepared)))?;
+    parse(&record).inspect_err(|error| ctx.ops.note_if_unread(error))
 }
 
 /// [`in_database`] for async functions.
-pub async fn in_database_async<P>(
+pub async fn in_database_async<P, T>(
     ctx: &mut AsyncCtx,
     needs: Needs<'_>,
     prepare: impl FnOnce(Given) -> P,
     effect: impl AsyncFnOnce(P) -> Result<Vec<u8>>,
-) -> Result<Value> {
-    ctx.ops.in_database(needs, prepare, effect).await
+    parse: impl FnOnce(&[u8]) -> Result<T>,
+) -> Result<T> {
+    let record = ctx.ops.in_database(needs, prepare, effect).await?;
+    parse(&record).inspect_err(|error| ctx.ops.note_if_unread(error))
 }
 
 impl Ops {
+    fn note_if_unread(&mut self, error: &Error) {
+        if let Error::Retry { text, .. } = error {
+            self.link.flaws.note_unread_result(text);
+        }
+    }
+
     async fn in_database<P>(
         &mut self,
         needs: Needs<'_>,

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use halfmoon_channel::limits::KEY_MAX_BYTES;
 use halfmoon_channel::wait::digest;
-use halfmoon_channel::{Answer, EndReason, ErrorKind, Level, Operation, Refusal, WorkerError};
+use halfmoon_channel::{
+    Answer, Cause, EndReason, ErrorKind, Level, Operation, Refusal, WorkerError,
+};
 
 use super::{Ops, unexpected};
-use crate::repair::is_of_unread_result;
 use crate::serve::RunOutcome;
 use crate::{Error, Limits, Result};
 
@@ -108,8 +109,14 @@ impl Met {
 
 impl Ops {
     /// This error of the function, or one that lets its call wait for a [repair](crate::repair).
-    pub(crate) fn unless_flaw(&self, error: Error) -> Error {
-        self.link.flaws.judge(error, !self.undos.is_empty())
+    pub(crate) fn unless_flaw(&mut self, error: Error) -> Error {
+        let Some((cause, text)) = self.link.flaws.behind(&error, !self.undos.is_empty()) else {
+            return error;
+        };
+        if !self.link.has_failed() {
+            self.link.flaws.verdict = cause;
+        }
+        Error::retry(text)
     }
 
     /// Whether a cancel may stop the function where it has ended. That is where it fails, or has failed in an
@@ -124,13 +131,30 @@ impl Ops {
         self.link.has_failed() || outcome.as_ref().map_or(true, is_of_attempt)
     }
 
-    /// Asks the engine about that. If the function is stopped, it keeps the undo calls that it had noted
-    /// where it has failed. A side effect that fails is told of a cancel by itself.
+    /// Why the attempt has failed, if it has.
+    fn cause_of(&self, outcome: &RunOutcome) -> Option<Cause> {
+        let text = match (self.link.check(), outcome) {
+            _ if !self.has_failed(outcome) => return None,
+            (Err(retry @ Error::Retry { .. }), _) => retry.to_string(),
+            (_, Ok(Err(error))) => error.to_string(),
+            (_, Err(panic)) => panic.clone(),
+            (_, Ok(Ok(_))) => String::new(),
+        };
+        Some(self.link.flaws.cause_of(&text))
+    }
+
+    /// Tells the engine why the attempt has failed, and asks whether a cancel stops the function. If so, it
+    /// keeps the undo calls that it had noted where it has failed. A side effect that fails is told of a
+    /// cancel by itself.
     pub(crate) async fn is_stopped(&mut self, outcome: &RunOutcome) -> Result<bool, WorkerError> {
-        let returned = outcome.as_ref().ok().and_then(|returned| returned.as_ref().err());
-        let lacks_result = self.link.check().err().iter().chain(returned).any(is_of_unread_result);
+        let cause = self.cause_of(outcome);
         let asked = async {
             self.link.settle().await?;
+            if let Some(cause) = cause.filter(|_| self.link.end_reason().is_none())
+                && self.link.knows_causes()
+            {
+                self.link.ask_to_go_on(&Operation::Failing(cause)).await?;
+            }
             let may_ask = match self.link.end_reason() {
                 Some(reason) => reason == EndReason::Cancelled,
                 None => !self.is_in_effect,
@@ -152,8 +176,10 @@ impl Ops {
         };
         self.undos.truncate(undos as usize);
         (self.met.cancel, self.is_in_effect) = (true, false);
-        // Something has happened of which the function has never learned, so it may lack its undo call.
-        self.met.doubt |= lacks_result;
+        // Something has happened of which the function has never learned, so it may lack its undo call. The
+        // engine has recorded that with the stop, unless it was older than 0.7.0 then.
+        self.met.doubt |= cause == Some(Cause::UnreadResult);
+        self.link.flaws.verdict = Cause::Other;
         Ok(true)
     }
 

@@ -66,7 +66,7 @@ impl Ops {
         }
         if limits.timeout_ms > STEP_TIMEOUT_MAX_MS {
             let text = "the timeout of a side effect is 24 hours at most".to_owned();
-            return Err(Error::Refused { code: Refusal::TooLong, text });
+            return Err(self.link.refusals.note(Error::Refused { code: Refusal::TooLong, text }));
         }
 
         self.need_new_engine("limits of a side effect")?;

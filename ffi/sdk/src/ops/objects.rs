@@ -7,12 +7,15 @@ use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
 use crate::link::{Payload, ready};
+use crate::refusals::Access;
 use crate::{Ctx, Result, Value};
 
 impl Ops {
     pub(crate) async fn read(&mut self, table: &str, key: &[u8]) -> Result<Option<Value>> {
+        let was_clear = self.link.refusals.begin(Access::Read(table, key));
         let id = self.link.send(&Operation::Read { table, key }).await?;
-        self.value(id).await
+        let value = self.value(id).await;
+        value.inspect_err(|_| self.link.refusals.end(Access::Read(table, key), was_clear))
     }
 
     pub(crate) async fn read_many(
@@ -23,7 +26,8 @@ impl Ops {
         self.check_engine_knows("reads of many objects")?;
         let keys: Vec<&[u8]> = keys.iter().map(AsRef::as_ref).collect();
         if let Some(len) = keys.iter().map(|key| key.len()).find(|len| *len > KEY_MAX_BYTES) {
-            return Err(TooLong { what: "the key", len, limit: KEY_MAX_BYTES }.into());
+            let too_long = TooLong { what: "the key", len, limit: KEY_MAX_BYTES };
+            return Err(self.link.refusals.note(too_long));
         }
 
         let mut values = Vec::with_capacity(keys.len());
@@ -88,7 +92,10 @@ impl Ops {
         key: &[u8],
         value: &[u8],
     ) -> Result<u64> {
-        let payload = self.link.payload(value).await?;
+        let was_clear = self.link.refusals.begin(Access::Write(table, key));
+        let payload = self.link.payload(value).await;
+        let payload = payload
+            .inspect_err(|_| self.link.refusals.end(Access::Write(table, key), was_clear))?;
         self.send_write(table, key, payload).await
     }
 
@@ -111,7 +118,7 @@ impl Ops {
     /// Sends the deletion of an object. [`Self::wait_until_done`] waits for its answer.
     pub(crate) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
         #[cfg(feature = "json")]
-        self.remembered.note(table, key, &[], |_| false);
+        self.before_delete(table, key).await?;
         self.link.send(&Operation::Write { table, key, value: None }).await
     }
 

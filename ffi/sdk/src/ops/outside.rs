@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use halfmoon_channel::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_channel::wait::digest;
-use halfmoon_channel::{Answer, Operation, TooLong};
+use halfmoon_channel::{Answer, Cause, Operation, TooLong};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -116,9 +116,8 @@ impl Ops {
         let (name, digest) = (self.effect_name.take(), self.effect_digest.take());
         if let Some(len) = name.as_ref().map(Vec::len).filter(|len| *len > KEY_MAX_BYTES) {
             // This does not depend on the engine, so all attempts get the error.
-            return Err(
-                TooLong { what: "the side effect's name", len, limit: KEY_MAX_BYTES }.into()
-            );
+            let too_long = TooLong { what: "the side effect's name", len, limit: KEY_MAX_BYTES };
+            return Err(self.link.refusals.note(too_long));
         }
         self.send_limits().await?;
         if let Some(digest) = digest.filter(|_| self.link.knows_releases()) {
@@ -182,9 +181,10 @@ impl Ops {
     /// Ends the attempt because the result of a side effect is of no use. The function must not go on as if
     /// the effect had failed.
     pub(crate) fn end_after_effect(&mut self, why: &str) -> Error {
-        self.link.end_with(Error::retry(format!(
+        let text = format!(
             "a side effect has happened, and is not made again, but its result cannot be read: {why}"
-        )))
+        );
+        self.link.end_for(Cause::UnreadResult, Error::retry(text))
     }
 }
 

@@ -19,7 +19,8 @@ impl Ops {
     ) -> Result<Page> {
         self.check_engine_knows("scans")?;
         if let Some(len) = after.map(<[u8]>::len).filter(|len| *len > KEY_MAX_BYTES) {
-            return Err(TooLong { what: "the key", len, limit: KEY_MAX_BYTES }.into());
+            let too_long = TooLong { what: "the key", len, limit: KEY_MAX_BYTES };
+            return Err(self.link.refusals.note(too_long));
         }
 
         let id = self

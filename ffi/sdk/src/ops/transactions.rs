@@ -1,12 +1,13 @@
 //! Transactions.
 
 use halfmoon_channel::limits::TXN_WRITES_MAX;
-use halfmoon_channel::{Answer, Operation, Refusal};
+use halfmoon_channel::{Answer, ErrorKind, Operation, broken};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
 use crate::AsyncCtx;
 use crate::link::ready;
+use crate::refusals::Refusals;
 use crate::{Ctx, Error, Result, Value};
 
 /// The handle for the body of a transaction, see [`Ctx::transaction`].
@@ -29,8 +30,6 @@ pub(crate) struct Writes {
     count: usize,
     /// The request ids of writes whose answers were not read yet.
     unanswered: Vec<u64>,
-    /// Why the first write was refused, if one was.
-    refusal: Option<(Refusal, String)>,
 }
 
 impl Writes {
@@ -43,32 +42,30 @@ impl Writes {
         if self.count > TXN_WRITES_MAX { self.settle(ops).await } else { Ok(()) }
     }
 
-    /// Waits for the answers to all writes. Fails if any write of the body has failed. The first failure
-    /// counts.
+    /// Waits for the answers to all writes. Fails if any operation of the body was refused.
     async fn settle(&mut self, ops: &mut Ops) -> Result<()> {
-        let mut other_failure = Ok(());
+        let mut written = Ok(());
         for write in self.unanswered.drain(..) {
-            match ops.wait_until_done(write).await {
-                Err(Error::Refused { code, text }) => {
-                    self.refusal.get_or_insert((code, text));
-                }
-                written => other_failure = other_failure.and(written),
-            }
+            written = written.and(ops.wait_until_done(write).await);
         }
-
-        match self.refusal.clone() {
-            Some((code, text)) => Err(Error::Refused { code, text }),
-            None => other_failure,
-        }
+        ops.link.refusals.first().map_or(written, Err)
     }
 }
 
 impl Ops {
     pub(crate) async fn begin_transaction(&mut self) -> Result<()> {
-        match self.link.request(&Operation::TxnBegin).await? {
-            Answer::Done => Ok(()),
-            other => Err(unexpected("a transaction's begin", &other)),
+        let begin = self.link.send(&Operation::TxnBegin).await?;
+        self.take_begin(begin).await
+    }
+
+    /// Waits for the answer to the begin of a transaction.
+    async fn take_begin(&mut self, request: u64) -> Result<()> {
+        match self.link.answer(request).await? {
+            // So this function is in no transaction of a caller, and its earlier refusals count for none.
+            Answer::Done => self.link.refusals = Refusals::NONE,
+            other => return Err(unexpected("a transaction's begin", &other)),
         }
+        Ok(())
     }
 
     /// Ends a run of a transaction's body. Returns `None` if the body has to run again.
@@ -77,8 +74,9 @@ impl Ops {
         mut writes: Writes,
         result: Result<T>,
     ) -> Result<Option<T>> {
-        // If a write has failed, so has the body. The first failure counts.
+        // If an operation was refused, the body has failed, whatever it has returned.
         let written = writes.settle(self).await;
+        self.link.refusals = Refusals::NONE;
         let result = result.and_then(|value| written.map(|()| value));
         let result = result.map_err(|error| self.unless_flaw(error));
 
@@ -86,10 +84,15 @@ impl Ops {
             return result.map(Some);
         }
         // The transaction is dropped without a record in the log, because this attempt ends. The next attempt
-        // begins it anew.
-        if let Err(retry @ Error::Retry { .. }) = result {
-            return Err(self.link.end_with(retry));
-        }
+        // begins it anew. It may not get the error, and would take the record of an abort for its commit.
+        let result = match result {
+            Err(error @ Error::Channel(_)) => return Err(error),
+            Err(retry @ Error::Retry { .. }) => return Err(self.link.end_with(retry)),
+            Err(error) if error.is_of_attempt() && !broken!(LackOfRoomAborts) => {
+                return Err(self.link.end_with(error));
+            }
+            result => result,
+        };
 
         let end = if result.is_ok() { Operation::TxnCommit } else { Operation::TxnAbort };
         match self.link.request(&end).await? {
@@ -97,6 +100,42 @@ impl Ops {
             Answer::Conflict => Ok(None),
             other => Err(unexpected("a commit", &other)),
         }
+    }
+
+    /// Notes it as a refusal if a callee has failed because of one, within a transaction.
+    pub(super) fn note_refusal_in_callee(&mut self, function: &str, marked: &[u8]) {
+        if let (error, ErrorKind::Refused) = ErrorKind::split(marked) {
+            let error = Error::Callee { function: function.to_owned(), error: error.to_vec() };
+            drop(self.link.refusals.note(error));
+        }
+    }
+
+    /// The end of a function that has got this refusal. If it takes part in its caller's transaction, it
+    /// fails, and the kind of its error keeps that transaction from committing.
+    pub(crate) async fn end_after_refusal(
+        &mut self,
+        refusal: Error,
+        returned: Result<Vec<u8>>,
+    ) -> Result<Vec<u8>> {
+        let is_over =
+            self.link.check().is_err() || returned.as_ref().is_err_and(Error::is_of_attempt);
+        if is_over || !self.link.knows_causes() || broken!(CalleeKeepsRefusal) {
+            return returned;
+        }
+        if !matches!(self.link.request(&Operation::IsInTransaction).await?, Answer::Done) {
+            return returned;
+        }
+
+        let error = match returned {
+            Err(Error::App(marked)) if !refusal.is_of_attempt() => {
+                ErrorKind::split(&marked).0.to_vec()
+            }
+            Ok(_) | Err(_) => match self.unless_flaw(refusal) {
+                error if error.is_of_attempt() => return Err(error),
+                error => error.into_bytes(),
+            },
+        };
+        Err(Error::App(ErrorKind::Refused.mark(error)))
     }
 
     /// Replaces an object in a transaction of its own. `change` returns a result, and the bytes to write.
@@ -112,7 +151,7 @@ impl Ops {
         loop {
             let begin = self.link.send(&Operation::TxnBegin).await?;
             let old = self.read(table, key).await;
-            self.wait_until_done(begin).await?;
+            self.take_begin(begin).await?;
 
             let changed = match old {
                 Ok(old) => change(self, old).await,
@@ -159,6 +198,9 @@ impl Ctx {
     ///
     /// Others see the writes once this call has returned `Ok`, and so do reads of this function outside the
     /// transaction. If the body returns `Err`, its writes are dropped.
+    ///
+    /// They are also dropped if an operation of the body or of its callees was refused, whatever the body
+    /// does with that error. If the body returns `Ok` then, this returns the first refusal.
     pub fn transaction<T>(&mut self, mut body: impl FnMut(&mut Txn<'_>) -> Result<T>) -> Result<T> {
         loop {
             ready(self.ops.begin_transaction())?;

@@ -121,7 +121,10 @@ impl Ops {
         for handle in handles {
             let Handle::Callee(call) = handle else { continue };
             match self.link.request(&Operation::Join { call }).await {
-                Ok(Answer::CalleeFailed(error)) => self.unjoined.end(handle, Some(&error)),
+                Ok(Answer::CalleeFailed(error)) => {
+                    self.note_refusal_in_callee("a callee that is not joined", &error);
+                    self.unjoined.end(handle, Some(&error));
+                }
                 Ok(_) | Err(Error::Refused { .. }) => self.unjoined.end(handle, None),
                 Err(error) => return Err(error),
             }

@@ -105,7 +105,8 @@ impl Ops {
         deadline: Option<SystemTime>,
     ) -> Result<Option<Changed>> {
         self.check_engine_knows("functions that wait")?;
-        let request = encode_request(conditions, deadline)?;
+        let request =
+            encode_request(conditions, deadline).map_err(|error| self.link.refusals.note(error))?;
         loop {
             let Some(index) = self.ask_wait(&request).await? else { return Ok(None) };
             let Some(Until(until)) = conditions.get(index) else {

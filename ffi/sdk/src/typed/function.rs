@@ -119,7 +119,7 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
     where
         Out: DeserializeOwned,
     {
-        let input = encode(&input);
+        let input = ctx.scope().ops.encode_input(&input);
         C::answer(async move {
             let result = ctx.scope().ops.call(self.name, &input?).await?;
             ctx.scope().ops.parse_result(&result)
@@ -132,7 +132,7 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
         ctx: &mut C,
         input: impl Like<In>,
     ) -> C::Answer<'_, JsonCall<Out>> {
-        let input = encode(&input);
+        let input = ctx.scope().ops.encode_input(&input);
         C::answer(async move {
             let pending = ctx.scope().ops.begin_call(self.name, &input?).await?;
             Ok(JsonCall { pending, result: PhantomData })
@@ -141,7 +141,7 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
 
     /// Starts the function exactly once, as [`Ctx::spawn`] does. Returns the id of the call.
     pub fn spawn<C: FunctionCtx>(self, ctx: &mut C, input: impl Like<In>) -> C::Answer<'_, u128> {
-        let input = encode(&input);
+        let input = ctx.scope().ops.encode_input(&input);
         C::answer(async move { ctx.scope().ops.spawn(CallKind::Spawn, self.name, &input?).await })
     }
 
@@ -152,13 +152,14 @@ impl<In: 'static, Out: 'static> JsonFunction<In, Out> {
         time: SystemTime,
         input: impl Like<In>,
     ) -> C::Answer<'_, u128> {
-        let input = encode(&input);
+        let input = ctx.scope().ops.encode_input(&input);
         C::answer(async move { ctx.scope().ops.spawn_at(time, self.name, &input?).await })
     }
 
     /// Notes a call of the function that is made if the caller fails, as [`Ctx::undo`] does.
     pub fn undo(self, ctx: &mut impl FunctionCtx, input: impl Like<In>) -> Result<()> {
-        encode(&input).map(|input| ctx.scope().ops.undo(self.name, &input))
+        let ops = ctx.scope().ops;
+        ops.encode_input(&input).map(|input| ops.undo(self.name, &input))
     }
 
     /// What this function returns to begin anew with `input`, see [`Error::next_round`].

@@ -10,7 +10,6 @@ use serde::de::DeserializeOwned;
 use super::{AnyCtx, FunctionCtx, Like};
 #[cfg(doc)]
 use crate::Ctx;
-use crate::json::encode_stored;
 use crate::json::stored::parse_object;
 use crate::ops::Ops;
 use crate::{Error, Result, Table, Until, Value};
@@ -56,7 +55,7 @@ impl<T> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
         value: impl Like<T>,
     ) -> C::Answer<'a, ()> {
-        let value = encode_stored(&value);
+        let value = ctx.scope().ops.encode_value(&value);
         C::answer(async move {
             let json = ctx.scope().ops.with_unknown_fields(self.name, key.as_ref(), value?).await?;
             ctx.scope().write(self.name, key.as_ref(), Some(&json)).await
@@ -154,10 +153,11 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         C::answer(async move {
             let (scope, key) = (ctx.scope(), key.as_ref());
             let mut change = async |ops: &mut Ops, old| {
-                let new = change(self.parse(ops, key, old)?);
-                ops.with_unknown_fields(self.name, key, encode_stored(&new)?)
-                    .await
-                    .map(|json| (new, json))
+                // Without the old value, the write is not made.
+                let old = self.parse(ops, key, old).map_err(|why| ops.link.refusals.note(why))?;
+                let new = change(old);
+                let json = ops.encode_value(&new)?;
+                ops.with_unknown_fields(self.name, key, json).await.map(|json| (new, json))
             };
             if scope.transaction.is_none() {
                 return Ok(scope.ops.update(self.name, key, change).await?.0);
@@ -215,7 +215,7 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
         key: impl AsRef<[u8]> + 'a,
         value: impl Like<T>,
     ) -> C::Answer<'a, T> {
-        let value = encode_stored(&value);
+        let value = ctx.scope().ops.encode_value(&value);
         C::answer(async move {
             let first = ctx.scope().ops.resolve(self.name, key.as_ref(), &value?).await?;
             parse_object(&first, self.name, key.as_ref())

@@ -61,6 +61,8 @@ pub(super) struct Unended {
     pub(super) may_have_sent: bool,
     /// Set if the function has failed after the last entry, and is cancelled: the number of its undo calls.
     pub(super) undos: Option<u32>,
+    /// Whether it has failed there at a result that it cannot read (J13).
+    pub(super) lacks_result: bool,
 }
 
 /// What keeps every attempt of an instance from going further (A3 in the protocols).
@@ -371,7 +373,7 @@ impl Journals {
         }
         let mut entries = Cow::Borrowed(journal);
         if let Some(undos) = unended.stop() {
-            entries.to_mut().push_stop(undos);
+            entries.to_mut().push_stop(undos, unended.lacks_result && !broken!(DoubtNotRecorded));
         }
         out.u128(slot.0).u8(0).u128(known_as.0).bytes(&entries.bytes);
         if unended.may_have_sent && self.lane_version >= LINEAGES && !broken!(SendingNotCarried) {
@@ -423,6 +425,7 @@ impl Unended {
             pin: None,
             may_have_sent: false,
             undos: None,
+            lacks_result: false,
         }
     }
 
@@ -448,9 +451,20 @@ impl Unended {
             };
             let reached = self.reached.filter(is_further).or(later.reached);
             let tries = if self.tries.count > later.tries.count { self.tries } else { later.tries };
-            let (pin, undos) = (later.pin.or(self.pin), later.undos.or(self.undos));
+            let pin = later.pin.or(self.pin);
+            let Self { undos, lacks_result, .. } =
+                *if later.undos.is_some() { &later } else { &*self };
             let may_have_sent = self.may_have_sent || later.may_have_sent;
-            *self = Self { lacks_effect, reached, tries, pin, may_have_sent, undos, ..later };
+            *self = Self {
+                lacks_effect,
+                reached,
+                tries,
+                pin,
+                may_have_sent,
+                undos,
+                lacks_result,
+                ..later
+            };
         }
         do_agree
     }

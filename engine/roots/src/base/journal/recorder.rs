@@ -48,6 +48,8 @@ pub(crate) struct Recorder {
     question: Option<Question>,
     /// The number of side effects and transactions that have an answer.
     questions: u32,
+    /// Whether the function has come to an entry that stops it in doubt (J13).
+    is_stopped_in_doubt: bool,
 }
 
 /// What the journal of a woken instance says about an operation.
@@ -95,6 +97,7 @@ impl Recorder {
             questions: 0,
             before_unknown: None,
             replayed_way: None,
+            is_stopped_in_doubt: false,
         }
     }
 
@@ -212,17 +215,29 @@ impl Recorder {
             next = first_entry(next.2).ok()?;
         }
 
-        let (Asked { kind: Kind::Stop, names }, _, rest) = next else { return None };
+        let (Asked { kind: Kind::Stop, names }, answer, rest) = next else { return None };
+        let is_in_doubt = answer == Recorded::Absent;
         let recorded = u32::try_from(names).ok().filter(|recorded| *recorded <= undos)?;
         self.ahead = self.ahead.slice_ref(rest);
         self.before_unknown = None;
-        self.own.journal.push_stop(recorded);
+        self.is_stopped_in_doubt = is_in_doubt;
+        self.own.journal.push_stop(recorded, is_in_doubt && !broken!(DoubtNotCarried));
         Some(if broken!(StopWithOwnUndos) { undos } else { recorded })
     }
 
     /// Asks to have the function stopped where it has just failed, with this many undo calls (J7).
     pub(crate) fn want_stop(&mut self, undos: u32) {
         self.own.undos = self.ahead.is_empty().then_some(undos);
+    }
+
+    /// Notes that the function has failed at a result that it cannot read (J13).
+    pub(crate) const fn note_unread_result(&mut self) {
+        self.own.lacks_result = true;
+    }
+
+    /// Whether the function is stopped, and has to end in doubt (J13).
+    pub(crate) const fn is_stopped_in_doubt(&self) -> bool {
+        self.is_stopped_in_doubt
     }
 
     /// Notes that the function may send a side effect from now on.

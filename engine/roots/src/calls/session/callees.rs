@@ -18,7 +18,6 @@ use halfmoon_registry::Function;
 use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
 use halfmoon_wire::{FunctionName, SeqNum, broken};
 
-use super::releases::AT_BEGIN;
 use super::unjoined::Unjoined;
 use super::watch::Doing;
 use super::{AttemptLost, Plan, Session, Unanswered, Watch, run, wait_and_send_init};
@@ -122,7 +121,7 @@ impl Session {
     ) -> Result<Function, (Refusal, String)> {
         let Plan { function: caller, positions, .. } = &self.plan;
         let unknown = || {
-            let text = format!("no function {function:?} was deployed {AT_BEGIN}");
+            let text = format!("no function {function:?} was deployed when this call began");
             (Refusal::UnknownFunction, text)
         };
         let home = caller.name.namespace();

@@ -8,7 +8,7 @@
 //! the journals).
 
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
-use halfmoon_channel::{ErrorKind, Outcome as Answer, tries};
+use halfmoon_channel::{Cause, ErrorKind, Outcome as Answer, tries};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
@@ -18,6 +18,7 @@ use halfmoon_wire::broken;
 use halfmoon_wire::wait::Cancellation;
 
 use super::{AttemptLost, Session, Unanswered};
+use crate::base::journal::Recorder;
 use crate::base::ops::Halt;
 
 /// Whether a function is told of a request to cancel its root.
@@ -62,6 +63,14 @@ impl Session {
             self.asking.note_subject(digest);
         } else if let Operation::IsReplaced = notice {
             return self.reply_if_replaced(id);
+        } else if let Operation::Failing(cause) = notice {
+            self.note_cause(cause);
+        } else if let Operation::IsInTransaction = notice {
+            let is_in = self.attempt.is_in_callers_transaction();
+            return self
+                .worker
+                .shared()
+                .reply(id, &if is_in { Answer::Done } else { Answer::Absent });
         } else if !broken!(UndoNotShielded) {
             self.plan.watch.is_undoing.set(true);
             self.worker.steps.note_undoing();
@@ -72,6 +81,14 @@ impl Session {
             }
         }
         self.worker.shared().reply(id, &Answer::Done)
+    }
+
+    /// Notes why the function has failed.
+    pub(super) fn note_cause(&mut self, cause: Cause) {
+        self.cause = Some(cause);
+        if cause == Cause::UnreadResult {
+            self.worker.journal(Recorder::note_unread_result);
+        }
     }
 
     /// Answers a function that has ended outside of a side effect, and has noted this many undo calls.
@@ -98,6 +115,14 @@ impl Session {
             self.worker.journal(|recorder| recorder.want_stop(undos));
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
+    }
+
+    /// The error of a function, with the doubt that its journal has (J13).
+    pub(super) fn with_recorded_doubt(&self, error: Value) -> Value {
+        match self.worker.journal(|recorder| recorder.is_stopped_in_doubt()) {
+            Some(true) => ErrorKind::add_doubt(&error.bytes()).into(),
+            Some(false) | None => error,
+        }
     }
 
     /// The error of a root's function for its clients, which tells whether a cancel has caused it. An SDK

@@ -100,6 +100,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::Ending { .. }
         | Operation::AboutNext { .. }
         | Operation::IsReplaced
+        | Operation::Failing(_)
+        | Operation::IsInTransaction
         | Operation::Shield
         | Operation::Now
         | Operation::Random

@@ -19,7 +19,6 @@ use halfmoon_wire::wait::child;
 use halfmoon_wire::{broken, many, tag};
 
 use super::callees::cut_text;
-use super::releases::AT_BEGIN;
 use super::{Session, Unanswered};
 use crate::base::journal::Recorder;
 use crate::base::meter::WaitKind;
@@ -73,6 +72,8 @@ impl Session {
             | Operation::FailNextWait { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced
+            | Operation::Failing(_)
+            | Operation::IsInTransaction
             | Operation::Shield => Ok(self.take_notice(id, operation)?),
             Operation::Ending { undos, has_failed, has_panicked } => {
                 Box::pin(self.take_ending(id, undos, has_failed, has_panicked)).await
@@ -314,7 +315,7 @@ impl Session {
     /// not be found.
     pub(super) fn refuse_undeclared(&self, id: u64, table: &str) -> Result<(), WorkerLost> {
         let text = format!(
-            "table {table:?} was not declared {AT_BEGIN}; declare it in the \
+            "table {table:?} was not declared when this call began; declare it in the \
              application (App::table, hm_app_table) and deploy that"
         );
         self.refuse(id, Refusal::UnknownTable, cut_text(&text))

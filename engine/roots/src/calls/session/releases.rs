@@ -1,6 +1,6 @@
 //! What a session does because its program has several versions.
 
-use halfmoon_channel::{EXACT_JSON, Outcome as Answer, is_unfit_input};
+use halfmoon_channel::{Cause, Outcome as Answer, cause_in_words, is_unfit_input};
 use halfmoon_host::WorkerLost;
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
@@ -13,9 +13,6 @@ use super::callees::cut_text;
 use super::{Cancel, Session};
 use crate::base::journal::Recorder;
 use crate::base::ops::Halt;
-
-/// The refusal of each name that is not declared has these words.
-pub(super) const AT_BEGIN: &str = "when this call began";
 
 impl Session {
     /// Gives the question of an operation to the protocols and the journal (S4 and J11 there). Stops the
@@ -73,10 +70,18 @@ impl Session {
         Err(Fault::OtherCall(why.into()).into())
     }
 
+    /// Finds out why the function asks for another attempt, if its SDK is too old to say that.
+    pub(super) fn find_cause_in_words(&mut self, why: &str) {
+        if self.cause.is_none() || broken!(WordsDecide) {
+            let unknown_name = self.worker.unknown_name.take();
+            self.note_cause(cause_in_words(why, unknown_name.as_deref()));
+        }
+    }
+
     /// Whether a value or a name is refused in a call that cannot wait for a repair, because nothing of it is
     /// kept. Its client gets the refusal as the result. To send the request again would not help.
-    pub(super) fn is_final_refusal(&self, why: &str) -> bool {
-        (why.contains(EXACT_JSON) || why.contains(AT_BEGIN))
+    pub(super) fn is_final_refusal(&self) -> bool {
+        matches!(self.cause, Some(Cause::InexactJson | Cause::UnknownName))
             && self.callees.is_empty()
             && self.is_root_without_trace()
     }

@@ -134,6 +134,8 @@ impl Steps {
             | Operation::Ending { .. }
             | Operation::AboutNext { .. }
             | Operation::IsReplaced
+            | Operation::Failing(_)
+            | Operation::IsInTransaction
             | Operation::Shield
             | Operation::NotUndone { .. }
             | Operation::NextRound { .. }

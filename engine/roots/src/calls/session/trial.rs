@@ -224,11 +224,13 @@ impl Instance<'_> {
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<Next, Obstacle> {
         let mut answer = Answer::Done;
         match operation {
-            Operation::LimitNext(_) | Operation::Shield => {}
+            Operation::LimitNext(_) | Operation::Shield | Operation::Failing(_) => {}
             Operation::KeyNextSpawn { key } => self.next_key = Some(key),
             Operation::AboutNext { digest } => self.asking.note_subject(digest),
             Operation::FailNextWait { .. } if self.journal(|it| it.has_entries_ahead()) => {}
-            Operation::IsReplaced | Operation::FailNextWait { .. } => answer = Answer::Absent,
+            Operation::IsReplaced | Operation::FailNextWait { .. } | Operation::IsInTransaction => {
+                answer = Answer::Absent;
+            }
             Operation::Random => {
                 answer =
                     Answer::Draw(ids::draw(self.trial.image.init.seed, self.draws.0, self.draws.1));

@@ -107,10 +107,7 @@ impl Dice {
                 let len = (32 << 10) - Stamp::default().value().len();
                 (Object(Table::Transactional, key), Action::Write(Stamp(self.stamp().0, len)))
             }))),
-            16..25 => Op::Transaction(self.list(|dice| {
-                let (Object(_, key), action) = dice.access(0..KEYS);
-                (Object(Table::Transactional, key), action)
-            })),
+            16..25 => Op::Transaction(self.body()),
             25..33 if depth < DEPTH_MAX => Op::Call(self.list(|dice| dice.op(depth + 1))),
             33..37 => {
                 let halves = [0..KEYS / 2, KEYS / 2..KEYS];
@@ -127,8 +124,17 @@ impl Dice {
             56 => Op::Crash,
             57..60 => Op::NamedEffect,
             60 if self.one_in(2) => Op::RetryLater,
+            61..63 => Op::Refused(self.body()),
             _ => Op::Access(self.access(0..KEYS)),
         }
+    }
+
+    /// What the body of a transaction does.
+    fn body(&mut self) -> Vec<Access> {
+        self.list(|dice| {
+            let (Object(_, key), action) = dice.access(0..KEYS);
+            (Object(Table::Transactional, key), action)
+        })
     }
 
     fn access(&mut self, keys: Range<u8>) -> Access {

@@ -40,7 +40,9 @@ impl Model {
                     objects.map(|object| Some(Stamp(object.1.into(), 0))).collect()
                 }
                 Op::Parallel(lists) => self.access(&lists.concat()),
-                Op::Fence | Op::Spawn | Op::Now | Op::Retry | Op::Crash => continue,
+                Op::Refused(_) | Op::Fence | Op::Spawn | Op::Now | Op::Retry | Op::Crash => {
+                    continue;
+                }
                 Op::RetryLater
                 | Op::Sleep(_)
                 | Op::Promise(_)
