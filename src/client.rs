@@ -1,5 +1,7 @@
 //! Sends the requests of the command line to an engine's gateway.
 
+use std::net::SocketAddr;
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
@@ -19,6 +21,10 @@ const REPEAT_AFTER: Duration = Duration::from_millis(250);
 /// How long a command waits for a cluster that was started just before it. That usually takes a second.
 const START_WITHIN: Duration = Duration::from_secs(5);
 
+/// The engine with which the next request begins. A command may make many clients, and only the first one
+/// waits for an address that is silent.
+static PREFERRED: Mutex<Option<SocketAddr>> = Mutex::new(None);
+
 /// Sends many requests of one command, which are not calls, and keeps its connections.
 pub(crate) struct Session<'a> {
     target: &'a Target,
@@ -35,20 +41,27 @@ impl<'a> Session<'a> {
     }
 
     pub(crate) fn send<T>(&mut self, request: &Request<T>) -> anyhow::Result<T> {
-        explain(self.try_send(request))
+        explain(request, self.try_send(request))
     }
 
     /// Sends a request again while the cluster cannot serve it. The request must do no harm twice.
     pub(crate) fn send_until_answered<T>(&mut self, request: &Request<T>) -> anyhow::Result<T> {
         let until = Instant::now() + REPEAT_FOR;
+        let mut may_be_done = false;
         loop {
             let answer = self.try_send(request);
             let is_passing = answer.as_ref().is_err_and(|error| {
                 matches!(error.code(), None | Some(ErrorCode::Unavailable | ErrorCode::Overloaded))
             });
             if !is_passing || !self.has_connected || Instant::now() >= until {
-                return explain(answer);
+                // A refusal says nothing about an earlier request.
+                let unknown = |error: Error| Error::Unknown { why: error.to_string(), id: None };
+                return explain(
+                    request,
+                    if may_be_done { answer.map_err(unknown) } else { answer },
+                );
             }
+            may_be_done |= request.is_change() && matches!(answer, Err(Error::Unknown { .. }));
 
             std::thread::sleep(
                 answer.as_ref().map_or_else(|it| it.pause(REPEAT_AFTER), |_| REPEAT_AFTER),
@@ -63,14 +76,14 @@ impl<'a> Session<'a> {
     }
 
     fn try_send<T>(&mut self, request: &Request<T>) -> Result<T, Error> {
-        let answer = self.runtime.block_on(self.client.send(request));
+        let answer = send_on(&self.runtime, &self.client, request);
         self.has_connected |= !matches!(answer, Err(Error::NotSent(_)));
         answer
     }
 }
 
 /// Sends a request to the servers that the target names, or else to the engines of the target's cluster. The
-/// servers are tried one after the other, until one accepts the connection.
+/// servers are tried one after the other, until one shows that it is there.
 pub(crate) fn send<T>(target: &Target, request: &Request<T>) -> anyhow::Result<T> {
     send_by(&client(target, request.is_for_callers())?, request)
 }
@@ -82,7 +95,17 @@ pub(crate) fn send_to_any<T>(target: &Target, request: &Request<T>) -> anyhow::R
 
 fn send_by<T>(client: &Client, request: &Request<T>) -> anyhow::Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    explain(runtime.block_on(client.send(request)))
+    explain(request, send_on(&runtime, client, request))
+}
+
+fn send_on<T>(runtime: &Runtime, client: &Client, request: &Request<T>) -> Result<T, Error> {
+    let preferred = || PREFERRED.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(address) = *preferred() {
+        client.prefer(address);
+    }
+    let answer = runtime.block_on(client.send(request));
+    *preferred() = client.preferred();
+    answer
 }
 
 /// Waits a moment for an engine that serves. If none does, the next request says why.
@@ -97,9 +120,12 @@ pub(crate) fn wait_for_start(target: &Target) {
     }
 }
 
-/// Says what to do if no engine was reached.
-fn explain<T>(answer: Result<T, Error>) -> anyhow::Result<T> {
+/// Says what to do if no engine was reached, and that a change without an answer may have been made.
+fn explain<T>(request: &Request<T>, answer: Result<T, Error>) -> anyhow::Result<T> {
     match answer {
+        Err(Error::Unknown { why, id }) if request.is_change() => {
+            Err(Error::Unknown { why: format!("the outcome is unknown: {why}"), id }.into())
+        }
         Err(Error::NotSent(NotSent::NoServer)) => {
             Err(anyhow!("no engine is running; start a cluster with `halfmoon dev`"))
         }

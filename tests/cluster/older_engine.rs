@@ -22,7 +22,7 @@ fn run(has_description: bool, arguments: &[&str]) -> (String, bool) {
                     r#"{"error":{"code":"no_such_path","message":""}}"#,
                 );
             }
-            (StatusCode::OK, "{}")
+            (StatusCode::OK, r#"{"openapi":"3.1.0"}"#)
         });
     let engine = engine.layer(axum::extract::DefaultBodyLimit::disable());
 

@@ -240,7 +240,7 @@ mod tests {
         let answer = std::thread::spawn(move || {
             let (mut stream, _) = up.accept().unwrap();
             let _request = stream.read(&mut [0; 1024]).unwrap();
-            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
+            stream.write_all(b"HTTP/1.0 200 OK\r\n\r\n{\"status\":\"ready\"}").unwrap();
         });
         assert_eq!(engines(), "21");
         answer.join().unwrap();

@@ -329,9 +329,9 @@ mod tests {
                 let (mut stream, _) = listener.accept().unwrap();
                 BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
                 let arrived = Instant::now();
-                stream.write_all(b"HTTP/1.0 200 OK\r\ncontent-length: 1\r\n\r\n").unwrap();
+                stream.write_all(b"HTTP/1.0 200 OK\r\ncontent-length: 12\r\n\r\n").unwrap();
                 let answered = Instant::now();
-                stream.write_all(b"1").unwrap();
+                stream.write_all(b"halfmoon_a 1").unwrap();
                 (arrived, answered)
             };
             Vec::from_iter((0..even.count).map(serve))

@@ -1,5 +1,6 @@
 //! A client that sends typed requests to one of several engines.
 
+mod answers;
 mod call;
 mod credentials;
 mod error;
@@ -11,22 +12,28 @@ mod spread;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 pub use credentials::{Credentials, Token};
+use error::Failure;
 pub use error::{Error, ErrorReply, NotSent, SetupError};
+use halfmoon_wire::broken;
 pub use request::{Outcome, Request, Returned};
+#[cfg(test)]
+pub(crate) use servers::Resolver;
+pub(crate) use servers::Servers;
 use spread::{Need, Spread};
 
 use crate::header;
-use crate::http::{self, Server};
+use crate::http::{self, Patience, Server};
 
-/// A client of the engines of one cluster. It keeps connections alive, and many tasks may share it. It needs
-/// a runtime of tokio, with I/O and time.
+/// A client of the engines of one cluster. It keeps connections alive, and many tasks and threads may share
+/// it. It needs a runtime of tokio, with I/O and time. A runtime does not survive a fork, so a child process
+/// has to make its own.
 #[derive(Debug)]
 pub struct Client {
-    servers: Vec<http::Client>,
+    servers: Servers,
     /// The index of the server that is tried first.
     preferred: AtomicUsize,
     /// The namespace of the functions that [`Self::call`] gets without one.
@@ -37,20 +44,42 @@ pub struct Client {
 
 impl Client {
     /// Makes a client for a list of engines, separated by commas. Each is `host:port`, or a URL that begins
-    /// with `http://` or `https://`. Names are resolved now, which blocks. A name that cannot be resolved is
-    /// skipped, unless that leaves none. The client connects when it sends its first request.
+    /// with `http://` or `https://`. Names are resolved now, which blocks, and again when an engine fails. A
+    /// name that cannot be resolved is skipped, unless that leaves none. The client connects when it sends
+    /// its first request.
     ///
     /// If engines have an address for administration, their other address takes only calls, and questions
     /// about a call.
     pub fn new(servers: &str, credentials: &Credentials) -> Result<Self, SetupError> {
-        Ok(Self::of_servers(credentials.servers(servers)?))
+        Ok(Self::of(Servers::parse(servers, credentials)?))
     }
 
     /// Makes a client for servers whose addresses are known.
     #[doc(hidden)]
     pub fn of_servers(servers: impl IntoIterator<Item = Server>) -> Self {
-        let servers = servers.into_iter().map(http::Client::new).collect();
+        Self::of(Servers::new(servers.into_iter().map(|server| (vec![server], None))))
+    }
+
+    pub(crate) const fn of(servers: Servers) -> Self {
         Self { servers, preferred: AtomicUsize::new(0), namespace: None, spread: None }
+    }
+
+    /// The address that is tried first.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn preferred(&self) -> Option<SocketAddr> {
+        let servers = self.servers.current();
+        let index = self.preferred.load(Ordering::Relaxed).checked_rem(servers.len())?;
+        Some(servers[index].address())
+    }
+
+    /// Tries this address first, or else another one of its host.
+    #[doc(hidden)]
+    pub fn prefer(&self, address: SocketAddr) {
+        let servers = self.servers.current();
+        let same = servers.iter().position(|server| server.address() == address);
+        let of_host = || servers.iter().position(|server| server.address().ip() == address.ip());
+        self.preferred.store(same.or_else(of_host).unwrap_or(0), Ordering::Relaxed);
     }
 
     /// Spreads calls over all engines. Without this, all clients use the first engine until it fails.
@@ -60,52 +89,89 @@ impl Client {
     /// [linearizable](Request::linearizable).
     #[must_use]
     pub fn spread(self) -> Self {
-        Self { spread: Some((Mutex::new(Spread::new(self.servers.len())), Instant::now())), ..self }
+        let spread = Spread::new(self.servers.current().len());
+        Self { spread: Some((Mutex::new(spread), Instant::now())), ..self }
     }
 
-    /// Sends a request, and waits for its answer. The engines are tried one after the other, each with the
-    /// request's timeout, until one accepts the connection, and is not too old for the request. A request
-    /// that an engine may have received is never sent again: only the caller knows whether that is safe.
+    /// Sends a request, and waits for its answer. The engines are tried one after the other, until one shows
+    /// within seconds that it is there, and is not too old for the request. A request that an engine may have
+    /// received is never sent again: only the caller knows whether that is safe.
     pub async fn send<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        let chosen = self.choose(request);
+        self.try_send(request).await.map_err(|failure| failure.error)
+    }
+
+    pub(crate) async fn try_send<T>(&self, request: &Request<T>) -> Result<T, Failure> {
+        let mut servers = self.servers.current();
+        let chosen = self.choose(request, servers.len());
         let first = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
-        let mut reason = NotSent::NoServer;
-        for index in (first..self.servers.len()).chain(0..first) {
-            match self.ask(index, request).await {
-                // An engine that is too old or not trusted runs, so this says more than one that is down.
-                Err(Error::NotSent(_))
-                    if matches!(reason, NotSent::Insecure { .. } | NotSent::TooOld { .. }) => {}
-                Err(Error::NotSent(why)) => reason = why,
-                answer if chosen.is_some() => return answer,
-                answer => {
-                    // If the engine hangs or cannot serve, the next request begins with another one.
-                    let step = usize::from(answer.as_ref().is_err_and(Error::is_of_engine));
-                    self.preferred.store((index + step) % self.servers.len(), Ordering::Relaxed);
-                    return answer;
-                }
+        let prefer = |index| {
+            if chosen.is_none() {
+                self.preferred.store(index, Ordering::Relaxed);
             }
+        };
+
+        let (mut tried, mut reason) = (Vec::new(), NotSent::NoServer);
+        let mut has_looked_up = broken!(ClientKeepsOldAddress);
+        while let Some((index, is_last)) = next_untried(&servers, first, &tried) {
+            // An engine that is too old or not trusted runs, so this says more than one that is down.
+            let has_met_one = matches!(reason, NotSent::Insecure { .. } | NotSent::TooOld { .. });
+            let patience = match is_last && !has_met_one {
+                true if servers.len() == 1 => Patience::Sole,
+                true => Patience::Long,
+                false => Patience::Short,
+            };
+            let server = Arc::clone(&servers[index]);
+            let failure = match self.ask(index, &server, request, patience).await {
+                Ok(answer) => {
+                    prefer(index);
+                    return Ok(answer);
+                }
+                Err(failure) => failure,
+            };
+
+            if !has_looked_up && failure.error.may_have_moved() {
+                Box::pin(self.servers.look_up()).await;
+                (servers, has_looked_up) = (self.servers.current(), true);
+            }
+            let Error::NotSent(why) = failure.error else {
+                // If the engine hangs or cannot serve, the next request begins with another one.
+                prefer(index + usize::from(failure.error.is_of_engine()));
+                return Err(failure);
+            };
+            if !has_met_one {
+                if matches!(why, NotSent::TooOld { .. }) {
+                    prefer(index);
+                }
+                reason = why;
+            }
+            tried.push(server);
         }
-        Err(Error::NotSent(reason))
+        Err(Error::NotSent(reason).into())
     }
 
     /// The engine for a request that is spread. Requests with one key meet at one engine, which runs the
     /// function once for all of them.
-    fn choose<T>(&self, request: &Request<T>) -> Option<usize> {
+    fn choose<T>(&self, request: &Request<T>, engines: usize) -> Option<usize> {
         self.with_spread(|spread, now| {
             let hash = match request.header_value(header::IDEMPOTENCY_KEY) {
                 Some(key) => BuildHasherDefault::<DefaultHasher>::new().hash_one(key),
                 None if request.is_for_callers() => RandomState::new().hash_one(()),
                 None => return None,
             };
+            spread.set_engines(engines);
             spread.choose(usize::try_from(hash >> 32).ok()?, now)
         })?
     }
 
-    async fn ask<T>(&self, engine: usize, request: &Request<T>) -> Result<T, Error> {
-        let server = &self.servers[engine];
-        let Some((need, sent)) = self.with_spread(|spread, now| (spread.need(now), now)) else {
-            return server.ask(request).await;
-        };
+    async fn ask<T>(
+        &self,
+        engine: usize,
+        server: &http::Client,
+        request: &Request<T>,
+        patience: Patience,
+    ) -> Result<T, Failure> {
+        let spread = self.with_spread(|spread, now| (spread.need(now), now));
+        let (need, sent) = spread.unwrap_or((Need::Nothing, Duration::ZERO));
         let further = match need {
             Need::Nothing => None,
             Need::Cursor(cursor) if request.header_value(header::CURSOR).is_none() => {
@@ -116,10 +182,11 @@ impl Client {
             }
         };
 
-        let reply = server.exchange(request, further).await;
+        let reply = server.exchange(request, further, patience).await;
         let cursor = reply.as_ref().ok().and_then(|reply| reply.number(header::CURSOR));
-        let answer = reply.and_then(|reply| request.read(&reply));
-        self.with_spread(|spread, now| match answer.as_ref().is_err_and(Error::is_of_engine) {
+        let answer = reply.and_then(|reply| request.read(&reply).map_err(Failure::from));
+        let has_failed = answer.as_ref().is_err_and(|failure| failure.error.is_of_engine());
+        self.with_spread(|spread, now| match has_failed {
             true => spread.note_failure(engine, now.saturating_sub(sent), now),
             false => spread.note_answer(engine, cursor, now),
         });
@@ -130,6 +197,18 @@ impl Client {
         let (spread, since) = self.spread.as_ref()?;
         Some(work(&mut spread.lock().unwrap_or_else(PoisonError::into_inner), since.elapsed()))
     }
+}
+
+/// The index of the next server that was not tried, counting from `first`, and whether it is the last one.
+fn next_untried(
+    servers: &[Arc<http::Client>],
+    first: usize,
+    tried: &[Arc<http::Client>],
+) -> Option<(usize, bool)> {
+    let mut untried = (first..first + servers.len())
+        .map(|index| index % servers.len())
+        .filter(|index| !tried.iter().any(|server| Arc::ptr_eq(server, &servers[*index])));
+    Some((untried.next()?, untried.next().is_none()))
 }
 
 /// A client of one engine that speaks HTTP and needs no token.

@@ -26,3 +26,15 @@ pub const APPENDS_BY_KIND: &str = "halfmoon-appends-by-kind";
 /// In the answer with the description of the API: the newest lane version that the engine knows. Releases
 /// before 0.4.0 do not say it.
 pub const LANE_VERSION: &str = "halfmoon-lane-version";
+/// In any request: a value that no other request has, of up to 256 bytes.
+pub const REQUEST_ID: &str = "halfmoon-request-id";
+/// In the answer to such a request: `ID; status=200; length=17`. If a request has no id, its idempotency key
+/// stands for that. Releases before 0.7.0 do not say it.
+pub const IN_REPLY_TO: &str = "halfmoon-in-reply-to";
+
+/// The value of [`IN_REPLY_TO`] for an answer whose body has `len` bytes.
+#[doc(hidden)]
+#[must_use]
+pub fn in_reply_to(id: &[u8], status: u16, len: u64) -> Vec<u8> {
+    [id, format!("; status={status}; length={len}").as_bytes()].concat()
+}

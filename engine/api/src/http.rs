@@ -1,21 +1,25 @@
 //! A small client for HTTP/1.1 and HTTPS, which keeps connections alive. Its errors say whether a request may
 //! have had an effect.
 
+mod patience;
 mod stopwatch;
 
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicU16;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU16};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
+use halfmoon_wire::broken;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+pub(crate) use patience::Patience;
+use patience::{PROBE_AFTER, Watch};
 pub use stopwatch::Stopwatch;
 use stopwatch::{Timed, Timing};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -26,10 +30,14 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
 
+use crate::path;
+
 /// The most idle connections to a server. If there are more, the one that was idle for longest is closed.
 const IDLE_MAX: usize = 512;
 /// The longest body of an answer. The longest result takes half of this as an array of numbers in JSON.
 const ANSWER_MAX_BYTES: usize = 128 * 1024 * 1024;
+/// The most bytes of a body that an error quotes.
+const QUOTED_MAX_BYTES: usize = 1024;
 /// The longest timeout. It is as good as none, and can be added to any time.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -81,10 +89,11 @@ impl fmt::Display for Server {
 #[derive(Debug)]
 pub struct Client {
     server: Server,
-    /// Each connection is served by the runtime that has made it, so no other one uses it.
-    idle: Mutex<Vec<(runtime::Id, Connection)>>,
+    idle: Mutex<Vec<Idle>>,
     /// The lane version that the server has last named; 0 if it was never asked.
     pub(crate) lane_version: AtomicU16,
+    /// Whether the id of a call has ever followed from its key at this server.
+    pub(crate) has_id_followed: AtomicBool,
 }
 
 /// A connection. It ends when this is dropped.
@@ -92,6 +101,23 @@ pub struct Client {
 struct Connection {
     sender: SendRequest<Full<Bytes>>,
     timing: Timing,
+}
+
+/// A connection that waits for its next request.
+#[derive(Debug)]
+struct Idle {
+    connection: Connection,
+    user: User,
+    since: Instant,
+}
+
+/// Says which requests may use a connection. It is served by the runtime that has made it. After a fork, two
+/// processes have it, and would read each other's answers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct User {
+    process: u32,
+    runtime: runtime::Id,
+    watch: Watch,
 }
 
 /// An answer.
@@ -134,6 +160,9 @@ pub enum RequestError {
     /// The answer is longer than any that an engine gives. Whether the request took effect is unknown.
     #[error("the answer has more than {ANSWER_MAX_BYTES} bytes")]
     TooLong,
+    /// The answer is that of a proxy, or belongs to another request. Whether this one took effect is unknown.
+    #[error("the answer is not that of an engine to this request: {}", .0.quote())]
+    Foreign(Box<Reply>),
     /// The request itself is malformed.
     #[error("malformed request: {0}")]
     Malformed(hyper::http::Error),
@@ -162,6 +191,7 @@ impl Client {
             server: server.into(),
             idle: Mutex::new(Vec::new()),
             lane_version: AtomicU16::new(0),
+            has_id_followed: AtomicBool::new(false),
         }
     }
 
@@ -171,40 +201,111 @@ impl Client {
         self.server.address
     }
 
-    /// Sends a request and waits for the whole answer.
+    /// Sends a request and waits for the whole answer, whoever gives it.
     pub async fn send(&self, call: Call<'_>) -> Result<Reply, RequestError> {
-        let timeout = call.timeout;
+        self.send_with(call, Patience::Unlimited, |_| true).await
+    }
+
+    /// Sends a request and waits for the whole answer. An answer that does not fit is an error.
+    pub(crate) async fn send_with(
+        &self,
+        call: Call<'_>,
+        patience: Patience,
+        fits: impl FnOnce(&Reply) -> bool,
+    ) -> Result<Reply, RequestError> {
+        let (timeout, watch) = (call.timeout, patience.watch(call.body.len()));
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
+        let user = User { process: std::process::id(), runtime: Handle::current().id(), watch };
         let mut request = self.build(call)?;
 
         // A server may have closed an idle connection. Each such try uses one up, so the loop ends.
-        loop {
-            let idle = self.take_idle();
-            let was_idle = idle.is_some();
-            let mut connection = match idle {
-                Some(connection) => connection,
-                None => timeout_at(deadline, self.connect())
-                    .await
-                    .map_err(|_| self.not_sent(io::ErrorKind::TimedOut.into()))??,
+        let failure = loop {
+            let (mut connection, was_idle) = timeout_at(deadline, self.connection(user, patience))
+                .await
+                .map_err(|_| self.not_sent(io::ErrorKind::TimedOut.into()))??;
+
+            connection.timing.begin_request();
+            let answer = timeout_at(deadline, connection.sender.try_send_request(request));
+            let response = match answer.await {
+                Ok(Ok(response)) => response,
+                // The request comes back only if no byte of it was written.
+                Ok(Err(mut error)) => match error.take_message() {
+                    Some(unsent) if was_idle => {
+                        request = unsent;
+                        continue;
+                    }
+                    Some(_) => return Err(self.not_sent(io::Error::other(error.into_error()))),
+                    None => break RequestError::Unknown(error.into_error()),
+                },
+                Err(_) => break RequestError::Timeout(timeout),
             };
 
-            let late = |_| RequestError::Timeout(timeout);
-            connection.timing.begin_request();
-            let answer = connection.sender.try_send_request(request);
-            match timeout_at(deadline, answer).await.map_err(late)? {
-                Ok(response) => {
-                    let reply = timeout_at(deadline, receive(response)).await.map_err(late)??;
-                    self.give_back(connection);
-                    return Ok(reply);
-                }
-                // The request comes back only if no byte of it was written.
-                Err(mut error) => match error.take_message() {
-                    Some(unsent) if was_idle => request = unsent,
-                    Some(_) => return Err(self.not_sent(io::Error::other(error.into_error()))),
-                    None => return Err(RequestError::Unknown(error.into_error())),
-                },
+            let reply = match timeout_at(deadline, receive(response)).await {
+                Ok(Ok(reply)) => reply,
+                Ok(Err(error)) => break error,
+                Err(_) => break RequestError::Timeout(timeout),
+            };
+            // The right answer may still come, so the connection is not used again.
+            if !fits(&reply) {
+                break RequestError::Foreign(Box::new(reply));
+            }
+            self.give_back(Idle { connection, user, since: Instant::now() });
+            return Ok(reply);
+        };
+
+        if patience != Patience::Unlimited {
+            self.close_idle();
+        }
+        Err(failure)
+    }
+
+    /// A connection for a request, and whether it was idle.
+    async fn connection(
+        &self,
+        user: User,
+        patience: Patience,
+    ) -> Result<(Connection, bool), RequestError> {
+        let is_wary = patience != Patience::Unlimited && !broken!(ClientSendsNoProbe);
+        if is_wary {
+            // The runtime may have stood still. It now sees what has happened to its idle connections.
+            tokio::task::yield_now().await;
+        }
+
+        let mut needs_probe = is_wary && patience != Patience::Sole;
+        // These futures are large, and most requests do without them. So they are boxed.
+        if let Some(Idle { mut connection, since, .. }) = self.take_idle(user) {
+            if !is_wary || since.elapsed() < PROBE_AFTER {
+                return Ok((connection, true));
+            }
+            let stays_open = Box::pin(self.probe(&mut connection, Patience::Short)).await;
+            if matches!(stays_open, Ok(true)) {
+                return Ok((connection, true));
+            }
+            needs_probe |= stays_open.is_err();
+            self.close_idle();
+        }
+
+        let mut connection = Box::pin(self.connect(patience, user.watch)).await?;
+        if needs_probe {
+            let stays_open = Box::pin(self.probe(&mut connection, patience)).await;
+            if !stays_open.map_err(|cause| self.not_sent(cause))? {
+                connection = Box::pin(self.connect(patience, user.watch)).await?;
             }
         }
+        Ok((connection, false))
+    }
+
+    /// Sends a request without an effect, and returns whether the connection stays open. Only silence is an
+    /// error, because a proxy may refuse the path, or hang up.
+    async fn probe(&self, connection: &mut Connection, patience: Patience) -> io::Result<bool> {
+        let (method, path, body) = (Method::GET, path::HEALTH, Bytes::new());
+        let request = self.build(Call { method, path, headers: &[], body, timeout: TIMEOUT_MAX });
+        let answered = async {
+            let response = connection.sender.send_request(request?).await;
+            receive(response.map_err(RequestError::Unknown)?).await?;
+            Ok::<_, RequestError>(connection.sender.ready().await.is_ok())
+        };
+        patience.step(async { Ok(answered.await.unwrap_or(false)) }).await
     }
 
     fn not_sent(&self, cause: io::Error) -> RequestError {
@@ -227,35 +328,47 @@ impl Client {
         request.body(Full::new(call.body)).map_err(RequestError::Malformed)
     }
 
-    fn take_idle(&self) -> Option<Connection> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        let own = Handle::current().id();
-        while let Some(index) = idle.iter().rposition(|(runtime, _)| *runtime == own) {
-            let (_, connection) = idle.remove(index);
-            if connection.sender.is_ready() {
-                return Some(connection);
+    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take_idle(&self, user: User) -> Option<Idle> {
+        let mut all = self.idle();
+        while let Some(index) = all.iter().rposition(|idle| idle.user == user) {
+            let idle = all.remove(index);
+            if idle.connection.sender.is_ready() {
+                return Some(idle);
             }
         }
         None
     }
 
-    fn give_back(&self, connection: Connection) {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-        if idle.len() == IDLE_MAX {
-            idle.remove(0);
+    fn give_back(&self, idle: Idle) {
+        let mut all = self.idle();
+        if all.len() == IDLE_MAX {
+            all.remove(0);
         }
-        idle.push((Handle::current().id(), connection));
+        all.push(idle);
     }
 
-    async fn connect(&self) -> Result<Connection, RequestError> {
+    fn close_idle(&self) {
+        if !broken!(ClientTriesEachDeadConnection) {
+            self.idle().clear();
+        }
+    }
+
+    async fn connect(&self, patience: Patience, watch: Watch) -> Result<Connection, RequestError> {
         let address = self.server.address;
         let not_sent = |cause| self.not_sent(cause);
-        let stream = TcpStream::connect(address).await.map_err(not_sent)?;
+        let stream = patience.step(TcpStream::connect(address)).await.map_err(not_sent)?;
         stream.set_nodelay(true).map_err(not_sent)?;
+        if let Err(error) = watch.begin(&stream) {
+            tracing::debug!(%error, "the system does not watch the connection to {address}");
+        }
         match &self.server.https {
             None => begin_http(stream, address).await,
             // This future is large, and most connections do without it. So it is boxed.
-            Some(https) => Box::pin(begin_https(stream, address, https)).await,
+            Some(https) => Box::pin(begin_https(stream, address, https, patience)).await,
         }
     }
 }
@@ -276,9 +389,10 @@ async fn begin_https(
     stream: TcpStream,
     address: SocketAddr,
     https: &Https,
+    patience: Patience,
 ) -> Result<Connection, RequestError> {
     let connector = TlsConnector::from(Arc::clone(&https.config));
-    let stream = connector.connect(https.name.clone(), stream).await;
+    let stream = patience.step(connector.connect(https.name.clone(), stream)).await;
     let not_sent = |cause| match halfmoon_tls::tls_error(&cause) {
         Some(error) => RequestError::Insecure { address, why: explain(error) },
         None => RequestError::NotSent { address, cause },
@@ -327,5 +441,11 @@ impl Reply {
     /// A header's value, if it is there and is a whole number.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.header(name)?.parse().ok()
+    }
+
+    /// The status, and the beginning of the body.
+    pub(crate) fn quote(&self) -> String {
+        let beginning = &self.body[..self.body.len().min(QUOTED_MAX_BYTES)];
+        format!("{} {}", self.status, String::from_utf8_lossy(beginning))
     }
 }

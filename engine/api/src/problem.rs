@@ -103,6 +103,15 @@ impl ErrorCode {
             Self::Unavailable | Self::GaveUp | Self::Unknown => 503,
         }
     }
+
+    /// Whether the error says what has become of the call with the request's key.
+    #[cfg(feature = "client")]
+    pub(crate) const fn is_verdict(&self) -> bool {
+        matches!(
+            self,
+            Self::FunctionFailed | Self::InDoubt | Self::Cancelled | Self::Parked | Self::KeyReused
+        )
+    }
 }
 
 /// An error of a request, or of an invocation.

@@ -3,6 +3,8 @@
 mod answers;
 #[cfg(feature = "client")]
 mod client;
+#[cfg(all(feature = "client", target_os = "linux"))]
+mod misbehaving;
 mod openapi;
 
 pub(crate) use openapi::schema_of_words;

@@ -65,6 +65,7 @@ impl Handler {
     pub(super) async fn answer(&self, mut request: Request, origin: Option<Origin>) -> Response {
         routes::remove_surplus_slashes(request.uri_mut());
         let prefix = super::prefix::of(request.headers());
+        let id = super::request_id::of(request.headers());
         // Pinned here, the future is not copied into each one that wraps it.
         let response = pin!(async {
             match self.calls.as_ref().zip(plain_call(&request)) {
@@ -75,6 +76,9 @@ impl Handler {
         let mut response = ending::answer(self.engine_state.clone(), response).await;
         if let Some(prefix) = prefix {
             super::prefix::add_to(&mut response, &prefix);
+        }
+        if let Some(id) = id {
+            super::request_id::add_to(&mut response, &id);
         }
         response
     }

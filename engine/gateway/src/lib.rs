@@ -30,6 +30,7 @@ mod peers;
 mod prefix;
 mod queues;
 mod releases;
+mod request_id;
 mod room;
 mod routes;
 mod runtimes;

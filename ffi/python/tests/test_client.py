@@ -14,8 +14,8 @@ import pytest
 
 import halfmoon as hm
 from conftest import ROOT
+from halfmoon._answers import Answer
 from halfmoon._exchanges import Cluster
-from halfmoon._http import Answer
 
 DOUBLE = hm.Function("double", int, int)
 # The server reads the request, and closes the connection.
@@ -41,13 +41,18 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("content-length", 0)))
+        if self.path == "/healthz":
+            self.wfile.write(b"HTTP/1.1 204 -\r\n\r\n")
+            return
         self.server.requests.append((self.path, self.headers["idempotency-key"]))
         script = self.server.script
         status, document = script.pop(0) if len(script) > 1 else script[0]
         self.close_connection = not status
         if status:
             body = json.dumps(document).encode()
-            head = f"HTTP/1.1 {status} -\r\nTransfer-Encoding: chunked\r\n\r\n{len(body):x}\r\n"
+            request = f"{self.headers['halfmoon-request-id']}; status={status}; length={len(body)}"
+            head = f"HTTP/1.1 {status} -\r\nHalfmoon-In-Reply-To: {request}\r\nHalfmoon-Instance: ab\r\n"
+            head += f"Transfer-Encoding: chunked\r\n\r\n{len(body):x}\r\n"
             self.wfile.write(head.encode() + body + b"\r\n0\r\n\r\n")
 
     do_GET = do_POST
@@ -117,6 +122,23 @@ def test_unknown_is_never_reported_as_failed(
         server.script = [HANG_UP, later]
         with pytest.raises(hm.Unknown, match="with the key 'order-17'"):
             call(f"{server.address},{server.address}", retry_for=0, key="order-17")
+
+
+def test_a_refusal_says_nothing_about_an_earlier_request_without_a_key(server: Server) -> None:
+    paid = hm.App().table("paid", int, watched=True)
+    with hm.Client(server.address) as client:
+        server.script = [HANG_UP, problem(401, "unauthorized")]
+        with pytest.raises(hm.Unknown):
+            client.resolve(paid, "a", 1)
+        server.script = [HANG_UP, problem(409, "resolved_otherwise")]
+        with pytest.raises(hm.ApiError):
+            client.resolve(paid, "a", 1)
+
+
+def test_the_result_of_a_call_that_has_ended_is_not_taken_for_its_handle(server: Server) -> None:
+    server.script = [(200, {"id": "of an order"})]
+    with hm.Client(server.address) as client:
+        assert client.start("order", None).id == "ab"
 
 
 def test_a_final_answer_is_not_asked_for_again(server: Server, call: Callable[..., Any]) -> None:

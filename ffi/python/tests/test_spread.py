@@ -9,8 +9,9 @@ import pytest
 
 import halfmoon as hm
 from conftest import ROOT
+from halfmoon._answers import Answer
 from halfmoon._exchanges import Cluster
-from halfmoon._http import Answer, Request
+from halfmoon._http import Request
 from halfmoon._spread import Spread
 
 CASES = json.loads((ROOT / "engine/api/src/client/spread.json").read_text())

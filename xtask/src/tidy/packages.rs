@@ -58,7 +58,7 @@ const PACKAGES: &[Package] = &[
     package("halfmoon-reactor", Unsafe { files: 2 }, &["halfmoon-transport"]),
     package("halfmoon-files", Impure, &["halfmoon-reactor"]),
     package("halfmoon-tls", Impure, &["halfmoon-wire"]),
-    package("halfmoon-api", Impure, &["halfmoon-tls"]),
+    package("halfmoon-api", Impure, &["halfmoon-wire", "halfmoon-tls"]),
     package("halfmoon-meta", Impure, &["halfmoon-wire", "halfmoon-tls"]),
     package(
         "halfmoon-tcp",

@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep};
 
+use super::error::Failure;
 use super::{Client, Error, NotSent, Outcome, Request};
 use crate::ErrorCode;
 
@@ -41,35 +42,31 @@ impl Client {
         let (mut pause, mut failing_since) = (PAUSE_FIRST, None);
         let (mut may_have_begun, mut id) = (false, None);
         loop {
-            match self.send(&request).await {
+            match self.try_send(&request).await {
                 Ok(Outcome::Returned(returned)) => return Ok(returned.result),
                 Ok(Outcome::Running(call)) => {
                     (may_have_begun, id, failing_since) = (true, Some(call.id), None);
                     sleep(pause).await;
                 }
-                Err(error) if is_verdict(&error) => return Err(error),
-                Err(error)
-                    if may_pass(&error)
+                Err(Failure { error, .. }) if error.code().is_some_and(ErrorCode::is_verdict) => {
+                    return Err(error);
+                }
+                Err(failure)
+                    if may_pass(&failure.error)
                         && failing_since.get_or_insert(Instant::now()).elapsed() < RETRY_FOR =>
                 {
-                    may_have_begun |= matches!(error, Error::Unknown { .. });
-                    sleep(error.pause(pause)).await;
+                    may_have_begun |= matches!(failure.error, Error::Unknown { .. });
+                    sleep(failure.pause(pause)).await;
                 }
                 // A refusal says nothing about an earlier request.
-                Err(error) if may_have_begun => {
+                Err(Failure { error, .. }) if may_have_begun => {
                     return Err(Error::Unknown { why: error.to_string(), id });
                 }
-                Err(error) => return Err(error),
+                Err(Failure { error, .. }) => return Err(error),
             }
             pause = PAUSE_MAX.min(2 * pause);
         }
     }
-}
-
-/// Whether an error says what has become of the call with the request's key.
-fn is_verdict(error: &Error) -> bool {
-    use ErrorCode::{Cancelled, FunctionFailed, InDoubt, KeyReused, Parked};
-    matches!(error.code(), Some(FunctionFailed | InDoubt | Cancelled | Parked | KeyReused))
 }
 
 /// Whether the same request may get another answer later.

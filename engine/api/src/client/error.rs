@@ -6,13 +6,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
 
 use crate::http::{Reply, RequestError};
 use crate::{ErrorAnswer, ErrorCode, Problem, header};
 
-/// The most bytes of a body that an error quotes.
-const QUOTED_MAX_BYTES: usize = 1024;
 /// The longest pause that an answer may ask for.
 const ASKED_MAX: Duration = Duration::from_secs(30);
 
@@ -56,8 +55,9 @@ pub enum Error {
     /// No engine has received the request. It has had no effect, and may be sent again.
     #[error(transparent)]
     NotSent(NotSent),
-    /// The request may or may not have taken effect: the connection broke, no answer came in time, a proxy
-    /// has answered, or the engine does not know. Send a call again only with its idempotency key.
+    /// The request may or may not have taken effect: the connection broke, no answer came in time, the answer
+    /// is not that of an engine to this request, or the engine does not know. Send a call again only with its
+    /// idempotency key.
     #[error("{why}")]
     Unknown {
         /// What has happened.
@@ -65,7 +65,7 @@ pub enum Error {
         /// The id of the call, if an engine has named it.
         id: Option<String>,
     },
-    /// The answer is an error. Its code says whether the request has had an effect.
+    /// The engine has answered with an error. Its code says whether the request has had an effect.
     #[error("{}", .0.problem)]
     Answered(Box<ErrorReply>),
 }
@@ -117,7 +117,7 @@ pub enum NotSent {
 pub struct ErrorReply {
     /// The HTTP status.
     pub status: u16,
-    /// The error. Its code is empty if the answer has none, as that of a proxy.
+    /// The error.
     pub problem: Problem,
     /// The id of the call, if the request was about one.
     pub id: Option<String>,
@@ -156,7 +156,18 @@ impl Error {
             && !matches!(self, Self::NotSent(NotSent::Malformed(_)))
     }
 
-    /// The error for an answer whose status is not a success.
+    /// Whether the engine may have another address by now.
+    pub(super) fn may_have_moved(&self) -> bool {
+        match self {
+            Self::NotSent(why) => {
+                matches!(why, NotSent::Unreachable { .. } | NotSent::Insecure { .. })
+            }
+            Self::Unknown { .. } => true,
+            Self::Answered(reply) => reply.problem.code == ErrorCode::Unavailable,
+        }
+    }
+
+    /// The error for an engine's answer whose status is not a success.
     pub(super) fn of_reply(reply: &Reply) -> Self {
         let id = reply.header(header::INSTANCE).map(str::to_owned);
         let problem = match serde_json::from_slice(&reply.body) {
@@ -164,9 +175,7 @@ impl Error {
                 return Self::Unknown { why: error.to_string(), id };
             }
             Ok(ErrorAnswer { error }) if error.code != ErrorCode::default() => error,
-            // A proxy may have passed the request on before it gave up.
-            _ if reply.status.is_server_error() => return Self::Unknown { why: quote(reply), id },
-            _ => Problem { message: quote(reply), ..Problem::default() },
+            Ok(_) | Err(_) => return Self::Unknown { why: reply.quote(), id },
         };
 
         Self::Answered(Box::new(ErrorReply {
@@ -174,21 +183,52 @@ impl Error {
             problem,
             id,
             cursor: reply.number(header::CURSOR),
-            retry_after: reply.number(RETRY_AFTER.as_str()).map(Duration::from_secs),
+            retry_after: retry_after(reply),
         }))
     }
 
     /// The error for a success whose body is not what the request gets.
     pub(super) fn unreadable(reply: &Reply, error: &serde_json::Error) -> Self {
-        let why = format!("the answer does not parse ({error}): {}", quote(reply));
+        let why = format!("the answer does not parse ({error}): {}", reply.quote());
         Self::Unknown { why, id: reply.header(header::INSTANCE).map(str::to_owned) }
     }
 }
 
-/// The status of an answer, and the beginning of its body.
-fn quote(reply: &Reply) -> String {
-    let beginning = &reply.body[..reply.body.len().min(QUOTED_MAX_BYTES)];
-    format!("{} {}", reply.status, String::from_utf8_lossy(beginning))
+fn retry_after(reply: &Reply) -> Option<Duration> {
+    reply.number(RETRY_AFTER.as_str()).map(Duration::from_secs)
+}
+
+/// An error, and the pause that an overloaded proxy has asked for. [`Error::Unknown`] has no field for that.
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) error: Error,
+    asked: Option<Duration>,
+}
+
+impl Failure {
+    /// Like [`Error::pause`].
+    pub(crate) fn pause(&self, usual: Duration) -> Duration {
+        self.error.pause(usual.max(self.asked.unwrap_or_default().min(ASKED_MAX)))
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        Self { error, asked: None }
+    }
+}
+
+impl From<RequestError> for Failure {
+    fn from(error: RequestError) -> Self {
+        let asked = if let RequestError::Foreign(reply) = &error
+            && reply.status == StatusCode::TOO_MANY_REQUESTS
+        {
+            retry_after(reply)
+        } else {
+            None
+        };
+        Self { error: error.into(), asked }
+    }
 }
 
 #[doc(hidden)]
@@ -198,7 +238,10 @@ impl From<RequestError> for Error {
             RequestError::NotSent { address, cause } => NotSent::Unreachable { address, cause },
             RequestError::Insecure { address, why } => NotSent::Insecure { address, why },
             RequestError::Malformed(error) => NotSent::Malformed(error.to_string()),
-            RequestError::Unknown(_) | RequestError::Timeout(_) | RequestError::TooLong => {
+            RequestError::Unknown(_)
+            | RequestError::Timeout(_)
+            | RequestError::TooLong
+            | RequestError::Foreign(_) => {
                 return Self::Unknown { why: error.to_string(), id: None };
             }
         })

@@ -9,8 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 
+use super::answers::{Expected, is_description};
 use super::{Error, NotSent};
-use crate::http::{self, Call};
+use crate::http::{self, Call, Patience, RequestError};
 use crate::{ErrorCode, header, path};
 
 /// The lane version of 0.2.0. That release has no description of its API.
@@ -28,19 +29,30 @@ impl http::Client {
         &self,
         needs: u16,
         timeout: Duration,
+        patience: Patience,
     ) -> Result<(), Error> {
         if needs <= self.lane_version.load(Ordering::Relaxed).max(OF_0_2) {
             return Ok(());
         }
 
         let (address, body) = (self.address(), Bytes::new());
-        let question =
-            Call { method: Method::GET, path: path::OPENAPI, headers: &[], body, timeout };
+        let expected = Expected::new(self, path::OPENAPI, None, is_description);
+        let headers = &[(header::REQUEST_ID, &*expected.id)];
+        let question = Call { method: Method::GET, path: path::OPENAPI, headers, body, timeout };
         let unanswered = |why| NotSent::Unreachable { address, cause: std::io::Error::other(why) };
-        let reply = self.send(question).await.map_err(|error| match error.into() {
-            Error::Unknown { why, .. } => Error::NotSent(unanswered(why)),
-            error @ (Error::NotSent(_) | Error::Answered(_)) => error,
-        })?;
+        let reply = match self.send_with(question, patience, |reply| expected.fits(reply)).await {
+            Ok(reply) => reply,
+            // A proxy passes on only some paths, so there is no way to tell.
+            Err(RequestError::Foreign(reply)) if (300..500).contains(&reply.status.as_u16()) => {
+                return Ok(());
+            }
+            Err(error) => {
+                return Err(match error.into() {
+                    Error::Unknown { why, .. } => Error::NotSent(unanswered(why)),
+                    error @ (Error::NotSent(_) | Error::Answered(_)) => error,
+                });
+            }
+        };
 
         let knows = if reply.status.is_success() {
             let said = reply.header(header::LANE_VERSION).and_then(|number| number.parse().ok());
@@ -50,7 +62,7 @@ impl http::Client {
         } else if reply.status.is_server_error() {
             return Err(Error::NotSent(unanswered(format!("it answers {}", reply.status))));
         } else {
-            // A proxy passes on only some paths, so there is no way to tell.
+            // The engine refuses this client, and will tell the request why.
             return Ok(());
         };
 

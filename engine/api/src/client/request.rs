@@ -8,6 +8,11 @@ use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::answers::{
+    Document, Expected, Form, is_document, is_health, is_invocation, is_metrics, is_outcome,
+    is_value,
+};
+use super::error::Failure;
 use super::release::{OF_0_3, OF_0_4, OF_0_6};
 use super::{Error, NotSent};
 use crate::access::Access;
@@ -16,7 +21,7 @@ use crate::functions::{
     Schedules, Undeployed, Versions, VersionsQuery,
 };
 use crate::history::History;
-use crate::http::{self, Call, Reply};
+use crate::http::{self, Call, Patience, Reply};
 use crate::invocations::{
     CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
     ShowQuery, TimeQuery,
@@ -55,6 +60,8 @@ pub struct Request<T> {
     timeout: Duration,
     /// The lane version that an engine has to know, because an older one would skip a part of the request.
     needs: u16,
+    /// Recognizes a success of an engine that does not name the request.
+    form: Form,
     /// Reads an answer whose status is a success.
     read: fn(&Reply) -> serde_json::Result<T>,
 }
@@ -85,9 +92,14 @@ pub struct Returned {
 }
 
 impl<T> Request<T> {
-    fn new(method: Method, path: String, read: fn(&Reply) -> serde_json::Result<T>) -> Self {
+    fn new(
+        method: Method,
+        path: String,
+        form: Form,
+        read: fn(&Reply) -> serde_json::Result<T>,
+    ) -> Self {
         let (headers, body) = (Vec::new(), Bytes::new());
-        Self { method, path, headers, body, timeout: ANSWER_WITHIN, needs: 0, read }
+        Self { method, path, headers, body, timeout: ANSWER_WITHIN, needs: 0, form, read }
     }
 
     /// Sends the request only to an engine that knows this lane version.
@@ -123,8 +135,15 @@ impl<T> Request<T> {
     /// Parses the body of the answer as another type. `serde_json::Value` keeps the keys that this release
     /// does not know.
     pub fn answer_as<U: DeserializeOwned>(self) -> Request<U> {
-        let Self { method, path, headers, body, timeout, needs, .. } = self;
-        Request { method, path, headers, body, timeout, needs, read: json }
+        let Self { method, path, headers, body, timeout, needs, form, .. } = self;
+        Request { method, path, headers, body, timeout, needs, form, read: json }
+    }
+
+    /// Whether the request can have an effect.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_change(&self) -> bool {
+        self.method != Method::GET
     }
 
     /// Whether the request calls a function, asks about one call, or resolves a promise. An engine takes
@@ -157,12 +176,12 @@ impl Request<Outcome> {
 
     /// Repeats an invocation that has failed or was cancelled.
     pub fn retry(id: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::RETRY, id), outcome)
+        Self::new(Method::POST, path::fill(path::RETRY, id), is_outcome, outcome)
     }
 
     fn call(path: String, body: Bytes) -> Self {
         let timeout = DEADLINE_DEFAULT + DEADLINE_MARGIN;
-        Self { body, timeout, ..Self::new(Method::POST, path, outcome) }
+        Self { body, timeout, ..Self::new(Method::POST, path, is_outcome, outcome) }
     }
 
     /// Sets the idempotency key. Requests to one function with the same key are one call.
@@ -196,7 +215,7 @@ impl Request<Outcome> {
 impl Request<Invocation> {
     /// Shows an invocation, and its result if it has ended.
     pub fn invocation(id: &str) -> Self {
-        Self::new(Method::GET, path::fill(path::INVOCATION, id), json)
+        Self::new(Method::GET, path::fill(path::INVOCATION, id), is_invocation, json)
     }
 
     /// Shows an invocation once it has ended or is parked, or after `within`. An engine waits for a minute at
@@ -204,36 +223,51 @@ impl Request<Invocation> {
     pub fn await_invocation(id: &str, within: Duration) -> Self {
         let wait_ms = Some(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
         let query = ShowQuery { wait_ms, ..ShowQuery::default() };
-        Self::new(Method::GET, with_query(&path::fill(path::INVOCATION, id), &query), json)
-            .timeout(within.saturating_add(ANSWER_WITHIN))
+        Self::new(
+            Method::GET,
+            with_query(&path::fill(path::INVOCATION, id), &query),
+            is_invocation,
+            json,
+        )
+        .timeout(within.saturating_add(ANSWER_WITHIN))
     }
 
     /// Shows the invocation of a function, NAME or NAMESPACE.NAME, that has this idempotency key.
     pub fn invocation_by_key(function: &str, key: &str) -> Self {
         let (path, key) = (path::fill(path::INVOCATION_BY_KEY, function), key.to_owned());
-        Self::new(Method::GET, with_query(&path, &KeyQuery { key }), json)
+        Self::new(Method::GET, with_query(&path, &KeyQuery { key }), is_invocation, json)
     }
 
     /// Makes the next attempt now, for an invocation that is parked or waits.
     pub fn resume(id: &str, query: &ResumeQuery) -> Self {
-        Self::new(Method::POST, with_query(&path::fill(path::RESUME, id), query), json)
+        Self::new(
+            Method::POST,
+            with_query(&path::fill(path::RESUME, id), query),
+            is_invocation,
+            json,
+        )
     }
 
     /// Cancels an invocation. A function that waits is told at a wait, and can undo what it has done. The
     /// effects of any other are not undone.
     pub fn cancel(id: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::CANCEL, id), json)
+        Self::new(Method::POST, path::fill(path::CANCEL, id), is_invocation, json)
     }
 
     /// Cancels an invocation at once, even if its function waits. Its effects so far are not undone.
     pub fn force_cancel(id: &str) -> Self {
         let query = CancelQuery { force: true };
-        Self::new(Method::POST, with_query(&path::fill(path::CANCEL, id), &query), json)
+        Self::new(
+            Method::POST,
+            with_query(&path::fill(path::CANCEL, id), &query),
+            is_invocation,
+            json,
+        )
     }
 
     /// Takes an invocation off the list of those that have failed unnoticed, or are in doubt.
     pub fn dismiss(id: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::DISMISS, id), json)
+        Self::new(Method::POST, path::fill(path::DISMISS, id), is_invocation, json)
     }
 }
 
@@ -250,28 +284,28 @@ impl Request<Handled> {
 
     fn many(path: &str, selection: &Selection, query: &impl Serialize) -> Self {
         let path = with_query(&with_query(path, selection), query);
-        Self::new(Method::POST, path, json).timeout(MANY_WITHIN)
+        document(Method::POST, path).timeout(MANY_WITHIN)
     }
 }
 
 impl Request<History> {
     /// Shows the request and the steps of an invocation.
     pub fn history(id: &str) -> Self {
-        Self::new(Method::GET, path::fill(path::HISTORY, id), json)
+        document(Method::GET, path::fill(path::HISTORY, id))
     }
 }
 
 impl Request<Logs> {
     /// Lists the lines that functions have logged or printed.
     pub fn logs(query: &LogsQuery) -> Self {
-        Self::new(Method::GET, with_query(path::LOGS, query), json)
+        document(Method::GET, with_query(path::LOGS, query))
     }
 }
 
 impl Request<Invocations> {
     /// Lists the invocations of all engines.
     pub fn invocations(query: &ListQuery) -> Self {
-        Self::new(Method::GET, with_query(path::INVOCATIONS, query), json)
+        document(Method::GET, with_query(path::INVOCATIONS, query))
             .needs_lane_version(if query.id.is_some() { OF_0_3 } else { 0 })
     }
 
@@ -284,7 +318,7 @@ impl Request<Invocations> {
 impl Request<Deployment> {
     /// Deploys the functions of a binary.
     pub fn deploy(binary: impl Into<Bytes>, query: &DeployQuery) -> Self {
-        let request = Self::new(Method::POST, with_query(path::DEPLOY, query), json);
+        let request = document(Method::POST, with_query(path::DEPLOY, query));
         Self { body: binary.into(), timeout: DEPLOY_WITHIN, ..request }
             .header("content-type", "application/octet-stream")
             .needs_lane_version(if query.prune { OF_0_3 } else { 0 })
@@ -306,41 +340,42 @@ impl Request<Deployment> {
     /// Deploys nothing, and replays a sample of the unfinished calls on the binary of a new deployment.
     pub fn check(self) -> Request<DeployCheck> {
         let query = self.path.find('?').map_or("", |start| &self.path[start..]);
-        Request { path: [path::DEPLOY_CHECK, query].concat(), ..self.answer_as() }
+        let path = [path::DEPLOY_CHECK, query].concat();
+        Request { path, form: is_document::<DeployCheck>, ..self.answer_as() }
             .needs_lane_version(OF_0_6)
     }
 
     /// Deploys an earlier version again, and removes the functions that it leaves behind.
     pub fn rollback(query: &RollbackQuery) -> Self {
-        Self::new(Method::POST, with_query(path::ROLLBACK, query), json).timeout(DEPLOY_WITHIN)
+        document(Method::POST, with_query(path::ROLLBACK, query)).timeout(DEPLOY_WITHIN)
     }
 }
 
 impl Request<Undeployed> {
     /// Removes a function, NAME or NAMESPACE.NAME. Its calls that have begun go on.
     pub fn undeploy(function: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::UNDEPLOY, function), json).timeout(DEPLOY_WITHIN)
+        document(Method::POST, path::fill(path::UNDEPLOY, function)).timeout(DEPLOY_WITHIN)
     }
 }
 
 impl Request<Access> {
     /// Asks what the client's token allows.
     pub fn access() -> Self {
-        Self::new(Method::GET, path::ACCESS.to_owned(), json)
+        document(Method::GET, path::ACCESS.to_owned())
     }
 }
 
 impl Request<Runtimes> {
     /// Lists the runtimes of an engine.
     pub fn runtimes() -> Self {
-        Self::new(Method::GET, path::RUNTIMES.to_owned(), json)
+        document(Method::GET, path::RUNTIMES.to_owned())
     }
 }
 
 impl Request<Versions> {
     /// Lists the versions that are kept.
     pub fn versions() -> Self {
-        Self::new(Method::GET, path::VERSIONS.to_owned(), json)
+        document(Method::GET, path::VERSIONS.to_owned())
     }
 
     /// Counts the unfinished calls of each version, too. Engines before 0.6.0 do not.
@@ -353,57 +388,54 @@ impl Request<Versions> {
 impl Request<SecretChanged> {
     /// Sets a secret, NAME or NAMESPACE.NAME.
     pub fn set_secret(secret: &str, value: impl Into<Bytes>) -> Self {
-        Self {
-            body: value.into(),
-            ..Self::new(Method::POST, path::fill(path::SECRET, secret), json)
-        }
+        Self { body: value.into(), ..document(Method::POST, path::fill(path::SECRET, secret)) }
     }
 
     /// Removes a secret, NAME or NAMESPACE.NAME.
     pub fn remove_secret(secret: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::REMOVE_SECRET, secret), json)
+        document(Method::POST, path::fill(path::REMOVE_SECRET, secret))
     }
 }
 
 impl Request<Secrets> {
     /// Lists the secrets of a namespace.
     pub fn secrets(query: &SecretsQuery) -> Self {
-        Self::new(Method::GET, with_query(path::SECRETS, query), json)
+        document(Method::GET, with_query(path::SECRETS, query))
     }
 }
 
 impl Request<Functions> {
     /// Lists the deployed functions.
     pub fn functions() -> Self {
-        Self::new(Method::GET, path::FUNCTIONS.to_owned(), json)
+        document(Method::GET, path::FUNCTIONS.to_owned())
     }
 }
 
 impl Request<Schedules> {
     /// Lists the schedules.
     pub fn schedules() -> Self {
-        Self::new(Method::GET, path::SCHEDULES.to_owned(), json)
+        document(Method::GET, path::SCHEDULES.to_owned())
     }
 }
 
 impl Request<Queues> {
     /// Lists the queues, or the keys of one.
     pub fn queues(query: &QueuesQuery) -> Self {
-        Self::new(Method::GET, with_query(path::QUEUES, query), json).needs_lane_version(OF_0_4)
+        document(Method::GET, with_query(path::QUEUES, query)).needs_lane_version(OF_0_4)
     }
 }
 
 impl Request<Tables> {
     /// Lists the declared tables.
     pub fn tables() -> Self {
-        Self::new(Method::GET, path::TABLES.to_owned(), json)
+        document(Method::GET, path::TABLES.to_owned())
     }
 }
 
 impl Request<TableSet> {
     /// Decides how a table, NAME or NAMESPACE/NAME, is logged.
     pub fn set_table(table: &str, query: &SetTableQuery) -> Self {
-        Self::new(Method::POST, with_query(&path::fill(path::TABLE, table), query), json)
+        document(Method::POST, with_query(&path::fill(path::TABLE, table), query))
     }
 }
 
@@ -412,7 +444,8 @@ impl Request<Bytes> {
     /// the error `unknown_object`.
     pub fn get(table: &str, key: &[u8]) -> Self {
         let path = with_query(&path::fill(path::TABLE_GET, table), &GetQuery::of(key));
-        Self::new(Method::GET, path, |reply| Ok(reply.body.clone())).timeout(OBJECTS_WITHIN)
+        Self::new(Method::GET, path, is_value, |reply| Ok(reply.body.clone()))
+            .timeout(OBJECTS_WITHIN)
     }
 }
 
@@ -420,14 +453,14 @@ impl Request<Page> {
     /// Reads a page of a table's objects.
     pub fn scan(table: &str, query: &ScanQuery) -> Self {
         let path = with_query(&path::fill(path::TABLE_SCAN, table), query);
-        Self::new(Method::GET, path, json).timeout(OBJECTS_WITHIN)
+        document(Method::GET, path).timeout(OBJECTS_WITHIN)
     }
 }
 
 impl Request<Size> {
     /// Counts the objects of a table, and their bytes.
     pub fn size(table: &str, query: &AfterQuery) -> Self {
-        Self::new(Method::GET, with_query(&path::fill(path::TABLE_SIZE, table), query), json)
+        document(Method::GET, with_query(&path::fill(path::TABLE_SIZE, table), query))
     }
 }
 
@@ -435,7 +468,7 @@ impl Request<Written> {
     /// Writes objects, and deletes those without a value.
     pub fn write(table: &str, batch: &Batch) -> Self {
         let body = serde_json::to_vec(batch).expect("a batch is JSON").into();
-        let request = Self::new(Method::POST, path::fill(path::TABLE_WRITE, table), json);
+        let request = document(Method::POST, path::fill(path::TABLE_WRITE, table));
         Self { body, timeout: OBJECTS_WITHIN, ..request }.header("content-type", "application/json")
     }
 }
@@ -444,14 +477,14 @@ impl Request<Dropped> {
     /// Deletes all objects of a table, and removes it unless a deployed binary declares it.
     pub fn drop_table(table: &str, query: &AfterQuery) -> Self {
         let path = with_query(&path::fill(path::TABLE_DROP, table), query);
-        Self::new(Method::POST, path, json).timeout(OBJECTS_WITHIN)
+        document(Method::POST, path).timeout(OBJECTS_WITHIN)
     }
 }
 
 impl Request<Adopted> {
     /// Makes the cluster the owner of an external table, which is NAME or NAMESPACE/NAME.
     pub fn adopt(table: &str) -> Self {
-        Self::new(Method::POST, path::fill(path::ADOPT, table), json)
+        document(Method::POST, path::fill(path::ADOPT, table))
     }
 
     /// Adopts the table even if its database has gone back. The writes that the database lacks are lost.
@@ -466,28 +499,28 @@ impl Request<Resolved> {
     pub fn resolve(table: &str, key: &str, value: impl Into<Bytes>) -> Self {
         let path =
             with_query(&path::fill(path::RESOLVE, table), &ResolveQuery { key: key.to_owned() });
-        Self { body: value.into(), ..Self::new(Method::POST, path, json) }
+        Self { body: value.into(), ..document(Method::POST, path) }
     }
 }
 
 impl Request<Status> {
     /// Shows what the engine does.
     pub fn status() -> Self {
-        Self::new(Method::GET, path::STATUS.to_owned(), json)
+        document(Method::GET, path::STATUS.to_owned())
     }
 }
 
 impl Request<Nodes> {
     /// Lists the nodes of the cluster. The engine asks each of them.
     pub fn nodes() -> Self {
-        Self::new(Method::GET, path::NODES.to_owned(), json)
+        document(Method::GET, path::NODES.to_owned())
     }
 }
 
 impl Request<Health> {
     /// Asks whether the engine takes calls. If it does not, the answer is the error `unavailable`.
     pub fn health() -> Self {
-        Self::new(Method::GET, path::HEALTH.to_owned(), json)
+        Self::new(Method::GET, path::HEALTH.to_owned(), is_health, json)
     }
 }
 
@@ -495,7 +528,7 @@ impl Request<String> {
     /// Gets the engine's metrics, in the format of Prometheus.
     pub fn metrics() -> Self {
         let text = |reply: &Reply| Ok(String::from_utf8_lossy(&reply.body).into_owned());
-        Self::new(Method::GET, path::METRICS.to_owned(), text)
+        Self::new(Method::GET, path::METRICS.to_owned(), is_metrics, text)
     }
 }
 
@@ -509,31 +542,44 @@ impl<T> fmt::Debug for Request<T> {
 impl http::Client {
     /// Sends a typed request, and reads its answer.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        request.read(&self.exchange(request, None).await?)
+        let reply = self.exchange(request, None, Patience::Unlimited).await;
+        request.read(&reply.map_err(|failure| failure.error)?)
     }
 
-    /// Sends a typed request. A `further` header replaces one with its name.
+    /// Sends a typed request, and returns an engine's answer to it. A `further` header replaces one with its
+    /// name.
     pub(super) async fn exchange<T>(
         &self,
         request: &Request<T>,
         further: Option<(&str, String)>,
-    ) -> Result<Reply, Error> {
-        let Request { method, path, headers, body, timeout, needs, .. } = request;
+        patience: Patience,
+    ) -> Result<Reply, Failure> {
+        let Request { method, path, headers, body, timeout, needs, form, .. } = request;
         // Engines drop empty parts of a path. Without its name, the request would be another one.
         if path.contains("//") || path.contains("/?") || path.ends_with('/') {
-            return Err(Error::NotSent(NotSent::Malformed("the name or id is empty".to_owned())));
+            let why = "the name or id is empty".to_owned();
+            return Err(Error::NotSent(NotSent::Malformed(why)).into());
         }
 
-        self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout)).await?;
+        self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout), patience).await?;
 
+        let expected =
+            Expected::new(self, path, request.header_value(header::IDEMPOTENCY_KEY), *form);
+        let further = further.as_ref().map(|(name, value)| (*name, &**value));
         let mut headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
-        if let Some((name, value)) = &further {
+        for (name, value) in further.into_iter().chain([(header::REQUEST_ID, &*expected.id)]) {
             headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
             headers.push((name, value));
         }
         let (method, body) = (method.clone(), body.clone());
-        Ok(self.send(Call { method, path, headers: &headers, body, timeout: *timeout }).await?)
+        let call = Call { method, path, headers: &headers, body, timeout: *timeout };
+        Ok(self.send_with(call, patience, |reply| expected.fits(reply)).await?)
     }
+}
+
+/// A request whose answer is a document in JSON.
+fn document<T: Document>(method: Method, path: String) -> Request<T> {
+    Request::new(method, path, is_document::<T>, json)
 }
 
 fn with_query(path: &str, query: &impl Serialize) -> String {

@@ -45,6 +45,11 @@ impl Spread {
         Self { rests, cursor: 0, cursor_until: Duration::ZERO, unsure_until: SETTLED_AFTER }
     }
 
+    /// A name may have got more addresses, or fewer.
+    pub(super) fn set_engines(&mut self, engines: usize) {
+        self.rests.resize(engines, Rest::default());
+    }
+
     /// The engine for a call whose key has this hash.
     pub(super) fn choose(&mut self, hash: usize, now: Duration) -> Option<usize> {
         let ready_by = self.rests.iter().map(|rest| rest.until).min()?.max(now);
@@ -75,7 +80,7 @@ impl Spread {
 
     /// The engine has served a request.
     pub(super) fn note_answer(&mut self, engine: usize, cursor: Option<u64>, now: Duration) {
-        self.rests[engine] = Rest::default();
+        self.set_rest(engine, Rest::default());
         let Some(cursor) = cursor else {
             self.unsure_until = now + SETTLED_AFTER;
             return;
@@ -87,7 +92,14 @@ impl Spread {
     /// The engine has not answered, or cannot serve.
     pub(super) fn note_failure(&mut self, engine: usize, took: Duration, now: Duration) {
         let length = (REST_FACTOR * took).clamp(REST_MIN, REST_MAX);
-        self.rests[engine] = Rest { length, until: now + length };
+        self.set_rest(engine, Rest { length, until: now + length });
+    }
+
+    /// The engine may have gone while it had the request.
+    fn set_rest(&mut self, engine: usize, rest: Rest) {
+        if let Some(known) = self.rests.get_mut(engine) {
+            *known = rest;
+        }
     }
 }
 

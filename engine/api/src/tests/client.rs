@@ -25,24 +25,44 @@ fn refusing() -> (TcpSocket, SocketAddr) {
     (socket, address)
 }
 
-/// Accepts a connection, and reads the head of a request without a body.
+/// Accepts a connection, and reads the head of a request without a body. Probes are answered.
 async fn accept(listener: &TcpListener) -> (TcpStream, String) {
     let (mut stream, _) = listener.accept().await.unwrap();
-    let mut head = Vec::new();
-    while !head.ends_with(b"\r\n\r\n") {
-        head.push(stream.read_u8().await.unwrap());
+    loop {
+        let mut head = Vec::new();
+        while !head.ends_with(b"\r\n\r\n") {
+            head.push(stream.read_u8().await.unwrap());
+        }
+        if !head.starts_with(b"GET /healthz ") {
+            return (stream, String::from_utf8(head).unwrap());
+        }
+        stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
     }
-    (stream, String::from_utf8(head).unwrap())
 }
 
-/// Answers one request. `head` is the status, and further headers. Returns the head of the request.
+/// Answers one request as an engine. `head` is the status, and further headers. Returns the head of the
+/// request.
 async fn answer(listener: &TcpListener, head: &str, body: &str) -> String {
-    let (mut stream, request) = accept(listener).await;
+    let (stream, request) = accept(listener).await;
+    let id = request.lines().find_map(|line| line.strip_prefix("halfmoon-request-id: ")).unwrap();
+    let (status, len) = (&head[..3], body.len());
+    let head = format!("{head}\r\nhalfmoon-in-reply-to: {id}; status={status}; length={len}");
+    write_answer(stream, &head, body).await;
+    request
+}
+
+/// Like [`answer`], but as a proxy or an earlier engine, which do not name the request.
+async fn answer_plainly(listener: &TcpListener, head: &str, body: &str) -> String {
+    let (stream, request) = accept(listener).await;
+    write_answer(stream, head, body).await;
+    request
+}
+
+async fn write_answer(mut stream: TcpStream, head: &str, body: &str) {
     let len = body.len();
     let answer =
         format!("HTTP/1.1 {head}\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}");
     stream.write_all(answer.as_bytes()).await.unwrap();
-    request
 }
 
 /// What a call gets if its server answers like this.
@@ -232,9 +252,6 @@ async fn an_error_has_its_code_even_if_that_is_of_a_later_release() {
     let later = r#"{"error":{"code":"asleep","message":"m","until":3}}"#;
     let error = outcome_of("409 X", later).await.unwrap_err();
     assert_eq!(error.code(), Some(&ErrorCode::Other("asleep".to_owned())));
-
-    let error = outcome_of("413 X", "too long for the proxy").await.unwrap_err();
-    assert!(error.code().is_some() && error.to_string().ends_with("for the proxy"), "{error:?}");
 }
 
 /// The client of Python runs the same cases.
@@ -250,10 +267,22 @@ async fn refused_clients_pause_as_asked_and_do_not_come_back_together() {
     let cases: Vec<Case> = serde_json::from_str(include_str!("pauses.json")).unwrap();
     for Case { status, retry_after, least_s, most_s } in cases {
         let head = format!("{status} X\r\nretry-after: {retry_after}");
-        let error = outcome_of(&head, "").await.unwrap_err();
-        let pauses = [(); 10].map(|()| error.pause(Duration::from_millis(10)));
+        let of_engine = outcome_of(&head, r#"{"error":{"code":"overloaded"}}"#).await.unwrap_err();
+        let (listener, address) = listen().await;
+        let (client, request) = (Client::from(address), Request::invoke("f", ""));
+        let of_proxy =
+            tokio::join!(client.try_send(&request), answer_plainly(&listener, &head, ""));
+        let (of_proxy, usual) = (of_proxy.0.unwrap_err(), Duration::from_millis(10));
+
         let is_as_asked = |pause: &Duration| (least_s..=most_s).contains(&pause.as_secs_f64());
-        assert!(pauses.iter().all(is_as_asked) && pauses != [pauses[0]; 10], "{head}: {pauses:?}");
+        for pauses in
+            [[usual; 10].map(|it| of_engine.pause(it)), [usual; 10].map(|it| of_proxy.pause(it))]
+        {
+            assert!(
+                pauses.iter().all(is_as_asked) && pauses != [pauses[0]; 10],
+                "{head}: {pauses:?}"
+            );
+        }
     }
 }
 
@@ -274,7 +303,8 @@ async fn a_malformed_request_is_not_sent() {
 #[tokio::test]
 async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
     let of_0_2 = ("404 Not Found", r#"{"error":{"code":"no_such_path","message":""}}"#);
-    let (of_0_3, of_0_4) = (("200 OK", "{}"), ("200 OK\r\nhalfmoon-lane-version: 8", "{}"));
+    let of_0_3 = ("200 OK", r#"{"openapi":"3.1.0"}"#);
+    let of_0_4 = ("200 OK\r\nhalfmoon-lane-version: 8", of_0_3.1);
     let ((old, first), (new, second)) = (listen().await, listen().await);
 
     let deploy = |prune| Request::deploy("", &DeployQuery { prune, ..DeployQuery::default() });
@@ -289,17 +319,31 @@ async fn a_request_goes_only_to_an_engine_that_knows_all_of_it() {
         (Request::adopt("t").accept_loss().answer_as(), of_0_3, of_0_4),
     ] {
         let client = Client::from(first);
-        let (refused, _) = tokio::join!(client.send(&request), answer(&old, too_old.0, too_old.1));
+        let (refused, _) =
+            tokio::join!(client.send(&request), answer_plainly(&old, too_old.0, too_old.1));
         assert!(matches!(refused, Err(Error::NotSent(NotSent::TooOld { .. }))), "{refused:?}");
 
         let engines = async {
-            answer(&old, too_old.0, too_old.1).await;
-            assert!(answer(&new, new_enough.0, new_enough.1).await.starts_with("GET /v1/openapi"));
+            answer_plainly(&old, too_old.0, too_old.1).await;
+            assert!(
+                answer_plainly(&new, new_enough.0, new_enough.1)
+                    .await
+                    .starts_with("GET /v1/openapi")
+            );
             assert!(answer(&new, "200 OK", "{}").await.starts_with("POST"));
         };
         let client = client_of([first, second]);
         tokio::join!(client.send(&request), engines).0.unwrap();
     }
+}
+
+#[tokio::test]
+async fn the_page_of_a_proxy_is_not_taken_for_an_earlier_engine() {
+    let (listener, address) = listen().await;
+    let (client, request) = (Client::from(address), Request::adopt("t").accept_loss());
+    let page = answer_plainly(&listener, "200 OK", "<h1>Back soon</h1>");
+    let error = tokio::join!(client.send(&request), page).0.unwrap_err();
+    assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");
 }
 
 #[tokio::test]
@@ -356,7 +400,8 @@ async fn only_a_client_that_spreads_uses_all_engines_and_a_key_keeps_its_engine(
     let mut counts = [0; 2];
     for key in (0..40).map(|number| format!("order-{number}")) {
         let (server, head) = spread_to(&plain, &servers, &key).await;
-        assert!(server == 0 && !head.contains("halfmoon-"), "{head}");
+        let asks_to_see = head.contains("halfmoon-cursor") || head.contains("halfmoon-consistency");
+        assert!(server == 0 && !asks_to_see, "{head}");
 
         let [client, twin] = [(); 2].map(|()| client_of([first, second]).spread());
         let (server, _) = spread_to(&client, &servers, &key).await;

@@ -32,7 +32,9 @@ use crate::{ErrorAnswer, ErrorCode, header, path};
 const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later releases may add keys, and \
     words such as error codes. A request needs a token only if the cluster has tokens; `x-right` names the \
     right that the token needs. If an engine has an address for administration, its other address takes only \
-    the requests that need the right `invoke` or `resolve`, or none.";
+    the requests that need the right `invoke` or `resolve`, or none. Any request may have the header \
+    `halfmoon-request-id`. Its answer then has the header `halfmoon-in-reply-to: ID; status=200; length=17`, \
+    which tells it from a proxy's answer.";
 
 /// The errors with which a call may end, or fail to begin.
 const OF_CALLS: &[ErrorCode] = &[

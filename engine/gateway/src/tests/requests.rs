@@ -160,3 +160,28 @@ fn a_request_with_a_wrong_method_is_told_the_right_one() {
         assert!(answer.head.contains(&format!("allow: {allowed}")), "{}", answer.head);
     }
 }
+
+#[test]
+fn each_answer_names_its_request_its_status_and_its_length() {
+    let fixture = echo(Limits::default());
+    let (id, long) = ("halfmoon-request-id: r1\r\nidempotency-key: k1\r\n", "7".repeat(1 << 20));
+    for (method, path, headers, body, named) in [
+        ("POST", INVOKE, id, "short", "r1"),
+        ("POST", INVOKE, id, "", "r1"),
+        ("POST", INVOKE, id, &long, "r1"),
+        ("POST", "/v1/functions/a.b.c/invoke", id, "", "r1"),
+        ("GET", INVOKE, id, "", "r1"),
+        ("GET", "/nothing", id, "", "r1"),
+        ("GET", "/metrics", id, "", "r1"),
+        ("GET", "/v1/openapi.json", id, "", "r1"),
+        ("POST", INVOKE, "idempotency-key: k1\r\n", "short", "k1"),
+    ] {
+        let Answer { status, head, body } = fixture.send(method, path, headers, body);
+        let line = format!("halfmoon-in-reply-to: {named}; status={status}; length={}", body.len());
+        assert!(head.lines().any(|given| given == line), "{path}: {line} in {head}");
+    }
+
+    for headers in [String::new(), format!("halfmoon-request-id: {}\r\n", "r".repeat(257))] {
+        assert!(!fixture.send("POST", INVOKE, &headers, "").head.contains("in-reply-to"));
+    }
+}

@@ -10,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
 from halfmoon import _settings
+from halfmoon._connection import AsyncSockets
 from halfmoon._exchanges import CallState, Cluster, Exchange, Running
-from halfmoon._http import AsyncConnections, Connections, Request
+from halfmoon._http import BlockingConnections, Connections, Request
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
 
 Headers = Mapping[str, str] | None
@@ -65,7 +66,7 @@ class Handle(Generic[Out]):
 
 
 class Client(Settings):
-    """Calls functions. Threads may share a client.
+    """Calls functions. Threads and forked processes may share a client.
 
     Each call has an idempotency key: yours, or a random one. The client repeats requests with that key, also
     at other engines, so a call has its effects once. It raises `Fail` if the function does. If no engine
@@ -73,7 +74,7 @@ class Client(Settings):
     """
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
-        self._connections = Connections(tls)
+        self._connections = BlockingConnections(tls)
 
     @overload
     def call(
@@ -202,10 +203,10 @@ class Call(Handle[Out]):
 
 
 class AsyncClient(Settings):
-    """A `Client` for asyncio. The tasks of one event loop may share it."""
+    """A `Client` for asyncio. Tasks may share it, also those of different event loops."""
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
-        self._connections = AsyncConnections(tls)
+        self._connections = Connections(tls, AsyncSockets())
 
     @overload
     async def call(

@@ -14,8 +14,9 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
+from halfmoon._answers import INSTANCE, Answer, Form, is_invocation, is_outcome, is_resolved
 from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavailable, Unknown
-from halfmoon._http import Answer, NoAnswer, Request, Server
+from halfmoon._http import NoAnswer, Request, Server
 from halfmoon._json import encode_json
 from halfmoon._spread import Spread
 from halfmoon._types import Duration, T, to_timedelta
@@ -29,12 +30,12 @@ GRACE_S = 10.0
 # The pauses between requests grow from the first to the longest, in seconds.
 PAUSE_FIRST_S = 0.02
 PAUSE_MAX_S = 1.0
-# The longest pause that an answer may ask for.
-ASKED_MAX_S = 30
 # With these codes, an engine says that the request has had no effect, and may be sent again.
 TRANSIENT = ("body_timeout", "overloaded", "unavailable", "gave_up")
 # These codes say how the call has ended, or that it is parked.
 VERDICTS = {"function_failed": Fail, "in_doubt": InDoubt, "cancelled": Cancelled, "parked": Parked}
+# These refusals also say what has become of an earlier request that got no answer.
+CONCLUSIVE = ("key_reused", "resolved_otherwise")
 
 
 @dataclass(frozen=True)
@@ -92,7 +93,8 @@ class Cluster:
         while True:
             wait_s = min(max(end - time.monotonic(), 0.001), WAIT_MAX_S)
             own = {"idempotency-key": key, "halfmoon-deadline-ms": str(math.ceil(wait_s * 1000))}
-            answer = yield from self._send("POST", path, _merge(headers, own), input, wait_s, end, has_begun)
+            whole = _merge(headers, own)
+            answer = yield from self._send("POST", path, is_outcome, whole, input, wait_s, end, has_begun)
             if answer.status != 202:
                 return answer.body
             if time.monotonic() >= end:
@@ -104,8 +106,11 @@ class Cluster:
     ) -> Exchange[Running]:
         key = _key_or_new(key)
         path = f"/v1/functions/{self._name(function)}/start"
-        answer = yield from self._send("POST", path, _merge(headers, {"idempotency-key": key}), input)
-        return Running(json.loads(answer.body)["id"], key)
+        whole = _merge(headers, {"idempotency-key": key})
+        answer = yield from self._send("POST", path, is_outcome, whole, input)
+        # If the call has ended already, the body is its result.
+        id = json.loads(answer.body)["id"] if answer.status == 202 else answer.headers[INSTANCE]
+        return Running(id, key)
 
     def result(self, call: Running, timeout: Duration | None) -> Exchange[bytes | None]:
         """Asks until a call has ended. Sending it again would repeat it if its key has expired."""
@@ -114,7 +119,7 @@ class Cluster:
             wait_s = min(max(end - time.monotonic(), 0.0), WAIT_MAX_S)
             path = f"/v1/invocations/{call.id}?exact=true&wait_ms={math.ceil(wait_s * 1000)}"
             try:
-                answer = yield from self._send("GET", path, {}, b"", wait_s, end)
+                answer = yield from self._send("GET", path, is_invocation, {}, b"", wait_s, end)
             except (Unavailable, Unknown) as error:
                 raise Unknown(error.args[0], call.key) from None
 
@@ -134,21 +139,21 @@ class Cluster:
             path = f"/v1/invocations/{quote(id, safe='')}"
         else:
             raise TypeError("find takes either key= or id=")
-        answer = yield from self._send("GET", path, {}, b"", 0.0)
+        answer = yield from self._send("GET", path, is_invocation, {}, b"", 0.0)
         return Running(json.loads(answer.body)["id"], key)
 
     def state(self, call: Running) -> Exchange[CallState]:
-        answer = yield from self._send("GET", f"/v1/invocations/{call.id}", {}, b"", 0.0)
+        answer = yield from self._send("GET", f"/v1/invocations/{call.id}", is_invocation, {}, b"", 0.0)
         status = json.loads(answer.body)
         detail = status.get("error", {}).get("message") or status.get("trouble") or status.get("what")
         return CallState(status["state"], detail)
 
     def cancel(self, call: Running) -> Exchange[None]:
-        yield from self._send("POST", f"/v1/invocations/{call.id}/cancel", {}, b"")
+        yield from self._send("POST", f"/v1/invocations/{call.id}/cancel", is_invocation, {}, b"")
 
     def resolve(self, table: str, key: bytes, value: bytes) -> Exchange[None]:
         path = f"/v1/tables/{self._name(table)}/resolve?key={quote(key, safe='')}"
-        yield from self._send("POST", path, {}, value)
+        yield from self._send("POST", path, is_resolved, {}, value)
 
     def _name(self, name: str) -> str:
         return quote(f"{self._namespace}.{name}" if self._namespace and "." not in name else name, safe="")
@@ -157,6 +162,7 @@ class Cluster:
         self,
         method: str,
         path: str,
+        form: Form,
         headers: dict[str, str],
         body: bytes,
         wait_s: float = WAIT_MAX_S,
@@ -172,24 +178,27 @@ class Cluster:
         while True:
             sent = time.monotonic()
             whole = headers | _headers_to_see(self._spread, headers) if self._spread else headers
-            answer = yield Request(self.servers[index], method, path, whole, body, wait_s + GRACE_S)
+            server, is_last = self.servers[index], (failures + 1) % len(self.servers) == 0
+            timeout_s, is_sole = wait_s + GRACE_S, len(self.servers) == 1
+            answer = yield Request(server, method, path, whole, body, timeout_s, form, is_last, is_sole)
             if self._spread:
                 _note(self._spread, index, answer, time.monotonic() - sent)
-            if isinstance(answer, Answer) and answer.status in (200, 202):
+            if isinstance(answer, Answer) and answer.status not in (429, 503):
                 self._current = index
+            if isinstance(answer, Answer) and answer.status in (200, 202):
                 return answer
 
             if isinstance(answer, Answer):
-                pause_s = max(pause_s, 2 * _asked_pause_s(answer))
-                answer = _failure_of(answer, key, may_have_begun=may_have_begun)
+                answer = _failure_of(answer, key, may_have_begun=may_have_begun and method != "GET")
             assert answer is not None
+            pause_s = max(pause_s, 2 * answer.asked_s)
             may_have_begun |= answer.was_sent
             index, failures = (index + 1) % len(self.servers), failures + 1
             # No engine has a certificate that this client trusts, and waiting does not change that.
             distrusted = distrusted + 1 if answer.is_distrusted else 0
             end = min(end, time.monotonic() + (0 if distrusted >= len(self.servers) else self._retry_for_s))
 
-            if failures % len(self.servers) == 0:
+            if is_last:
                 left_s = end - time.monotonic()
                 if left_s <= 0:
                     raise Unknown(answer.why, key) if may_have_begun else Unavailable(answer.why)
@@ -213,30 +222,25 @@ def _note(spread: Spread, engine: int, answer: Answer | NoAnswer | None, took_s:
         spread.note_failure(engine, took_s)
 
 
-def _asked_pause_s(answer: Answer) -> int:
-    """For how long an overloaded engine wants to be left alone."""
-    asked = answer.headers.get("retry-after", "")
-    return min(int(asked), ASKED_MAX_S) if answer.status == 429 and asked.isdecimal() else 0
-
-
 def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoAnswer:
     """Raises the error of an answer, unless the request may be sent again."""
     try:
         problem = json.loads(answer.body)["error"]
         code, message, hint = problem["code"], problem["message"], problem.get("hint")
     except (ValueError, KeyError, TypeError):
-        code, message, hint = "other", "the answer is not that of an engine", None
+        why = f"the answer does not parse: {answer.quote()}"
+        return NoAnswer(why, was_sent=True, asked_s=answer.asked_pause_s())
 
     if code in VERDICTS:
         raise _verdict_of(problem)(message)
     error = ApiError(answer.status, code, f"{message}; {hint}" if hint else message)
     if code in TRANSIENT or answer.status == 429:
-        return NoAnswer(str(error), was_sent=False)
+        return NoAnswer(str(error), was_sent=False, asked_s=answer.asked_pause_s())
     if answer.status >= 500:
         return NoAnswer(str(error), was_sent=True)
 
     # The refusal says nothing about an earlier request that got no answer.
-    if may_have_begun and key and code != "key_reused":
+    if may_have_begun and code not in CONCLUSIVE:
         raise Unknown(str(error), key) from error
     raise error
 

@@ -1,15 +1,35 @@
-"""Sends one HTTP request, blocking or with asyncio. Connections are kept for further requests."""
+"""Sends one HTTP request, blocking or with asyncio. Connections are kept for further requests.
 
-import asyncio
-import http.client
-import select
+A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
+
+P1. A server accepts a connection. If it is one of several, or has just been silent, it also answers a
+    *probe*, a request without an effect. The system of a process that hangs still accepts connections.
+P2. A connection that has been idle answers a probe. A NAT may have forgotten it.
+P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
+P4. If one connection has failed, the idle ones to its server are closed.
+
+Rust has the same rules and times.
+"""
+
+import math
+import os
 import ssl
+import time
 from collections import defaultdict, deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-# How long a connection may take to open, in seconds. Then the next engine is tried.
-CONNECT_TIMEOUT_S = 5.0
+from halfmoon._answers import REQUEST_ID, Answer, Form, Judge
+from halfmoon._connection import Address, BlockingSockets, Connection, Sockets
+
+# The seconds for each step of a new connection if another server could get the request, and for the probe of
+# an idle one. They allow for one lost packet.
+SHORT_S = 2.0
+# The seconds for each step at the last server. They allow for two lost packets.
+LONG_S = 4.0
+# A connection gets a probe if it has been idle for this many seconds. So a busy client sends none.
+PROBE_AFTER_S = 1.0
 # The most idle connections to one engine. An engine takes 4096 from all its clients.
 IDLE_MAX = 256
 
@@ -34,6 +54,15 @@ class Server:
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
+    def encode(self, method: str, path: str, headers: Mapping[str, str], body: bytes) -> bytes:
+        """The bytes of a request to this server."""
+        host = str(self).removesuffix(":443" if self.is_secure else ":80")
+        if not host.isascii():
+            host = host.replace(self.host, self.host.encode("idna").decode())
+        lines = [f"{method} {self.prefix}{path} HTTP/1.1"]
+        lines += [f"{k}: {v}" for k, v in {"host": host, "content-length": len(body), **headers}.items()]
+        return "\r\n".join([*lines, "", ""]).encode() + body
+
 
 @dataclass(frozen=True)
 class Request:
@@ -43,14 +72,11 @@ class Request:
     headers: dict[str, str]
     body: bytes
     timeout_s: float
-
-
-@dataclass(frozen=True)
-class Answer:
-    status: int
-    # The names are in lower case.
-    headers: dict[str, str]
-    body: bytes
+    form: Form
+    # Whether all other servers have just been tried.
+    is_last: bool
+    # Whether there are no others.
+    is_sole: bool
 
 
 @dataclass(frozen=True)
@@ -59,6 +85,8 @@ class NoAnswer:
     # Whether the engine may have received the request.
     was_sent: bool
     is_distrusted: bool = False
+    # The pause that an overloaded server has asked for, in seconds.
+    asked_s: int = 0
 
     @staticmethod
     def of(request: Request, error: Exception, *, was_sent: bool) -> "NoAnswer":
@@ -70,143 +98,147 @@ class NoAnswer:
 
 
 class Connections:
-    """Threads may share this."""
+    """Threads, event loops and forked processes may share this. It has no lock, which a fork could keep."""
 
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._tls = tls
-        self._idle: defaultdict[Server, deque[http.client.HTTPConnection]] = defaultdict(deque)
+    def __init__(self, tls: ssl.SSLContext | None, sockets: Sockets) -> None:
+        self._tls, self._sockets = tls, sockets
+        self._idle: defaultdict[Server, deque[Connection]] = defaultdict(deque)
+        self._judges: defaultdict[Server, Judge] = defaultdict(Judge)
+        # For each server, when its present addresses have last failed.
+        self._failed_at: defaultdict[Server, dict[Address, float]] = defaultdict(dict)
 
-    def send(self, request: Request) -> Answer | NoAnswer:
+    async def send(self, request: Request) -> Answer | NoAnswer:
+        """An answer that is returned is that of an engine, to this request."""
+        server = request.server
         try:
-            connection = self._connection(request.server)
-        except OSError as error:
+            connection = await self._connection(request)
+        except (OSError, ValueError) as error:
             return NoAnswer.of(request, error, was_sent=False)
 
         try:
-            connection.sock.settimeout(request.timeout_s)
-            headers = {name: value.encode() for name, value in request.headers.items()}
-            connection.request(request.method, request.server.prefix + request.path, request.body, headers)
-            response = connection.getresponse()
-            answer = Answer(
-                response.status, {k.lower(): v for k, v in response.getheaders()}, response.read()
-            )
-        except (OSError, http.client.HTTPException) as error:
+            answer = await _exchange(connection, request, self._judges[server])
+        except BaseException:
             connection.close()
-            return NoAnswer.of(request, error, was_sent=True)
+            raise
 
-        idle = self._idle[request.server]
-        if response.will_close or len(idle) >= IDLE_MAX:
+        if isinstance(answer, NoAnswer) or answer.status == 503:
+            # The name may lead elsewhere by now, and a late answer must not meet the next request.
+            self._failed_at[server][connection.address] = time.monotonic()
+            self._close_idle(server)
             connection.close()
+        elif connection.is_usable() and len(self._idle[server]) < IDLE_MAX:
+            self._idle[server].append(connection)
         else:
-            idle.append(connection)
+            connection.close()
         return answer
 
-    def _connection(self, server: Server) -> http.client.HTTPConnection:
-        while connection := self._take_idle(server):
-            if not has_ended(connection.sock.fileno()):
-                return connection
-            connection.close()
+    def close(self) -> None:
+        for server in list(self._idle):
+            self._close_idle(server)
 
-        if server.is_secure:
-            connection = http.client.HTTPSConnection(
-                server.host, server.port, timeout=CONNECT_TIMEOUT_S, context=self._tls
-            )
-        else:
-            connection = http.client.HTTPConnection(server.host, server.port, timeout=CONNECT_TIMEOUT_S)
-        connection.connect()
+    async def _connection(self, request: Request) -> Connection:
+        server, needs_probe = request.server, not request.is_sole
+        while (idle := self._take_idle(server)) and not idle.is_usable():
+            idle.close()
+        if idle:
+            try:
+                if time.monotonic() - idle.answered_at < PROBE_AFTER_S or await _probe(idle, server, SHORT_S):
+                    return idle
+            except TimeoutError:
+                needs_probe = True
+                self._failed_at[server][idle.address] = time.monotonic()
+            self._close_idle(server)
+        return await self._connect(request, needs_probe=needs_probe)
+
+    async def _connect(self, request: Request, *, needs_probe: bool) -> Connection:
+        """Resolves the name anew, and begins with the address whose last failure is longest ago."""
+        server = request.server
+        addresses = await self._sockets.resolve(server.host, server.port)
+        known = self._failed_at[server]
+        failed_at = {it: known.get(it, -math.inf) for it in addresses}
+        ordered = sorted(failed_at, key=failed_at.__getitem__)
+        self._failed_at[server] = failed_at
+
+        reason: Exception = OSError("the name has no address")
+        for number, address in enumerate(ordered, 1):
+            try:
+                if not needs_probe and len(ordered) == 1:
+                    return await self._open(server, address, LONG_S)
+                step_s = LONG_S if request.is_last and number == len(ordered) else SHORT_S
+                connection = await self._open(server, address, step_s)
+                stays_open = await _probe(connection, server, step_s)
+                return connection if stays_open else await self._open(server, address, step_s)
+            except (OSError, ValueError) as error:
+                self._failed_at[server][address] = time.monotonic()
+                # A server that is not trusted runs, so this says more than one that is down.
+                reason = reason if isinstance(reason, ssl.SSLCertVerificationError) else error
+        raise reason
+
+    async def _open(self, server: Server, address: Address, step_s: float) -> Connection:
+        connection = Connection(self._sockets, address)
+        try:
+            await connection.open(self._tls if server.is_secure else None, server.host, step_s)
+        except BaseException:
+            connection.close()
+            raise
         return connection
 
-    def _take_idle(self, server: Server) -> http.client.HTTPConnection | None:
+    def _take_idle(self, server: Server) -> Connection | None:
         try:
             return self._idle[server].pop()
         except IndexError:
             return None
 
-    def close(self) -> None:
-        for server in list(self._idle):
-            while connection := self._take_idle(server):
-                connection.close()
+    def _close_idle(self, server: Server) -> None:
+        while connection := self._take_idle(server):
+            connection.close()
 
 
-def has_ended(socket: int) -> bool:
-    """Whether the other side has closed an idle connection. Nothing else makes it readable."""
-    if not hasattr(select, "poll"):
-        return bool(select.select([socket], [], [], 0)[0])
-    poll = select.poll()
-    poll.register(socket, select.POLLIN)
-    return bool(poll.poll(0))
-
-
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-class AsyncConnections:
-    """The tasks of one event loop may share this."""
-
+class BlockingConnections:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._tls = tls
-        self._idle: defaultdict[Server, list[Stream]] = defaultdict(list)
+        self._connections = Connections(tls, BlockingSockets())
 
-    async def send(self, request: Request) -> Answer | NoAnswer:
+    def send(self, request: Request) -> Answer | NoAnswer:
         try:
-            reader, writer = await self._connection(request.server)
-        except OSError as error:
-            return NoAnswer.of(request, error, was_sent=False)
-
-        is_kept = False
-        try:
-            async with asyncio.timeout(request.timeout_s):
-                writer.write(_encode(request))
-                answer = await _read_answer(reader)
-            idle = self._idle[request.server]
-            is_kept = answer.headers.get("connection", "").lower() != "close" and len(idle) < IDLE_MAX
-        except (OSError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
-            return NoAnswer.of(request, error, was_sent=True)
-        finally:
-            if is_kept:
-                idle.append((reader, writer))
-            else:
-                writer.close()
-        return answer
-
-    async def _connection(self, server: Server) -> Stream:
-        idle = self._idle[server]
-        while idle:
-            reader, writer = idle.pop()
-            if not reader.at_eof() and not writer.is_closing():
-                return reader, writer
-            writer.close()
-
-        async with asyncio.timeout(CONNECT_TIMEOUT_S):
-            return await asyncio.open_connection(
-                server.host, server.port, ssl=self._tls if server.is_secure else None
-            )
+            self._connections.send(request).send(None)
+        except StopIteration as done:
+            answer: Answer | NoAnswer = done.value
+            return answer
+        raise AssertionError("blocking sockets never suspend")
 
     def close(self) -> None:
-        for idle in self._idle.values():
-            while idle:
-                idle.pop()[1].close()
+        self._connections.close()
 
 
-def _encode(request: Request) -> bytes:
-    headers = {"host": request.server, "content-length": len(request.body), **request.headers}
-    lines = [f"{request.method} {request.server.prefix}{request.path} HTTP/1.1"]
-    lines += [f"{name}: {value}" for name, value in headers.items()]
-    return "\r\n".join([*lines, "", ""]).encode() + request.body
+async def _exchange(connection: Connection, request: Request, judge: Judge) -> Answer | NoAnswer:
+    id, key = os.urandom(8).hex(), request.headers.get("idempotency-key")
+    data = request.server.encode(
+        request.method, request.path, request.headers | {REQUEST_ID: id}, request.body
+    )
+    try:
+        answer = await connection.exchange(data, request.timeout_s)
+    except (OSError, ValueError) as error:
+        return NoAnswer.of(request, error, was_sent=True)
+
+    if judge.fits(answer, id=id, key=key, path=request.path, form=request.form):
+        return answer
+    why = f"{request.server}: the answer is not that of an engine to this request: {answer.quote()}"
+    return NoAnswer(why, was_sent=True, asked_s=answer.asked_pause_s())
 
 
-async def _read_answer(reader: asyncio.StreamReader) -> Answer:
-    first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").rstrip().split("\r\n")
-    status = int(first.partition(" ")[2][:3])
-    headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+async def _probe(connection: Connection, server: Server, timeout_s: float) -> bool:
+    """Sends a request without an effect, and returns whether the connection is still open.
 
-    if headers.get("transfer-encoding", "").lower() == "chunked":
-        chunks = []
-        while size := int((await reader.readuntil(b"\r\n")).partition(b";")[0], 16):
-            chunks.append((await reader.readexactly(size + 2))[:-2])
-        while await reader.readuntil(b"\r\n") != b"\r\n":
-            pass
-        return Answer(status, headers, b"".join(chunks))
-
-    length = headers.get("content-length")
-    return Answer(status, headers, await (reader.readexactly(int(length)) if length else reader.read()))
+    Only silence is an error, because a proxy may refuse the path, or hang up.
+    """
+    stays_open = False
+    try:
+        await connection.exchange(server.encode("GET", "/healthz", {}, b""), timeout_s)
+        stays_open = connection.is_usable()
+    except (OSError, ValueError) as error:
+        if isinstance(error, TimeoutError):
+            raise
+    finally:
+        if not stays_open:
+            connection.close()
+    return stays_open

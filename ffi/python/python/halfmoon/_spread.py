@@ -4,6 +4,7 @@ Nothing here does I/O. Rust has the same rules, and both run the cases in its `s
 """
 
 import math
+import os
 import threading
 from collections.abc import Callable
 from typing import Literal, NamedTuple
@@ -26,12 +27,18 @@ class Rest(NamedTuple):
 
 class Spread:
     def __init__(self, engines: int, clock: Callable[[], float]) -> None:
-        self._clock, self._lock = clock, threading.Lock()
+        self._clock = clock
+        self._locks: dict[int, threading.Lock] = {}
         self._rests = [Rest()] * engines
         # The highest cursor of the answers, and until when calls need it.
         self._cursor, self._cursor_until = 0, -math.inf
         # Until this time, the client may know of a write that its cursor does not cover.
         self._unsure_until = clock() + SETTLED_AFTER_S
+
+    @property
+    def _lock(self) -> threading.Lock:
+        """Each process has its own, because another thread may hold the lock at a fork."""
+        return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def choose(self, hash: int) -> int:
         """The engine for a call whose key has this hash."""

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import psycopg
 from psycopg.pq import PollingStatus, TransactionStatus
 
-from halfmoon._http import has_ended
+from halfmoon._connection import has_ended
 from halfmoon._sql_address import Address
 from halfmoon._types import Postgres
 

@@ -1,0 +1,98 @@
+//! How long a client bears the silence of a server.
+//!
+//! A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
+//!
+//! - P1. A server accepts a connection. If it is one of several, or has just been silent, it also answers a
+//!   *probe*, a request without an effect. The system of a process that hangs still accepts connections.
+//! - P2. A connection that has been idle answers a probe. A NAT may have forgotten it.
+//! - P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
+//! - P4. If one connection has failed, the idle ones to its server are closed.
+//!
+//! Python has the same rules and times.
+
+use std::io;
+use std::time::Duration;
+
+use socket2::{SockRef, TcpKeepalive};
+use tokio::net::TcpStream;
+
+/// The time for each step of a new connection if another server could get the request, and for the probe of
+/// an idle one. It allows for one lost packet.
+const SHORT: Duration = Duration::from_secs(2);
+/// The time for each step at the last server. It allows for two lost packets.
+const LONG: Duration = Duration::from_secs(4);
+/// A connection gets a probe if it has been idle for this long. So a busy client sends none.
+pub(super) const PROBE_AFTER: Duration = Duration::from_secs(1);
+
+/// TCP keep-alive: the silence before the first one, the pause between two, and how many may go unanswered.
+const KEEPALIVE_AFTER: Duration = Duration::from_secs(4);
+const KEEPALIVE_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVES_MAX: u32 = 4;
+/// How long data may go without an acknowledgement: as long as all keep-alives take.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(8);
+/// The server's system takes a body of this length even while the server does not read.
+const BUFFERED_MAX_BYTES: usize = 32 * 1024;
+
+/// How long a request waits for a server that shows no sign of life.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Patience {
+    /// Another server could get the request.
+    Short,
+    /// All other servers have been tried.
+    Long,
+    /// The same, but there are none.
+    Sole,
+    /// Only the timeout of the request counts, and there are no probes. Benchmarks need that.
+    Unlimited,
+}
+
+/// What the system watches on a connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Watch {
+    Nothing,
+    KeepAlives,
+    /// The acknowledgements of data, too. Linux would take a server that reads slowly for a dead one, so this
+    /// is only for short bodies.
+    Everything,
+}
+
+impl Patience {
+    /// Runs one step of making a connection.
+    pub(super) async fn step<T>(self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+        let limit = match self {
+            Self::Short => SHORT,
+            Self::Long | Self::Sole => LONG,
+            Self::Unlimited => return step.await,
+        };
+        tokio::time::timeout(limit, step).await?
+    }
+
+    pub(super) const fn watch(self, body_len: usize) -> Watch {
+        match self {
+            Self::Unlimited => Watch::Nothing,
+            Self::Short | Self::Long | Self::Sole if body_len > BUFFERED_MAX_BYTES => {
+                Watch::KeepAlives
+            }
+            Self::Short | Self::Long | Self::Sole => Watch::Everything,
+        }
+    }
+}
+
+impl Watch {
+    pub(super) fn begin(self, stream: &TcpStream) -> io::Result<()> {
+        if self == Self::Nothing {
+            return Ok(());
+        }
+        let socket = SockRef::from(stream);
+        let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_AFTER);
+        socket.set_tcp_keepalive(
+            &keepalive.with_interval(KEEPALIVE_EVERY).with_retries(KEEPALIVES_MAX),
+        )?;
+        #[cfg(target_os = "linux")]
+        if self == Self::Everything {
+            socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_MAX))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,297 @@
+//! The client against servers that misbehave. Python's clients and the command run the same cases, which are
+//! in `misbehaving.json`.
+//!
+//! Each of its `answers` is given to the requests in `to`, or else to all. `{id}`, `{key}`, `{call}` and
+//! `{length}` are filled in. `framing` replaces the header with the length. "Earlier" means before 0.7.0.
+//!
+//! Its `ids` are those that an engine of 0.6.0 has given to calls.
+//!
+//! In each of its `networks`, a client makes one call, and then four at once. `then` says what the engine
+//! does after that. The client is idle for `idle_ms`, and makes the same calls again. At most one request
+//! may get no answer of an engine, unless `probes_lost` says more.
+
+mod server;
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use halfmoon_wire::broken;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use server::{AT_ONCE, Kind, Server, Trouble};
+
+use crate::client::{Resolver, Servers};
+use crate::functions::DeployQuery;
+use crate::invocations::{CancelQuery, ResumeQuery, Selection};
+use crate::objects::Batch;
+use crate::{Client, Error, Request};
+
+/// A client that has not recovered by then waits for the timeout of a call, which is longer.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(30);
+const KEY: &str = "order-17";
+
+#[derive(Deserialize)]
+struct Cases {
+    call: String,
+    answers: Vec<Answer>,
+    ids: Vec<Id>,
+    networks: Vec<Network>,
+}
+
+#[derive(Clone, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Answer {
+    about: String,
+    is: String,
+    to: Option<Vec<String>>,
+    head: Vec<String>,
+    framing: Option<Vec<String>>,
+    body: String,
+}
+
+#[derive(Deserialize)]
+struct Id {
+    function: String,
+    key: String,
+    id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Network {
+    about: String,
+    addresses: Vec<Kind>,
+    #[serde(default)]
+    is_one_name: bool,
+    then: Option<Trouble>,
+    #[serde(default)]
+    idle_ms: u64,
+    probes_lost: Option<usize>,
+}
+
+fn cases() -> Cases {
+    serde_json::from_str(include_str!("misbehaving.json")).unwrap()
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+}
+
+/// Sends each request with its own type, and as the command does for `--json`.
+macro_rules! send_each {
+    ($client:expr, $is_wanted:expr, $($name:literal: $request:expr,)*) => {{
+        let mut results = Vec::new();
+        $(if $is_wanted($name) {
+            results.push(($name, Box::pin($client.send(&$request)).await.map(drop)));
+            if $name != "invoke" {
+                let as_json = $request.answer_as::<Value>();
+                results.push(($name, Box::pin($client.send(&as_json)).await.map(drop)));
+            }
+        })*
+        results
+    }};
+}
+
+async fn send_all(
+    client: &Client,
+    id: &str,
+    case: &Answer,
+) -> Vec<(&'static str, Result<(), Error>)> {
+    let is_wanted = |name: &str| case.to.as_ref().is_none_or(|to| to.iter().any(|it| it == name));
+    send_each! {
+        client,
+        is_wanted,
+        "invoke": Request::invoke("f", "2").key(KEY),
+        "start": Request::start("f", "2").key(KEY),
+        "find": Request::invocation_by_key("f", KEY),
+        "show": Request::invocation(id),
+        "show": Request::await_invocation(&id[..8].to_uppercase(), Duration::ZERO),
+        "cancel": Request::cancel(id),
+        "cancel": Request::force_cancel(id),
+        "resolve": Request::resolve("t", "k", "1"),
+        "": Request::retry(id),
+        "": Request::resume(id, &ResumeQuery::default()),
+        "": Request::dismiss(id),
+        "": Request::resume_many(&Selection::default(), &ResumeQuery::default()),
+        "": Request::cancel_many(&Selection::default(), &CancelQuery::default()),
+        "": Request::history(id),
+        "": Request::logs(&Default::default()),
+        "": Request::invocations(&Default::default()),
+        "": Request::deploy("", &DeployQuery::default()),
+        "": Request::deploy("", &DeployQuery::default()).check(),
+        "": Request::rollback(&Default::default()),
+        "": Request::undeploy("f"),
+        "": Request::access(),
+        "": Request::runtimes(),
+        "": Request::versions(),
+        "": Request::set_secret("s", "1"),
+        "": Request::remove_secret("s"),
+        "": Request::secrets(&Default::default()),
+        "": Request::functions(),
+        "": Request::schedules(),
+        "": Request::queues(&Default::default()),
+        "": Request::tables(),
+        "": Request::set_table("t", &Default::default()),
+        "": Request::get("t", b"k"),
+        "": Request::scan("t", &Default::default()),
+        "": Request::size("t", &Default::default()),
+        "": Request::write("t", &Batch { objects: Vec::new() }),
+        "": Request::drop_table("t", &Default::default()),
+        "": Request::adopt("t"),
+        "": Request::status(),
+        "": Request::nodes(),
+        "": Request::health(),
+        "": Request::metrics(),
+    }
+}
+
+#[test]
+fn only_the_answer_of_an_engine_to_this_request_counts() {
+    let Cases { call, answers, .. } = cases();
+    for mut case in answers {
+        for text in case.head.iter_mut().chain([&mut case.body]) {
+            *text = text.replace("{call}", &call);
+        }
+        let server = Server::answering(case.clone());
+        let results = block_on(send_all(&Client::from(server.address), &call, &case));
+        assert!(!results.is_empty(), "{}", case.about);
+        for (index, (name, result)) in results.iter().enumerate() {
+            let is = match result {
+                Ok(()) => "success",
+                Err(Error::Answered(_)) => "error",
+                Err(Error::Unknown { .. }) => "unknown",
+                Err(Error::NotSent(_)) => "not sent",
+            };
+            assert_eq!(is, case.is, "{}: request {index} {name}: {result:?}", case.about);
+        }
+    }
+}
+
+#[test]
+fn the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count() {
+    let (ids, server) = (cases().ids, Server::new(Kind::Engine));
+    let client = Client::from(server.address);
+    for Id { id: answered, .. } in &ids {
+        let head = ["200 OK", &format!("halfmoon-instance: {answered}"), "halfmoon-cursor: 9"];
+        server.answer_with(&head, &json!({ "id": answered, "status": "running" }));
+        for Id { function, key, id } in &ids {
+            let called = block_on(client.send(&Request::invoke(function, "").key(key)));
+            let found = block_on(client.send(&Request::invocation_by_key(function, key)));
+            assert_eq!([called.is_ok(), found.is_ok()], [id == answered; 2], "{key}: {answered}");
+        }
+    }
+}
+
+#[test]
+fn the_saved_answers_of_0_2_0_count() {
+    let saved: Vec<Value> = serde_json::from_str(include_str!("answers-0.2.0.json")).unwrap();
+    for saved in saved {
+        let (path, document) = (saved["path"].as_str().unwrap(), &saved["answer"]);
+        let id = document["id"].as_str().unwrap_or("7a");
+        let request: Request<Value> = match path.rsplit('/').next().unwrap() {
+            "healthz" => Request::health().answer_as(),
+            "deploy" => Request::deploy("", &DeployQuery::default()).answer_as(),
+            "functions" => Request::functions().answer_as(),
+            "tables" => Request::tables().answer_as(),
+            "{name}" => Request::set_table("t", &Default::default()).answer_as(),
+            "status" => Request::status().answer_as(),
+            "nodes" => Request::nodes().answer_as(),
+            "invocations" => Request::invocations(&Default::default()).answer_as(),
+            "invoke" | "start" => Request::invoke("f", "").answer_as(),
+            "retry" => Request::retry(id).answer_as(),
+            "{id}" | "cancel" | "resume" => Request::invocation(id).answer_as(),
+            other => panic!("{other}"),
+        };
+
+        let mut head = vec![format!("{} Saved", saved["status"])];
+        if path.contains("{id}") || path.starts_with("/v1/functions/") {
+            head.push(format!("halfmoon-instance: {id}"));
+        }
+        let server = Server::new(Kind::Engine);
+        server.answer_with(&head, document);
+        let result = block_on(Client::from(server.address).send(&request));
+        assert!(matches!(result, Ok(_) | Err(Error::Answered(_))), "{path}: {result:?}");
+    }
+}
+
+/// Makes one call, and then several at once. Each has to get its own input back.
+async fn make_calls(client: &Arc<Client>, round: &str) {
+    let call = |input: String| {
+        let client = Arc::clone(client);
+        async move { assert_eq!(client.call("f", &input, input.clone()).await.unwrap(), input) }
+    };
+    call(format!("\"{round} alone\"")).await;
+    let calls = (0..AT_ONCE).map(|number| call(format!("\"{round} together {number}\"")));
+    tokio::task::JoinSet::from_iter(calls).join_all().await;
+}
+
+fn run_in(case: &Network) {
+    let mut servers = Vec::from_iter(case.addresses.iter().copied().map(Server::new));
+    let addresses = Arc::new(Mutex::new(Vec::from_iter(servers.iter().map(|it| it.address))));
+    let known = Arc::clone(&addresses);
+    let resolver: Resolver =
+        Box::new(move || known.lock().unwrap().iter().copied().map(SocketAddr::into).collect());
+    let client = Arc::new(match case.is_one_name {
+        true => Client::of(Servers::new([(resolver(), Some(resolver))])),
+        false => Client::of_servers(resolver()),
+    });
+
+    // The runtime stands still between the rounds, as that of a blocking program does.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let round = |name| {
+        let calls = async { tokio::time::timeout(GIVE_UP_AFTER, make_calls(&client, name)).await };
+        runtime.block_on(calls).unwrap_or_else(|_| panic!("{}: no {name} round", case.about));
+    };
+    round("first");
+    if let Some(trouble) = case.then {
+        servers[0].begin(trouble);
+        if matches!(
+            trouble,
+            Trouble::MovesAndShowsPage | Trouble::MovesAndDropsPackets | Trouble::MovesAndHangs
+        ) {
+            servers.push(Server::new(Kind::Engine));
+            *addresses.lock().unwrap() = vec![servers[1].address];
+        }
+    }
+    std::thread::sleep(Duration::from_millis(case.idle_ms));
+    round("second");
+
+    let lost = Vec::from_iter(servers.iter().flat_map(Server::lost));
+    assert!(lost.len() <= case.probes_lost.unwrap_or(1), "{}: {lost:?}", case.about);
+    if case.then != Some(Trouble::MovesAndShowsPage) {
+        assert!(lost.iter().all(|path| path == "/healthz"), "{}: {lost:?}", case.about);
+    }
+    let calls: usize = servers.iter().map(Server::calls).sum();
+    assert_eq!(calls, 2 * (1 + AT_ONCE), "{}", case.about);
+}
+
+#[test]
+fn a_client_recovers_after_one_short_timeout() {
+    let networks = cases().networks;
+    std::thread::scope(|scope| {
+        for case in &networks {
+            let thread = std::thread::Builder::new().name(case.about.clone());
+            thread.spawn_scoped(scope, || run_in(case)).unwrap();
+        }
+    });
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    fn run(about: &str) {
+        cases().networks.iter().filter(|case| case.about == about).for_each(run_in);
+    }
+    broken::assert_found(&[
+        ("AnswerToOtherRequestCounts", only_the_answer_of_an_engine_to_this_request_counts),
+        ("AnyFormCounts", only_the_answer_of_an_engine_to_this_request_counts),
+        (
+            "AnswerAboutOtherCallCounts",
+            the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count,
+        ),
+        ("ClientSendsNoProbe", || run("the first engine hangs")),
+        ("ClientSendsNoProbe", || run("a proxy has forgotten idle connections")),
+        ("ClientTriesEachDeadConnection", || run("a proxy has forgotten idle connections")),
+        ("ClientKeepsOldAddress", || run("a name moves, and its old address has a page")),
+    ]);
+}

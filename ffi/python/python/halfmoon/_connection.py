@@ -1,0 +1,239 @@
+"""One connection with HTTP/1.1, with or without TLS.
+
+The code is written once, as coroutines. With `BlockingSockets`, they never suspend. An idle connection is a
+plain socket that no event loop knows. So any thread or loop can use it, and a forked process can close it
+without a word to the server.
+"""
+
+import asyncio
+import contextlib
+import os
+import select
+import socket
+import ssl
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol, TypeAlias, TypeVar
+
+from halfmoon._answers import Answer
+
+T = TypeVar("T")
+# An entry in the result of `getaddrinfo`.
+Address: TypeAlias = tuple[Any, ...]
+
+# The longest head of an answer, and the longest body. The longest result takes half of that in JSON.
+HEAD_MAX_BYTES = 256 * 1024
+BODY_MAX_BYTES = 128 * 1024 * 1024
+# The most bytes that are read at a time.
+PIECE_BYTES = 64 * 1024
+# An answer gets one more second for this many bytes that arrive. So a long one can cross a slow network.
+BYTES_PER_S_MIN = 16 * 1024
+# TCP keep-alive: the silence before the first one (macOS has another name for that), the pause between two,
+# and how many may go unanswered. The times are in seconds.
+KEEPALIVE = {"TCP_KEEPIDLE": 4, "TCP_KEEPALIVE": 4, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 4}
+# How long data may go without an acknowledgement: as long as all keep-alives take.
+UNACKNOWLEDGED_MAX_MS = 8000
+# The server's system takes a request of this length even while the server does not read.
+BUFFERED_MAX_BYTES = 32 * 1024
+
+
+class Sockets(Protocol):
+    """A way to wait for sockets."""
+
+    async def resolve(self, host: str, port: int) -> Sequence[Address]: ...
+    async def connect(self, sock: socket.socket, address: Address, timeout_s: float) -> None: ...
+    async def send(self, sock: socket.socket, data: bytes, timeout_s: float) -> None: ...
+    async def receive(self, sock: socket.socket, timeout_s: float) -> bytes: ...
+
+
+class BlockingSockets:
+    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    async def connect(self, sock: socket.socket, address: Address, timeout_s: float) -> None:
+        sock.settimeout(timeout_s)
+        sock.connect(address[4])
+
+    async def send(self, sock: socket.socket, data: bytes, timeout_s: float) -> None:
+        sock.settimeout(timeout_s)
+        sock.sendall(data)
+
+    async def receive(self, sock: socket.socket, timeout_s: float) -> bytes:
+        sock.settimeout(timeout_s)
+        return sock.recv(PIECE_BYTES)
+
+
+class AsyncSockets:
+    async def resolve(self, host: str, port: int) -> Sequence[Address]:
+        # Only a name needs a thread of the loop, and those may all be busy.
+        with contextlib.suppress(socket.gaierror):
+            return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+    async def connect(self, sock: socket.socket, address: Address, timeout_s: float) -> None:
+        sock.setblocking(False)
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_connect(sock, address[4])
+
+    async def send(self, sock: socket.socket, data: bytes, timeout_s: float) -> None:
+        async with asyncio.timeout(timeout_s):
+            await asyncio.get_running_loop().sock_sendall(sock, data)
+
+    async def receive(self, sock: socket.socket, timeout_s: float) -> bytes:
+        async with asyncio.timeout(timeout_s):
+            return await asyncio.get_running_loop().sock_recv(sock, PIECE_BYTES)
+
+
+class Connection:
+    """Its coroutines raise `OSError` if it breaks or the time is over, and `ValueError` if it has no HTTP."""
+
+    def __init__(self, sockets: Sockets, address: Address) -> None:
+        self.address = address
+        self.answered_at = 0.0
+        self._sockets, self._socket = sockets, socket.socket(*address[:3])
+        self._process = os.getpid()
+        self._tls: ssl.SSLObject | None = None
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._received = bytearray()
+        self._is_between_requests = False
+        # When the time for the present step is over.
+        self._end = 0.0
+
+    async def open(self, tls: ssl.SSLContext | None, host: str, step_s: float) -> None:
+        await self._sockets.connect(self._socket, self.address, step_s)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in {"TCP_NODELAY": 1, **KEEPALIVE}.items():
+            self._set_option(name, value)
+        if tls:
+            self._tls = tls.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
+            self._end = time.monotonic() + step_s
+            await self._with_tls(self._tls.do_handshake)
+
+    async def exchange(self, request: bytes, timeout_s: float) -> Answer:
+        self._end, self._is_between_requests = time.monotonic() + timeout_s, False
+        # Linux would take a server that reads slowly for a dead one, so a long request has no such limit.
+        is_short = len(request) <= BUFFERED_MAX_BYTES
+        self._set_option("TCP_USER_TIMEOUT", UNACKNOWLEDGED_MAX_MS if is_short else 0)
+        await self._send(request)
+
+        status = 100
+        while 100 <= status < 200:
+            version, status, headers = await self._read_head()
+        stays_open = version == "HTTP/1.1" and "close" not in headers.get("connection", "").lower()
+        if status in (204, 304):
+            body = b""
+        elif "transfer-encoding" in headers:
+            body = await self._read_chunks()
+        elif "content-length" in headers:
+            body = await self._read(int(headers["content-length"]))
+        else:
+            while await self._receive():
+                pass
+            body, stays_open = bytes(self._received), False
+
+        self.answered_at, self._is_between_requests = time.monotonic(), stays_open
+        return Answer(status, headers, body)
+
+    def is_usable(self) -> bool:
+        """Whether the next bytes that arrive will be the answer to this process's next request."""
+        if self._process != os.getpid() or not self._is_between_requests:
+            return False
+        has_surplus = self._received or self._incoming.pending or (self._tls and self._tls.pending())
+        return not has_surplus and not has_ended(self._socket.fileno())
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def _set_option(self, name: str, value: int) -> None:
+        # Not every system has every option.
+        with contextlib.suppress(AttributeError, OSError):
+            self._socket.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+
+    async def _read_head(self) -> tuple[str, int, dict[str, str]]:
+        first, *lines = (await self._read_until(b"\r\n\r\n")).decode(errors="replace").split("\r\n")
+        version, _, rest = first.partition(" ")
+        if not version.startswith("HTTP/"):
+            raise ValueError("the answer is not HTTP")
+        headers: dict[str, str] = {}
+        for name, _, value in (line.partition(":") for line in lines):
+            headers.setdefault(name.lower(), value.strip(" \t"))
+        return version, int(rest[:3]), headers
+
+    async def _read_chunks(self) -> bytes:
+        body = bytearray()
+        while length := int((await self._read_until(b"\r\n")).partition(b";")[0], 16):
+            body += await self._read(length)
+            if await self._read(2) != b"\r\n" or len(body) > BODY_MAX_BYTES:
+                raise ValueError("the answer has a wrong chunk, or is too long")
+        while await self._read_until(b"\r\n"):
+            pass
+        return bytes(body)
+
+    async def _read_until(self, end: bytes) -> bytes:
+        while (length := self._received.find(end)) < 0:
+            if len(self._received) > HEAD_MAX_BYTES:
+                raise ValueError("the answer is not HTTP")
+            await self._receive_more()
+        return (await self._read(length + len(end)))[:length]
+
+    async def _read(self, length: int) -> bytes:
+        if not 0 <= length <= BODY_MAX_BYTES:
+            raise ValueError(f"the answer has a length of {length} bytes")
+        while len(self._received) < length:
+            await self._receive_more()
+        data = bytes(self._received[:length])
+        del self._received[:length]
+        return data
+
+    async def _receive_more(self) -> None:
+        if not await self._receive():
+            raise ConnectionError("the connection was closed before the whole answer")
+
+    async def _receive(self) -> bool:
+        """Returns `False` at the end of the connection."""
+        if len(self._received) > BODY_MAX_BYTES:
+            raise ValueError("the answer is too long")
+        if tls := self._tls:
+            try:
+                piece = await self._with_tls(lambda: tls.read(PIECE_BYTES))
+            except (ssl.SSLEOFError, ssl.SSLZeroReturnError):
+                return False
+        else:
+            piece = await self._sockets.receive(self._socket, self._left_s())
+        self._received += piece
+        self._end += len(piece) / BYTES_PER_S_MIN
+        return bool(piece)
+
+    async def _send(self, data: bytes) -> None:
+        if self._tls:
+            rest = memoryview(data)
+            while rest:
+                rest = rest[self._tls.write(rest) :]
+            data = self._outgoing.read()
+        await self._sockets.send(self._socket, data, self._left_s())
+
+    async def _with_tls(self, operation: Callable[[], T]) -> T:
+        """Repeats an operation until enough has arrived for it. Its last output is sent later."""
+        while True:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                return operation()
+            if self._outgoing.pending:
+                await self._sockets.send(self._socket, self._outgoing.read(), self._left_s())
+            if piece := await self._sockets.receive(self._socket, self._left_s()):
+                self._incoming.write(piece)
+            else:
+                self._incoming.write_eof()
+
+    def _left_s(self) -> float:
+        if (left_s := self._end - time.monotonic()) <= 0:
+            raise TimeoutError("timed out")
+        return left_s
+
+
+def has_ended(socket: int) -> bool:
+    """Whether the other side has closed an idle connection, or has sent something that nobody asked for."""
+    if not hasattr(select, "poll"):
+        return bool(select.select([socket], [], [], 0)[0])
+    poll = select.poll()
+    poll.register(socket, select.POLLIN)
+    return bool(poll.poll(0))

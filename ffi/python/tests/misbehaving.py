@@ -1,0 +1,147 @@
+"""A server that misbehaves as a case says. Rust's `misbehaving.rs` explains the cases."""
+
+import contextlib
+import ctypes
+import json
+import socket
+import struct
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any, BinaryIO
+
+from conftest import ROOT
+
+CASES = json.loads((ROOT / "engine/api/src/tests/misbehaving.json").read_text())
+# This many calls wait for each other, so that each has a connection of its own.
+AT_ONCE = 4
+# This is longer than a client bears any silence of the server's system.
+LATE_S = 9
+SO_ATTACH_FILTER = 26
+
+
+@dataclass
+class Request:
+    path: str
+    headers: dict[str, str]
+    body: str
+
+
+class Server:
+    """An `engine` is of an earlier release, and its function returns its input."""
+
+    def __init__(self, kind: str = "engine", answer: dict[str, Any] | None = None) -> None:
+        self._socket = socket.socket()
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._socket.bind(("127.0.0.1", 0))
+        self.port: int = self._socket.getsockname()[1]
+        self.address = f"127.0.0.1:{self.port}"
+        # The paths of the requests that no engine has answered.
+        self.lost: list[str] = []
+        # The input of each call, and the number of its connection.
+        self.calls: list[tuple[str, int]] = []
+        self.answer, self._kind, self._trouble = answer, kind, ""
+        # Each connection, with its last answer.
+        self._connections: dict[socket.socket, bytes] = {}
+        # The connections before this one get no answers.
+        self._answers_from = float("inf") if kind == "hanging" else 0
+        self._together = threading.Barrier(AT_ONCE)
+        if kind == "silent":
+            _drop_packets(self._socket)
+        if kind != "refusing":
+            self._socket.listen()
+            threading.Thread(target=self._accept, daemon=True).start()
+
+    def __enter__(self) -> "Server":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self._together.abort()
+        for each in [self._socket, *self._connections]:
+            with each, contextlib.suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+
+    def begin(self, trouble: str) -> None:
+        self._trouble = trouble
+        if trouble == "swallows requests":
+            self._answers_from = len(self._connections)
+        elif trouble == "moves and hangs":
+            self._answers_from = float("inf")
+        elif trouble == "moves and drops packets":
+            _drop_packets(self._socket)
+        for connection, last in self._connections.items():
+            if trouble == "closes":
+                connection.shutdown(socket.SHUT_RDWR)
+            elif trouble == "repeats":
+                connection.sendall(last)
+            elif trouble.endswith("drops packets"):
+                _drop_packets(connection)
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                connection, number = self._socket.accept()[0], len(self._connections)
+                self._connections[connection] = b""
+                threading.Thread(target=self._serve, args=[connection, number], daemon=True).start()
+
+    def _serve(self, connection: socket.socket, number: int) -> None:
+        with contextlib.suppress(OSError, threading.BrokenBarrierError), connection.makefile("rb") as reader:
+            while request := _read_request(reader):
+                if number < self._answers_from:
+                    self.lost.append(request.path)
+                    continue
+                if self._kind == "strict" and request.path == "/healthz":
+                    connection.shutdown(socket.SHUT_RDWR)
+                    return
+                self._connections[connection] = answer = self._answer_to(request, number).encode()
+                connection.sendall(answer)
+                if b"connection: close" in answer:
+                    connection.shutdown(socket.SHUT_RDWR)
+
+    def _answer_to(self, request: Request, number: int) -> str:
+        if request.path == "/healthz":
+            return _plain("200 OK", '{"status":"ready"}')
+        if request.path == "/v1/openapi.json":
+            return _plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
+        if self.answer:
+            return _fill(self.answer, request)
+        if self._trouble == "moves and shows a page":
+            self.lost.append(request.path)
+            return _plain("200 OK", "<h1>We have moved</h1>")
+
+        self.calls.append((request.body, number))
+        if "together" in request.body:
+            self._together.wait()
+        elif self._trouble == "answers late":
+            time.sleep(LATE_S)
+        head = f"200 OK\r\nhalfmoon-instance: {CASES['call']}\r\nhalfmoon-cursor: 9"
+        return _plain(head, request.body or json.dumps({"id": CASES["call"], "status": "running"}))
+
+
+def _drop_packets(sock: socket.socket) -> None:
+    # The filter has one instruction, which keeps no byte of a packet.
+    program = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+    sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(program)))
+
+
+def _read_request(reader: BinaryIO) -> Request | None:
+    if not (first := reader.readline().decode()):
+        return None
+    headers = {}
+    while line := reader.readline().decode().strip():
+        name, _, value = line.partition(": ")
+        headers[name.lower()] = value
+    body = reader.read(int(headers.get("content-length", 0)))
+    return Request(first.split()[1], headers, body.decode(errors="replace"))
+
+
+def _plain(head: str, body: str) -> str:
+    return f"HTTP/1.1 {head}\r\ncontent-length: {len(body)}\r\n\r\n{body}"
+
+
+def _fill(case: dict[str, Any], request: Request) -> str:
+    body = case["body"].replace("{call}", CASES["call"])
+    head = "\r\n".join([*case["head"], *case.get("framing", ["content-length: {length}"])])
+    id, key = (request.headers.get(name) for name in ("halfmoon-request-id", "idempotency-key"))
+    head = head.format(id=id, key=key, call=CASES["call"], length=len(body))
+    return f"HTTP/1.1 {head}\r\nconnection: close\r\n\r\n{body}"
