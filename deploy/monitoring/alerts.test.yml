@@ -266,6 +266,22 @@ tests:
         exp_samples:
           - { labels: 'ALERTS{alertname="HalfmoonMetadataProblem",alertstate="firing",severity="critical"}', value: 1 }
 
+  - name: one clock is behind, and another one is only a little ahead
+    interval: 15s
+    input_series:
+      - series: 'halfmoon_sequencer_clock_offset_seconds{job="halfmoon",instance="q1",node_role="storage",node="2"}'
+        values: '0x20 -3x100'
+      - series: 'halfmoon_sequencer_clock_offset_seconds{job="halfmoon",instance="q1",node_role="engine",node="21"}'
+        values: '0.2x120'
+      - { series: 'halfmoon_sequencer_epoch{job="halfmoon",instance="q1"}', values: '3x400' }
+    promql_expr_test:
+      - { expr: 'ALERTS{alertstate="firing"}', eval_time: 5m45s }
+      - expr: 'ALERTS{alertstate="firing"}'
+        eval_time: 7m
+        exp_samples:
+          - labels: 'ALERTS{alertname="HalfmoonClockOff",alertstate="firing",severity="warning",node_role="storage",node="2"}'
+            value: 1
+
   - name: calls are refused, wait and are parked
     interval: 15s
     input_series:

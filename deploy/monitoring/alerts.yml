@@ -165,6 +165,14 @@ groups:
           summary: The metadata store (etcd) has lost the cluster, takes no writes, or knows of an old disk.
           help: docs/operating/alerts.md#halfmoonmetadataproblem
 
+      - alert: HalfmoonClockOff
+        expr: max by (cluster, node_role, node) (abs(halfmoon_sequencer_clock_offset_seconds)) > 0.5
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The clock of {{ $labels.node_role }} {{ $labels.node }} differs from the cluster's time.
+          help: docs/operating/alerts.md#halfmoonclockoff
+
       - alert: HalfmoonCallsRefused
         expr: sum by (cluster, instance) (rate(halfmoon_requests_refused_total[5m])) > 0
         for: 5m

@@ -15,7 +15,7 @@ use crate::disk::Crash;
 use crate::meta::SimMeta;
 use crate::net::{Host, Net, SimTransport};
 use crate::shared::Shared;
-use crate::time::Clock;
+use crate::time::{Clock, WallClock};
 
 /// The cluster's id.
 pub(crate) const CLUSTER: u128 = 0x5eed;
@@ -44,6 +44,7 @@ pub(crate) struct Identity {
     /// The machine's address in the network.
     pub(crate) host: Host,
     pub(crate) clock: Clock,
+    pub(crate) wall_clock: WallClock,
 }
 
 /// The result of a machine's turn.

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
-use halfmoon_sim::plan::{Plan, Scenario, Snapshots, Story};
+use halfmoon_sim::plan::{OddSetting, Plan, Scenario, Snapshots, Story};
 use halfmoon_sim::run;
 
 use self::bugs::{OF_FUNCTIONS, OF_THE_LOG};
@@ -183,6 +183,7 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
         let delay = match plan.snapshots {
             Some(Snapshots::Story(told)) if Some(told) == story => 0,
             Some(Snapshots::Story(_)) => UNLIKELY_DELAY,
+            _ if shows_setting(&plan, rule) => 0,
             _ if needs_lasting && plan.scenario == Scenario::Lasting => 0,
             _ if plan.scenario == likely => 1,
             _ => UNLIKELY_DELAY,
@@ -190,6 +191,18 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
         (seed - seeds.start) * delay
     });
     ordered
+}
+
+/// Whether a run has the settings that a bug needs.
+fn shows_setting(plan: &Plan, rule: Option<&str>) -> bool {
+    let is_needed = matches!(
+        (rule, plan.odd_setting),
+        (
+            Some("OwnSettingForgets" | "LowestSettingCounts"),
+            Some(OddSetting::OfMinority { keep_ns: 0 })
+        ) | (Some("RaiseSparesNoKey"), Some(OddSetting::Raised { .. }))
+    );
+    is_needed && plan.scenario == Scenario::Functions
 }
 
 #[cfg(test)]

@@ -101,7 +101,7 @@ pub enum Fault {
     EngineTwin,
     /// A second process of a sequencer starts beside the first.
     SequencerTwin,
-    /// The wall clock of a sequencer jumps.
+    /// Wall clocks are disturbed, as far as [`Plan::clocks`] allows.
     ClockJumps,
 }
 
@@ -143,6 +143,33 @@ const REPLACEMENTS_MAX: usize = 3;
 
 /// The numbers of members in a run in which members are added and removed.
 pub(crate) const SIZES: RangeInclusive<usize> = 3..=5;
+
+/// What the wall clocks of a run do.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Clocks {
+    /// All are right.
+    Right,
+    /// Any of them may be off, step or drift, but no quorum agrees on a wrong time.
+    SomeWrong,
+    /// All jump at once, in both directions. The log follows them.
+    AllJump,
+}
+
+/// How the members differ from [`Collect::keep_results_ns`]. Such a cluster begins with the newest lane
+/// version.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OddSetting {
+    /// A minority has another setting.
+    OfMinority {
+        /// Their setting, in ns.
+        keep_ns: u64,
+    },
+    /// All members are restarted with a higher setting.
+    Raised {
+        /// That setting, in ns.
+        keep_ns: u64,
+    },
+}
 
 /// What comes back from snapshots in a run, besides its other faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -242,7 +269,11 @@ pub struct Plan {
     pub every_ns: u64,
     /// Longest duration of a fault such as a cut or a pause, in ns.
     pub lasts_ns: u64,
-    /// A wall clock jumps within this range, in ns.
+    /// What the wall clocks do.
+    pub clocks: Clocks,
+    /// How the settings of the members differ, if they do.
+    pub odd_setting: Option<OddSetting>,
+    /// If all wall clocks jump, they do so within this range, in ns.
     pub jumps_ns: u64,
     /// Faults that occur, each with its weight.
     pub faults: Vec<(Fault, u64)>,
@@ -317,7 +348,7 @@ impl Plan {
             Scenario::Bulk => Self::bulk(&mut random),
             Scenario::Functions => Self::functions(&mut random),
             Scenario::Contention => Self::contention(&mut random),
-            Scenario::Lasting => return Self::lasting(&mut random),
+            Scenario::Lasting => return Self::lasting(&mut random).with_differences(seed),
         };
 
         let plan = Self { collect, ..plan };
@@ -351,7 +382,39 @@ impl Plan {
             5..15 => plan.with_more_faults(seed).with_slow_answers(&mut random),
             _ => plan.with_more_faults(seed),
         };
-        if scenario == Scenario::Functions { plan.with_features(seed) } else { plan }
+        let plan = if scenario == Scenario::Functions { plan.with_features(seed) } else { plan };
+        if plan.has_one_cut { plan } else { plan.with_differences(seed) }
+    }
+
+    /// Draws how the clocks and the settings of the nodes differ.
+    fn with_differences(self, seed: u64) -> Self {
+        let mut random = Random::new(seed, Concern::Plan, 950);
+        let is_lasting = self.lasting_faults.is_some();
+        let clocks = match random.below(10) {
+            _ if self.features.contains(&Feature::RareSchedule) => Clocks::AllJump,
+            0..4 => Clocks::SomeWrong,
+            4..7 if !is_lasting => Clocks::AllJump,
+            _ => Clocks::Right,
+        };
+
+        let keep_ns = self.collect.keep_results_ns;
+        let may_raise = !is_lasting && self.snapshots.is_none() && keep_ns < SECOND;
+        let odd_setting = match random.below(10) {
+            _ if clocks == Clocks::AllJump || self.scenario == Scenario::Log => None,
+            0..5 if may_raise => Some(OddSetting::Raised { keep_ns: 10 * keep_ns }),
+            _ if self.members == 1 => None,
+            5..7 => Some(OddSetting::OfMinority { keep_ns: 0 }),
+            7 => Some(OddSetting::OfMinority { keep_ns: 10 * keep_ns }),
+            _ => None,
+        };
+        let plan = Self { clocks, odd_setting, ..self };
+        if odd_setting.is_none() || plan.lease_ms >= LEASE_MS_DEFAULT {
+            return plan;
+        }
+
+        // A setting shows only if a key is used again after its records are trimmed.
+        let collect = Collect { safe_point_ns: 5 * MILLI, fold_ns: 5 * MILLI, ..plan.collect };
+        Self { collect, lease_ms: 60, asked_later_chance: 500_000, ..plan }
     }
 
     /// Draws the features of a run with functions.
@@ -640,6 +703,8 @@ impl Plan {
             asked_later_chance: 100_000,
             lists_cells: false,
             features: Vec::new(),
+            clocks: Clocks::Right,
+            odd_setting: None,
             jumps_ns: 20 * SECOND,
             replacements: 0,
             resizes: false,

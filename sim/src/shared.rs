@@ -28,6 +28,8 @@ pub struct Shared {
     folded: RefCell<BTreeMap<NodeId, SeqNum>>,
     /// The address of the sequencer that has opened each epoch.
     openers: RefCell<BTreeMap<Epoch, SocketAddr>>,
+    /// When the sequencer of each epoch has ordered the log up to a position.
+    ordered_at: RefCell<BTreeMap<(Epoch, SeqNum), u64>>,
 }
 
 /// A machine that wants to be woken.
@@ -79,6 +81,18 @@ impl Shared {
     /// Notes that the sequencer at this address has opened an epoch. Returns the one that was the first.
     pub fn note_opened(&self, epoch: Epoch, address: SocketAddr) -> SocketAddr {
         *self.openers.borrow_mut().entry(epoch).or_insert(address)
+    }
+
+    /// Notes that the sequencer of an epoch has ordered the log up to here by now.
+    pub fn note_ordered(&self, epoch: Epoch, upto: SeqNum) {
+        self.ordered_at.borrow_mut().entry((epoch, upto)).or_insert(self.now());
+    }
+
+    /// The true time at which a record was ordered, in ns.
+    #[must_use]
+    pub fn ordered_at(&self, epoch: Epoch, seq: SeqNum) -> Option<u64> {
+        let ordered_at = self.ordered_at.borrow();
+        ordered_at.range((epoch, seq)..=(epoch, SeqNum::MAX)).next().map(|(_, at)| *at)
     }
 
     /// The position up to which enough storage nodes for a quorum have folded the log. The log may begin

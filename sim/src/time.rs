@@ -1,5 +1,10 @@
 //! Virtual time, in ns since the beginning of a run.
 
+use std::cell::Cell;
+use std::rc::Rc;
+
+use crate::random::Random;
+
 /// A microsecond.
 pub const MICRO: u64 = 1_000;
 /// A millisecond.
@@ -7,7 +12,51 @@ pub const MILLI: u64 = 1_000_000;
 /// A second.
 pub const SECOND: u64 = 1_000_000_000;
 
-/// A machine's clock. The clock has an offset, and runs fast or slow.
+/// A day.
+pub const DAY: u64 = 86_400 * SECOND;
+
+/// A wall clock that is right may still be this far off, in ns.
+pub const RIGHT_WITHIN_NS: u64 = 200 * MILLI;
+
+/// Each run begins this long after 1970, so that clocks can be behind. That is a Thursday, and the first of a
+/// month.
+const BEGIN_NS: u64 = 273 * DAY + SECOND;
+
+/// A machine's clock for the time since 1970. Clones are handles to the same clock.
+#[derive(Clone, Debug, Default)]
+pub struct WallClock(Rc<Cell<Skew>>);
+
+/// How wrong a wall clock is.
+#[derive(Clone, Copy, Debug, Default)]
+struct Skew {
+    since: u64,
+    /// How far the clock was ahead then, in ns.
+    ahead_ns: i64,
+    drift_ppm: i64,
+}
+
+impl WallClock {
+    /// The true time since 1970 at this moment of a run, in ns.
+    #[must_use]
+    pub const fn true_ns(now: u64) -> u64 {
+        BEGIN_NS + now
+    }
+
+    /// The time that the clock shows at this moment, in ns since 1970.
+    #[must_use]
+    pub fn time_ns(&self, now: u64) -> u64 {
+        let Skew { since, ahead_ns, drift_ppm } = self.0.get();
+        let gained_ns = (now.saturating_sub(since) / MICRO).cast_signed() * drift_ppm / 1000;
+        Self::true_ns(now).saturating_add_signed(ahead_ns + gained_ns)
+    }
+
+    /// Sets the clock ahead of the true time, and lets it gain time from now on. Both may be negative.
+    pub fn set(&self, now: u64, ahead_ns: i64, drift_ppm: i64) {
+        self.0.set(Skew { since: now, ahead_ns, drift_ppm });
+    }
+}
+
+/// A machine's monotonic clock. The clock has an offset, and runs fast or slow.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
     /// How far the clock is ahead of the true time, in ns.
@@ -17,6 +66,12 @@ pub struct Clock {
 }
 
 impl Clock {
+    /// Draws the clock of a machine.
+    pub fn draw(random: &mut Random) -> Self {
+        let ahead_ns = random.below(10 * SECOND);
+        Self { ahead_ns, drift_ppm: random.below(400).cast_signed() - 200 }
+    }
+
     /// The time that the clock shows at this true time.
     #[must_use]
     pub fn local_time(self, true_ns: u64) -> u64 {

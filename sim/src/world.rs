@@ -1,6 +1,7 @@
 //! The simulated cluster of one run: machines, network, disks and clocks. Everything happens in events, which
 //! one thread handles one after another.
 
+mod clocks;
 mod damage;
 mod faults;
 mod links;
@@ -29,9 +30,10 @@ use crate::net::{Host, Net, NetCounts};
 use crate::plan::{Fault, Plan, Scenario};
 use crate::random::{Concern, Random};
 use crate::shared::Shared;
-use crate::time::{Clock, MILLI, SECOND};
+use crate::time::{Clock, MILLI};
 use crate::work::functions::FunctionWork;
 use crate::work::log::LogWork;
+use clocks::WallClocks;
 use members::Members;
 use progress::Progress;
 use snapshots::Snapshot;
@@ -166,6 +168,7 @@ pub(crate) struct World {
     /// All storage nodes: the initial members, and then the spares.
     storage: Vec<StorageHost>,
     members: Members,
+    clocks: WallClocks,
     snapshot: Snapshot,
     /// Set while there are faults that stay.
     progress: Option<Progress>,
@@ -214,6 +217,10 @@ enum Event {
     Snapshot,
     /// Faults that stay begin, or the progress under them is judged.
     Progress,
+    /// A wall clock is disturbed.
+    Clock,
+    /// The members are set to keep results for longer.
+    RaiseSetting,
 }
 
 /// A later step of a fault.
@@ -281,6 +288,18 @@ enum Traced {
     Snapshot = 5000,
 }
 
+/// Writes the new cluster into the metadata store.
+fn found_cluster(env: &Env, plan: &Plan) {
+    let first_members: Vec<_> = (1..).take(plan.members).map(NodeId).collect();
+    let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
+    assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
+    // Otherwise a sequencer activates that version at its first poll, often after the last fault.
+    if !plan.features.is_empty() || plan.lasting_faults.is_some() || plan.odd_setting.is_some() {
+        let raised = cluster::raise_version(&env.meta, Epoch(0), Versions::OURS.newest());
+        assert!(raised.is_ok(), "a new cluster can have the newest lane version");
+    }
+}
+
 impl World {
     pub(crate) fn new(seed: u64, plan: Plan) -> Self {
         let shared = Rc::new(Shared::with_members(plan.fewest_members()));
@@ -294,33 +313,24 @@ impl World {
             }
         };
 
-        let mut clocks = Random::new(seed, Concern::Clock, u64::MAX);
-        let net = env.net.clone();
-        let mut identity = move |machine: usize, node| {
-            let clock = Clock {
-                ahead_ns: clocks.below(10 * SECOND),
-                drift_ppm: i64::try_from(clocks.below(400)).unwrap_or(0) - 200,
-            };
+        let mut clocks = WallClocks::new(seed);
+        let mut random = Random::new(seed, Concern::Clock, u64::MAX);
+        let mut identity = |machine: usize, role, node| {
+            let clock = Clock::draw(&mut random);
             let host = Host(u32::try_from(machine + 1).unwrap_or(0));
-            net.set_zone(host, machine % ZONES);
-            Identity { machine, node, host, clock }
+            env.net.set_zone(host, machine % ZONES);
+            let wall_clock = clocks.add(role, node);
+            Identity { machine, node: NodeId(node), host, clock, wall_clock }
         };
 
-        let first_members: Vec<_> = (1..).take(plan.members).map(NodeId).collect();
-        let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
-        assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
-        // Otherwise a sequencer activates that version at its first poll, often after the last fault.
-        if !plan.features.is_empty() || plan.lasting_faults.is_some() {
-            let raised = cluster::raise_version(&env.meta, Epoch(0), Versions::OURS.newest());
-            assert!(raised.is_ok(), "a new cluster can have the newest lane version");
-        }
+        found_cluster(&env, &plan);
 
         // The ids of storage nodes begin at 1, those of sequencers at 11, and those of engines at 21.
         let (mut storage, mut sequencers, mut engines) = (Vec::new(), Vec::new(), Vec::new());
         let members = Members::new(seed, &plan);
         for (machine, node) in Members::storage_machines(&plan).zip(1..) {
             let drive = Drive::new(env.shared.clone(), machine, seed, plan.disk.clone());
-            let identity = identity(machine, NodeId(node));
+            let identity = identity(machine, "storage node", node);
             storage.push(StorageHost::new(
                 env.clone(),
                 identity,
@@ -330,12 +340,12 @@ impl World {
         }
 
         for (machine, node) in plan.sequencer_machines().zip(11..) {
-            let identity = identity(machine, NodeId(node));
+            let identity = identity(machine, "sequencer", node);
             sequencers.push(SequencerHost::new(env.clone(), identity, plan.clone()));
         }
 
         for (number, node) in (0..plan.engines).zip(21..) {
-            let identity = identity(plan.engine_machines().start + number, NodeId(node));
+            let identity = identity(plan.engine_machines().start + number, "engine", node);
             engines.push(EngineHost::new(env.clone(), identity, number, &plan, work.clone()));
         }
 
@@ -348,6 +358,7 @@ impl World {
             scheduled: 0,
             storage,
             members,
+            clocks,
             snapshot: Snapshot::None,
             progress: None,
             sequencers,
@@ -371,6 +382,7 @@ impl World {
 
         let first_fault = self.plan.settle_ns + self.chaos.below(2 * self.plan.every_ns);
         self.schedule(first_fault, Event::Fault);
+        self.begin_clocks();
         self.begin_replacing();
         self.begin_snapshots();
         if self.plan.lasting_faults.is_some() {
@@ -457,6 +469,8 @@ impl World {
             Event::Replace => self.replace(),
             Event::Snapshot => self.continue_snapshot(),
             Event::Progress => self.look_at_progress(),
+            Event::Clock => self.continue_clocks(),
+            Event::RaiseSetting => self.raise_setting(),
         }
     }
 

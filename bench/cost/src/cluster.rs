@@ -43,6 +43,8 @@ struct Cluster {
     machine: StandIn,
     began: Instant,
     clock: Duration,
+    /// What the clocks of the members show, in ns.
+    shown_ns: Rc<Cell<u64>>,
     _folder: tempfile::TempDir,
 }
 
@@ -73,10 +75,12 @@ impl Cluster {
 
         let version = Versions::OURS.newest();
         let mut addresses = Addresses { version, ..Addresses::default() };
-        let mut members = Vec::new();
+        let (mut members, shown_ns) = (Vec::new(), Rc::new(Cell::new(0)));
         for node in MEMBERS {
             let config = RoleConfig::new(folder.path().join(node.to_string()), node, CLUSTER);
             let mut member = start_member(config, transport(), &reactor, &meta)?;
+            let shown_ns = Rc::clone(&shown_ns);
+            member.use_clock(move || shown_ns.get());
             addresses.storage.push((node, Some(member.endpoint_mut().listen(ANY_PORT)?)));
             members.push(member);
         }
@@ -104,6 +108,7 @@ impl Cluster {
             machine,
             began,
             clock,
+            shown_ns,
             _folder: folder,
         };
         cluster.run_until("lanes over RDMA", |cluster| {
@@ -187,6 +192,7 @@ impl Cluster {
             engine.turn(now_ns);
         }
 
+        self.shown_ns.set(now_ns);
         let now = Now { mono_ns: now_ns, wall_ns: now_ns };
         self.sequencer.turn(now)?;
         while let Some(request) = self.sequencer.next_request() {
@@ -242,6 +248,7 @@ fn sequencer_options() -> halfmoon_sequencer::Options {
         safe_point_period_ns: halfmoon_order::leases::SAFE_POINT_PERIOD_NS,
         suspect_ms: halfmoon_sequencer::SUSPECT_MS_DEFAULT,
         versions: Versions::OURS,
+        settings: Vec::new(),
     }
 }
 

@@ -4,7 +4,7 @@
 //! At each *check*, the engine asks all members and sequencers how far they are, and judges their answers to
 //! earlier checks. Checks are counted, and not timed. So an engine that was paused blames nobody for that.
 
-use halfmoon_wire::health::{Fitness, Standing};
+use halfmoon_wire::health::{EngineCheck, Standing};
 use halfmoon_wire::{Message, NodeId, NodeStatus, SeqNum, broken};
 
 use crate::core::Member;
@@ -31,6 +31,8 @@ pub struct Findings {
     pub must_stand_aside: Option<bool>,
     /// The other nodes that stand still.
     pub stalls: Vec<(NodeId, Stall)>,
+    /// The clocks and the settings that differ, in the words of the sequencer.
+    pub differences: Vec<String>,
 }
 
 /// Why an engine cannot commit.
@@ -69,7 +71,7 @@ pub enum Stall {
 #[derive(Default)]
 pub(crate) struct Watch {
     /// What the sequencers have yet to be told.
-    pub(crate) untold: Option<Fitness>,
+    pub(crate) untold: Option<EngineCheck>,
     /// The last answer of the sequencer with the highest epoch.
     standing: Option<(NodeId, Standing)>,
     unanswered: Streak,
@@ -117,9 +119,9 @@ impl Log {
         watch.findings(&outboxes.members)
     }
 
-    /// Tells all sequencers whether this engine can work.
-    pub fn tell_fitness(&self, fitness: Fitness) {
-        self.0.watch.borrow_mut().untold = Some(fitness);
+    /// Tells all sequencers whether this engine can work, and its clock and settings.
+    pub fn tell_fitness(&self, check: EngineCheck) {
+        self.0.watch.borrow_mut().untold = Some(check);
     }
 }
 
@@ -178,7 +180,8 @@ impl Watch {
         let slow = self.standing.as_ref().filter(|(_, standing)| standing.is_slow);
         stalls.extend(slow.map(|(sequencer, _)| (*sequencer, Stall::Slow)));
         let must_stand_aside = self.standing.as_ref().map(|(_, it)| it.must_stand_aside);
-        Findings { blockage, needs_other_sequencer, must_stand_aside, stalls }
+        let differences = self.standing.iter().flat_map(|(_, it)| it.problems.clone()).collect();
+        Findings { blockage, needs_other_sequencer, must_stand_aside, stalls, differences }
     }
 
     fn blockage(&self, members: &[Member]) -> Option<Blockage> {

@@ -37,7 +37,7 @@ use crate::{Attempt, Object, Ops, ProtocolResult, Stop, halfmoon_read, watch};
 /// How far ahead a repeated attempt may take its time, in ns. It so comes before the waiters.
 pub const RESERVE_AHEAD_NS: u64 = 1_000_000_000;
 /// A pace that is further ahead than this, in ns, comes from a wrong clock, and does not count.
-const PACE_WRONG_NS: u64 = 60 * RESERVE_AHEAD_NS;
+pub const PACE_WRONG_NS: u64 = 60 * RESERVE_AHEAD_NS;
 /// The most time that a line makes up for after a late start, in ns. Timers are always a little late.
 const CATCH_UP_MAX_NS: u64 = 10_000_000;
 /// The most turns of one line that are under way at once. Each has its root's input.
@@ -348,6 +348,18 @@ pub async fn last_start_ns<O: Ops>(
 ) -> ProtocolResult<Option<u64>, O> {
     let pace = halfmoon_read::last_written(ops, &line.pace(), at).await?;
     Ok(pace.and_then(|pace| pace.value?.to_vec().try_into().ok()).map(u64::from_le_bytes))
+}
+
+/// Whether a timer has the time of the next start that the pace of its line allows. If not, the pace comes
+/// from a wrong clock, or another timer has replaced this one.
+pub async fn is_next_start<O: Ops>(
+    ops: &O,
+    timer: LineMark,
+    interval_ns: u64,
+    at: SeqNum,
+    now_ns: u64,
+) -> ProtocolResult<bool, O> {
+    Ok(next_start(ops, timer.line, interval_ns, at, now_ns).await?.at_ns == timer.at_ns)
 }
 
 /// The next start that the pace of a line allows, as of the position `at`.

@@ -67,9 +67,11 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Ends this round, after [`Self::reach_end_of_round`]. It stops with [`Stop::Asleep`] if that succeeds.
+    /// `now_ns` is the time of the log, as far as the engine knows.
     pub async fn next_round(
         &mut self,
         input: O::Value,
+        now_ns: u64,
         suspension: Suspension,
     ) -> ProtocolResult<std::convert::Infallible, O> {
         let Identity { lineage, run, horizon, .. } = self.identity;
@@ -95,7 +97,10 @@ impl<O: Ops> Attempt<O> {
             if was_told || halfmoon_wire::broken!(RoundForgetsCancel) {
                 self.carried.cancellation = Cancellation::None;
             }
-            let at_ns = self.ops.timestamp(horizon, at).await.map_err(Stop::Ops)?;
+            // The next round must not wait for a wrong time that this one has seen.
+            let seen_ns = self.ops.timestamp(horizon, at).await.map_err(Stop::Ops)?;
+            let waits = halfmoon_wire::broken!(RoundWaitsForWrongTime);
+            let at_ns = if waits { seen_ns } else { seen_ns.min(now_ns) };
             self.suspend(Rest::Delayed { at_ns }, suspension.clone(), at, Vec::new()).await?;
             self.check_round_is_over().await?;
         }

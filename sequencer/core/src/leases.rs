@@ -415,11 +415,7 @@ impl Leases {
         }
 
         self.last_safe_point_ns = now_ns;
-        Some(SafePoint {
-            safe_point: safe_point.max(current.safe_point),
-            start: start.max(current.start),
-            ..current
-        })
+        Some(SafePoint::new(safe_point.max(current.safe_point), start.max(current.start)))
     }
 
     /// Lists the engines that have a lease.

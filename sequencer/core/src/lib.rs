@@ -12,6 +12,9 @@
 //! - [`recovery`]: begins an epoch: chooses the log that the epoch continues, and builds the tables from it.
 //! - [`takeover`]: decides when a standby takes over, and when the active sequencer gives way.
 //! - [`desertion`]: decides when a standby takes over because no engine can use the active sequencer.
+//! - [`clock`]: makes the time of the log from the clocks of the members.
+//! - [`retention`]: decides how long results are kept.
+//! - [`comparison`]: names the clocks and the settings that differ between nodes.
 //! - [`commit`]: knows how far a quorum of storage nodes has flushed the log.
 //! - [`folds`]: knows how far storage nodes have folded the log into their state stores, and so how far the
 //!   log can be trimmed.
@@ -29,7 +32,9 @@
 #![forbid(unsafe_code)]
 
 pub mod audit;
+pub mod clock;
 pub mod commit;
+pub mod comparison;
 pub mod desertion;
 pub mod fitness;
 pub mod folds;
@@ -38,6 +43,7 @@ pub mod leases;
 mod logged;
 pub mod order;
 pub mod recovery;
+pub mod retention;
 pub mod sources;
 mod tags;
 pub mod tails;

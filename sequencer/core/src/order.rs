@@ -12,11 +12,12 @@
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::{
     AppendView, Condition, Epoch, Evict, Incarnation, LocalId, NewRecord, NodeId, Open, Origin,
-    RecordKind, RecordRef, Refusal, SafePoint, SeqNum, Tag, TagPlace, broken,
+    RecordKind, RecordRef, Refusal, Retention, SafePoint, SeqNum, Tag, TagPlace, broken,
 };
 use rustc_hash::FxHashMap;
 
 use crate::logged::LoggedIds;
+use crate::retention;
 use crate::tags::{AtPlace, TableSizes, TagState, Tags};
 use crate::window::Window;
 
@@ -100,6 +101,8 @@ pub struct Order {
     /// The safe point at the end of the stream, committed or not. Appends are judged by it. That is safe,
     /// because a later record cannot be committed unless the record of the safe point is.
     latest_safe_point: SafePoint,
+    /// The timestamp of that safe point's record.
+    latest_safe_point_ns: u64,
     /// The moves of the safe point that are not committed, in order.
     uncommitted: Vec<SafePointMove>,
     /// The committed safe point. All other nodes use this one.
@@ -148,6 +151,7 @@ impl Order {
             engines: FxHashMap::default(),
             forgotten_evictions: SeqNum::ZERO,
             latest_safe_point: NO_SAFE_POINT,
+            latest_safe_point_ns: 0,
             uncommitted: Vec::new(),
             committed_safe_point: NO_SAFE_POINT,
             places: Vec::new(),
@@ -181,6 +185,19 @@ impl Order {
     #[must_use]
     pub const fn latest_safe_point(&self) -> SafePoint {
         self.latest_safe_point
+    }
+
+    /// The timestamp of the last record; 0 if the log is empty.
+    #[must_use]
+    pub const fn time_ns(&self) -> u64 {
+        self.time_ns
+    }
+
+    /// The retention for a safe point at `now_ns`, if results are to be kept for `keep_ns`.
+    #[must_use]
+    pub fn next_retention(&self, now_ns: u64, keep_ns: u64) -> Retention {
+        let last = self.latest_safe_point.retention.unwrap_or(Retention::new(keep_ns));
+        retention::next(last, self.latest_safe_point_ns, keep_ns, stamp(self.time_ns, now_ns))
     }
 
     /// The committed safe point.
@@ -336,7 +353,7 @@ impl Order {
         if self.safe_point_after_move(to) == self.latest_safe_point {
             return None;
         }
-        self.note_safe_point(self.next, to);
+        self.note_safe_point(self.next, to, stamp(self.time_ns, now_ns));
         let payload = self.latest_safe_point.to_bytes();
         Some(self.push_own_record(now_ns, RecordKind::SafePoint, &payload, window))
     }
@@ -397,7 +414,7 @@ impl Order {
             }
             RecordKind::SafePoint => {
                 let to = SafePoint::parse(record.payload()).map_err(payload_error)?;
-                self.note_safe_point(seq, to);
+                self.note_safe_point(seq, to, record.time_ns());
             }
         }
 
@@ -419,13 +436,17 @@ impl Order {
         let safe_point = self.latest_safe_point.safe_point.max(to.safe_point);
         // Everything from the safe point on may still be needed.
         let start = self.latest_safe_point.start.max(to.start.min(safe_point.prev()));
-        SafePoint::new(safe_point, start)
+        SafePoint {
+            safe_point,
+            start,
+            retention: to.retention.or(self.latest_safe_point.retention),
+        }
     }
 
-    /// Notes that the record at `seq` moves the safe point.
-    fn note_safe_point(&mut self, seq: SeqNum, to: SafePoint) {
+    /// Notes that the record at `seq`, with this timestamp, moves the safe point.
+    fn note_safe_point(&mut self, seq: SeqNum, to: SafePoint, time_ns: u64) {
         let latest = self.safe_point_after_move(to);
-        self.latest_safe_point = latest;
+        (self.latest_safe_point, self.latest_safe_point_ns) = (latest, time_ns);
         self.uncommitted.push(SafePointMove { record: seq, to: latest });
         self.tags.trim(if broken!(TagBeginsAnewEarly) { latest.safe_point } else { latest.start });
         if broken!(StartUncommitted) {

@@ -263,8 +263,9 @@ impl Recovery {
         self.sealed.keys().copied()
     }
 
-    /// Writes the opening record once the whole log is read. `None` before that.
-    pub fn open(&mut self, now_ns: u64) -> Option<Recovered> {
+    /// Writes the opening record once the whole log is read. `None` before that. `time_ns` gets the
+    /// timestamp of the last record, and returns the time now.
+    pub fn open(&mut self, time_ns: impl FnOnce(u64) -> u64) -> Option<Recovered> {
         let members = self.member_sets.last()?.clone();
         let reading = self.reading.take_if(|reading| reading.is_complete())?;
         let Reading { node: source, learner, known_before, .. } = reading;
@@ -276,7 +277,7 @@ impl Recovery {
             order.note_trimmed(oldest.first);
         }
 
-        let opening = order.open(now_ns, &Open { members }, &mut window);
+        let opening = order.open(time_ns(order.time_ns()), &Open { members }, &mut window);
         history.push(EpochStart { epoch: self.epoch, first: opening });
         Some(Recovered { order, window, history, opening, source, known_before })
     }

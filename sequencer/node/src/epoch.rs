@@ -5,7 +5,7 @@ use halfmoon_order::{
     Window,
 };
 use halfmoon_transport::LaneId;
-use halfmoon_wire::version::SEVERAL_HEIRS;
+use halfmoon_wire::version::{CLOCKS, SEVERAL_HEIRS};
 use halfmoon_wire::{
     AppendView, EpochStart, Incarnation, LocalId, Message, NodeId, Refusal, SeqNum,
 };
@@ -31,6 +31,12 @@ pub(crate) struct OpenEpoch {
     pub(crate) tails: Tails<TailAsker>,
     pub(crate) commit: Commit,
     pub(crate) folds: Folds,
+    /// The time of the log in this turn, in ns since 1970.
+    pub(crate) time_ns: u64,
+    /// How long the members agree to keep results, in ns. `None`: too few have said so.
+    pub(crate) keep_ns: Option<u64>,
+    /// Whether all nodes can read a safe point with a retention.
+    has_retention: bool,
     /// The last progress that storage nodes were told.
     told_progress: Progress,
     next_progress_at_ns: u64,
@@ -92,6 +98,9 @@ impl OpenEpoch {
         }
 
         Self {
+            time_ns: order.time_ns(),
+            keep_ns: None,
+            has_retention: order.latest_safe_point().retention.is_some(),
             order,
             window,
             sources: Sources::new(options.fan_out),
@@ -152,6 +161,7 @@ impl OpenEpoch {
         if version >= SEVERAL_HEIRS {
             self.leases.allow_several_heirs();
         }
+        self.has_retention |= version >= CLOCKS;
     }
 
     /// Returns the message that tells a node about this epoch and its log.
@@ -171,13 +181,12 @@ impl OpenEpoch {
     /// Judges an append. Returns the refusal, if it is refused.
     pub(crate) fn append(
         &mut self,
-        now: Now,
         engine: NodeId,
         incarnation: Incarnation,
         append: &AppendView<'_>,
         counts: &mut Snapshot,
     ) -> Option<Refusal> {
-        match self.order.append(now.wall_ns, engine, incarnation, append, &mut self.window) {
+        match self.order.append(self.time_ns, engine, incarnation, append, &mut self.window) {
             Verdict::Ordered(_) => counts.ordered += 1,
             Verdict::Duplicate => counts.duplicates += 1,
             Verdict::Refused(refusal) => {
@@ -251,7 +260,7 @@ impl OpenEpoch {
                 heirs = ?evict.heirs.iter().map(|(heir, _)| heir.0).collect::<Vec<_>>(),
                 "engine evicted"
             );
-            let seq = self.order.evict(now.wall_ns, &evict, &mut self.window);
+            let seq = self.order.evict(self.time_ns, &evict, &mut self.window);
             self.leases.note_evicted(&evict, seq);
             counts.evictions += 1;
         }
@@ -268,8 +277,10 @@ impl OpenEpoch {
             has_copy: self.folds.has_copy(),
         };
         let current = self.order.latest_safe_point();
-        if let Some(next) = self.leases.next_safe_point(now.mono_ns, current, log) {
-            self.order.move_safe_point(now.wall_ns, next, &mut self.window);
+        if let Some(mut next) = self.leases.next_safe_point(now.mono_ns, current, log) {
+            let keep_ns = self.keep_ns.filter(|_| self.has_retention);
+            next.retention = keep_ns.map(|ns| self.order.next_retention(self.time_ns, ns));
+            self.order.move_safe_point(self.time_ns, next, &mut self.window);
         }
     }
 }

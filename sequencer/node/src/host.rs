@@ -3,7 +3,9 @@
 
 use std::num::NonZeroUsize;
 
+pub use halfmoon_order::clock::Now;
 use halfmoon_order::{EngineStatus, ReadProgress, RecoveryError};
+use halfmoon_wire::health::Setting;
 use halfmoon_wire::{Epoch, Incarnation, NodeId, SeqNum, Versions};
 
 /// The settings of a sequencer.
@@ -34,6 +36,8 @@ pub struct Options {
     pub suspect_ms: u32,
     /// The versions that this node speaks.
     pub versions: Versions,
+    /// The settings that all sequencers should have in common. The status names those that differ.
+    pub settings: Vec<Setting>,
 }
 
 /// An epoch that this sequencer has taken, and now begins.
@@ -66,15 +70,6 @@ pub struct ActiveSequencer {
     pub node: NodeId,
     /// The sequencer's address, if it has published one.
     pub address: Option<String>,
-}
-
-/// The time on two clocks.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Now {
-    /// The time on a clock that never goes back, in ns.
-    pub mono_ns: u64,
-    /// The time since 1970, in ns.
-    pub wall_ns: u64,
 }
 
 /// What the host must do with the metadata store, and how it answers.

@@ -1,12 +1,13 @@
-//! Metrics of the members of the log, as the active sequencer sees them, and of the problems that the
-//! metadata store has or shows.
+//! Metrics of the members of the log and of the clocks of all nodes, as the active sequencer sees them, and
+//! of the problems that the metadata store has or shows.
 
 use std::fmt::Write as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError, TryLockError};
 
+use halfmoon_order::comparison::NodeReport;
 use halfmoon_transport::metrics::describe;
-use halfmoon_wire::{NodeId, SeqNum};
+use halfmoon_wire::{NodeId, Role, SeqNum};
 
 /// A storage node that is a member of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +24,8 @@ pub struct Member {
 #[derive(Default, Debug)]
 pub struct MembersGauge {
     members: Mutex<Vec<Member>>,
+    /// How far the clock of each node is ahead, in ns.
+    clocks: Mutex<Vec<(Role, NodeId, i64)>>,
     problems: AtomicUsize,
 }
 
@@ -30,13 +33,15 @@ impl MembersGauge {
     /// Notes the members. If another thread is reading them at the moment, this does nothing, because the
     /// main thread must not wait.
     pub(crate) fn note(&self, members: impl Iterator<Item = Member>) {
-        let mut known = match self.members.try_lock() {
-            Ok(known) => known,
-            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
-            Err(TryLockError::WouldBlock) => return,
-        };
-        known.clear();
-        known.extend(members);
+        replace_if_free(&self.members, members);
+    }
+
+    /// Notes the clocks in the same way.
+    pub(crate) fn note_clocks(&self, reports: &[NodeReport]) {
+        replace_if_free(
+            &self.clocks,
+            reports.iter().map(|it| (it.role, it.node, it.clock_ahead_ns)),
+        );
     }
 
     pub(crate) fn note_problems(&self, count: usize) {
@@ -66,6 +71,15 @@ impl MembersGauge {
             |member| member.durable.0,
         );
 
+        let name = "halfmoon_sequencer_clock_offset_seconds";
+        let help = "How far the clock of this node is ahead of the cluster's time; negative if it is behind.";
+        describe(&mut text, name, "gauge", help);
+        let clocks = self.clocks.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        for (role, node, ahead_ns) in clocks {
+            let (role, seconds) = (role.name(), ahead_ns as f64 / 1e9);
+            writeln!(text, "{name}{{node_role=\"{role}\",node=\"{node}\"}} {seconds:.3}").ok();
+        }
+
         let name = "halfmoon_sequencer_metadata_problems";
         let help =
             "Problems that the metadata store has or shows, such as a lost cluster or an old disk.";
@@ -73,6 +87,16 @@ impl MembersGauge {
         writeln!(text, "{name} {}", self.problems.load(Ordering::Relaxed)).ok();
         text
     }
+}
+
+fn replace_if_free<T>(known: &Mutex<Vec<T>>, new: impl Iterator<Item = T>) {
+    let mut known = match known.try_lock() {
+        Ok(known) => known,
+        Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+        Err(TryLockError::WouldBlock) => return,
+    };
+    known.clear();
+    known.extend(new);
 }
 
 #[cfg(test)]
@@ -104,5 +128,10 @@ mod tests {
 
         gauge.note(std::iter::empty());
         assert!(metrics().is_empty(), "a standby has no members");
+
+        let (role, node, settings) = (Role::Engine, NodeId(21), Vec::new());
+        gauge.note_clocks(&[NodeReport { role, node, clock_ahead_ns: -1_500_000_000, settings }]);
+        let line = "_clock_offset_seconds{node_role=\"engine\",node=\"21\"} -1.500\n";
+        assert!(gauge.to_prometheus().contains(line));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use halfmoon_order::Window;
+use halfmoon_order::comparison::NodeReport;
 use halfmoon_order::window::Span;
 use halfmoon_transport::lanes::LaneMap;
 use halfmoon_transport::{Carrier, Endpoint, LaneId, PeerLane, SendError, Shared, Transport};
@@ -40,6 +41,8 @@ pub(crate) struct Peer {
     /// The next record that the peer gets. `None` if it does not follow the stream.
     pub(crate) next_record: Option<SeqNum>,
     pub(crate) outbox: Outbox,
+    /// What the peer has last said about its clock and its settings.
+    pub(crate) report: Option<Box<NodeReport>>,
 }
 
 /// The stream messages of one turn. Most peers get the same ones, which are checksummed and copied once.
@@ -89,8 +92,8 @@ impl Peers {
 
     pub(crate) fn add(&mut self, lane: LaneId, hello: &Hello, version: u16) {
         let Hello { role, node, incarnation, .. } = *hello;
-        let peer =
-            Peer { role, node, incarnation, version, next_record: None, outbox: Outbox::default() };
+        let (next_record, outbox, report) = (None, Outbox::default(), None);
+        let peer = Peer { role, node, incarnation, version, next_record, outbox, report };
         self.map.insert(lane, peer);
         // The answer to an append waits for the storage nodes, so they get the stream before all other peers.
         let index = if role == Role::Storage { 0 } else { self.lanes.len() };

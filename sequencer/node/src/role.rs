@@ -1,5 +1,6 @@
 //! The sequencer role, without a thread, a clock or a metadata store.
 
+mod clocks;
 mod failover;
 mod health;
 mod heartbeats;
@@ -10,6 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use halfmoon_meta::marks::Mark;
+use halfmoon_order::comparison::NodeReport;
 use halfmoon_order::{LearnError, Recovered, Recovery, RecoveryError};
 use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
@@ -26,6 +28,7 @@ use crate::metrics::{Metrics, Snapshot};
 use crate::peers::{Delivery, Peers, StreamMessages};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
+use clocks::Clocks;
 use health::OwnHealth;
 use heartbeats::Heartbeats;
 
@@ -67,6 +70,7 @@ struct Core {
     /// `None` for a standby.
     heartbeats: Option<Heartbeats>,
     health: OwnHealth,
+    clocks: Clocks,
     /// The time at which the epoch may open, once the number of epochs in the log is known.
     opens_at_ns: Option<u64>,
     backoff: TakeoverBackoff,
@@ -154,6 +158,7 @@ impl<T: Transport> Role<T> {
             stage: Stage::Standby(Box::new(standby)),
             heartbeats: None,
             health: OwnHealth::default(),
+            clocks: Clocks::default(),
             opens_at_ns: None,
             backoff: TakeoverBackoff::default(),
             pending_read: None,
@@ -182,6 +187,7 @@ impl<T: Transport> Role<T> {
     /// Handles all messages that have arrived, orders the appends, and sends what waits for the peers.
     pub fn turn(&mut self, now: Now) -> Result<Turn, RoleError> {
         let core = &mut self.core;
+        core.keep_time(now);
         let polled = self.endpoint.poll(&mut |event| core.handle_event(now, event));
         core.pass_time(now);
         let has_dialled = core.dial_active(now, &mut self.endpoint);
@@ -198,7 +204,7 @@ impl<T: Transport> Role<T> {
 
         let has_more_to_forget =
             matches!(&core.stage, Stage::Open(open) if open.has_more_to_forget);
-        let more = polled.more || has_dialled || has_more_to_forget;
+        let more = polled.more || has_dialled || has_more_to_forget || core.clocks.has_answers();
         Ok(Turn { more, deadline_ns: core.deadline_ns(now) })
     }
 
@@ -304,6 +310,13 @@ impl<T: Transport> Role<T> {
         })
     }
 
+    /// The clocks and the settings of all nodes, as this sequencer has last compared them. A standby has
+    /// none.
+    #[must_use]
+    pub fn clocks(&self) -> &[NodeReport] {
+        &self.core.clocks.reports
+    }
+
     /// The status of this sequencer.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -379,7 +392,7 @@ impl Core {
 
         self.peers.add(lane, hello, version);
         if hello.role == WireRole::Storage {
-            return self.storage_up(hello.node, lane);
+            return self.storage_up(now, hello.node, lane);
         }
 
         if hello.role == WireRole::Sequencer {
@@ -396,10 +409,11 @@ impl Core {
     }
 
     /// Notes that the lane to a storage node is up.
-    fn storage_up(&mut self, node: NodeId, lane: LaneId) {
+    fn storage_up(&mut self, now: Now, node: NodeId, lane: LaneId) {
         self.storage_lanes.note_up(node, lane);
         if let Some(heartbeats) = &mut self.heartbeats {
             heartbeats.note_answer(node);
+            self.probe(now, lane);
             self.seal(lane);
         } else if matches!(&self.stage, Stage::Standby(standby) if standby.has_suspicion()) {
             self.ask_for_contact(lane);
@@ -513,10 +527,13 @@ impl Core {
             }
         }
 
-        while let Some((TailAsker { lane, token }, seq)) = open.tails.next_answer() {
+        // An answer to a probe may change the time that comes with the tail.
+        while !self.clocks.has_answers()
+            && let Some((TailAsker { lane, token }, seq)) = open.tails.next_answer()
+        {
             // An observer may be older than the active version.
             let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
-            let time_ns = (version >= halfmoon_wire::version::SEEDS).then_some(now.wall_ns);
+            let time_ns = (version >= halfmoon_wire::version::SEEDS).then_some(open.time_ns);
             self.peers.tell(lane, &Message::Tail { token, seq, time_ns });
         }
 
@@ -560,6 +577,7 @@ impl Core {
         );
         let mut open = OpenEpoch::new(recovered, self.members.clone(), &self.options, now);
         open.use_version(self.version);
+        open.keep_ns = self.clocks.keep.agreed_ns();
         let welcome = open.welcome();
 
         for lane in self.peers.lanes().to_vec() {

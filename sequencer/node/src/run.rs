@@ -11,6 +11,7 @@ use halfmoon_rdma::{Choice, Wire, wire};
 use halfmoon_reactor::{Reactor, ReactorError};
 use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{ListenError, TrafficGauge};
+use halfmoon_wire::health::Setting;
 use halfmoon_wire::{NodeId, Role as WireRole, Versions};
 
 use crate::host::{Now, Options, RoleError, Turn};
@@ -184,6 +185,7 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
         let at = clock.start + Duration::from_nanos(now.mono_ns);
         if config.traffic.update_if_due(at, || role.traffic(), role.lanes()) {
             config.members.note(role.members());
+            config.members.note_clocks(role.clocks());
         }
 
         note_turn(at.elapsed());
@@ -216,6 +218,10 @@ fn role_options(config: &Config, cluster: u128) -> Result<Options, RunError> {
         safe_point_period_ns: SAFE_POINT_PERIOD_NS,
         suspect_ms: config.suspect_ms,
         versions: config.versions,
+        settings: vec![
+            Setting::new("collect", config.collect),
+            Setting::new("replace_after_s", config.replace_after.as_secs()),
+        ],
     })
 }
 

@@ -11,6 +11,7 @@ use halfmoon_reactor::{Options, Reactor};
 use halfmoon_sequencer::{Config, RunError, run};
 use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, Event};
+use halfmoon_wire::health::{Health, ProbeAnswer};
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, NodeStatus, Role, SeqNum};
 
 /// The first sequencer.
@@ -56,6 +57,16 @@ fn run_storage_counting(
                     Message::Status(NodeStatus::default())
                 }
                 Message::Confirm { epoch, token } => Message::Confirmed { epoch, token },
+                Message::Health(Health::Probe(probe)) => {
+                    Message::Health(Health::ProbeAnswer(Box::new(ProbeAnswer {
+                        epoch: probe.epoch,
+                        asked_ns: probe.asked_ns,
+                        clock_ns: probe.asked_ns,
+                        log_time_ns: None,
+                        keep_results_ns: None,
+                        settings: Vec::new(),
+                    })))
+                }
                 Message::AskContact => Message::Contact { epoch: Epoch(0), silence_ns: u64::MAX },
                 Message::Progress { .. } | Message::Heartbeat { .. } | Message::Health(_) => return,
                 other => panic!("{other:?}"),

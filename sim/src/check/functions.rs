@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use halfmoon_wire::payload::{self, Body, Stored};
-use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SeqNum, tag};
+use halfmoon_wire::{InstanceId, RecordKind, RecordRef, SafePoint, SeqNum, tag};
 
 use super::Judge;
 use super::lineage::LineageLedger;
@@ -90,8 +90,12 @@ pub(crate) struct Ledger {
     commits: BTreeMap<InstanceId, SeqNum>,
     /// The highest time in the log, in ns since 1970.
     time_ns: u64,
-    /// How long results are kept, in ns.
+    /// How long most members are set to keep results at least, in ns.
     keep_results_ns: u64,
+    /// How much longer the last safe point promises to keep them, in ns.
+    raised_by_ns: u64,
+    /// The time of the log at that safe point.
+    safe_point_ns: u64,
     waits: WaitLedger,
     schedules: [ScheduleLedger; SCHEDULED.len()],
     lineages: LineageLedger,
@@ -170,6 +174,8 @@ impl Ledger {
             commits: BTreeMap::new(),
             time_ns: 0,
             keep_results_ns,
+            raised_by_ns: 0,
+            safe_point_ns: 0,
             waits: WaitLedger::default(),
             schedules: SCHEDULED.map(ScheduleLedger::of),
             lineages: LineageLedger::default(),
@@ -249,6 +255,9 @@ impl Ledger {
     pub(crate) fn judge_record(&mut self, record: &RecordRef<'_>) {
         let before_ns = self.time_ns;
         self.time_ns = before_ns.max(record.time_ns());
+        if record.kind() == RecordKind::SafePoint {
+            self.note_safe_point(record);
+        }
         self.schedules.iter_mut().for_each(|schedule| schedule.note_deployment(record));
         let Ok(entry) = payload::Entry::decode(record.payload()) else { return };
         if record.kind() != RecordKind::Data {
@@ -278,7 +287,7 @@ impl Ledger {
             let kept_until_ns = match result {
                 Stored::Inline(bytes) if bytes == PUT_OFF => 0,
                 Stored::Inline(_) | Stored::Large(_) => {
-                    record.time_ns().saturating_add(self.keep_results_ns)
+                    record.time_ns().saturating_add(self.keep_results_ns + self.raised_by_ns)
                 }
             };
             let found = self.waits.end_run(entry.instance, &reply);
@@ -288,6 +297,20 @@ impl Ledger {
                 entry.instance,
                 End { cursor: point.cursor, committed_at, reply, kept_until_ns, next_run_at: None },
             );
+        }
+    }
+
+    /// Notes how long a safe point promises to keep results. That holds for all that have not expired.
+    fn note_safe_point(&mut self, record: &RecordRef<'_>) {
+        let retention = SafePoint::parse(record.payload()).ok().and_then(|it| it.retention);
+        let by_ns = retention.map_or(0, |it| it.keep_ns.saturating_sub(self.keep_results_ns));
+        let before_ns = std::mem::replace(&mut self.raised_by_ns, by_ns);
+        let expired_ns = std::mem::replace(&mut self.safe_point_ns, self.time_ns);
+        if by_ns != before_ns {
+            let ends = self.runs.values_mut().flatten().flatten();
+            for end in ends.filter(|end| end.kept_until_ns > expired_ns) {
+                end.kept_until_ns = end.kept_until_ns - before_ns + by_ns;
+            }
         }
     }
 

@@ -3,6 +3,8 @@
 //! - If one engine has applied a record at a position, every engine applies the same record there, in this
 //!   and in every later epoch. So what is committed is never lost.
 //! - Positions are dense. Epochs never go back. Time goes back only when a wrong clock is corrected.
+//! - Unless all clocks jump, each record has the true time at which it was ordered, give or take a second.
+//!   The checks of keys, waits, rates and schedules go by these timestamps, and so by the true time.
 //! - An append is in the log at most once, and only as it was asked for.
 //! - The conditions of an append held when its record got its position. So no place in a tag is given twice.
 //! - An append that is answered is in the log, after everything that was answered before it began. An append
@@ -22,6 +24,7 @@ use rustc_hash::FxHashMap;
 
 use super::Judge;
 use crate::shared::Shared;
+use crate::time::{RIGHT_WITHIN_NS, SECOND, WallClock};
 pub use reads::KnownPart;
 
 /// The payload of an append begins with its name, which has this many bytes.
@@ -31,6 +34,8 @@ pub const NAME_BYTES: usize = 8;
 const AGREE: &str = "every engine applies the same log";
 const ONCE: &str = "an append is in the log at most once, as it was asked for";
 const DENSE: &str = "positions are dense, times and epochs grow";
+const TRUE_TIME: &str =
+    "the log has the true time, so no key expires and no wait ends early or late";
 const CONDITIONS: &str = "conditions hold where their record stands";
 const ANSWER: &str = "an answered append is where the answer says";
 const REAL_TIME: &str = "what began after an answer comes after it in the log";
@@ -66,6 +71,8 @@ pub struct History {
     epoch: Epoch,
     /// The time of the last record.
     time_ns: u64,
+    /// How far the time of the log may be behind the true time, in ns. `None`: it may be anything.
+    lag_max_ns: Option<u64>,
     evictions: Vec<Evict>,
     /// Whether clients announce every append by [`Self::ask`]. Functions do not announce theirs.
     are_announced: bool,
@@ -178,6 +185,7 @@ impl History {
             last_non_safe_point: SeqNum::ZERO,
             epoch: Epoch(0),
             time_ns: 0,
+            lag_max_ns: None,
             evictions: Vec::new(),
             are_announced: true,
             counts: LogCounts::default(),
@@ -188,6 +196,12 @@ impl History {
     #[must_use]
     pub fn of_functions(shared: Rc<Shared>, judge: Judge) -> Self {
         Self { are_announced: false, ..Self::new(shared, judge) }
+    }
+
+    /// Demands that the log is at most a second ahead of the true time, and at most a second more than this
+    /// behind it, in ns.
+    pub const fn expect_true_time(&mut self, lag_ns: u64) {
+        self.lag_max_ns = Some(lag_ns + SECOND + RIGHT_WITHIN_NS);
     }
 
     /// Counts of what happened to the log.
@@ -338,6 +352,18 @@ impl History {
         self.starts.push(LogStart { record: seq, after: new.start });
     }
 
+    /// Compares the timestamp of a record with the true time.
+    fn judge_time(&self, record: &RecordRef<'_>) {
+        let Some(lag_max_ns) = self.lag_max_ns else { return };
+        let (seq, time_ns) = (record.seq(), record.time_ns());
+        let true_ns = self.shared.ordered_at(record.epoch(), seq).map(WallClock::true_ns);
+        if !true_ns
+            .is_some_and(|ns| (ns - lag_max_ns..=ns + SECOND + RIGHT_WITHIN_NS).contains(&time_ns))
+        {
+            self.report(TRUE_TIME, format!("record {seq} has {time_ns}, and not {true_ns:?}"));
+        }
+    }
+
     /// Judges a record that no engine has applied before, and adds it to the log.
     fn extend(&mut self, record: &RecordRef<'_>) {
         let seq = record.seq();
@@ -352,6 +378,7 @@ impl History {
             self.report(DENSE, format!("record {seq}: an epoch begins with an opening record"));
         }
 
+        self.judge_time(record);
         (self.epoch, self.time_ns) = (record.epoch(), record.time_ns());
         let mut append = None;
         match record.kind() {

@@ -15,7 +15,7 @@ use crate::disk::Crash;
 use crate::net::{Host, SimTransport};
 use crate::plan::{Collect, Plan};
 use crate::random::{Concern, Random};
-use crate::time::{Clock, MICRO, MILLI, SECOND};
+use crate::time::{Clock, MICRO, MILLI, SECOND, WallClock};
 
 /// Duration of a look-up in the metadata store, in ns.
 const LOOK_UP_NS: RangeInclusive<u64> = 100 * MICRO..=3 * MILLI;
@@ -92,6 +92,7 @@ pub(crate) struct EngineProcess {
     pub(crate) executor: Executor,
     pub(crate) log: Log,
     pub(crate) state: State,
+    pub(crate) wall_clock: WallClock,
     pub(crate) trouble: Rc<Cell<Option<EngineTrouble>>>,
 }
 
@@ -130,6 +131,7 @@ pub(crate) struct EngineHost {
     node: NodeId,
     host: Host,
     clock: Clock,
+    wall_clock: WallClock,
     collect: Collect,
     look_up_every_ns: u64,
     work: Rc<dyn Work>,
@@ -151,7 +153,7 @@ impl EngineHost {
         plan: &Plan,
         work: Rc<dyn Work>,
     ) -> Self {
-        let Identity { machine, node, host, clock } = identity;
+        let Identity { machine, node, host, clock, wall_clock } = identity;
         Self {
             env,
             machine,
@@ -159,6 +161,7 @@ impl EngineHost {
             node,
             host,
             clock,
+            wall_clock,
             collect: plan.collect,
             look_up_every_ns: plan.marks().look_up_ns,
             work,
@@ -243,6 +246,7 @@ impl EngineHost {
             executor: driver.executor(),
             log: driver.log(),
             state: driver.state(),
+            wall_clock: self.wall_clock.clone(),
             trouble: Rc::clone(&self.trouble),
         };
 

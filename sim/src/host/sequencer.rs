@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
+use std::sync::atomic::Ordering;
 
 use halfmoon_meta::{
     ClusterError, ClusterInfo, MemberSet, NodeEntry, Publisher, cluster, marks, nodes,
@@ -10,7 +11,7 @@ use halfmoon_meta::{
 use halfmoon_sequencer::{
     ActiveSequencer, ClusterView, NewEpoch, Now, Options, Request, Role, RoleError,
 };
-use halfmoon_wire::{Epoch, Incarnation, NodeId, Role as WireRole, Versions};
+use halfmoon_wire::{Epoch, Incarnation, NodeId, Role as WireRole, SeqNum, Versions};
 
 use super::{CLUSTER, Env, Identity, Machine, TurnResult, listen_at};
 use crate::disk::Crash;
@@ -18,7 +19,7 @@ use crate::meta::SimMeta;
 use crate::net::{Host, SimTransport};
 use crate::plan::Plan;
 use crate::random::{Concern, Random};
-use crate::time::{Clock, MICRO, MILLI, SECOND};
+use crate::time::{Clock, MICRO, MILLI, WallClock};
 
 /// The longest time between two turns, in ns. It is the same as in a real sequencer.
 const SLEEP_MAX_NS: u64 = 20 * MILLI;
@@ -42,8 +43,7 @@ pub(crate) struct SequencerHost {
     clock: Clock,
     plan: Plan,
     random: Random,
-    /// How far the machine's wall clock is ahead of the true time, in ns.
-    wall_ahead_ns: u64,
+    wall_clock: WallClock,
     /// Until this time, the metadata store cannot be reached from here.
     cut_off_until: u64,
     process: Option<Process>,
@@ -107,7 +107,7 @@ enum StoreNews {
 
 impl SequencerHost {
     pub(crate) fn new(env: Env, identity: Identity, plan: Plan) -> Self {
-        let Identity { machine, node, host, clock } = identity;
+        let Identity { machine, node, host, clock, wall_clock } = identity;
         let random = Random::new(env.seed, Concern::Clock, machine as u64);
         Self {
             env,
@@ -117,7 +117,7 @@ impl SequencerHost {
             clock,
             plan,
             random,
-            wall_ahead_ns: SECOND,
+            wall_clock,
             cut_off_until: 0,
             process: None,
             twin: None,
@@ -158,16 +158,6 @@ impl SequencerHost {
         self.epochs
     }
 
-    /// Sets the machine's wall clock, so that it is ahead of the true time by this much.
-    pub(crate) fn set_wall_clock(&mut self, ahead_ns: u64) {
-        self.wall_ahead_ns = ahead_ns;
-    }
-
-    /// Puts the machine's wall clock forward to this time, if it is behind.
-    pub(crate) fn put_wall_clock_forward(&mut self, time_ns: u64) {
-        self.wall_ahead_ns += time_ns.saturating_sub(self.clocks().wall_ns);
-    }
-
     /// Cuts the machine off from the metadata store until this time.
     pub(crate) fn cut_off_from_meta(&mut self, until: u64) {
         self.cut_off_until = until;
@@ -193,8 +183,8 @@ impl SequencerHost {
 
     /// What the machine's clocks show.
     fn clocks(&self) -> Now {
-        let mono_ns = self.clock.local_time(self.env.now());
-        Now { mono_ns, wall_ns: mono_ns + self.wall_ahead_ns }
+        let now = self.env.now();
+        Now { mono_ns: self.clock.local_time(now), wall_ns: self.wall_clock.time_ns(now) }
     }
 
     /// Starts a process. Returns `None` if the metadata store has failed.
@@ -215,6 +205,7 @@ impl SequencerHost {
             safe_point_period_ns: self.plan.collect.safe_point_ns,
             suspect_ms: self.plan.suspect_ms,
             versions: Versions::OURS,
+            settings: Vec::new(),
         };
 
         let mut role = Role::new(env.transport(self.machine, self.host), options);
@@ -255,6 +246,10 @@ impl SequencerHost {
                 return None;
             }
         };
+
+        let metrics = process.role.metrics();
+        let [epoch, tail] = [&metrics.epoch, &metrics.tail].map(|it| it.load(Ordering::Relaxed));
+        self.env.shared.note_ordered(Epoch(epoch), SeqNum(tail));
 
         // Calls are carried out one after another, so none ends before the one that was made before it.
         while let Some(request) = process.role.next_request() {

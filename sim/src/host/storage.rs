@@ -22,7 +22,7 @@ use crate::disk::{Crash, DiskSnapshot, Drive, Registry, SimDisk};
 use crate::meta::SimMeta;
 use crate::net::{Host, SimTransport};
 use crate::plan::{Collect, Marks};
-use crate::time::{Clock, MILLI};
+use crate::time::{Clock, MILLI, WallClock};
 
 /// The longest time between two turns, in ns. It is the same as in a real storage node.
 const SLEEP_MAX_NS: u64 = 50 * MILLI;
@@ -49,6 +49,7 @@ pub(crate) struct StorageHost {
     node: NodeId,
     host: Host,
     clock: Clock,
+    wall_clock: WallClock,
     collect: Collect,
     marks: Marks,
     drive: Drive,
@@ -143,13 +144,14 @@ impl StorageHost {
         (collect, marks): (Collect, Marks),
         drive: Drive,
     ) -> Self {
-        let Identity { machine, node, host, clock } = identity;
+        let Identity { machine, node, host, clock, wall_clock } = identity;
         Self {
             env,
             machine,
             node,
             host,
             clock,
+            wall_clock,
             collect,
             marks,
             drive,
@@ -286,6 +288,11 @@ impl StorageHost {
             // The metadata store has failed. The node starts, and finds out for itself whether it is needed.
             Err(_) => true,
         }
+    }
+
+    /// Sets how long the node wants results to be kept, in ns, from its next start on.
+    pub(crate) const fn set_keep_results(&mut self, keep_ns: u64) {
+        self.collect.keep_results_ns = keep_ns;
     }
 
     fn config(&self) -> RoleConfig {
@@ -459,6 +466,8 @@ impl StorageHost {
             }
         };
 
+        let (clock, shared) = (self.wall_clock.clone(), env.shared.clone());
+        role.use_clock(move || clock.time_ns(shared.now()));
         let address = role.endpoint_mut().listen(&listen_at(self.host)).ok()?.parse().ok()?;
         let entry = NodeEntry::new(WireRole::Storage, self.node, incarnation, address);
         let metrics = role.metrics();

@@ -84,6 +84,8 @@ pub(super) const OF_THE_LOG: &[&str] = &[
     "CopiedBeforeDurable",
     // A function gets the timestamp at its cursor, even if the log's time has gone back since it began.
     "TimeGoesBack",
+    // The sequencer stamps records by its own clock, whatever the clocks of the members show.
+    "OwnClockDecides",
     // A storage node folds all that is committed, and not only what lies below the safe point.
     "FoldedPastSafePoint",
     // A storage node reports that it has folded the log before that is durable.
@@ -139,6 +141,12 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "StrandedEngineDeposes",
     // The status names no node whose lane is up.
     "StandstillUnnamed",
+    // Each member keeps results for as long as its own setting says.
+    "OwnSettingForgets",
+    // Results are kept for the shortest time that any member is set to.
+    "LowestSettingCounts",
+    // A longer time for results holds only for those of later calls.
+    "RaiseSparesNoKey",
     // A function's binary is deleted although a deployed function uses it.
     "UsedBinaryDeleted",
     // The sequencer orders an append before the time that the append names.

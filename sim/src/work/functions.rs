@@ -646,7 +646,7 @@ impl Work for FunctionWork {
         let (judge, provider) = (self.judge.clone(), Rc::clone(&self.provider));
         let workers = Workers::new(process.clone(), judge, most_tries, gate, provider, random);
 
-        let shared = self.shared.clone();
+        let (shared, clock) = (self.shared.clone(), process.wall_clock.clone());
         let engine = Engine::new(Parts {
             me: Owner { engine: process.node, incarnation: process.incarnation },
             executor: process.executor.clone(),
@@ -658,7 +658,7 @@ impl Work for FunctionWork {
             memory: greed::memory(&self.plan),
             metrics: Arc::default(),
             random: Arc::new(RandomSource::seeded(seed)),
-            clock_ns: Box::new(move || shared.now()),
+            clock_ns: Box::new(move || clock.time_ns(shared.now())),
             spans: None,
             versions_kept: 0,
             awake_max,

@@ -85,11 +85,7 @@ impl World {
             }
             Fault::EngineTwin => self.start_engine_twin(),
             Fault::SequencerTwin => self.start_sequencer_twin(),
-            Fault::ClockJumps => {
-                let index = self.chaos.index(self.plan.sequencers);
-                let ahead = self.chaos.below(self.plan.jumps_ns);
-                self.sequencers[index].set_wall_clock(ahead);
-            }
+            Fault::ClockJumps => self.disturb_clock(),
         }
     }
 

@@ -46,11 +46,8 @@ impl World {
         self.judge_story();
         self.work.stop();
         self.heal_all();
-        // In such runs, roots sleep while sequencers change. They would wait for seconds for a late clock.
-        if !self.plan.features.is_empty() {
-            let time_ns = self.work.time_ns();
-            self.sequencers.iter_mut().for_each(|it| it.put_wall_clock_forward(time_ns));
-        }
+        self.judge_no_false_alarm();
+        self.end_clock_faults();
 
         for machine in 0..self.paces.len() {
             self.paces[machine].paused_until = 0;

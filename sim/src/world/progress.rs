@@ -1,5 +1,6 @@
 //! Checks that a cluster goes on in spite of [troubles](super::troubles), and that its status is true.
 
+use super::clocks::is_difference;
 use super::troubles::Trouble;
 use super::{Event, Phase, World};
 use crate::host::engine::{EngineHost, EngineTrouble};
@@ -116,6 +117,7 @@ impl World {
             | progress.trimmed.note(now, start, is_trimmed);
 
         let Progress { troubles, began_at, .. } = &*progress;
+        self.judge_no_false_alarm();
         if troubles.is_empty() {
             self.judge_no_blame();
         }
@@ -158,6 +160,9 @@ impl World {
             self.report(EVICTS_NOBODY, troubles);
         }
 
+        if troubles.is_empty() && self.plan.replacements == 0 {
+            self.judge_differences_named();
+        }
         if !self.can_work(troubles) {
             return;
         }
@@ -186,7 +191,8 @@ impl World {
     }
 
     fn blames_a_node(&self) -> bool {
-        self.problems().iter().any(|it| BLAMES.iter().any(|phrase| it.contains(phrase)))
+        let blames = |it: &String| BLAMES.iter().any(|phrase| it.contains(phrase));
+        self.problems().iter().any(|it| blames(it) && !is_difference(it))
     }
 
     /// The problems of all engines, as the status has them.

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use halfmoon_wire::payload::{Body, End, Entry, Init, KeptRoot};
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
-    InstanceId, ObjectKey, RecordKind, RecordRef, Records, SeqNum, broken, registry, tag,
+    InstanceId, ObjectKey, RecordKind, RecordRef, Records, Retention, SeqNum, broken, registry, tag,
 };
 
 use crate::binaries::Need;
@@ -24,8 +24,8 @@ pub struct Fold {
     pub records: Vec<Bytes>,
     /// The position of the last record.
     pub upto: SeqNum,
-    /// How long results are kept, in ns.
-    pub keep_results_ns: u64,
+    /// How long results are kept.
+    pub retention: Retention,
     /// The node's stamp, for the notes of results (F5).
     pub stamp: u64,
     /// After a crash or a copy, the store may have bases and results that are ahead of the folded records.
@@ -48,7 +48,7 @@ pub(crate) struct FoldShare {
 pub struct Slice {
     records: Vec<Bytes>,
     partition: Partition,
-    keep_results_ns: u64,
+    retention: Retention,
 }
 
 /// The effects of the records in one slice, for each part.
@@ -104,7 +104,8 @@ impl Fold {
     /// A fold of no records. It only notes that the log is folded up to this position.
     #[must_use]
     pub const fn empty(upto: SeqNum) -> Self {
-        Self { records: Vec::new(), upto, keep_results_ns: 0, stamp: 0, ahead_upto: SeqNum::MAX }
+        let retention = Retention::new(0);
+        Self { records: Vec::new(), upto, retention, stamp: 0, ahead_upto: SeqNum::MAX }
     }
 
     /// Has the records decoded, in at most one slice for each part.
@@ -113,12 +114,11 @@ impl Fold {
         partition: Partition,
         decode: impl FnOnce(Vec<Slice>) -> Result<Vec<DecodedSlice>, E>,
     ) -> Result<Vec<FoldShare>, E> {
-        let (records, keep_results_ns) = (std::mem::take(&mut self.records), self.keep_results_ns);
+        let (records, retention) = (std::mem::take(&mut self.records), self.retention);
         let first = records.iter().flat_map(|part| Records::again(part)).flatten().next();
         let first = first.map_or(self.upto, |record| record.seq());
         let slices = records.chunks(records.len().div_ceil(partition.parts()).max(1));
-        let slices =
-            slices.map(|some| Slice { records: some.to_vec(), partition, keep_results_ns });
+        let slices = slices.map(|some| Slice { records: some.to_vec(), partition, retention });
         let decoded = decode(slices.collect())?;
 
         let latest_ns = decoded.iter().map(|slice| slice.latest_ns).max().unwrap_or(0);
@@ -135,11 +135,11 @@ impl Slice {
     /// Decodes the records.
     #[must_use]
     pub fn decode(self) -> DecodedSlice {
-        let Self { records, partition, keep_results_ns } = self;
+        let Self { records, partition, retention } = self;
         let parts = (0..partition.parts()).map(|_| Contents::default()).collect();
         let mut decoded = DecodedSlice { partition, parts, latest_ns: 0 };
         for record in records.iter().flat_map(|part| Records::again(part)).flatten() {
-            decoded.add(&record, keep_results_ns);
+            decoded.add(&record, &retention);
             decoded.latest_ns = decoded.latest_ns.max(record.time_ns());
         }
         decoded
@@ -148,8 +148,8 @@ impl Slice {
 
 impl FoldShare {
     pub(crate) fn run<S: StoreContents>(self, store: &S) -> Result<Outcome, S::Error> {
-        let Self { fold: Fold { upto, stamp, ahead_upto, .. }, mut slices, first, latest_ns } =
-            self;
+        let Self { fold, mut slices, first, latest_ns } = self;
+        let Fold { upto, retention, stamp, ahead_upto, .. } = fold;
         if broken!(SlicesOutOfOrder) {
             slices.reverse();
         }
@@ -177,7 +177,8 @@ impl FoldShare {
         for (need, seq) in contents.needs {
             add_note(&mut writes, need.note(seq));
         }
-        let result = TaskResult::Folded { upto, latest_ns, first_expiry_ns };
+        let expired_upto_ns = retention.expired_upto_ns(latest_ns);
+        let result = TaskResult::Folded { upto, expired_upto_ns, first_expiry_ns };
         Ok(Outcome { writes, result })
     }
 }
@@ -224,7 +225,7 @@ impl DecodedSlice {
 
     /// Adds a record. Clients of the log may also append records that no protocol has written. These are
     /// ignored.
-    fn add(&mut self, record: &RecordRef<'_>, keep_results_ns: u64) {
+    fn add(&mut self, record: &RecordRef<'_>, retention: &Retention) {
         if record.kind() != RecordKind::Data {
             return;
         }
@@ -259,8 +260,12 @@ impl DecodedSlice {
         if has_tag(tag::intent()) && !broken!(ResultForgotten) {
             // A Finish may free the idempotency key of its root.
             let is_kept = entry.init.as_ref().is_none_or(|init| init.keeps_result);
-            let keep_ns = if is_kept { keep_results_ns } else { 0 };
-            self.add_roots(entry, seq, record.time_ns().saturating_add(keep_ns));
+            let kept_until_ns = match is_kept {
+                true => record.time_ns().saturating_add(retention.keep_ns),
+                false if broken!(RaiseKeepsFreedKey) => record.time_ns(),
+                false => retention.expired_upto_ns(record.time_ns()),
+            };
+            self.add_roots(entry, seq, kept_until_ns);
         }
     }
 

@@ -17,7 +17,7 @@
 //! - F2. The last record that writes an object becomes the object's base. A deleted object gets a base that
 //!   says so. That base stays until every member has folded the deletion. Otherwise a member that copies the
 //!   state could bring the value back.
-//! - F3. A result *expires* a set time after its root has ended ([`Fold::keep_results_ns`]). From then on, it
+//! - F3. A result *expires* a set time after its root has ended ([`Fold::retention`]). From then on, it
 //!   is not given out. But it stays until every member has folded the end. Otherwise a member that copies the
 //!   state could be left with the Init alone, or with the result of an earlier root.
 //! - F4. A stored value may be deleted once nothing in the store names it, and no new record can name it. So

@@ -96,8 +96,9 @@ pub enum TaskResult {
     Folded {
         /// The log is folded up to here.
         upto: SeqNum,
-        /// The latest timestamp among the folded records, in ns since 1970; 0 if there were none.
-        latest_ns: u64,
+        /// Results have expired up to this time, in ns since 1970. It follows from the latest timestamp among
+        /// the folded records, and is 0 if there were none.
+        expired_upto_ns: u64,
         /// The earliest time at which a result from the folded records expires; `u64::MAX` if there is none.
         first_expiry_ns: u64,
     },

@@ -21,8 +21,8 @@ use halfmoon_wire::payload::{
 };
 use halfmoon_wire::registry::{Deployment, PART_BYTES, Part};
 use halfmoon_wire::{
-    Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, RunId, SeqNum, Tag, TagPlace,
-    ValueId, registry, tag, wait,
+    Epoch, InstanceId, NewRecord, ObjectKey, Origin, RecordKind, Retention, RunId, SeqNum, Tag,
+    TagPlace, ValueId, registry, tag, wait,
 };
 
 /// How long results are kept. In these tests, the time of a record is its position.
@@ -230,7 +230,8 @@ fn fold_task(records: &[Vec<u8>], upto: u64) -> Task {
 
 fn fold_task_with(records: &[Vec<u8>], upto: u64, ahead_upto: SeqNum) -> Task {
     let (records, upto) = (records.iter().cloned().map(Into::into).collect(), SeqNum(upto));
-    Task::Fold(Fold { records, upto, keep_results_ns: KEEP_RESULTS_NS, stamp: STAMP, ahead_upto })
+    let retention = Retention::new(KEEP_RESULTS_NS);
+    Task::Fold(Fold { records, upto, retention, stamp: STAMP, ahead_upto })
 }
 
 fn object_key(object: &Object) -> ObjectKey<'_> {
@@ -780,6 +781,22 @@ fn the_result_of_a_root_that_frees_its_key_has_expired_at_once() {
 }
 
 #[test]
+fn a_key_is_also_freed_while_results_are_kept_for_longer_than_they_say() {
+    let (mut store, first) = (Store::default(), init(1, Stored::Inline(vec![])));
+    let repeated = Init { keeps_result: false, ..first.clone() };
+    let (result, point, writes) = (Stored::Inline(vec![]), Default::default(), Vec::new());
+    let end = Body::Finish { status: Status::Returned, result, point, writes, trail: None };
+    let records = [entry(1, 1, Some(first), Body::Init), entry(2, 1, Some(repeated), end)];
+
+    let retention =
+        Retention { extra_ns: 1, extra_until_ns: u64::MAX, ..Retention::new(KEEP_RESULTS_NS) };
+    let records = records.map(Into::into).into();
+    let folded = store.run(Task::Fold(Fold { records, retention, ..Fold::empty(SeqNum(2)) }));
+    let TaskResult::Folded { expired_upto_ns, .. } = folded else { panic!("{folded:?}") };
+    assert_eq!(store.result(1).unwrap().end.unwrap().kept_until_ns, expired_upto_ns);
+}
+
+#[test]
 fn deployments_are_kept_in_order_and_once() {
     let deploy = |seq: u64| record(seq, &[tag::registry()], &[seq as u8; 2]);
     let mut store = Store::default();
@@ -938,6 +955,7 @@ fn each_planted_bug_is_found() {
         ("NotedResultUnread", short::a_fold_that_skips_reads_keeps_the_same_results),
         ("FingerprintNotPacked", short::each_result_is_unpacked_to_its_bytes),
         ("SlicesOutOfOrder", a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        ("RaiseKeepsFreedKey", a_key_is_also_freed_while_results_are_kept_for_longer_than_they_say),
         ("NewerBaseUnread", unread),
         ("NamingBaseUnread", unread),
         ("NoteInOtherPart", sweeps_find_every_stored_value_that_nothing_names),

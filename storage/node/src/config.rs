@@ -57,8 +57,8 @@ pub struct RoleConfig {
     pub durability: Durability,
     /// How often the node folds new records of the log into the state store.
     pub fold_every: Duration,
-    /// How long the node keeps the result of a root with an idempotency key, counted from the end of the
-    /// root.
+    /// How long the node wants the result of a root with an idempotency key to be kept, counted from the end
+    /// of the root. The sequencer finds the time that a quorum allows.
     pub keep_results: Duration,
     /// The most bytes of the trimmed log that are kept for members that lag behind.
     pub lag_bytes: u64,
@@ -147,6 +147,10 @@ impl RoleConfig {
             #[cfg(feature = "fault-injection")]
             no_flush: std::env::var_os("HALFMOON_TEST_NO_DSYNC").is_some(),
         }
+    }
+
+    pub(crate) fn keep_results_ns(&self) -> u64 {
+        u64::try_from(self.keep_results.as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// The settings of the log with this id.

@@ -1,6 +1,7 @@
 //! The storage role, without a thread. The program that runs it (its *host*) calls it turn by turn, and
 //! passes in the time.
 
+mod clock;
 mod collecting;
 mod copying;
 mod messages;
@@ -46,6 +47,7 @@ use crate::reserve::Reserve;
 use crate::stagger::Stagger;
 use crate::state::{State, StateParts, StoreFiles, StoreSetup};
 use crate::{Durability, NodeError, RoleConfig, Unready, repair};
+use clock::Clock;
 use collecting::Collecting;
 use copying::Copying;
 use readiness::Readiness;
@@ -78,6 +80,7 @@ struct Core<D: Disk> {
     /// The lane of the sequencer whose epoch this node follows.
     sequencer: Option<LaneId>,
     contact: Contact,
+    clock: Clock,
     /// The last watermark, with its epoch, if the sequencer has not been told yet.
     unreported: Option<(Epoch, SeqNum)>,
     last_report: Option<Report>,
@@ -229,6 +232,7 @@ impl<T: Transport, D: Disk> Role<T, D> {
 
         let core = Core {
             contact: Contact::new(log.log.accepted().promised, now),
+            clock: Clock::of_machine(),
             refill: Refill::new(config.node, now),
             refill_report: RefillReport::default(),
             readiness: Readiness::new(log.log.accepted().end, now),
@@ -265,6 +269,11 @@ impl<T: Transport, D: Disk> Role<T, D> {
         let mut role = Self { endpoint, core, store_files: None };
         role.core.begin()?;
         Ok(role)
+    }
+
+    /// Lets the node read the time since 1970, in ns, from this clock, and not from that of the machine.
+    pub fn use_clock(&mut self, clock_ns: impl Fn() -> u64 + 'static) {
+        self.core.clock = Clock::new(clock_ns);
     }
 
     /// The endpoint, for listening and dialling.

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use halfmoon_index::Outcome;
 use halfmoon_transport::{Endpoint, Event, LaneId, SendError, Source, Transport};
 use halfmoon_wire::health::Health;
-use halfmoon_wire::version::{APPEND_BATCHES, LEAVING, TROUBLES};
+use halfmoon_wire::version::{APPEND_BATCHES, CLOCKS, LEAVING, TROUBLES};
 use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
 use crate::core::{Core, Ended, Item, Outbox, bump};
@@ -364,12 +364,13 @@ impl<D: Directory> Session<D> {
 
     /// Tells all sequencers whether this engine can work, if that is due.
     fn tell_fitness<T: Transport>(&self, endpoint: &mut Endpoint<T>) {
-        let Some(fitness) = self.core.watch.borrow_mut().untold.take() else { return };
-        let message = Message::Health(Health::Fitness(fitness));
+        let Some(check) = self.core.watch.borrow_mut().untold.take() else { return };
         for (_, lane) in self.sequencers.lanes() {
-            if endpoint.version(lane) < TROUBLES {
-                continue;
-            }
+            let message = Message::Health(match endpoint.version(lane) {
+                ..TROUBLES => continue,
+                TROUBLES..CLOCKS => Health::Fitness(check.fitness),
+                CLOCKS.. => Health::EngineCheck(Box::new(check.clone())),
+            });
             // Appends may fill the lane to the active sequencer. Its outbox goes before them.
             if self.sequencers.active() == Some(lane) {
                 self.core.say(Peer::Sequencer, &message);

@@ -41,8 +41,10 @@ pub struct SharedLog {
     pub places_max: Option<u64>,
     /// The versions that sequencers speak. `None`: those of this release.
     pub sequencer_versions: Option<Versions>,
-    /// The time of the sequencers' clocks, in ns since 1970. Records have the time 0 all the same.
+    /// The time of the sequencers' clocks, in ns since 1970.
     pub clock_ns: u64,
+    /// Whether records have that time. Otherwise, they have the time 0.
+    pub has_timestamps: bool,
     /// Whether some node is too old for seeds, so that sequencers do not tell the time.
     pub has_old_node: bool,
 }
@@ -75,7 +77,7 @@ impl SharedLog {
         NewRecord {
             seq,
             epoch: Epoch(self.epoch),
-            time_ns: 0,
+            time_ns: if self.has_timestamps { self.clock_ns } else { 0 },
             origin,
             horizon,
             kind,

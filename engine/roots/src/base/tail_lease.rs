@@ -10,8 +10,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use halfmoon_client::LogError;
+use halfmoon_protocol::Stop;
+use halfmoon_wire::limits::CLOCK_WRONG_NS;
 
 use crate::base::Base;
+use crate::base::ops::Halt;
 
 /// How long the lease lasts, in ns. So a root with `Consistency::Sequential` sees all that was committed at
 /// least this long before it began.
@@ -34,6 +37,11 @@ pub struct TailLease {
     asked_ns: Cell<Option<u64>>,
     /// When the lease was last renewed, in ns. A slow answer delays roots, but the engine stays ready.
     renewed_ns: Cell<Option<u64>>,
+    /// How far the engine's clock was at least ahead of the time that came with a recent tail, in ns. A
+    /// negative number: it was behind.
+    pub(crate) clock_ahead_ns: Cell<i64>,
+    /// When this engine has last heard that the time of the log was set back, in ns of its own clock.
+    pub(crate) set_back_ns: Cell<Option<u64>>,
 }
 
 impl TailLease {
@@ -58,6 +66,20 @@ impl TailLease {
     }
 }
 
+impl Base {
+    /// The time of the log, in ns since 1970. This engine's own clock stands in until a sequencer has told
+    /// it.
+    pub(crate) fn cluster_time_ns(&self) -> u64 {
+        self.log.sequencer_time_ns().unwrap_or_else(|| (self.clock_ns)())
+    }
+
+    /// The same, as the sequencer tells it after this call.
+    pub(crate) async fn fresh_time_ns(&self) -> Result<u64, Halt> {
+        self.log.tail().await.map_err(|error| Stop::Ops(error.into()))?;
+        Ok(self.cluster_time_ns())
+    }
+}
+
 /// Waits until the log is applied up to the tail that it has now, which renews the lease.
 pub(crate) async fn renew(base: &Rc<Base>) -> Result<(), LogError> {
     let asked_ns = base.now_ns();
@@ -69,10 +91,22 @@ pub(crate) async fn renew(base: &Rc<Base>) -> Result<(), LogError> {
 
 /// Renews the lease for as long as the log is used.
 pub(crate) async fn run(base: Rc<Base>) {
+    let mut last_time_ns = 0;
     loop {
         let next_ns = base.now_ns().saturating_add(ASK_EVERY_NS);
+        let before_ns = (base.clock_ns)();
         if renew(&base).await.is_err() {
             return;
+        }
+        // The sequencer has told a time between the question and now.
+        if let Some(time_ns) = base.log.sequencer_time_ns() {
+            let nearest_ns = time_ns.max(before_ns).min((base.clock_ns)());
+            base.lease.clock_ahead_ns.set(nearest_ns.wrapping_sub(time_ns).cast_signed());
+            if std::mem::replace(&mut last_time_ns, time_ns).saturating_sub(time_ns)
+                > CLOCK_WRONG_NS
+            {
+                base.lease.set_back_ns.set(Some(base.now_ns()));
+            }
         }
         base.caught_up.set(true);
         base.executor.sleep_until(next_ns).await;

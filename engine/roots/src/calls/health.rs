@@ -10,7 +10,7 @@ use std::rc::Rc;
 
 use halfmoon_client::{Blockage, Findings, Stall};
 use halfmoon_host::{AcquireError, WorkerRequest};
-use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness};
+use halfmoon_wire::health::{CHECK_EVERY_NS, EngineCheck, Fitness, Setting};
 use halfmoon_wire::version::TROUBLES;
 use halfmoon_wire::{InstanceId, NodeId, broken};
 
@@ -86,14 +86,15 @@ impl Health {
         of_log.into_iter().chain(of_machine)
     }
 
-    /// A sentence for each node that stands still.
+    /// A sentence for each node that stands still, and for each clock or setting that differs.
     pub(crate) fn problems(&self, base: &Base) -> Vec<String> {
         let (me, findings) = (base.me.engine, self.findings.borrow());
         // The status has another sentence for a member that is gone.
         let gone = base.log.members_without_lane();
         let stalls = findings.stalls.iter().filter(|(node, _)| !gone.contains(node));
         let stalls = stalls.map(|(node, stall)| describe_stall(me, *node, *stall));
-        self.troubles(me).chain(stalls).filter(|_| !broken!(StandstillUnnamed)).collect()
+        let standstills = self.troubles(me).chain(stalls).filter(|_| !broken!(StandstillUnnamed));
+        standstills.chain(findings.differences.iter().cloned()).collect()
     }
 }
 
@@ -108,7 +109,11 @@ pub(crate) async fn watch(calls: Rc<Calls>) {
         health.machine.borrow_mut().failed_check = base.host.check().err();
         if base.log.lane_version() >= TROUBLES {
             health.findings.replace(base.log.check_nodes());
-            base.log.tell_fitness(fitness(&calls));
+            base.log.tell_fitness(EngineCheck {
+                fitness: fitness(&calls),
+                clock_ahead_ns: base.lease.clock_ahead_ns.get(),
+                settings: vec![Setting::new("keep_versions", base.deployments.versions_kept)],
+            });
         }
 
         let trouble = health.trouble(base.me.engine);

@@ -136,7 +136,7 @@ impl Backlog for Calls {
 }
 
 /// The limits of a line, as of the applied position. Its queue was declared before any root has entered it.
-fn limits(base: &Base, line: Line) -> Limits {
+pub(crate) fn limits(base: &Base, line: Line) -> Limits {
     let unknown = Limits { at_once: 1, interval_ns: None };
     base.registry.borrow().queue(line.queue).map_or(unknown, Queue::limits)
 }

@@ -24,7 +24,7 @@ use crate::calls::{Calls, queues};
 use overdue::Cause;
 pub(crate) use overdue::Overdue;
 use past::Past;
-use plan::{Plan, Step};
+use plan::{FRESH_LAG_MAX_NS, LAG_MAX_NS, Plan, Step};
 
 /// The longest pause between two looks at the time and at the deployments, in ns.
 const LOOK_EVERY_NS: u64 = 250_000_000;
@@ -41,15 +41,16 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
     let executor = &calls.base.executor;
     // When the plan of each function is read next, by this engine's own clock.
     let mut looks: BTreeMap<FunctionName, u64> = BTreeMap::new();
-    let mut deployed = SeqNum::ZERO;
+    // All plans are read after a deployment, and after the time was set back.
+    let mut seen = (SeqNum::ZERO, None);
 
     loop {
         if !calls.base.is_caught_up() || calls.time_to_wake_ns().is_none() {
             executor.sleep(LOOK_EVERY_NS).await;
             continue;
         }
-        if deployed != calls.base.deployments.last.get() {
-            deployed = calls.base.deployments.last.get();
+        let latest = (calls.base.deployments.last.get(), calls.base.lease.set_back_ns.get());
+        if std::mem::replace(&mut seen, latest) != latest {
             looks = calls
                 .base
                 .registry
@@ -81,12 +82,22 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
     let look = Look::new(&calls.base);
     let (found, written) = read_plan(&look, name).await?.unzip();
     let function = calls.base.registry.borrow().function(name, look.at()).cloned();
-    let Some(now_ns) = calls.time_to_wake_ns() else { return Ok(TRY_EVERY_NS) };
+    let Some(mut now_ns) = calls.time_to_wake_ns() else { return Ok(TRY_EVERY_NS) };
 
     // A function that is removed has no schedule.
     let wanted = function.as_ref().and_then(|function| function.spec.schedule.as_ref());
     let new_past = calls.base.has_lineages().then(|| Past::new(calls.base.random.draw()));
-    let step = plan::decide(wanted, found.clone(), now_ns, new_past);
+    let decide = |time| plan::decide(wanted, found.clone(), time, new_past.clone());
+    let mut step = decide((now_ns, LAG_MAX_NS));
+    // A plan that is too far ahead may come from a wrong time. Only one with a past can be replaced safely.
+    if matches!(step, Ok(Step::Wait(_)))
+        && found.as_ref().is_some_and(|found| found.past.is_some())
+        && matches!(decide((now_ns, FRESH_LAG_MAX_NS)), Ok(Step::Replace(_)))
+        && !broken!(PlanOfWrongTimeKept)
+    {
+        now_ns = calls.base.fresh_time_ns().await?;
+        step = decide((now_ns, FRESH_LAG_MAX_NS));
+    }
     if let Ok(Step::Run { due, then: Plan { last: Some(by), .. }, .. }) = step
         && is_unfinished(&calls.base, Some(by)).await?
     {

@@ -7,6 +7,7 @@
 mod callers;
 mod census;
 mod children;
+mod corrections;
 mod deferral;
 mod entries;
 mod failures;
@@ -26,6 +27,7 @@ use halfmoon_host::sync::Notify;
 use halfmoon_protocol::Attempt;
 use halfmoon_protocol::suspend::Suspension;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::Entry;
 use halfmoon_wire::wait::{self, Failures, Queue, State};
@@ -69,6 +71,9 @@ impl Sleepers {
     pub(crate) fn apply(&self, base: &Base, admission: &mut Admission, record: RecordRef<'_>) {
         let Ok(entry) = Entry::decode(record.payload()) else { return };
         let is_own = record.origin().engine == base.me.engine;
+        // This engine may never hear of a wrong time that has lasted for a moment.
+        let latest_ns = base.log.sequencer_time_ns().map(|ns| ns.saturating_add(CLOCK_WRONG_NS));
+        let written_ns = record.time_ns().min(latest_ns.unwrap_or(u64::MAX));
 
         for (object, value) in entry.writes().filter(|(object, _)| object.table == wait::TABLE) {
             let (key, exists) = (&object.key[..], value.is_some());
@@ -91,7 +96,7 @@ impl Sleepers {
                 continue;
             }
             self.keys.note(key, exists, record.seq());
-            self.pages.borrow_mut().note(key, exists, is_own, record.time_ns());
+            self.pages.borrow_mut().note(key, exists, is_own, written_ns);
             self.census.borrow_mut().note(base, key, exists);
             admission.lines.note_write(key, exists);
             if exists && let Some(due) = wait::Due::parse(key) {

@@ -234,7 +234,7 @@ async fn advance(base: &Rc<Base>, switches: &Switches, table: &str) -> Result<()
 
     if state.is_switch_wanted() {
         let began_ns = state.change.switches.last().map_or(0, |last| last.began_ns);
-        if (base.clock_ns)().saturating_sub(began_ns) < drain_within_ns(&state) {
+        if base.cluster_time_ns().abs_diff(began_ns) < drain_within_ns(&state) {
             return Ok(());
         }
         tracing::warn!(table, "a switch is given up: an earlier invocation has not ended");
@@ -263,7 +263,7 @@ fn drain_within_ns(state: &TableState) -> u64 {
 fn hindrance(base: &Base, state: &TableState) -> Option<String> {
     let last = state.change.switches.last().filter(|last| last.is_given_up);
     if let Some(ended_ns) = last.and_then(|last| last.ended_ns)
-        && (base.clock_ns)().saturating_sub(ended_ns) < PAUSE_NS
+        && base.cluster_time_ns().abs_diff(ended_ns) < PAUSE_NS
     {
         return Some("the last switch was given up a moment ago".to_owned());
     }

@@ -16,6 +16,7 @@ mod batches;
 mod cancelled;
 mod causes;
 mod contention;
+mod corrections;
 mod effects;
 mod equivalence;
 mod failing;

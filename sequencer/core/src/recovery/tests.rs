@@ -215,7 +215,7 @@ impl Cluster {
             recovery.add_records(node, token, &self.nodes[index].read(from.0, 2)).unwrap();
         }
 
-        let recovered = recovery.open(0).unwrap();
+        let recovered = recovery.open(|_| 0).unwrap();
         let start = recovered.order.committed_safe_point().start;
         let oldest = recovered.history[0].first;
         assert!(
@@ -458,7 +458,7 @@ fn a_standby_reads_nothing_again_and_forgets_what_it_has_learned_beyond_the_log(
     }
     assert_eq!(recovery.next_request(), None, "the standby has learned the whole log");
 
-    let recovered = recovery.open(0).unwrap();
+    let recovered = recovery.open(|_| 0).unwrap();
     assert_eq!((recovered.source, recovered.opening), (NODES[1], SeqNum(5)));
     assert_eq!(recovered.window.next(), SeqNum(6));
 
@@ -492,10 +492,10 @@ fn an_epoch_opens_only_with_a_quorum_of_every_member_set() {
     for node in [3, 4, 5] {
         recovery.note_sealed(NodeId(node), Epoch(4), log(None, 0)).unwrap();
     }
-    assert!(recovery.open(0).is_none(), "only one of the old members has answered");
+    assert!(recovery.open(|_| 0).is_none(), "only one of the old members has answered");
 
     recovery.note_sealed(NodeId(1), Epoch(4), log(None, 0)).unwrap();
-    let recovered = recovery.open(0).unwrap();
+    let recovered = recovery.open(|_| 0).unwrap();
     let span = recovered.window.span(SeqNum(1), 1).unwrap();
     let record = RecordRef::parse(span.records).unwrap();
     assert_eq!((record.kind(), record.epoch()), (RecordKind::Open, Epoch(4)));
@@ -548,10 +548,10 @@ fn if_the_log_of_a_node_is_damaged_another_node_is_read() {
 
     recovery.add_records(first, token, &records).unwrap();
     recovery.add_records(second, token - 1, &records).unwrap();
-    assert!(recovery.open(0).is_none(), "answers to other requests are dropped");
+    assert!(recovery.open(|_| 0).is_none(), "answers to other requests are dropped");
 
     recovery.add_records(second, token, &records).unwrap();
-    assert_eq!(recovery.open(0).unwrap().opening, SeqNum(3));
+    assert_eq!(recovery.open(|_| 0).unwrap().opening, SeqNum(3));
 }
 
 /// Returns the node that has to send records, and the token of the request.

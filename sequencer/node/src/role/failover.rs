@@ -3,12 +3,13 @@
 use halfmoon_order::Recovery;
 use halfmoon_order::takeover::Connection;
 use halfmoon_transport::{Endpoint, LaneId, Transport};
+use halfmoon_wire::health::Health;
 use halfmoon_wire::limits::HISTORY_MAX;
 use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{Epoch, Message, Role as WireRole, SeqNum};
 
 use super::{
-    Core, EPOCHS_WITHOUT_WAIT_MAX, Heartbeats, NewLane, PendingRead, READ_TIMEOUT_MAX_NS,
+    Clocks, Core, EPOCHS_WITHOUT_WAIT_MAX, Heartbeats, NewLane, PendingRead, READ_TIMEOUT_MAX_NS,
     READ_TIMEOUT_NS, Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
 };
 use crate::host::{ClusterView, NewEpoch, Now, Request};
@@ -36,6 +37,7 @@ impl Core {
         }
 
         self.epoch = epoch;
+        self.clocks = Clocks::new(&members);
         self.members = members;
         self.version = version;
         for lane in self.storage_lanes.set_nodes(&recovery.nodes()) {
@@ -87,12 +89,13 @@ impl Core {
     /// Reads the log, and then opens the epoch.
     pub(super) fn recover(&mut self, now: Now) {
         self.read_log(now);
-        if self.opens_at_ns(now).is_none_or(|at_ns| at_ns > now.mono_ns) {
+        let is_too_early = self.opens_at_ns(now).is_none_or(|at_ns| at_ns > now.mono_ns);
+        if is_too_early || !self.clocks.log.may_open(now) {
             return;
         }
 
         let Stage::Recovering(recovery) = &mut self.stage else { return };
-        if let Some(recovered) = recovery.open(now.wall_ns) {
+        if let Some(recovered) = recovery.open(|last_ns| self.clocks.log.open(now, last_ns)) {
             (self.pending_read, self.opens_at_ns) = (None, None);
             self.open(now, recovered);
         }
@@ -151,7 +154,7 @@ impl Core {
 
     /// Closes all lanes, and forgets what was to be done in this epoch.
     fn abandon_epoch(&mut self) {
-        self.epoch = Epoch(0);
+        (self.epoch, self.clocks) = (Epoch(0), Clocks::default());
         (self.heartbeats, self.pending_read) = (None, None);
         self.closing.extend(self.storage_lanes.set_nodes(&[]));
         self.closing.extend_from_slice(self.peers.lanes());
@@ -306,7 +309,7 @@ impl Core {
         }
     }
 
-    /// Handles a message of the watched sequencer.
+    /// Handles a message of the watched sequencer, or of a standby.
     #[expect(clippy::wildcard_enum_match_arm, reason = "a sequencer sends no other messages")]
     pub(super) fn sequencer_message(
         &mut self,
@@ -315,6 +318,10 @@ impl Core {
         message: &Message<'_>,
     ) -> Result<(), Violation> {
         let refused = Violation::NotAllowed { role: WireRole::Sequencer };
+        if let Message::Health(Health::ProbeAnswer(answer)) = message {
+            self.note_probe_answer(lane, answer);
+            return Ok(());
+        }
         let Stage::Standby(standby) = &mut self.stage else { return Err(refused) };
         if !standby.is_watching(lane) {
             return Err(refused);
@@ -326,6 +333,7 @@ impl Core {
                 self.backoff.note_heartbeat(now.mono_ns);
                 standby.note_committed(*epoch, *committed)?;
             }
+            Message::Health(Health::Probe(probe)) => self.answer_probe(now, lane, *probe),
             Message::Stream { epoch, first, records } => {
                 if !standby.continues_stream(*epoch, *first) {
                     return Err(Violation::OtherStream);

@@ -3,7 +3,7 @@
 
 use halfmoon_order::desertion::{Desertion, Petition};
 use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness, Health, Standing};
-use halfmoon_wire::version::TROUBLES;
+use halfmoon_wire::version::{CLOCKS, TROUBLES};
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
 use super::messages::Sender;
@@ -21,7 +21,8 @@ pub(super) struct OwnHealth {
 }
 
 impl Core {
-    /// Notes a turn. Now and then, tells the members if this sequencer is deserted.
+    /// Notes a turn. Now and then, tells the members if this sequencer is deserted, and compares the
+    /// nodes.
     pub(super) fn check_health(&mut self, now: Now) {
         self.health.stalls.note_turn(now.mono_ns);
         if now.mono_ns < self.health.next_check_ns {
@@ -37,12 +38,14 @@ impl Core {
         if self.health.desertion.check(now.mono_ns, self.epoch, has_working_engine) {
             self.tell_members(Health::Deserted(self.epoch));
         }
+        self.compare_nodes(now);
     }
 
     /// Answers an engine that has told its fitness. A standby asks the members instead, if the engine needs
     /// another sequencer.
     pub(super) fn note_fitness(&mut self, now: Now, sender: Sender, fitness: Fitness) {
         let Sender { lane, node, incarnation } = sender;
+        let has_clocks = self.peers.find(lane).is_some_and(|peer| peer.version >= CLOCKS);
         let mut standing = Standing {
             epoch: self.epoch,
             tail: None,
@@ -51,7 +54,7 @@ impl Core {
             awaited: Vec::new(),
             is_slow: self.health.stalls.is_slow(),
             must_stand_aside: false,
-            problems: Vec::new(),
+            problems: if has_clocks { self.clocks.problems.clone() } else { Vec::new() },
         };
 
         match &mut self.stage {

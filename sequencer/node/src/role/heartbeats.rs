@@ -13,8 +13,8 @@ use crate::host::Now;
 /// a standby takes over. An idle main thread wakes up this often anyway.
 const HEARTBEAT_NS: u64 = 20_000_000;
 
-/// A probe is a [`Message::Confirm`] with this token, which storage nodes of every release answer. Requests
-/// for the tail have higher tokens.
+/// A [`Message::Confirm`] with this token is a probe that storage nodes of every release answer. Requests for
+/// the tail have higher tokens.
 pub(super) const PROBE_TOKEN: u64 = 0;
 
 /// The heartbeats and probes of one epoch.
@@ -112,7 +112,6 @@ impl Core {
             let lane = self.peers.lanes()[index];
             let Some(peer) = self.peers.find_mut(lane) else { continue };
             if peer.role == WireRole::Storage && is_probe_due {
-                peer.outbox.push(&Message::Confirm { epoch: self.epoch, token: PROBE_TOKEN });
                 if peer.version >= CONTACTS && !heartbeats.gives_way {
                     peer.outbox.push(&heartbeat);
                 }
@@ -121,6 +120,9 @@ impl Core {
                 peer.outbox.push(&heartbeat);
                 heartbeats.next_to_standbys_ns = Some(now.mono_ns.saturating_add(HEARTBEAT_NS));
             }
+        }
+        if is_probe_due {
+            self.probe_all(now, WireRole::Storage);
         }
     }
 }

@@ -39,7 +39,7 @@ impl Core {
             }
             for parsed in appends {
                 let (epoch, append) = parsed?;
-                self.append(now, Sender { lane, node, incarnation }, epoch, &append);
+                self.append(Sender { lane, node, incarnation }, epoch, &append);
             }
             return Ok(());
         }
@@ -52,9 +52,8 @@ impl Core {
                 }
                 Ok(())
             }
-            (WireRole::Engine, Message::Health(Health::Fitness(fitness))) => {
-                self.note_fitness(now, Sender { lane, node, incarnation }, fitness);
-                Ok(())
+            (WireRole::Engine, Message::Health(health)) => {
+                self.engine_health(now, Sender { lane, node, incarnation }, health)
             }
             (WireRole::Engine, Message::Leave) => {
                 if let Stage::Open(open) = &mut self.stage {
@@ -90,8 +89,20 @@ impl Core {
         }
     }
 
+    fn engine_health(&mut self, now: Now, sender: Sender, health: Health) -> Result<(), Violation> {
+        if let Health::Fitness(fitness) = health {
+            self.note_fitness(now, sender, fitness);
+        } else if let Health::EngineCheck(check) = health {
+            self.note_fitness(now, sender, check.fitness);
+            self.note_report(sender.lane, check.clock_ahead_ns, check.settings);
+        } else {
+            return Err(Violation::NotAllowed { role: WireRole::Engine });
+        }
+        Ok(())
+    }
+
     /// Judges an append, and tells the engine if it is refused.
-    fn append(&mut self, now: Now, sender: Sender, epoch: Epoch, append: &AppendView<'_>) {
+    fn append(&mut self, sender: Sender, epoch: Epoch, append: &AppendView<'_>) {
         let Stage::Open(open) = &mut self.stage else { return };
         if epoch != self.epoch {
             self.counts.misdirected += 1;
@@ -99,7 +110,7 @@ impl Core {
         }
 
         let Sender { lane, node, incarnation } = sender;
-        let refused = open.append(now, node, incarnation, append, &mut self.counts);
+        let refused = open.append(node, incarnation, append, &mut self.counts);
         if let Some(refusal) = refused {
             let local = append.local;
             self.peers.tell(lane, &Message::Refused { epoch, local, refusal });
@@ -136,6 +147,7 @@ impl Core {
         {
             heartbeats.note_answer(node);
             self.note_confirmed(node, *epoch);
+            self.note_old_member(now, lane);
         }
         let is_doubtful =
             matches!(message, Message::Sealed { .. }) && self.may_have_promised_another(node);
@@ -145,6 +157,10 @@ impl Core {
                 standby.note_contact(now.mono_ns, node, Contact { epoch, silence_ns });
             }
             (Message::Health(Health::Deserted(epoch)), _) => self.note_deserted(now, node, *epoch),
+            (Message::Health(Health::ProbeAnswer(answer)), _) => {
+                self.heartbeats.iter_mut().for_each(|heartbeats| heartbeats.note_answer(node));
+                self.note_probe_answer(lane, answer);
+            }
             (message, Stage::Standby(_)) => self.learn_from_storage(now, message)?,
 
             (Message::Sealed { promised, .. }, _) if *promised > own || is_doubtful => {

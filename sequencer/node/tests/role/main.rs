@@ -410,11 +410,28 @@ fn the_tail_comes_with_the_time_once_all_nodes_know_seeds() {
     assert_eq!(world.engine(ENGINE).told_time_ns(), None);
 
     world.role.use_version(halfmoon_wire::version::SEEDS);
-    world.now.wall_ns += 60_000 * MS;
+    assert_eq!(time_after_step(&mut world, 3, 60_000 * MS), Some(1 + 60_000 * MS));
+}
+
+/// Sets the clocks of the sequencer and of some members ahead. Returns the time of the next tail.
+fn time_after_step(world: &mut World, members: usize, ahead_ns: u64) -> Option<u64> {
+    world.wait_until(|world| world.role.status().storage.iter().all(|node| node.has_promised));
+    world.now.wall_ns = world.now.mono_ns + ahead_ns;
+    world.storage[..members].iter_mut().for_each(|storage| storage.clock_ahead_ns = ahead_ns);
+    let tails = world.engine(ENGINE).tails().len();
     world.engine(ENGINE).send(&Message::AskTail { token: 5 });
-    world.wait_until(|world| world.engine(ENGINE).tails().len() == 2);
-    let now_ns = world.now.wall_ns;
-    assert_eq!(world.engine(ENGINE).told_time_ns(), Some(now_ns));
+    world.wait_until(|world| world.engine(ENGINE).tails().len() > tails);
+    world.engine(ENGINE).told_time_ns()
+}
+
+#[test]
+fn the_time_follows_two_members_and_not_the_sequencer_with_one() {
+    let mut world = World::new();
+    world.wait_until_open();
+    world.role.use_version(Versions::OURS.newest());
+    world.connect_engine(ENGINE, 1);
+    assert_eq!(time_after_step(&mut world, 1, 60_000 * MS), Some(1));
+    assert_eq!(time_after_step(&mut world, 2, 90_000 * MS), Some(1 + 90_000 * MS));
 }
 
 #[test]

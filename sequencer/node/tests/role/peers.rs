@@ -6,7 +6,8 @@ use halfmoon_reactor::SharedReactor;
 use halfmoon_sequencer::{NewEpoch, Options, PLACES_MAX_DEFAULT, Role, SAFE_POINT_PERIOD_NS};
 use halfmoon_tcp::Tcp;
 use halfmoon_transport::{Endpoint, EndpointOptions, Event, LaneId};
-use halfmoon_wire::version::CONTACTS;
+use halfmoon_wire::health::{Health, Probe, ProbeAnswer};
+use halfmoon_wire::version::{CLOCKS, CONTACTS};
 use halfmoon_wire::{
     Append, Condition, Epoch, EpochStart, Hello, Incarnation, LocalId, Message, NodeId, RecordKind,
     RecordRef, Records, Refusal, Role as WireRole, SafePoint, SeqNum, Tag, Versions, agreement,
@@ -76,6 +77,8 @@ pub struct Storage {
     pub read_ms: u64,
     /// The time, which the test sets.
     pub now_ns: u64,
+    /// How far the node's wall clock is ahead of the sequencer's monotonic one.
+    pub clock_ahead_ns: u64,
     /// The sequencer on each lane.
     sequencers: BTreeMap<LaneId, NodeId>,
     /// The last heartbeat. `None` if its lane is down.
@@ -125,6 +128,7 @@ impl Storage {
             deaf_to: None,
             read_ms: 0,
             now_ns: 0,
+            clock_ahead_ns: 0,
             sequencers: BTreeMap::new(),
             heard: None,
             late: Vec::new(),
@@ -212,6 +216,8 @@ impl Storage {
         }
 
         let is_new = matches!(message, Message::Heartbeat { .. } | Message::AskContact);
+        let is_probe = matches!(message, Message::Health(Health::Probe(_)));
+        assert!(!is_probe || !(1..CLOCKS).contains(&self.endpoint.version(lane)));
         assert!(!is_new || !(1..CONTACTS).contains(&self.endpoint.version(lane)), "{message:?}");
 
         let is_read = matches!(message, Message::ReadLog { .. });
@@ -219,6 +225,18 @@ impl Storage {
         if let Some(bytes) = self.answer(message) {
             self.late.push(Late { due_ns, lane, bytes });
         }
+    }
+
+    fn answer_probe(&self, probe: &Probe) -> Vec<u8> {
+        let answer = ProbeAnswer {
+            epoch: probe.epoch,
+            asked_ns: probe.asked_ns,
+            clock_ns: probe.asked_ns + self.clock_ahead_ns,
+            log_time_ns: None,
+            keep_results_ns: Some(1),
+            settings: Vec::new(),
+        };
+        Message::Health(Health::ProbeAnswer(Box::new(answer))).to_bytes()
     }
 
     pub fn answer(&mut self, message: &Message<'_>) -> Option<Vec<u8>> {
@@ -274,6 +292,11 @@ impl Storage {
                 Message::Confirmed { epoch: *epoch, token: *token }.to_bytes()
             }
             Message::Confirm { .. } => return None,
+            Message::Health(Health::Probe(probe))
+                if self.confirms_epoch && probe.epoch.0 >= self.promised =>
+            {
+                self.answer_probe(probe)
+            }
             Message::Progress { epoch, committed, .. } if self.folds_log => {
                 let seq = self.fold(*committed);
                 Message::Folded { epoch: *epoch, seq }.to_bytes()
@@ -410,6 +433,7 @@ pub fn start_standby(
         safe_point_period_ns: SAFE_POINT_PERIOD_NS,
         suspect_ms: u32::try_from(SUSPECT_MS).unwrap(),
         versions: Versions::OURS,
+        settings: Vec::new(),
     };
 
     let mut role = Role::new(Tcp::new(reactor.clone()), options);

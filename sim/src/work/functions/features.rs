@@ -246,9 +246,9 @@ impl Client {
         let next_s = self.engine.log().sequencer_time_ns()? / SECOND + 1;
         let at_s = *planned_s.get_or_insert(next_s);
 
-        // Clocks begin in 1970, whose first day was a Thursday.
+        // Runs begin at midnight, on a Thursday that is the first of its month.
         let days = self.random.pick(&["* * thu", "1 * *"])?;
-        let cron = format!("{} {} 0 {days}", at_s % 60, at_s / 60);
+        let cron = format!("{} {} 0 {days}", at_s % 60, at_s / 60 % 60);
         self.deploy_one(programs::scheduled(RARE, Some(&cron), "")).await;
         Some(())
     }

@@ -49,7 +49,7 @@ use bytes::Bytes;
 use halfmoon_fold::key::Kind;
 use halfmoon_fold::{Delete, Fold, Key, RangeEnds, Sweep, Task, TaskResult};
 use halfmoon_log::LogState;
-use halfmoon_wire::{Message, Records, SeqNum, ValueId, broken};
+use halfmoon_wire::{Message, Records, Retention, SeqNum, ValueId, broken};
 
 use super::Core;
 use crate::NodeError;
@@ -103,6 +103,8 @@ pub(super) struct Collecting {
 struct Cycle {
     /// The position up to which this cycle folds.
     goal: SeqNum,
+    /// How long the results are kept that it folds.
+    retention: Retention,
     /// The records that are folded next.
     records: Vec<Bytes>,
     /// The total size of these records.
@@ -462,7 +464,7 @@ impl<D: Disk> Core<D> {
         let is_due =
             self.must_make_room() || self.collecting.is_cycle_due(self.config.fold_every, self.now);
         if is_cycle_over && goal > folded && is_due {
-            self.begin_cycle(goal);
+            self.begin_cycle(goal, found.retention);
         }
     }
 
@@ -487,12 +489,16 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Begins a cycle that folds the log up to `goal`. Also begins the rounds that are not under way.
-    fn begin_cycle(&mut self, goal: SeqNum) {
+    /// Begins a cycle that folds the log up to `goal`. Also begins the rounds that are not under way. The
+    /// node's own setting counts only if the safe point has no retention.
+    fn begin_cycle(&mut self, goal: SeqNum, retention: Option<Retention>) {
+        let own = Retention::new(self.config.keep_results_ns());
+        let retention = retention.filter(|_| !broken!(OwnSettingForgets)).unwrap_or(own);
         let folded = self.state.folded();
         self.collecting.note_cycle(self.config.fold_every, Stagger::of(self.config.node), self.now);
         self.collecting.cycle = Cycle {
             goal,
+            retention,
             read_upto: folded,
             must_delete: true,
             must_sweep: true,
@@ -577,11 +583,9 @@ impl<D: Disk> Core<D> {
             cycle.unsynced_folds = 0;
         }
 
-        let keep_results_ns = self.config.keep_results.as_nanos();
-        let keep_results_ns = u64::try_from(keep_results_ns).unwrap_or(u64::MAX);
-        let stamp = self.state.stamp();
+        let (retention, stamp) = (cycle.retention, self.state.stamp());
         let ahead_upto = self.state.ahead_upto(self.collecting.tail);
-        self.begin_task(Task::Fold(Fold { records, upto, keep_results_ns, stamp, ahead_upto }));
+        self.begin_task(Task::Fold(Fold { records, upto, retention, stamp, ahead_upto }));
         if must_sync {
             self.state.persist();
         }

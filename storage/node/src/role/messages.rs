@@ -136,6 +136,9 @@ impl<D: Disk> Core<D> {
             Message::Health(Health::Deserted(epoch)) if from_sequencer => {
                 self.contact.note_deserted(epoch);
             }
+            Message::Health(Health::Probe(probe)) if from_sequencer => {
+                self.answer_probe(lane, probe)
+            }
             Message::Health(Health::AskDeserted) => self.lanes.send(lane, &self.contact.deserted()),
             Message::Welcome { epoch, start, ref history, window_start, tail, members, .. }
                 if from_sequencer =>

@@ -37,8 +37,9 @@ pub(super) struct GarbageNotes {
     pub(super) has_new_binaries: bool,
     /// The round to which the next deletable tombstones belong.
     pub(super) tombstone_round: u64,
-    /// The time of the records that were folded last, in ns since 1970.
-    pub(super) folded_ns: u64,
+    /// Results have expired up to this time, by the records that were folded last,
+    /// in ns since 1970.
+    pub(super) expired_upto_ns: u64,
     /// The stamp for the notes of results (F5 in `halfmoon-fold`).
     stamp: u64,
 }
@@ -130,12 +131,12 @@ impl<F: Clone> State<F> {
         if !broken!(OldBaseCached) {
             changed.iter().for_each(|key| self.cache.remove(key));
         }
-        if let TaskResult::Folded { upto, latest_ns, .. } = result {
+        if let TaskResult::Folded { upto, expired_upto_ns, .. } = result {
             self.folded = upto;
             // The time follows the log also backwards. Otherwise, after a clock was ahead once, all new
             // results would expire at once.
-            if latest_ns > 0 {
-                self.garbage.folded_ns = latest_ns;
+            if expired_upto_ns > 0 {
+                self.garbage.expired_upto_ns = expired_upto_ns;
             }
         }
         self.garbage.result = Some(result);
@@ -143,7 +144,7 @@ impl<F: Clone> State<F> {
 
     /// The time up to which results have expired, in ns since 1970.
     pub(crate) const fn expired_upto_ns(&self) -> u64 {
-        self.garbage.folded_ns
+        self.garbage.expired_upto_ns
     }
 
     /// Writes a copied value, under the same rules as any other write. The value is durable once the state

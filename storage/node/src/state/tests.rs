@@ -442,7 +442,7 @@ fn a_page_says_how_far_the_log_was_folded_before_it_was_read() {
     // The database folds the log while its other thread reads the page.
     let id = fixture.calls.borrow().scans[0];
     let upto = SeqNum(9);
-    let result = TaskResult::Folded { upto, latest_ns: 0, first_expiry_ns: u64::MAX };
+    let result = TaskResult::Folded { upto, expired_upto_ns: 0, first_expiry_ns: u64::MAX };
     fixture.calls.borrow_mut().events.extend([
         KeyValueEvent::TaskDone { result, changed: Vec::new() },
         KeyValueEvent::Page { id, page: Page::default() },

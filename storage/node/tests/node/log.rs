@@ -3,9 +3,11 @@
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
+use std::time::Duration;
 
 use halfmoon_storage::limits::STAGINGS_MAX;
 use halfmoon_storage::{NodeError, RoleConfig};
+use halfmoon_wire::health::{Health, Probe, Setting};
 use halfmoon_wire::*;
 
 use crate::support::*;
@@ -120,6 +122,30 @@ fn a_promise_still_holds_after_a_restart() {
         _ => None,
     });
     assert_eq!(token, 2);
+}
+
+#[test]
+fn a_node_tells_its_clock_and_keeps_the_time_of_the_log_for_the_next_sequencer() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::open(dir.path(), 1);
+    node.role.use_clock(|| 7);
+    let probe = |node: &mut Node, epoch: u32, log_time_ns| {
+        let mut sequencer = Peer::dial(WireRole::Sequencer, 100 + epoch, node);
+        let probe = Probe { epoch: Epoch(epoch.into()), asked_ns: 5, log_time_ns };
+        sequencer.send(&Message::Health(Health::Probe(probe)));
+        sequencer.expect(&mut [node], |message| match message {
+            Message::Health(Health::ProbeAnswer(answer)) => Some(answer.clone()),
+            _ => None,
+        })
+    };
+
+    let first = probe(&mut node, 1, None);
+    assert_eq!((first.asked_ns, first.clock_ns, first.log_time_ns), (5, 7, None));
+    assert_eq!(first.settings, [Setting::new("keep_results_s", 86_400)]);
+
+    probe(&mut node, 1, Some(1 << 60));
+    node.clock_ahead += Duration::from_nanos(1 << 40);
+    assert!(probe(&mut node, 2, None).log_time_ns >= Some((1 << 60) + (1 << 40)));
 }
 
 #[test]

@@ -152,7 +152,7 @@ impl<'a> Driver<'a> {
             Fault::Partition(_) | Fault::OneWay(..) | Fault::Cut(..) | Fault::Delay(..) => {}
             Fault::SlowDisk(node, bits_per_s) => self.cluster.set_rate(*node, Some(*bits_per_s))?,
             Fault::FullDisk(node) => self.cluster.fill(*node)?,
-            Fault::ClockStep(node, by_s) => self.cluster.set_clock(*node, *by_s)?,
+            Fault::ClockStep(node, by_s, drift) => self.cluster.set_clock(*node, *by_s, *drift)?,
         }
 
         for node in &down {

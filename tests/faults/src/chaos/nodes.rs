@@ -12,7 +12,7 @@ use halfmoon_wire::NodeId;
 
 use super::guard::Guard;
 use super::net::{self, PORT};
-use super::plan::{ETCD, Node, STORAGE};
+use super::plan::{Drift, ETCD, Node, STORAGE};
 use crate::cluster::Cluster;
 use crate::process::{ends_in_time, signal, wait_until};
 use crate::run::{must_run, target};
@@ -41,6 +41,8 @@ pub(super) struct Setup {
     pub(super) cluster: Cluster,
     /// Further flags of all nodes.
     pub(super) settings: Vec<String>,
+    /// A storage node that is set to forget results at once. That must have no effect.
+    pub(super) forgetful: Option<Node>,
     /// The disk that each storage node gets. `None`: all of them use the disk of the folder.
     pub(super) disk_kind: Option<VolumeKind>,
     /// The library that shifts a process's clock.
@@ -176,7 +178,13 @@ impl Nodes {
         let mut command = net::inside(node);
         setup.cluster.add_node(command.arg(program), node.role(), node.id(), self.log(node)?)?;
         command.args(["--listen", &format!("{address}:0"), "--http", &format!("{address}:{PORT}")]);
-        command.args(&setup.settings);
+        if setup.forgetful == Some(node) {
+            let others =
+                setup.settings.iter().filter(|flag| !flag.starts_with("--keep-results-s="));
+            command.args(others).arg("--keep-results-s=0");
+        } else {
+            command.args(&setup.settings);
+        }
 
         if let Some(faketime) = &setup.faketime {
             let clock = setup.clock(node);
@@ -325,11 +333,15 @@ impl Nodes {
         Ok(file.write_all_at(&[bytes[last / 2] ^ 1], (last / 2) as u64)?)
     }
 
-    /// Sets a node's wall clock ahead or back.
-    pub(super) fn set_clock(&self, node: Node, by_s: i64) -> anyhow::Result<()> {
+    /// Sets a node's wall clock ahead or back, and lets it drift.
+    pub(super) fn set_clock(&self, node: Node, by_s: i64, drift: Drift) -> anyhow::Result<()> {
         // The file is replaced by a rename, so that the node never reads half of it.
         let new = self.setup.folder.join("clock-new");
-        fs::write(&new, format!("{by_s:+}\n"))?;
+        let speed = match drift {
+            Drift(0) => String::new(),
+            Drift(percent) => format!(" x{}", 1.0 + f64::from(percent) / 100.0),
+        };
+        fs::write(&new, format!("{by_s:+}{speed}\n"))?;
         Ok(fs::rename(new, self.setup.clock(node))?)
     }
 

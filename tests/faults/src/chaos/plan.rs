@@ -147,9 +147,9 @@ pub(super) enum Fault {
     FullDisk(Node),
     /// The node is killed, and a byte in its state store changes.
     Damage(Node),
-    /// The node's wall clock steps by this many seconds, forward or back. The step is not undone when the
-    /// fault ends.
-    ClockStep(Node, i64),
+    /// The node's wall clock steps by this many seconds, forward or back, and then drifts. That is not undone
+    /// when the fault ends.
+    ClockStep(Node, i64, Drift),
 }
 
 /// A fault, and its time in a run.
@@ -245,10 +245,16 @@ impl fmt::Display for Fault {
             Self::SlowDisk(node, bits) => write!(f, "disk of {node} at {} kbit/s", bits / 1000),
             Self::FullDisk(node) => write!(f, "disk of {node} is full"),
             Self::Damage(node) => write!(f, "kill -9 of {node}, and damage in its state store"),
-            Self::ClockStep(node, by) => write!(f, "clock of {node} steps by {by} s"),
+            Self::ClockStep(node, by, Drift(percent)) => {
+                write!(f, "clock of {node} steps by {by} s, and drifts by {percent} %")
+            }
         }
     }
 }
+
+/// How much time a clock gains, in percent. A negative number: it loses time.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub(super) struct Drift(pub(super) i8);
 
 /// Whether etcd is used, and which optional faults this machine can make. Signals and partitions are always
 /// possible.
@@ -270,7 +276,9 @@ const SLOW_BITS_PER_S: [u64; 3] = [500_000, 2_000_000, 10_000_000];
 /// The longest round trip between two nodes, in ms.
 const ROUND_TRIP_MAX_MS: u64 = 200;
 /// The most seconds that a clock is set ahead or back.
-const STEP_MAX_S: u64 = 3600;
+const STEP_MAX_S: u64 = 2 * 24 * 3600;
+/// The drifts of a clock that has stepped.
+const DRIFTS: [Drift; 3] = [Drift(0), Drift(5), Drift(-5)];
 
 /// Faults are drawn like cards from this deck: the kinds of faults, and the number of cards of each kind.
 /// When the deck is empty, a new one is shuffled. So each kind occurs in a run of usual length.
@@ -321,6 +329,15 @@ pub(super) fn draw(seed: u64, lasting: Duration, capabilities: Capabilities) -> 
 
     faults.sort_by_key(|fault| fault.at);
     faults
+}
+
+/// Lets the steps of clocks hit only sequencers, and without a drift. The log then has the true time.
+pub(super) fn keep_true_time(faults: &mut [PlannedFault]) {
+    for planned in faults {
+        if let Fault::ClockStep(node, _, drift) = &mut planned.fault {
+            (*node, *drift) = (SEQUENCERS[node.0 % SEQUENCERS.len()], Drift::default());
+        }
+    }
 }
 
 /// The deck in a random order, without the faults that this machine cannot make.
@@ -403,10 +420,16 @@ fn choose_target(random: &mut Random, kind: Kind, all: &[Node]) -> Fault {
         Kind::Damage => Fault::Damage(STORAGE[2]),
         Kind::ClockStep => {
             let is_forward = random.below(2) == 0;
-            let step_s = i64::try_from(1 + random.below(STEP_MAX_S)).unwrap_or(1);
+            let drawn = random.below(STEP_MAX_S);
+            // Short steps are as likely as long ones.
+            let step_s = (2 + (drawn >> (drawn % 16))).cast_signed();
             // A step of etcd's clock would show nothing, because the cluster does not use that clock.
             let node = if node == ETCD { ENGINES[0] } else { node };
-            Fault::ClockStep(node, if is_forward { step_s } else { -step_s })
+            Fault::ClockStep(
+                node,
+                if is_forward { step_s } else { -step_s },
+                DRIFTS[(drawn % 3) as usize],
+            )
         }
     }
 }

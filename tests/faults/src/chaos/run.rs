@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use super::driver::Driver;
 use super::net::{self, Net};
 use super::nodes::{self, Nodes, SEGMENT_MIB, Setup};
-use super::plan::{Capabilities, ENGINES, ETCD};
+use super::plan::{Capabilities, ENGINES, ETCD, STORAGE};
 use super::programs::Programs;
 use super::scenario::Scenario;
 use super::stage::{Stage, Workload};
@@ -45,7 +45,8 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
     let faketime = nodes::find_faketime();
     let etcd = etcd.then(|| format!("etcd://{}/chaos", net::gateway(ETCD)));
     let cluster = Cluster { etcd, segment_mib: SEGMENT_MIB, ..Cluster::new(&program, data)? };
-    let setup = Setup { folder: folder.clone(), cluster, settings, disk_kind, faketime };
+    let forgetful = matches!(scenario, Scenario::Random { .. }).then_some(STORAGE[1]);
+    let setup = Setup { folder: folder.clone(), cluster, settings, forgetful, disk_kind, faketime };
     let stage = Stage::new(setup, Gateways::new(ENGINES.map(net::gateway).to_vec()));
     stage.note(carry_out(&stage, &scenario, &*workload, options.upgrade_from.as_deref()));
 
@@ -83,8 +84,7 @@ fn scenario(options: &Options, seed: u64, machine: Capabilities, program: &Path)
         Scenario::Upgrade(program.to_owned())
     } else {
         // The clients of programs know by their own clock when a key expires.
-        let clock_step = machine.clock_step && !options.programs;
-        Scenario::Random { seed, lasting, capabilities: Capabilities { clock_step, ..machine } }
+        Scenario::Random { seed, lasting, capabilities: machine, keeps_time: options.programs }
     }
 }
 

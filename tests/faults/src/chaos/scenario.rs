@@ -1,5 +1,6 @@
 //! The faults of a run: those of a seed, or one case that operators meet.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::driver::Driver;
-use super::plan::{self, Capabilities, ETCD, Fault, Node, STORAGE, Zone};
+use super::plan::{self, Capabilities, ETCD, Fault, Node, PlannedFault, STORAGE, Zone};
 use super::stage::Stage;
 use super::{lasting, snapshots};
 
@@ -25,8 +26,8 @@ const COPIES: [&str; 2] = ["copies the state", "copies it from its peers"];
 
 /// What happens to the cluster while its clients work.
 pub(super) enum Scenario {
-    /// Faults that are drawn from a seed.
-    Random { seed: u64, lasting: Duration, capabilities: Capabilities },
+    /// Faults that are drawn from a seed. With `keeps_time`, they leave the time of the log exact.
+    Random { seed: u64, lasting: Duration, capabilities: Capabilities, keeps_time: bool },
     /// etcd is away for this long. Once it is back, the active sequencer is killed.
     EtcdOutage(Duration),
     /// All nodes are far from each other.
@@ -47,8 +48,13 @@ impl Scenario {
     /// Makes the faults. Returns an error if the cluster does not bear them as it should.
     pub(super) fn play(&self, stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
         match self {
-            Self::Random { seed, lasting, capabilities } => {
-                driver.carry_out(&plan::draw(*seed, *lasting, *capabilities), *lasting)
+            Self::Random { seed, lasting, capabilities, keeps_time } => {
+                let mut faults = plan::draw(*seed, *lasting, *capabilities);
+                if *keeps_time {
+                    plan::keep_true_time(&mut faults);
+                }
+                driver.carry_out(&faults, *lasting)?;
+                expect_differences(driver, &faults)
             }
             Self::EtcdOutage(lasting) => etcd_outage(stage, driver, *lasting),
             Self::Far { round_trip, lasting } => {
@@ -69,6 +75,23 @@ impl Scenario {
             }
         }
     }
+}
+
+/// Waits until the status names the setting that differs, and the sequencers and engines whose clocks are far
+/// off. If the clocks of the members do not agree, the cluster's time may be that of any of them.
+fn expect_differences(driver: &mut Driver<'_>, faults: &[PlannedFault]) -> anyhow::Result<()> {
+    driver.expect_problem("storage nodes differ in keep_results_s")?;
+    let mut steps_s = BTreeMap::new();
+    for planned in faults {
+        if let Fault::ClockStep(node, by_s, _) = planned.fault {
+            steps_s.insert(node, by_s);
+        }
+    }
+
+    steps_s.retain(|node, by_s| !STORAGE.contains(node) && by_s.abs() > 60);
+    steps_s.keys().try_for_each(|node| {
+        driver.expect_problem(&format!("the clock of {} {} is", node.role(), node.id()))
+    })
 }
 
 /// Keeps up a fault, and checks that clients still get answers towards its end.

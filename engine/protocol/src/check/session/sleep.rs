@@ -71,7 +71,7 @@ impl Session<'_> {
     ) -> Result<(), Stopped> {
         attempt.reach_end_of_round().await?;
         let input = TestValue::small(&self.carried(function));
-        let Err(stop) = attempt.next_round(input, suspension(Vec::new())).await;
+        let Err(stop) = attempt.next_round(input, u64::MAX, suspension(Vec::new())).await;
         Err(stop)
     }
 

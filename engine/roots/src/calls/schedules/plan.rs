@@ -6,7 +6,8 @@
 //! ```
 //!
 //! - S1. An engine's idea of the time lags. So it never corrects a plan that a clock could have made which is
-//!   less than a day ahead of that idea.
+//!   less than a day ahead of that idea. If it has asked for the time after it has read the plan, seconds are
+//!   enough.
 //! - S2. No plan names a time that has run, however it is made anew. For that, a plan keeps its
 //!   [past](super::past), even when its function loses the schedule.
 
@@ -20,8 +21,11 @@ use halfmoon_wire::{DecodeError, InstanceId, Reader, Writer, broken};
 
 use super::past::Past;
 
-/// A clock counts as wrong if it was this far ahead, in ns (S1).
-const TOO_FAR_AHEAD_NS: u64 = 24 * 3600 * 1_000_000_000;
+/// How far an engine's idea of the time may lag, in ns (S1).
+pub(super) const LAG_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
+
+/// The same for a time that the sequencer has just told. The time of the log may step back a little.
+pub(super) const FRESH_LAG_MAX_NS: u64 = 5_000_000_000;
 
 /// The hash in the plan of a function that has no schedule any more.
 const NO_SCHEDULE: u128 = 0;
@@ -51,11 +55,11 @@ pub(super) enum Step {
 }
 
 /// Decides on the plan that was `found` for a function with this schedule. `new_past` is for a plan that has
-/// none. The error says why this engine cannot follow the schedule.
+/// none. `now_ns` may lag by `lag_ns`. The error says why this engine cannot follow the schedule.
 pub(super) fn decide(
     schedule: Option<&Schedule>,
     found: Option<Plan>,
-    now_ns: u64,
+    (now_ns, lag_ns): (u64, u64),
     new_past: Option<Past>,
 ) -> Result<Step, String> {
     let Some(schedule) = schedule else { return Ok(without_schedule(found)) };
@@ -69,8 +73,8 @@ pub(super) fn decide(
         Ok::<_, String>(Plan { schedule: hash, next, last, past })
     };
     let latest_ns = match broken!(PlanByEngineClock) {
-        true => calendar.next(now_ns, None).map_or(0, |next| next.at_ns + TOO_FAR_AHEAD_NS),
-        false => next_time(&calendar, past.as_ref(), now_ns + TOO_FAR_AHEAD_NS, None)?.at_ns,
+        true => calendar.next(now_ns, None).map_or(0, |next| next.at_ns + lag_ns),
+        false => next_time(&calendar, past.as_ref(), now_ns + lag_ns, None)?.at_ns,
     };
 
     Ok(match found.filter(|found| found.schedule == hash && found.next.at_ns <= latest_ns) {

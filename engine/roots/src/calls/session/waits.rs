@@ -88,7 +88,8 @@ impl Session {
             sleepers::forget_children(&self.calls, root, horizon, Some(is_last_round)).await?;
         }
         let suspension = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
-        let Err(stop) = self.attempt.next_round(Value::Bytes(input.bytes()), suspension).await;
+        let (input, now_ns) = (Value::Bytes(input.bytes()), self.sequencer_time_ns()?);
+        let Err(stop) = self.attempt.next_round(input, now_ns, suspension).await;
         Err(stop.into())
     }
 

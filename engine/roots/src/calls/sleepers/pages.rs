@@ -7,6 +7,7 @@
 //! - K2. A page is filled from that key on, and never from the first one again. The state store is slow at
 //!   skipping deleted keys.
 //! - K3. An engine acts at once on the keys that it has written itself, and a little later on all others.
+//! - K4. The time in a key may be wrong ([`super::corrections`]). A key that is in doubt is ripe at once.
 
 use std::collections::BTreeMap;
 
@@ -22,6 +23,10 @@ const PAGE_KEYS_MAX: usize = 1024;
 
 /// How long an engine leaves a key to the engine that has written it, in ns.
 const OTHERS_AFTER_NS: u64 = 50_000_000;
+
+/// The time of a listed key is in doubt if it is further ahead than this, in ns (K4). A page whose keys are
+/// this far off is seldom filled.
+pub(super) const FAR_AHEAD_NS: u64 = 60_000_000_000;
 
 /// What the keys of a page are.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,6 +56,8 @@ pub(super) struct Page {
     /// The topic's keys end before this one.
     end: Vec<u8>,
     is_being_filled: bool,
+    /// Whether the time of some key may not be trusted. Then the keys do not ripen in their order.
+    has_distrusted: bool,
     /// The number of keys on which the engine acts now.
     pub(super) under_way: usize,
 }
@@ -66,6 +73,16 @@ struct Plan {
     is_under_way: bool,
     /// How often in a row acting on the key has failed.
     failures: u32,
+    trust: Trust,
+}
+
+/// What an engine makes of the time in a key (K4).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Trust {
+    Holds,
+    InDoubt,
+    /// The engine acts on the key before its time.
+    Wrong,
 }
 
 /// The keys of a page whose time has come.
@@ -119,7 +136,8 @@ impl Pages {
         self.all.entry(topic).or_insert_with(|| {
             let (first, end) = (topic.prefix(), end_of(&topic.prefix()));
             let known_before = if self.are_all_found { end.clone() } else { first };
-            Page { keys: BTreeMap::new(), known_before, end, is_being_filled: false, under_way: 0 }
+            let (keys, is_being_filled, has_distrusted) = (BTreeMap::new(), false, false);
+            Page { keys, known_before, end, is_being_filled, has_distrusted, under_way: 0 }
         })
     }
 
@@ -149,9 +167,22 @@ impl Pages {
             let plan = page.keys.entry(key.to_vec()).or_insert(new);
             if key.starts_with(&[wait::LINE_MARK]) {
                 let at_ns = plan.at_ns.min(new.at_ns);
-                *plan = Plan { at_ns, is_under_way: plan.is_under_way, ..new };
+                *plan = Plan { at_ns, is_under_way: plan.is_under_way, trust: plan.trust, ..new };
             }
             page.drop_surplus();
+        }
+    }
+
+    /// Notes that the time of the log was set back, and is `now_ns` (K4).
+    pub(super) fn note_correction(&mut self, now_ns: u64) {
+        for page in self.all.values_mut() {
+            for (key, plan) in &mut page.keys {
+                if time_in(key).is_some_and(|at_ns| at_ns > now_ns) {
+                    page.has_distrusted |= plan.doubt(now_ns);
+                } else {
+                    plan.at_ns = plan.at_ns.min(now_ns);
+                }
+            }
         }
     }
 }
@@ -159,7 +190,15 @@ impl Pages {
 impl Plan {
     const fn new(due_ns: u64, is_own: bool) -> Self {
         let at_ns = if is_own { due_ns } else { due_ns.saturating_add(OTHERS_AFTER_NS) };
-        Self { at_ns, due_ns, is_own, is_under_way: false, failures: 0 }
+        Self { at_ns, due_ns, is_own, is_under_way: false, failures: 0, trust: Trust::Holds }
+    }
+
+    /// Doubts the time of the key, unless that never comes. Returns whether it does.
+    const fn doubt(&mut self, now_ns: u64) -> bool {
+        if self.due_ns < u64::MAX {
+            (self.at_ns, self.trust) = (now_ns, Trust::InDoubt);
+        }
+        self.due_ns < u64::MAX
     }
 }
 
@@ -182,7 +221,11 @@ impl Page {
         for key in listed.keys {
             let is_own = Due::parse(&key).is_some_and(|due| due.engine == me);
             let plan = time_in(&key).map(|at_ns| Plan::new(at_ns, is_own));
-            self.keys.insert(key, plan.unwrap_or(Plan { at_ns: 0, ..Plan::new(now_ns, false) }));
+            let mut plan = plan.unwrap_or(Plan { at_ns: 0, ..Plan::new(now_ns, false) });
+            if plan.due_ns > now_ns.saturating_add(FAR_AHEAD_NS) && !broken!(ListedTimeTrusted) {
+                self.has_distrusted |= plan.doubt(now_ns);
+            }
+            self.keys.insert(key, plan);
         }
         self.known_before = listed.end;
         self.drop_surplus();
@@ -212,11 +255,14 @@ impl Page {
     /// random one, so that engines seldom take the same.
     pub(super) fn take_ripe(&mut self, now_ns: u64, max: usize, random: usize) -> Ripe {
         let (mut own, mut others, mut next_ns) = (Vec::new(), Vec::new(), None::<u64>);
+        self.has_distrusted =
+            self.has_distrusted && self.keys.values().any(|plan| plan.trust != Trust::Holds);
         for (key, plan) in self.keys.iter_mut().filter(|(_, plan)| !plan.is_under_way) {
             if plan.at_ns > now_ns {
                 next_ns = Some(next_ns.map_or(plan.at_ns, |next_ns| next_ns.min(plan.at_ns)));
                 // All later keys have later times.
-                if time_in(key).is_some_and(|at_ns| at_ns > now_ns && Some(at_ns) >= next_ns) {
+                let is_last = |at_ns| at_ns > now_ns && Some(at_ns) >= next_ns;
+                if !self.has_distrusted && time_in(key).is_some_and(is_last) {
                     break;
                 }
             } else if plan.is_own {
@@ -251,6 +297,22 @@ impl Page {
         if let Some(plan) = self.keys.get_mut(key).filter(|plan| plan.is_under_way) {
             plan.failures = plan.failures.saturating_add(1);
             (plan.at_ns, plan.is_under_way) = (again(plan.failures), false);
+        }
+    }
+
+    pub(super) fn trust(&self, key: &[u8]) -> Trust {
+        self.keys.get(key).map_or(Trust::Holds, |plan| plan.trust)
+    }
+
+    /// Notes that the engine has looked at a key that was in doubt. If its time is wrong, `instead_ns` has
+    /// the right one.
+    pub(super) fn end_doubt(&mut self, key: &[u8], instead_ns: Option<u64>) {
+        self.under_way -= 1;
+        if let Some(plan) = self.keys.get_mut(key).filter(|plan| plan.is_under_way) {
+            *plan = Plan::new(plan.due_ns, plan.is_own);
+            if let Some(at_ns) = instead_ns.filter(|at_ns| *at_ns < plan.due_ns) {
+                (plan.at_ns, plan.trust) = (at_ns, Trust::Wrong);
+            }
         }
     }
 

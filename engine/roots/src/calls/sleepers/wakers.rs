@@ -19,8 +19,8 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use super::deferral::MOVE_WITHIN_NS;
 use super::keys::{can_be_listed, end_of, list, list_patiently};
-use super::pages::{Page, Topic};
-use super::{callers, census, entries};
+use super::pages::{Page, Topic, Trust};
+use super::{callers, census, corrections, entries};
 use crate::base::look::{is_long, strip};
 use crate::base::ops::Halt;
 use crate::base::{Base, Look};
@@ -49,7 +49,7 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
     }
     executor.spawn_reserved(survey(Rc::clone(&calls))).map(drop).ok();
 
-    let (mut names, mut tidy_ns) = (Names::new(), 0);
+    let (mut names, mut tidy_ns, mut corrected_ns) = (Names::new(), 0, None);
     loop {
         if executor.now_ns() >= tidy_ns {
             tidy_ns = executor.now_ns() + LOOK_EVERY_NS;
@@ -59,6 +59,7 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
             roots::relieve_log(&calls);
             roots::survey_load(&calls);
             queues::tidy(&calls);
+            follow_correction(&calls, &mut corrected_ns);
             if let Some(now_ns) = calls.time_to_wake_ns() {
                 let late_s =
                     sleepers.late_ns(&calls.admission.borrow().budgets, now_ns) / 1_000_000_000;
@@ -70,6 +71,20 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
         let pause_ns = act_on_pages(&calls, &mut names);
         let until_ns = tidy_ns.min(executor.now_ns().saturating_add(pause_ns));
         executor.timeout_at(until_ns, sleepers.changed.notified()).await.ok();
+    }
+}
+
+/// Doubts the times of all pages, if the time of the log was set back a while ago. `followed_ns` is the last
+/// correction for which that was done.
+fn follow_correction(calls: &Calls, followed_ns: &mut Option<u64>) {
+    let (base, set_back_ns) = (&calls.base, calls.base.lease.set_back_ns.get());
+    let is_due =
+        set_back_ns.is_some_and(|at_ns| base.now_ns() >= at_ns + corrections::LOOK_AFTER_NS);
+    // With its lease, the engine has applied the records that have the wrong time.
+    let is_ready = base.lease.is_fresh(base.now_ns()) && !broken!(CorrectionIgnored);
+    if set_back_ns != *followed_ns && is_due && is_ready {
+        *followed_ns = set_back_ns;
+        calls.sleepers.pages.borrow_mut().note_correction(base.cluster_time_ns());
     }
 }
 
@@ -141,10 +156,16 @@ fn act_on_pages(calls: &Rc<Calls>, names: &mut Names) -> u64 {
         });
 
         for key in ripe.keys {
-            if let Some(due) = Due::parse(&key) {
-                calls.admission.borrow_mut().budgets.spend(due);
-            }
-            if calls.base.executor.spawn(act(Rc::clone(calls), *topic, key.clone())).is_err() {
+            let (trust, executor) = (page.trust(&key), &calls.base.executor);
+            let is_spawned = if trust == Trust::InDoubt {
+                executor.spawn(end_doubt(Rc::clone(calls), *topic, key.clone())).is_ok()
+            } else {
+                if let Some(due) = Due::parse(&key) {
+                    calls.admission.borrow_mut().budgets.spend(due);
+                }
+                executor.spawn(act(Rc::clone(calls), *topic, key.clone(), trust)).is_ok()
+            };
+            if !is_spawned {
                 page.finish(&key, |_| now_ns + LOOK_EVERY_NS);
             }
         }
@@ -177,10 +198,23 @@ async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
     calls.sleepers.changed.notify();
 }
 
+/// Finds out whether the time of a key holds.
+async fn end_doubt(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
+    let (base, found) = (&calls.base, corrections::pause_ns(&calls.base, &key).await);
+    let (now_ns, mut pages) = (base.cluster_time_ns(), calls.sleepers.pages.borrow_mut());
+    match found {
+        Ok(pause_ns) => {
+            pages.of(topic).end_doubt(&key, pause_ns.map(|ns| now_ns.saturating_add(ns)))
+        }
+        Err(_) => pages.of(topic).finish(&key, |tries| now_ns + base.backoff_ns(tries)),
+    }
+    calls.sleepers.changed.notify();
+}
+
 /// Acts on a key. If that succeeds, a record deletes the key, and so takes it off its page.
-async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
+async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>, trust: Trust) {
     let result = match (Due::parse(&key), Ready::parse(&key), LineMark::parse(&key)) {
-        (Some(due), ..) => wake_at_time(&calls, due).await,
+        (Some(due), ..) => wake_at_time(&calls, due, trust).await,
         (_, Some(ready), _) => wake_ready(&calls.base, ready).await,
         (.., Some(mark)) => Box::pin(queues::clear_mark(&calls, mark)).await,
         (None, None, None) => clear_mark(&calls, &key).await,
@@ -203,7 +237,7 @@ async fn act(calls: Rc<Calls>, topic: Topic, key: Vec<u8>) {
     calls.sleepers.changed.notify();
 }
 
-async fn wake_at_time(calls: &Calls, due: Due) -> Result<(), Halt> {
+async fn wake_at_time(calls: &Calls, due: Due, trust: Trust) -> Result<(), Halt> {
     let (base, look) = (&calls.base, Look::new(&calls.base));
     let Some(asleep) = look.find(due.root).await?.filter(|asleep| asleep.image.due() == due) else {
         return Ok(());
@@ -215,6 +249,7 @@ async fn wake_at_time(calls: &Calls, due: Due) -> Result<(), Halt> {
             drop(look);
             Box::pin(entries::enter(calls, queue, asleep.image)).await
         }
+        None if trust == Trust::Wrong => look.wake(base, asleep, Reason::Changed).await.map(drop),
         None => look.wake(base, asleep, Reason::Due).await.map(drop),
     }
 }

@@ -149,8 +149,8 @@ impl External<'_> {
             }
             Some(Protocol::HalfmoonWrite | Protocol::Boki) => (start, start), // E8
             Some(Protocol::Unlogged) => {
-                let time_ns = (self.base.clock_ns)().saturating_sub(UNLOGGED_TOMBSTONE_NS);
-                (SeqNum::ZERO, SeqNum(time_ns))
+                let now_ns = self.base.cluster_time_ns().min((self.base.clock_ns)());
+                (SeqNum::ZERO, SeqNum(now_ns.saturating_sub(UNLOGGED_TOMBSTONE_NS)))
             }
         };
 

@@ -120,7 +120,7 @@ pub(super) fn reason(state: &TableState, load: &Load, estimates: &Estimates) -> 
 /// Describes a past switch, or the present one.
 fn describe_switch(base: &Base, switch: &Switch) -> tables::Switch {
     let Switch { to_write, began_ns, ended_ns, is_given_up, why } = switch;
-    let ago_ms = (base.clock_ns)().saturating_sub(*began_ns) / 1_000_000;
+    let ago_ms = base.cluster_time_ns().saturating_sub(*began_ns) / 1_000_000;
     let took_ms = ended_ns.map(|ended_ns| ended_ns.saturating_sub(*began_ns) / 1_000_000);
     tables::Switch {
         to: protocol_name(if *to_write { Phase::Write } else { Phase::Read }).into(),

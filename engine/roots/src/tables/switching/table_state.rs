@@ -128,7 +128,7 @@ impl TableState {
 
     /// The change by which the table enters this phase. If a switch begins, `why` is the reason.
     pub(super) fn begin_phase(mut self, base: &Base, phase: Phase, why: &str) -> Transition {
-        let now_ns = (base.clock_ns)();
+        let now_ns = base.cluster_time_ns();
         if phase.is_switching() {
             self.change.switches.push(Switch {
                 to_write: phase == Phase::ToWrite,

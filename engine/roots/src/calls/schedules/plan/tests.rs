@@ -27,14 +27,17 @@ impl Followed {
         let schedule = cron.map(|cron| Schedule { cron: cron.into(), zone: "America/Lima".into() });
         for _ in 0..4 {
             let past = self.has_pasts.then(|| Past::new(7));
-            let plan = match decide(schedule.as_ref(), self.plan.clone(), now_ns, past).unwrap() {
-                Step::Wait(at_ns) => return at_ns,
-                Step::Replace(plan) => plan,
-                Step::Run { due, then, .. } => {
-                    self.runs.push(due.at_ns);
-                    Some(then.after(InstanceId(due.at_ns.into())))
-                }
-            };
+            let plan =
+                match decide(schedule.as_ref(), self.plan.clone(), (now_ns, LAG_MAX_NS), past)
+                    .unwrap()
+                {
+                    Step::Wait(at_ns) => return at_ns,
+                    Step::Replace(plan) => plan,
+                    Step::Run { due, then, .. } => {
+                        self.runs.push(due.at_ns);
+                        Some(then.after(InstanceId(due.at_ns.into())))
+                    }
+                };
             self.plan = plan.map(|plan| Plan::decode(&plan.encode()).unwrap());
         }
         panic!("the plan does not come to rest");

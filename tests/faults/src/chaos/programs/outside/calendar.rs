@@ -1,5 +1,5 @@
 //! Weekly and monthly schedules. Most have one time while the faults happen. After the faults, the clocks of
-//! the sequencers jump to further times, and back.
+//! sequencers and storage nodes jump to further times, and back.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -11,7 +11,7 @@ use halfmoon_api::objects::{Object, ScanQuery};
 
 use super::shop::Shop;
 use crate::chaos::driver::Driver;
-use crate::chaos::plan::SEQUENCERS;
+use crate::chaos::plan::{Drift, SEQUENCERS, STORAGE};
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::Gateways;
 
@@ -105,7 +105,9 @@ impl Calendar {
 
             for time_s in [weekly_s, weekly_s - BACK_S, monthly_s, weekly_s + WEEK_S] {
                 let by_s = time_s.cast_signed() - now_s()?.cast_signed() + 1;
-                SEQUENCERS.iter().try_for_each(|node| driver.cluster.set_clock(*node, by_s))?;
+                for node in SEQUENCERS.into_iter().chain(STORAGE) {
+                    driver.cluster.set_clock(node, by_s, Drift::default())?;
+                }
                 driver.pass(STEP_TAKES)?;
 
                 // After a deployment, the engines look at all plans. Otherwise, that may take a minute.

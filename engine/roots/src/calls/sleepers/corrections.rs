@@ -1,0 +1,66 @@
+//! Finds the times in the wait table that are wrong, because the log's time has been set back since.
+//!
+//! An engine looks at the keys of its pages once after such a correction. It also looks at each key that it
+//! lists and that is far ahead, because the correction may have come before its start.
+//!
+//! Only the times that engines have chosen are corrected. A deadline and the time of a delayed start come
+//! from a function or a client, who may have meant them.
+
+use std::rc::Rc;
+
+use halfmoon_protocol::queue;
+use halfmoon_wire::limits::CLOCK_WRONG_NS;
+use halfmoon_wire::wait::line::LineMark;
+use halfmoon_wire::wait::{Due, Image, Rest};
+
+use super::deferral::MOVE_WITHIN_NS;
+use super::pages::FAR_AHEAD_NS;
+use crate::base::ops::Halt;
+use crate::base::{Base, Look};
+use crate::calls::queues;
+
+/// An engine looks at its pages this long after a correction, in ns. By then, no engine writes wrong times
+/// any more, and the roots that were moving have been woken.
+pub(super) const LOOK_AFTER_NS: u64 = MOVE_WITHIN_NS;
+
+/// How long a key still has to wait, in ns, if its time is wrong. `None`: its time holds.
+pub(super) async fn pause_ns(base: &Rc<Base>, key: &[u8]) -> Result<Option<u64>, Halt> {
+    let (look, now_ns) = (Look::new(base), base.cluster_time_ns());
+    if let Some(timer) = LineMark::parse(key) {
+        let Some(interval_ns) = queues::limits(base, timer.line).interval_ns else {
+            return Ok(Some(0));
+        };
+        let holds = queue::is_next_start(&look.ops, timer, interval_ns, look.at(), now_ns).await?;
+        return Ok((!holds).then_some(0));
+    }
+
+    // The time of a ready root only gives it a place in its queue.
+    let Some(due) = Due::parse(key) else { return Ok(Some(0)) };
+    let asleep = look.find(due.root).await?;
+    drop(look);
+    match asleep.filter(|asleep| pause_of(&asleep.image, now_ns).is_some()) {
+        // This engine may not have heard yet that the time was put forward.
+        Some(asleep) => Ok(pause_of(&asleep.image, base.fresh_time_ns().await?)),
+        None => Ok(None),
+    }
+}
+
+/// The same for a root with this image, if the log has the time `now_ns`.
+fn pause_of(image: &Image, now_ns: u64) -> Option<u64> {
+    match image.rest {
+        Rest::Retrying { at_ns } => {
+            // A root that has once seen a wrong time keeps it. Its later pauses end long before that time.
+            let seen_ns = Some(image.now_ns).filter(|ns| *ns <= at_ns.saturating_add(FAR_AHEAD_NS));
+            let failed_ns = image.carried.failures.first_ns.max(seen_ns.unwrap_or(0));
+            (failed_ns > now_ns + CLOCK_WRONG_NS).then(|| at_ns.saturating_sub(failed_ns))
+        }
+        // If such a root waits for a rate, it asks again.
+        Rest::Queued { since_ns } => (since_ns > now_ns + 2 * MOVE_WITHIN_NS).then_some(0),
+        Rest::Delayed { .. } => (image.init.lineage.round > 0).then_some(0),
+        Rest::Waiting { .. }
+        | Rest::Parked
+        | Rest::SetAside
+        | Rest::Failed
+        | Rest::InLine { .. } => None,
+    }
+}

@@ -1,0 +1,172 @@
+//! Reads the clocks and the settings of the other nodes. [`halfmoon_order::clock`] makes the time of the log
+//! from them, and [`halfmoon_order::comparison`] names those that differ.
+
+use halfmoon_order::clock::{LogClock, Now, Reading};
+use halfmoon_order::comparison::{Comparison, NodeReport};
+use halfmoon_order::retention::KeepSettings;
+use halfmoon_transport::LaneId;
+use halfmoon_wire::health::{Health, Probe, ProbeAnswer, Setting};
+use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
+use halfmoon_wire::version::CLOCKS;
+use halfmoon_wire::{Message, NodeId, Role as WireRole};
+
+use super::heartbeats::PROBE_TOKEN;
+use super::{Core, Stage};
+
+/// What the sequencer that holds an epoch knows of clocks and settings.
+#[derive(Debug, Default)]
+pub(super) struct Clocks {
+    pub(super) log: LogClock,
+    pub(super) keep: KeepSettings,
+    /// The answers of this turn. They may have come after the turn's time was read, so the next turn judges
+    /// them.
+    answers: Vec<(LaneId, ProbeAnswer)>,
+    /// This machine's clocks after their last step.
+    own: Now,
+    comparison: Comparison,
+    /// The nodes at the last comparison.
+    pub(super) reports: Vec<NodeReport>,
+    /// What that comparison has found.
+    pub(super) problems: Vec<String>,
+}
+
+impl Clocks {
+    /// Begins an epoch with these members.
+    pub(super) fn new(members: &[NodeId]) -> Self {
+        Self { log: LogClock::new(members), keep: KeepSettings::new(members), ..Self::default() }
+    }
+
+    /// Whether answers wait for the next turn.
+    pub(super) const fn has_answers(&self) -> bool {
+        !self.answers.is_empty()
+    }
+}
+
+impl Core {
+    /// Finds the time of the log for this turn.
+    pub(super) fn keep_time(&mut self, now: Now) {
+        if self.clocks.has_answers() {
+            self.judge_answers(now);
+        }
+        let Stage::Open(open) = &mut self.stage else { return };
+        open.time_ns = self.clocks.log.time_ns(now.mono_ns).unwrap_or(open.time_ns);
+
+        // If this clock has stepped, all machines may have slept. The log must not lag for long then.
+        if self.clocks.own.run_on_to(now.mono_ns).abs_diff(now.wall_ns) > CLOCK_TOLERANCE_NS {
+            self.clocks.own = now;
+            self.probe_all(now, WireRole::Storage);
+        }
+    }
+
+    #[cold]
+    fn judge_answers(&mut self, now: Now) {
+        for (lane, answer) in std::mem::take(&mut self.clocks.answers) {
+            let (Some(peer), clocks) = (self.peers.find(lane), &mut self.clocks) else { continue };
+            let ProbeAnswer { asked_ns, clock_ns, log_time_ns, keep_results_ns, .. } = answer;
+            let reading = Reading { asked_ns, heard_ns: now.mono_ns, clock_ns };
+            if peer.role == WireRole::Storage {
+                clocks.log.note_reading(peer.node, reading, log_time_ns);
+                clocks.keep.note(peer.node, keep_results_ns);
+                clocks.log.adjust(now);
+            }
+
+            let wall_ns = clocks.log.time_ns(now.mono_ns);
+            let ahead_ns = wall_ns.map_or(0, |wall_ns| reading.ahead_of(Now { wall_ns, ..now }));
+            self.note_report(lane, ahead_ns, answer.settings);
+        }
+
+        if let Stage::Open(open) = &mut self.stage {
+            open.keep_ns = self.clocks.keep.agreed_ns();
+        }
+    }
+
+    /// Notes what a peer has said about its clock and its settings.
+    pub(super) fn note_report(
+        &mut self,
+        lane: LaneId,
+        clock_ahead_ns: i64,
+        settings: Vec<Setting>,
+    ) {
+        if let Some(peer) = self.peers.find_mut(lane) {
+            let (role, node) = (peer.role, peer.node);
+            peer.report = Some(Box::new(NodeReport { role, node, clock_ahead_ns, settings }));
+        }
+    }
+
+    /// Asks a member or a standby for its clock. A member's answer also shows that it is there.
+    pub(super) fn probe(&mut self, now: Now, lane: LaneId) {
+        let Some(peer) = self.peers.find_mut(lane) else { return };
+        let (epoch, log_time_ns) = (self.epoch, self.clocks.log.time_ns(now.mono_ns));
+        if peer.version >= CLOCKS {
+            let probe = Probe { epoch, asked_ns: now.mono_ns, log_time_ns };
+            peer.outbox.push(&Message::Health(Health::Probe(probe)));
+        } else if peer.role == WireRole::Storage {
+            peer.outbox.push(&Message::Confirm { epoch, token: PROBE_TOKEN });
+        }
+    }
+
+    /// Probes all peers with this role.
+    pub(super) fn probe_all(&mut self, now: Now, role: WireRole) {
+        for index in 0..self.peers.lanes().len() {
+            let lane = self.peers.lanes()[index];
+            if self.peers.find(lane).is_some_and(|peer| peer.role == role) {
+                self.probe(now, lane);
+            }
+        }
+    }
+
+    /// Notes the answer to a probe, unless that was of another epoch.
+    pub(super) fn note_probe_answer(&mut self, lane: LaneId, answer: &ProbeAnswer) {
+        if answer.epoch == self.epoch && self.heartbeats.is_some() {
+            self.clocks.answers.push((lane, answer.clone()));
+        }
+    }
+
+    /// Notes that a member has answered which may be too old to tell its clock. It then counts as if it had
+    /// the clock of this sequencer. Otherwise, no epoch could open during an upgrade.
+    pub(super) fn note_old_member(&mut self, now: Now, lane: LaneId) {
+        if let Some(peer) = self.peers.find(lane).filter(|peer| peer.version < CLOCKS) {
+            self.clocks.log.note_reading(peer.node, Reading::of_own(now), None);
+            self.clocks.log.adjust(now);
+        }
+    }
+
+    /// Tells the active sequencer the clock and the settings of this standby.
+    pub(super) fn answer_probe(&mut self, now: Now, lane: LaneId, probe: Probe) {
+        let answer = ProbeAnswer {
+            epoch: probe.epoch,
+            asked_ns: probe.asked_ns,
+            clock_ns: now.wall_ns,
+            log_time_ns: None,
+            keep_results_ns: None,
+            settings: self.options.settings.clone(),
+        };
+        self.peers.tell(lane, &Message::Health(Health::ProbeAnswer(Box::new(answer))));
+    }
+
+    /// Compares all nodes, logs what is new, and asks the standbys again.
+    pub(super) fn compare_nodes(&mut self, now: Now) {
+        let clocks = &mut self.clocks;
+        let agreement = clocks.log.adjust(now);
+        let Some(wall_ns) = clocks.log.time_ns(now.mono_ns) else { return };
+        let own = NodeReport {
+            role: WireRole::Sequencer,
+            node: self.options.node,
+            clock_ahead_ns: Reading::of_own(now).ahead_of(Now { wall_ns, ..now }),
+            settings: self.options.settings.clone(),
+        };
+        let peers = self.peers.lanes().iter().filter_map(|lane| self.peers.find(*lane));
+        let reports = peers.filter_map(|peer| peer.report.as_deref().cloned());
+        clocks.reports = reports.chain([own]).collect();
+
+        let problems = clocks.comparison.compare(&clocks.reports, agreement);
+        for problem in problems.iter().filter(|problem| !clocks.problems.contains(problem)) {
+            tracing::warn!("{problem}");
+        }
+        if problems.is_empty() && !clocks.problems.is_empty() {
+            tracing::info!("the clocks and the settings of all nodes agree again");
+        }
+        clocks.problems = problems;
+        self.probe_all(now, WireRole::Sequencer);
+    }
+}
