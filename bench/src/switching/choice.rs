@@ -274,7 +274,7 @@ mod tests {
         let row = &table.rows[2];
         assert_eq!(table.columns.len(), row.len());
         assert_eq!(row[1], "auto");
-        assert_eq!((table.columns[11].as_str(), row[11].as_str()), ("% of better", "200"));
-        assert_eq!((table.columns[12].as_str(), row[12].as_str()), ("logged by", "halfmoon-read"));
+        assert_eq!((table.columns[13].as_str(), row[13].as_str()), ("% of better", "200"));
+        assert_eq!((table.columns[14].as_str(), row[14].as_str()), ("logged by", "halfmoon-read"));
     }
 }

@@ -72,7 +72,7 @@ impl Folds {
 
 #[cfg(test)]
 mod tests {
-    use halfmoon_wire::broken::{self, assert_found};
+    use halfmoon_wire::broken::assert_found;
 
     use super::*;
 

@@ -582,7 +582,7 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, assert_found};
+        use halfmoon_wire::broken::assert_found;
         let heirs: fn() = there_is_one_heir_as_long_as_not_all_nodes_understand_several;
         let idle: fn() = an_idle_log_gets_a_limited_number_of_safe_points;
         let time: fn() = the_time_of_an_idle_log_goes_on_while_it_is_folded;

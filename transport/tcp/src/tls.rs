@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, assert_found};
+        use halfmoon_wire::broken::assert_found;
         let test = a_certificate_is_for_one_role_and_one_number;
         assert_found(&[("OtherNodeTrusted", test)]);
     }

@@ -500,7 +500,7 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        use halfmoon_wire::broken::{self, assert_found};
+        use halfmoon_wire::broken::assert_found;
         let test = nodes_of_two_clusters_with_one_authority_do_not_accept_each_other;
         assert_found(&[("OtherClusterTrusted", test)]);
     }
