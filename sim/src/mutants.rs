@@ -34,6 +34,7 @@ const IN_STORIES: &[(&str, Story)] = &[
     ("UnmarkedFoldCounts", Story::YoungDisk),
     ("DeletionForgotten", Story::YoungDisk),
     ("OldDiskTrusted", Story::MostDisks),
+    ("LaterMarkForgotten", Story::MostHosts),
     ("CommittedRecordsCut", Story::MostDisksAndMetadata),
     ("UsedEpochBegun", Story::EpochTwice),
 ];

@@ -198,8 +198,10 @@ pub enum Story {
     YoungDisk,
     /// Most disks go back, and later the newer ones return.
     MostDisks,
-    /// Most disks go back together with the metadata store.
+    /// Most disks go back together with the metadata store, and no node that knows better reaches it.
     MostDisksAndMetadata,
+    /// The same, but the third member does.
+    MostHosts,
     /// The metadata store goes back, and gives an epoch out a second time.
     EpochTwice,
 }
@@ -209,13 +211,14 @@ const STORY_CHANCE: u64 = 120_000;
 
 impl Story {
     /// All stories.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Clone,
         Self::FrozenClone,
         Self::Fork,
         Self::YoungDisk,
         Self::MostDisks,
         Self::MostDisksAndMetadata,
+        Self::MostHosts,
         Self::EpochTwice,
     ];
 }
@@ -223,6 +226,8 @@ impl Story {
 /// The times of disk marks, in ns. They are short, because a run is short.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Marks {
+    /// Whether nodes are witnesses. That takes time, and has no effect unless something goes back.
+    pub(crate) are_witnessed: bool,
     /// The time between two looks of a storage node at its mark.
     pub(crate) every_ns: u64,
     /// How long a new process waits for a twin.
@@ -504,7 +509,13 @@ impl Plan {
         let (answer_within_ns, look_up_ns) =
             if self.has_storage_twin() { (every_ns * 5 / 2, every_ns) } else { (0, 2 * SECOND) };
         let step_ns = (answer_within_ns / 10).max(100 * MICRO);
-        Marks { every_ns, answer_within_ns, step_ns, look_up_ns }
+        Marks {
+            every_ns,
+            answer_within_ns,
+            step_ns,
+            look_up_ns,
+            are_witnessed: self.snapshots.is_some(),
+        }
     }
 
     /// Changes the plan, so that results expire while things fail, and clients often use their keys again.

@@ -46,10 +46,17 @@ pub(crate) fn run(options: &Recover) -> anyhow::Result<ExitCode> {
             pause::begin(&*store)?;
         }
         findings.rebuild(&*store, now_ms)?;
-        print(
-            "the metadata is rebuilt, and nothing is lost; next: restart the sequencers and the \
-             engines, and start all nodes that do not run",
-        );
+        let loss = match findings.are_certain() {
+            true => ", and nothing is lost",
+            false => {
+                ". No running node remembers how far these disks had got. If they are back from \
+                 snapshots, the writes since then are lost"
+            }
+        };
+        print(&format!(
+            "the metadata is rebuilt{loss}; next: restart the sequencers and the engines, and start all \
+             nodes that do not run"
+        ));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -71,7 +78,9 @@ fn collect(store: &dyn MetaStore, present: Option<u128>) -> anyhow::Result<Findi
         let findings = own.or_else(|| clusters.into_values().next()).and_then(Findings::of);
         let is_late = Instant::now() >= deadline;
         match findings {
-            Some(findings) if is_late || findings.missing().is_empty() => return Ok(findings),
+            Some(findings) if is_late || findings.missing().is_empty() => {
+                return Ok(findings.checked(store)?);
+            }
             None if is_late => bail!(
                 "no storage node has reported; nothing was changed. Start them with this metadata store, \
                  and run this command again"
@@ -116,6 +125,16 @@ fn go_on_with_loss(
          lose the records after position {end}, and the writes that have not reached that node. Calls among \
          those may run a second time"
     ));
+    let missing = Vec::from_iter(findings.missing().iter().map(ToString::to_string));
+    if !missing.is_empty() {
+        print(&format!(
+            "first switch off the hosts of storage nodes {}, and all sequencers and engines that cannot be \
+             reached. If they are only cut off, they go on as a second cluster: it acknowledges calls, runs \
+             schedules and makes side effects, until its sequencer reaches storage node {node} at its present \
+             address. What it does until then is lost",
+            missing.join(", ")
+        ));
+    }
     ensure!(options.accept_loss, "nothing was changed. Start more members, or give --accept-loss");
 
     let new = findings.go_on_from(store, survivor, options.paused, now_ms)?;

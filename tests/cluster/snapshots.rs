@@ -99,7 +99,7 @@ impl Cluster {
         let store = self.store();
         while let Some((key, entry)) = store.list("").unwrap().into_iter().find(|(key, _)| {
             // Running nodes write these again.
-            !["reports/", "marks/"].iter().any(|prefix| key.starts_with(prefix))
+            !["reports/", "marks/", "incarnations/"].iter().any(|prefix| key.starts_with(prefix))
         }) {
             store.delete(&key, entry.revision).ok();
         }
@@ -154,6 +154,39 @@ fn a_copy_of_a_running_node_ends_and_names_it_and_a_stopped_node_can_move() {
 }
 
 #[test]
+fn a_copy_that_cannot_listen_takes_nothing_from_its_original() {
+    let mut cluster = Cluster::new();
+    assert_eq!(cluster.count(1), 1);
+    assert!(cluster.nodes.remove("2").unwrap().stop());
+    let paths = ["storage-2", "copy"].map(|name| cluster.files.path(name));
+    assert!(Command::new("cp").arg("-a").args(paths).status().unwrap().success());
+
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listen = format!("--listen={}", taken.local_addr().unwrap());
+    assert_eq!(cluster.files.node_in("copy", ("storage", "2"), &[&listen]).until_exit(), Some(1));
+    cluster.start("2");
+    cluster.nodes["2"].until_logged("storage node serves");
+    assert!(!cluster.nodes["2"].log().contains("older than"), "{}", cluster.nodes["2"].log());
+}
+
+#[test]
+fn a_frozen_engine_that_was_started_elsewhere_ends_when_it_goes_on() {
+    let mut cluster = Cluster::new();
+    let http = ["--http", "127.0.0.1:0"];
+    let _heir = cluster.files.node(("engine", "22"), &http);
+    cluster.files.until_up(None, NODES.len() + 1);
+    let mut earlier = cluster.nodes.remove("21").unwrap();
+    freeze(process(earlier.pid()));
+    cluster.nodes["11"].until_logged("engine evicted");
+
+    cluster.nodes.insert("21", cluster.files.node_in("later", ("engine", "21"), &http));
+    assert_eq!(cluster.count(1), 1);
+    kill_process(process(earlier.pid()), Signal::CONT).unwrap();
+    assert_eq!(earlier.until_exit(), UNUSABLE, "{}", earlier.log());
+    assert_eq!(cluster.count(2), 2);
+}
+
+#[test]
 fn a_lost_metadata_store_is_named_and_rebuilt_from_the_storage_nodes() {
     let mut cluster = Cluster::new();
     assert_eq!([1, 2].map(|key| cluster.count(key)), [1, 2]);
@@ -185,6 +218,7 @@ fn the_cluster_goes_on_from_one_member_if_the_loss_is_accepted_and_the_others_st
 
     let (is_recovered, said) = cluster.recover(&[]);
     assert!(!is_recovered && said.contains("--accept-loss"), "{said}");
+    assert!(said.contains("switch off the hosts of storage nodes 1, 2"), "{said}");
     assert_eq!(cluster::read(&*cluster.store()).unwrap(), before);
     let (is_recovered, said) = cluster.recover(&["--accept-loss"]);
     assert!(is_recovered && said.contains("from storage node 3 alone"), "{said}");

@@ -32,7 +32,8 @@ impl Metadata {
             let this = Arc::clone(self);
             let look = tokio::task::spawn_blocking(move || {
                 // The status names a store that does not answer anyway, because no other engine is found.
-                let problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
+                let mut problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
+                problems.extend(health::problems_of_members(&*this.store, within / 2));
                 this.last().problems = problems;
             });
             tokio::time::timeout(within, look).await.ok();

@@ -26,7 +26,7 @@ use halfmoon_workers::workers::{Expose, Workers};
 
 use crate::config::Config;
 use crate::status::{self, Constants, Network};
-use crate::successor::SuccessorWatch;
+use crate::successor::{SuccessorWatch, is_number_taken};
 use bell::WatchedBell;
 pub use error::RunError;
 use pause::PauseWatch;
@@ -71,7 +71,8 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
         }
 
         let outcome = node.serve(&stop);
-        let successor = node.successor.clone();
+        let (successor, incarnation) =
+            (node.successor.clone(), node.publication.entry.incarnation());
         machine.last_trouble = Some(node.engine.machine_trouble());
         node.end(match &outcome {
             Ok(()) => "the engine is stopping",
@@ -85,6 +86,12 @@ pub fn run(mut config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
             Err(error @ (RunError::Evicted | RunError::Behind))
                 if !stop.load(Ordering::Relaxed) =>
             {
+                // A new incarnation would push out an engine that was started in this one's place.
+                if is_number_taken(&*config.meta, config.node, incarnation)?
+                    && let Some(address) = successor.wait_for_address()
+                {
+                    return Err(RunError::Replaced { node: config.node, address: Some(address) });
+                }
                 tracing::warn!(%error, "the engine starts a new incarnation");
             }
             Err(RunError::Replaced { node, .. }) => {

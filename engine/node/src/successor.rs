@@ -11,13 +11,22 @@ use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use halfmoon_meta::{MetaStore, nodes};
+use halfmoon_meta::{ClusterError, MetaStore, nodes};
 use halfmoon_wire::{Incarnation, NodeId, Role};
 
 /// The pause between two reads of the metadata store.
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// How long an engine that is replaced waits for the address of its successor. That one first reads the log.
 const ADDRESS_WITHIN: Duration = Duration::from_secs(5);
+
+/// Whether another process has begun to start with this engine's number. Its start may still fail.
+pub(crate) fn is_number_taken(
+    meta: &dyn MetaStore,
+    node: NodeId,
+    own: Incarnation,
+) -> Result<bool, ClusterError> {
+    Ok(nodes::incarnations(meta)?.into_iter().any(|(of, last)| of == node && last > own))
+}
 
 /// A handle to a thread that checks the metadata store for a *successor*: a later incarnation with this
 /// engine's number. The thread checks only when it is asked to, and ends when the last handle is dropped.

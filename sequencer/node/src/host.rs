@@ -93,6 +93,8 @@ pub enum Request {
     MarkMembersCommitted(Epoch),
     /// Record that this process of a storage node has an old disk. If that fails, the role asks again.
     ReportOldDisk(NodeId, Incarnation),
+    /// Record that this cluster has ended, and end this process. A node of its successor has greeted.
+    EndCluster,
 }
 
 /// Why an epoch of this sequencer ends.

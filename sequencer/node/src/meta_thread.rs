@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::marks::{self, Mark};
 use halfmoon_meta::{
-    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, Publisher, cluster, health, nodes,
-    versions,
+    ClusterError, ClusterInfo, MemberSet, MetaStore, NodeEntry, Publisher, Witness, cluster,
+    health, nodes, versions,
 };
 use halfmoon_reactor::Waker;
 use halfmoon_wire::{Epoch, Incarnation, NodeId, Role, Versions};
@@ -54,6 +54,8 @@ pub(crate) enum Notice {
     Problems(usize),
     /// This process has to end, because another one has its number.
     Twin(ClusterError),
+    /// This process has to end, because its cluster has.
+    Ended,
 }
 
 /// The handle of the thread. Dropping it withdraws this node's address and ends the thread.
@@ -79,6 +81,7 @@ pub(crate) struct MetaWorker {
     /// The entry that this sequencer keeps in the store, once it has read the epoch.
     entry: Option<NodeEntry>,
     publisher: Publisher,
+    witness: Witness,
     /// The last epoch that this sequencer has taken. `None` once that epoch is over.
     own_epoch: Option<OwnEpoch>,
     /// The last known addresses of storage nodes.
@@ -153,6 +156,7 @@ impl MetaWorker {
             next_version: None,
             entry: None,
             publisher: Publisher::default(),
+            witness: Witness::new(cluster),
             own_epoch: None,
             storage_addresses: BTreeMap::new(),
             problems: (Instant::now(), Vec::new()),
@@ -172,6 +176,8 @@ impl MetaWorker {
                 unfinished.retain(|request| !self.carry_out(*request));
                 self.keep_published(notices);
                 self.check_cluster(notices);
+                let witnessed = self.witness.look(&*self.store);
+                witnessed.unwrap_or_else(|error| error.log("the store may have gone back"));
                 self.send_marks(notices);
                 self.look_for_problems(notices);
             }
@@ -195,6 +201,10 @@ impl MetaWorker {
                 Ok(Request::ReportOldDisk(node, incarnation)) => {
                     let reported = marks::report_old(&*self.store, self.cluster, node, incarnation);
                     reported.unwrap_or_else(|error| error.log("an old disk is not reported yet"));
+                }
+                Ok(Request::EndCluster) => {
+                    let ended = cluster::end(&*self.store, self.cluster);
+                    ended.unwrap_or_else(|error| error.log("other nodes may go on"));
                 }
                 Ok(request @ (Request::Publish | Request::MarkMembersCommitted(_))) => {
                     unfinished.push(request);
@@ -232,7 +242,9 @@ impl MetaWorker {
         }
         self.problems.0 = Instant::now();
         // A store that does not answer has a metric of its own.
-        let Ok(problems) = health::problems(&*self.store, self.cluster) else { return };
+        let Ok(mut problems) = health::problems(&*self.store, self.cluster) else { return };
+        // A takeover must not wait for a member that hangs.
+        problems.extend(health::problems_of_members(&*self.store, Duration::ZERO));
         for problem in problems.iter().filter(|problem| !self.problems.1.contains(problem)) {
             tracing::warn!("{problem}");
         }
@@ -319,6 +331,7 @@ impl MetaWorker {
         match published {
             Ok(()) | Err(ClusterError::NoCluster | ClusterError::Exists { .. }) => {}
             Err(twin @ ClusterError::Twin { .. }) => self.send(notices, Notice::Twin(twin)),
+            Err(ClusterError::Ended) => self.send(notices, Notice::Ended),
             Err(error) => error.log("the sequencer's address is not published"),
         }
     }
@@ -342,7 +355,8 @@ impl MetaWorker {
             Request::FindStorageNode(_)
             | Request::FindActiveSequencer
             | Request::TakeEpoch { .. }
-            | Request::ReportOldDisk(..) => Ok(()),
+            | Request::ReportOldDisk(..)
+            | Request::EndCluster => Ok(()),
         };
 
         match result {

@@ -376,6 +376,7 @@ impl Core {
         let NewLane { lane, ref hello, version, .. } = *new;
         if hello.cluster != self.options.cluster {
             tracing::warn!(%lane, node = hello.node.0, "a node of another cluster");
+            self.end_if_succeeded_by(hello.cluster);
             return self.closing.push(lane);
         }
         if !self.is_role_expected(new) {

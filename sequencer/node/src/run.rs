@@ -14,7 +14,7 @@ use halfmoon_transport::{ListenError, TrafficGauge};
 use halfmoon_wire::health::Setting;
 use halfmoon_wire::{NodeId, Role as WireRole, Versions};
 
-use crate::host::{Now, Options, RoleError, Turn};
+use crate::host::{Now, Options, Request, RoleError, Turn};
 use crate::members::MembersGauge;
 use crate::meta_thread::{MetaThread, MetaWorker, Notice};
 use crate::metrics::Metrics;
@@ -88,6 +88,9 @@ pub enum RunError {
     /// Another process has this sequencer's number.
     #[error(transparent)]
     Twin(ClusterError),
+    /// A new cluster goes on in the place of this sequencer's.
+    #[error("{}", ClusterError::Ended)]
+    Ended,
     /// The reactor cannot be created, or has failed.
     #[error(transparent)]
     Reactor(#[from] ReactorError),
@@ -180,6 +183,9 @@ pub fn run(config: Config, stop: Arc<AtomicBool>) -> Result<(), RunError> {
 
         while let Some(request) = role.next_request() {
             meta_thread.ask(request);
+            if request == Request::EndCluster {
+                return Err(RunError::Ended);
+            }
         }
 
         let at = clock.start + Duration::from_nanos(now.mono_ns);
@@ -253,6 +259,7 @@ fn pass_notice(
         Notice::Marks(marks) => role.note_marks(now, marks),
         Notice::Problems(count) => gauge.note_problems(count),
         Notice::Twin(error) => return Err(RunError::Twin(error)),
+        Notice::Ended => return Err(RunError::Ended),
         Notice::StoreFailed => role.note_store_failure(now),
         Notice::NewVersion(version) => role.use_version(version),
         Notice::Deposed { by: epoch } => {

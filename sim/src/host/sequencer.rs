@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 use halfmoon_meta::{
-    ClusterError, ClusterInfo, MemberSet, NodeEntry, Publisher, cluster, marks, nodes,
+    ClusterError, ClusterInfo, MemberSet, NodeEntry, Publisher, Witness, cluster, marks, nodes,
 };
 use halfmoon_sequencer::{
     ActiveSequencer, ClusterView, NewEpoch, Now, Options, Request, Role, RoleError,
@@ -79,6 +79,7 @@ struct MetaHelper {
     /// The epoch in the entry of this node, once it has read one.
     published: Option<Epoch>,
     publisher: Publisher,
+    witness: Witness,
     /// Whether a twin has answered.
     has_twin: bool,
     /// The last epoch that this node has taken. `None` once it is known to be over.
@@ -216,6 +217,7 @@ impl SequencerHost {
             address,
             published: None,
             publisher: Publisher::default(),
+            witness: Witness::new(CLUSTER),
             has_twin: false,
             taken: None,
             unfinished: Vec::new(),
@@ -293,6 +295,9 @@ impl SequencerHost {
 
         if now >= process.next_marks_at && !is_cut_off {
             process.next_marks_at = now + self.plan.marks().every_ns;
+            if self.plan.marks().are_witnessed {
+                process.helper.witness.look(&process.helper.meta).ok();
+            }
             process.read_marks(clocks);
         }
         if now < process.next_poll_at || is_cut_off {
@@ -349,6 +354,7 @@ impl Process {
             Request::ReportOldDisk(node, incarnation) => {
                 marks::report_old(&helper.meta, CLUSTER, node, incarnation).ok();
             }
+            Request::EndCluster => unreachable!("a simulated cluster has no successor"),
         }
 
         false
@@ -378,7 +384,7 @@ impl Process {
             Request::Publish | Request::MarkMembersCommitted(_) => {
                 self.helper.unfinished.push(request)
             }
-            Request::ReportOldDisk(..) => {}
+            Request::ReportOldDisk(..) | Request::EndCluster => {}
         }
     }
 }
@@ -428,7 +434,8 @@ impl MetaHelper {
             Request::FindStorageNode(_)
             | Request::FindActiveSequencer
             | Request::TakeEpoch { .. }
-            | Request::ReportOldDisk(..) => Ok(()),
+            | Request::ReportOldDisk(..)
+            | Request::EndCluster => Ok(()),
         };
         // If this node has to end, or its members were superseded, the request has no point any more.
         matches!(result, Ok(()) | Err(Twin { .. } | MembersSuperseded { .. }))

@@ -12,7 +12,7 @@ use halfmoon_meta::marks::{
     self, Admission, Entrant, History, Keeper, Progress, Standing, Step, Verdict,
 };
 use halfmoon_meta::recover::{self, Presence};
-use halfmoon_meta::{ClusterError, NodeEntry, cluster, disks, nodes};
+use halfmoon_meta::{ClusterError, NodeEntry, Witness, cluster, disks, nodes};
 use halfmoon_storage::{Metrics, NodeError, NodeParts, Role, RoleConfig};
 use halfmoon_transport::{Endpoint, EndpointOptions};
 use halfmoon_wire::{Epoch, Hello, Incarnation, NodeId, Role as WireRole, SeqNum};
@@ -134,6 +134,7 @@ struct Process {
     admission: Admission,
     /// `None` until the process has written its first mark.
     keeper: Option<Keeper>,
+    witness: Witness,
     next_look_at: u64,
 }
 
@@ -394,6 +395,9 @@ impl StorageHost {
         let Some(keeper) = process.keeper.as_ref().filter(|_| is_due) else { return Some(()) };
         process.next_look_at = now + self.marks.every_ns;
         let holdings = process.role.holdings();
+        if self.marks.are_witnessed {
+            process.witness.look(meta).ok();
+        }
         recover::watch(meta, (CLUSTER, self.node), &mut self.history.record, holdings).ok();
         match keeper.look(meta, Standing::Serving, holdings.progress) {
             Ok(Verdict::Serve) => {
@@ -472,7 +476,17 @@ impl StorageHost {
         let entry = NodeEntry::new(WireRole::Storage, self.node, incarnation, address);
         let metrics = role.metrics();
         let (is_published, keeper, next_look_at) = (false, None, 0);
-        Some(Process { role, metrics, entry, is_published, admission, keeper, next_look_at })
+        let witness = Witness::new(CLUSTER);
+        Some(Process {
+            role,
+            metrics,
+            entry,
+            is_published,
+            admission,
+            keeper,
+            witness,
+            next_look_at,
+        })
     }
 }
 

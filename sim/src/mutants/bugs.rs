@@ -103,6 +103,8 @@ pub(super) const OF_THE_LOG: &[&str] = &[
     "TombstoneOnQuorum",
     // A storage node serves from a directory that is behind its disk mark.
     "OldDiskTrusted",
+    // A running node forgets a mark when the metadata store goes back.
+    "LaterMarkForgotten",
     // A directory counts as new enough if its logs are long enough, although a copy of it has served since.
     "ForkedDiskTrusted",
     // A storage node starts without asking whether its last process still runs elsewhere.

@@ -173,7 +173,8 @@ impl World {
     fn rebuild_metadata(&mut self) -> Snapshot {
         let reports =
             recover::reports(&self.env.meta).ok().and_then(|mut all| all.remove(&CLUSTER));
-        let findings = reports.and_then(Findings::of);
+        let findings =
+            reports.and_then(Findings::of).and_then(|it| it.checked(&self.env.meta).ok());
         if let Some(findings) = findings.filter(|it| it.missing().is_empty() && it.are_complete()) {
             // It may have written the record even if it fails.
             findings.rebuild(&self.env.meta, BEGIN_MS + self.env.now() / MILLI).ok();

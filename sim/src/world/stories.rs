@@ -158,6 +158,23 @@ const YOUNG_DISK: &[Step] = &[
     }),
 ];
 
+const OLD_DISKS_NAMED: Step = ("the status names each old disk", |world, _| {
+    let problems = health::problems(&world.env.meta, CLUSTER).ok()?;
+    let old = problems.iter().filter(|problem| problem.contains("has an old disk"));
+    (old.count() == 2).then_some(0..=100 * MILLI)
+});
+
+const NEWER_DISKS_RETURN: Step =
+    ("while most disks are old, none of them serves or is emptied", |world, scene| {
+        for machine in &scene.machines[..2] {
+            let old = world.storage_on(*machine);
+            let is_left_alone = !old.serves() && !old.is_rebuilt();
+            world.demand(scene, is_left_alone);
+        }
+        world.swap_directories(scene);
+        Some(AT_ONCE)
+    });
+
 const MOST_DISKS: &[Step] = &[
     COPIED,
     COPIED,
@@ -167,31 +184,41 @@ const MOST_DISKS: &[Step] = &[
         world.swap_directories(scene);
         Some(AT_ONCE)
     }),
-    ("the status names each old disk", |world, _| {
-        let problems = health::problems(&world.env.meta, CLUSTER).ok()?;
-        let old = problems.iter().filter(|problem| problem.contains("has an old disk"));
-        (old.count() == 2).then_some(0..=100 * MILLI)
+    OLD_DISKS_NAMED,
+    NEWER_DISKS_RETURN,
+    ("the cluster goes on with the newer disks", COMES_UP.1),
+];
+
+const HOSTS_COPIED: Step = ("two members are idle now and then", |world, scene| {
+    let [one, other, _] = scene.machines;
+    scene.copies = vec![world.storage_on(one).snapshot()?, world.storage_on(other).snapshot()?];
+    scene.metadata = world.env.meta.snapshot();
+    Some(AT_ONCE)
+});
+
+const MOST_HOSTS: &[Step] = &[
+    HOSTS_COPIED,
+    ("marks grow, and the third member sees that", |world, scene| {
+        let mut copies = scene.machines.into_iter().zip(&scene.copies);
+        copies.all(|(machine, copy)| world.storage_on(machine).has_outgrown(copy)).then_some(())?;
+        let looks_ns = 3 * world.plan.marks().every_ns;
+        Some(looks_ns..=looks_ns)
     }),
-    ("while most disks are old, none of them serves or is emptied", |world, scene| {
-        for machine in &scene.machines[..2] {
-            let old = world.storage_on(*machine);
-            let is_left_alone = !old.serves() && !old.is_rebuilt();
-            world.demand(scene, is_left_alone);
-        }
+    ("two hosts go back, with the metadata store and the sequencers", |world, scene| {
+        world.plan.sequencer_machines().for_each(|machine| world.kill(machine, Crash::Power));
+        world.env.meta.restore(std::mem::take(&mut scene.metadata));
+        world.counts.old_metadata += 1;
         world.swap_directories(scene);
         Some(AT_ONCE)
     }),
+    OLD_DISKS_NAMED,
+    NEWER_DISKS_RETURN,
     ("the cluster goes on with the newer disks", COMES_UP.1),
 ];
 
 /// This story loses records. So the run ends with it, and the engines stay off.
 const MOST_DISKS_AND_METADATA: &[Step] = &[
-    ("two members are idle now and then", |world, scene| {
-        let [one, other, _] = scene.machines;
-        scene.copies = vec![world.storage_on(one).snapshot()?, world.storage_on(other).snapshot()?];
-        scene.metadata = world.env.meta.snapshot();
-        Some(AT_ONCE)
-    }),
+    HOSTS_COPIED,
     ("the third member folds later records", |world, scene| {
         let (end, third) = (scene.end_of_copies(), scene.machines[2]);
         (world.storage_on(third).progress()?.folded > end.0).then_some(())?;
@@ -250,6 +277,7 @@ impl World {
             Story::YoungDisk => YOUNG_DISK,
             Story::MostDisks => MOST_DISKS,
             Story::MostDisksAndMetadata => MOST_DISKS_AND_METADATA,
+            Story::MostHosts => MOST_HOSTS,
             Story::EpochTwice => EPOCH_TWICE,
         };
         let first = self.chaos.index(3);

@@ -174,6 +174,10 @@ pub struct ClusterInfo {
     /// that do not know this field refuse records that have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refills: Option<Refills>,
+    /// Whether a sequencer has met the [successor](crate::recover::is_successor) of this cluster. Releases that
+    /// do not know this field refuse records that have it, which stops them, too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_ended: bool,
 }
 
 impl ClusterInfo {
@@ -278,13 +282,17 @@ impl ClusterInfo {
         }
     }
 
-    /// Refuses a record whose member sets are not valid. No release writes such a record.
-    fn check(self) -> Result<Self, MetaError> {
+    /// Refuses a record whose member sets are not valid. No release writes such a record. Also refuses
+    /// that of a cluster that has ended.
+    fn check(self) -> Result<Self, ClusterError> {
+        if self.has_ended && !broken!(EndedClusterGoesOn) {
+            return Err(ClusterError::Ended);
+        }
         let are_ascending = self.recovery_sets().is_sorted_by(|a, b| a.version < b.version);
         let are_valid = self.recovery_sets().all(|set| are_members_valid(&set.nodes));
         if !are_ascending || !are_valid {
             let why = "its member sets are empty or out of order".to_owned();
-            return Err(MetaError::Corrupt { place: format!("key {KEY}"), why });
+            return Err(MetaError::Corrupt { place: format!("key {KEY}"), why }.into());
         }
         Ok(self)
     }
@@ -358,6 +366,7 @@ impl NewCluster {
             copying: Vec::new(),
             replaced: Vec::new(),
             refills: None,
+            has_ended: false,
         }
     }
 }
@@ -391,6 +400,20 @@ pub fn require_authentication(store: &dyn MetaStore) -> Result<ClusterInfo, Clus
     })
 }
 
+/// Records that the cluster `id` has ended, unless the store has another one. From then on, its record cannot be
+/// read, so its nodes end, and none starts.
+///
+/// # Errors
+/// Errors of the store.
+pub fn end(store: &dyn MetaStore, id: u128) -> Result<(), ClusterError> {
+    typed::change(store, KEY, |found: Option<ClusterInfo>| match found {
+        Some(info) if info.cluster == id && !info.has_ended => {
+            Ok(Change::Write(ClusterInfo { has_ended: true, ..info }, ()))
+        }
+        Some(_) | None => Ok(Change::Keep(())),
+    })
+}
+
 /// Reads the record of the cluster.
 ///
 /// # Errors
@@ -404,7 +427,7 @@ pub fn read(store: &dyn MetaStore) -> Result<ClusterInfo, ClusterError> {
 /// # Errors
 /// Errors of the store.
 pub fn find(store: &dyn MetaStore) -> Result<Option<ClusterInfo>, ClusterError> {
-    Ok(typed::read(store, KEY)?.map(ClusterInfo::check).transpose()?)
+    typed::read(store, KEY)?.map(ClusterInfo::check).transpose()
 }
 
 /// Takes the next epoch for the sequencer `node`, and returns the record as of that instant. The record's

@@ -279,6 +279,11 @@ pub enum ClusterError {
         /// The address of the other process.
         address: std::net::SocketAddr,
     },
+    /// A new cluster goes on in the place of this one.
+    #[error(
+        "this cluster has ended: `halfmoon recover --accept-loss` has founded a new one in its place"
+    )]
+    Ended,
     /// Another process of a storage node has changed the node's disk mark.
     #[error(
         "another process of storage node {node} has run while this one started; start it again"

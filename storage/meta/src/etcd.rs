@@ -13,6 +13,7 @@
 mod address;
 mod api;
 mod client;
+mod members;
 
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,6 +29,7 @@ pub use address::printable_address;
 use address::{Address, without_user};
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
 use client::{Client, Unanswered, User};
+use members::Member;
 
 /// How long an endpoint may take for a request. etcd itself gives up after 7 s by default, and the rest is
 /// for a long or slow way to it.
@@ -81,6 +83,8 @@ type ReadOutcome = Result<RangeReply, Unanswered>;
 pub struct EtcdStore {
     client: Arc<Client>,
     endpoints: Vec<String>,
+    /// Each endpoint with its health, if there are several.
+    members: Vec<(String, Arc<Member>)>,
     /// The index of the endpoint that is asked first: the last one that answered, or the next one after an
     /// endpoint at which a change failed.
     preferred: AtomicUsize,
@@ -113,7 +117,9 @@ impl EtcdStore {
         let user = user.map(|name| User { name, password });
         let client = Arc::new(Client::new(access.certificates.filter(|_| has_tls), user));
         let prefix = format!("/{prefix}/");
-        Ok(Self { client, endpoints, preferred: AtomicUsize::new(0), prefix })
+        let several = endpoints.iter().filter(|_| endpoints.len() > 1);
+        let members = several.map(|endpoint| (endpoint.clone(), Arc::default())).collect();
+        Ok(Self { client, endpoints, members, preferred: AtomicUsize::new(0), prefix })
     }
 
     pub(crate) fn endpoints(&self) -> &[String] {
@@ -250,6 +256,10 @@ impl EtcdStore {
 }
 
 impl MetaStore for EtcdStore {
+    fn members_down(&self, within: Duration) -> Vec<String> {
+        members::find_down(&self.client, &self.members, &Range::one(self.prefix.as_bytes()), within)
+    }
+
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         check_key(key)?;
         let reply = self.range(Range::one(&self.full_key(key)))?;

@@ -1,6 +1,8 @@
 //! What is wrong with a store that answers, and what its marks say of storage nodes. `halfmoon status` shows
 //! these problems, and sequencers count them for an alert.
 
+use std::time::Duration;
+
 use crate::marks::{self, Standing};
 use crate::{CasError, ClusterError, Expected, MetaStore, cluster};
 
@@ -14,7 +16,11 @@ const PROBE: &str = "probe";
 pub fn problems(store: &dyn MetaStore, id: u128) -> Result<Vec<String>, ClusterError> {
     // The record is read second, so it has each epoch that a mark names.
     let marks = marks::list(store, id)?;
-    let Some(info) = cluster::find(store)?.filter(|info| info.id() == id) else {
+    let found = match cluster::find(store) {
+        Err(ended @ ClusterError::Ended) => return Ok(vec![ended.to_string()]),
+        found => found?,
+    };
+    let Some(info) = found.filter(|info| info.id() == id) else {
         let lost = "the metadata store has lost this cluster: run `halfmoon recover`";
         return Ok(vec![lost.to_owned()]);
     };
@@ -44,6 +50,14 @@ pub fn problems(store: &dyn MetaStore, id: u128) -> Result<Vec<String>, ClusterE
         }
     }
     Ok(problems)
+}
+
+/// Names the members of the store that are down. It waits for their answers for at most `within`, and otherwise
+/// goes by those to the call before.
+#[must_use]
+pub fn problems_of_members(store: &dyn MetaStore, within: Duration) -> Vec<String> {
+    let problem = |member| format!("the member of etcd at {member} does not answer");
+    store.members_down(within).into_iter().map(problem).collect()
 }
 
 #[cfg(test)]

@@ -50,6 +50,7 @@ mod store;
 mod typed;
 mod until_stopped;
 pub mod versions;
+mod witness;
 
 pub use cluster::{Authentication, ClusterInfo, Durability, EpochHolder, MemberSet};
 pub use error::{CasError, ClusterError, MetaError};
@@ -61,6 +62,7 @@ pub use store::{
     ENTRIES_MAX, Entry, Expected, KEY_MAX_BYTES, MetaStore, Revision, VALUE_MAX_BYTES,
 };
 pub use until_stopped::UntilStopped;
+pub use witness::Witness;
 
 /// Opens the metadata store at `address`: a directory, or `etcd://HOST:PORT[,HOST:PORT…][/PREFIX]`, with
 /// `etcds://` for TLS. A directory is created if it does not exist.

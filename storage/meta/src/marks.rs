@@ -12,6 +12,9 @@
 //!   has not answered in time ends once it sees the mark of a later one.
 //! - D5. Two copies that have both served have different contents, whatever their lengths. So a directory
 //!   remembers the *places* where it has served, and is old if the mark names another one ([`History`]).
+//! - D6. The store may go back together with a directory. So [witnesses](crate::Witness) write back each mark
+//!   from which the one in the store does not descend. A process in a new place gives them time for that. One
+//!   that has begun even so begins anew, unless its own mark descends from the restored one.
 //!
 //! `marks/model.rs` tries each short sequence of writes, crashes, snapshots and twins.
 
@@ -21,7 +24,9 @@ mod keeper;
 #[cfg(test)]
 mod model;
 
-use halfmoon_wire::{Incarnation, NodeId, Role};
+use std::collections::BTreeMap;
+
+use halfmoon_wire::{Incarnation, NodeId, Role, broken};
 use serde::{Deserialize, Serialize};
 
 use crate::typed::{self, Change};
@@ -96,6 +101,37 @@ pub struct Mark {
     generation: u64,
     /// Grows with each write of a process that serves.
     serial: u64,
+    /// How far the directory had got when the last process began. Releases before 0.7.0 do not say it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    began: Option<Progress>,
+    /// Whether a witness has written the mark back (D6).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_restored: bool,
+}
+
+impl Mark {
+    /// Whether this mark is `earlier`, or may have followed it in a store that has not gone back.
+    fn descends_from(&self, earlier: &Self) -> bool {
+        if self.generation != earlier.generation {
+            return self.generation > earlier.generation;
+        }
+        if (self.incarnation, self.place) == (earlier.incarnation, earlier.place) {
+            return self.progress.covers(&earlier.progress);
+        }
+        // What a process has written itself is no proof that it has the writes of the one before.
+        let began = self.began.filter(|_| !broken!(OldStartOutgrowsMark));
+        self.incarnation > earlier.incarnation
+            && began.unwrap_or(self.progress).covers(&earlier.progress)
+    }
+
+    /// Whether a witness that remembers this mark writes it in the place of `found` (D6).
+    pub(crate) fn overrules(&self, found: Option<&Self>) -> bool {
+        found.is_none_or(|found| {
+            // A witness that has started after the store went back may remember the mark of an old directory.
+            let gives_way = found.is_restored && !self.descends_from(found);
+            !found.descends_from(self) && (!gives_way || broken!(LaterWitnessOverrules))
+        })
+    }
 }
 
 /// A process of a storage node.
@@ -130,17 +166,44 @@ impl Process {
 pub fn list(store: &dyn MetaStore, cluster: u128) -> Result<Vec<(NodeId, Mark)>, ClusterError> {
     // A process writes its mark before it publishes its entry, so the entries are read first.
     let entries = nodes::list(store)?;
-    let (prefix, mut marks) = (prefix(cluster), Vec::new());
+    let is_current = |(node, mark): &(NodeId, Mark)| {
+        let mut own = entries.iter().filter(|it| (it.role(), it.node()) == (Role::Storage, *node));
+        own.all(|entry| entry.incarnation().0 <= mark.incarnation)
+    };
+    Ok(list_all(store, cluster)?.into_iter().filter(is_current).collect())
+}
+
+/// Like [`list`], with every mark.
+pub(crate) fn list_all(
+    store: &dyn MetaStore,
+    cluster: u128,
+) -> Result<BTreeMap<NodeId, Mark>, ClusterError> {
+    let (prefix, mut marks) = (prefix(cluster), BTreeMap::new());
     for (key, entry) in store.list(&prefix)? {
-        let node = typed::node_in_key(&key, &prefix)?;
-        let mark: Mark = typed::decode(&key, &entry)?;
-        let mut own = entries.iter().filter(|it| (it.role(), it.node()) == (Role::Storage, node));
-        if own.all(|entry| entry.incarnation().0 <= mark.incarnation) {
-            marks.push((node, mark));
-        }
+        marks.insert(typed::node_in_key(&key, &prefix)?, typed::decode(&key, &entry)?);
     }
-    marks.sort_by_key(|(node, _)| *node);
     Ok(marks)
+}
+
+/// Writes a mark back that was read earlier, if the store has lost it (D6). Returns the mark in the store.
+pub(crate) fn restore(
+    store: &dyn MetaStore,
+    cluster: u128,
+    node: NodeId,
+    known: &Mark,
+) -> Result<Mark, ClusterError> {
+    typed::change(store, &key(cluster, node), |found: Option<Mark>| match found {
+        Some(found) if !known.overrules(Some(&found)) => Ok(Change::Keep(found)),
+        found => {
+            tracing::warn!(%node, "the metadata store has gone back: a disk mark is written again");
+            // A higher serial would look like the answer of a twin.
+            let serial = found.map_or(0, |found| found.serial);
+            let is_asked = known.standing == Standing::Asked;
+            let standing = if is_asked { Standing::Serving } else { known.standing };
+            let restored = Mark { standing, serial, is_restored: true, ..known.clone() };
+            Ok(Change::Write(restored.clone(), restored))
+        }
+    })
 }
 
 /// Records that a process serves from an old directory. A peer has noticed that, although the mark is older
@@ -179,6 +242,8 @@ pub(crate) fn leave_out(
         place: 0,
         generation,
         serial: 0,
+        began: None,
+        is_restored: false,
     };
     typed::put(store, &key(cluster, node), &mark)
 }

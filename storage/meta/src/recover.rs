@@ -6,8 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_wire::{Epoch, NodeId};
+use halfmoon_wire::{Epoch, NodeId, broken};
 use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cluster::{self, hex128};
 use crate::marks::{self, Progress};
@@ -57,6 +58,19 @@ pub struct Successor {
     pub cluster: u128,
     /// The name of the log in that directory.
     pub log: u64,
+}
+
+/// The id of a cluster that goes on from `earlier`. Its upper half is `random`, and its lower half a hash of
+/// both. So the two clusters know each other by their greetings, even if they share no store.
+#[must_use]
+pub fn successor_id(earlier: u128, random: u64) -> u128 {
+    u128::from(random) << 64 | u128::from(xxh3_64_with_seed(&earlier.to_le_bytes(), random))
+}
+
+/// Whether `halfmoon recover` has founded the cluster `other` in the place of `own`.
+#[must_use]
+pub fn is_successor(other: u128, own: u128) -> bool {
+    other == successor_id(own, (other >> 64) as u64)
 }
 
 /// What the store says of a node's cluster.
@@ -160,6 +174,8 @@ pub struct Findings {
     pub record: ClusterInfo,
     /// The reports, by node.
     pub reports: Vec<Report>,
+    /// The nodes whose reports were compared with a mark.
+    marked: Vec<u32>,
 }
 
 impl Findings {
@@ -171,7 +187,50 @@ impl Findings {
             .iter()
             .fold(first, |record, report| record.joined_with(&report.record, Epoch(0)));
         let promised = reports.iter().map(|report| report.holdings.progress.promised).max()?;
-        Some(Self { record: record.clone().joined_with(&record, Epoch(promised)), reports })
+        let record = record.clone().joined_with(&record, Epoch(promised));
+        Some(Self { record, reports, marked: Vec::new() })
+    }
+
+    /// Reads the reports again, and finds the old directories among them. Nodes that have run all the time
+    /// write the marks back before they report.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub fn checked(self, store: &dyn MetaStore) -> Result<Self, ClusterError> {
+        // A node reports before it raises its mark, so the marks are read first.
+        let marks = marks::list_all(store, self.record.id())?;
+        let mut this = reports(store)?.remove(&self.record.id()).and_then(Self::of).unwrap_or(self);
+        for Report { node, holdings, .. } in &mut this.reports {
+            let Some(mark) = marks.get(&NodeId(*node)) else { continue };
+            this.marked.push(*node);
+            holdings.is_old |=
+                !holdings.progress.covers(&mark.progress) && !broken!(ReportBeatsMark);
+        }
+
+        // What one member has folded was committed, so a quorum has had it.
+        let folded = this.reports.iter().map(|it| it.holdings.progress.folded).max().unwrap_or(0);
+        let lacks = |report: &Report| report.holdings.progress.end < folded;
+        let mut may_have = this.record.members.nodes();
+        may_have.retain(|node| !this.reports.iter().any(|it| it.node == node.0 && lacks(it)));
+        if this.record.is_settled()
+            && !this.record.members.has_quorum(&may_have)
+            && !broken!(LostQuorumUnnoticed)
+        {
+            let unmarked = this.reports.iter_mut().filter(|it| !this.marked.contains(&it.node));
+            unmarked.for_each(|report| report.holdings.is_old |= lacks(report));
+        }
+        Ok(this)
+    }
+
+    /// Whether the reports are [complete](Self::are_complete) even without those that no mark confirms. Such a
+    /// directory may be old, and nothing would show it.
+    #[must_use]
+    pub fn are_certain(&self) -> bool {
+        let mut confirmed = self.clone();
+        confirmed
+            .reports
+            .retain(|it| self.marked.contains(&it.node) || broken!(UnmarkedReportCertain));
+        confirmed.are_complete()
     }
 
     /// The nodes that the cluster needs, and that have not reported.
@@ -254,7 +313,8 @@ impl Findings {
         let (earlier, node, log) = (self.record.id(), NodeId(survivor.node), survivor.holdings.log);
         let begun: Option<Successor> = typed::read(store, SUCCESSOR)?;
         let begun = begun.filter(|begun| (begun.earlier, begun.log) == (earlier, log));
-        let cluster = begun.map_or_else(cluster::random_id, |begun| Ok(begun.cluster))?;
+        let drawn = successor_id(earlier, (cluster::random_id()? >> 64) as u64);
+        let cluster = begun.map_or(drawn, |begun| begun.cluster);
 
         nodes::raise_all_incarnations(store, now_ms)?;
         disks::forget_all(store)?;
@@ -276,7 +336,12 @@ impl Findings {
 
 #[cfg(test)]
 mod tests {
+    use std::time::{Duration, Instant};
+
+    use halfmoon_wire::Incarnation;
+
     use super::*;
+    use crate::marks::{Entrant, History, Keeper, Process, Step};
     use crate::{Durability, FileStore};
 
     const CLUSTER: u128 = 7;
@@ -359,7 +424,71 @@ mod tests {
             [NodeId(2)],
             "node 1 may join with an empty directory"
         );
+        assert!(is_successor(new.id(), CLUSTER) && !is_successor(new.id(), CLUSTER + 1));
+        assert!(!is_successor(CLUSTER, new.id()));
         let successor = Successor { earlier: CLUSTER, cluster: new.id(), log: 2 };
         assert_eq!(look(&store, &record, 1, 8), Presence::Ended(successor));
+    }
+
+    /// Whether three members that report to an empty store are complete, and certain. Each has a log of so
+    /// many records, of which all but one are folded. Running nodes remember marks for the lengths in `marked`.
+    fn judge(ends: [u64; 3], marked: &[u64]) -> (bool, bool) {
+        let (record, (_b, empty)) = (cluster::read(&store_after(3).1).unwrap(), new_store());
+        let progress =
+            |end| Progress { log_batches: end, folded: end - 1, end, ..Progress::default() };
+        for (node, end) in (1..).zip(marked) {
+            let (node, incarnation, address) = (NodeId(node), Incarnation(1), String::new());
+            let process =
+                Process { cluster: CLUSTER, node, incarnation, address, flushes: true, place: 0 };
+            let (history, mut entrant) =
+                (History::default(), Entrant::new(process, Duration::ZERO));
+            let step = entrant.step(&empty, &history, &progress(*end), Instant::now());
+            let Ok(Step::Serve(admission)) = step else { panic!("{step:?}") };
+            Keeper::begin(&empty, &admission, &history, progress(*end)).unwrap();
+        }
+        for (node, end) in (1..).zip(ends) {
+            let holdings =
+                Holdings { log: 1, has_all_state: true, is_old: false, progress: progress(end) };
+            watch(&empty, (CLUSTER, NodeId(node)), &mut Some(record.clone()), holdings).unwrap();
+        }
+        let findings = findings(&empty).checked(&empty).unwrap();
+        (findings.are_complete(), findings.are_certain())
+    }
+
+    #[test]
+    fn only_marks_make_it_certain_that_nothing_is_lost() {
+        assert_eq!(judge([4, 139, 139], &[4, 139, 139]), (true, true), "one member lags");
+        assert_eq!(judge([4, 139, 139], &[139, 139, 139]), (true, true), "one disk is old");
+        assert_eq!(judge([138, 138, 139], &[139, 139, 139]), (false, false), "two disks are old");
+        assert_eq!(judge([4, 139, 139], &[]), (true, false), "all may be old");
+        assert_eq!(judge([4, 4, 139], &[]), (false, false), "two lack committed records");
+    }
+
+    #[test]
+    fn no_node_reads_a_cluster_that_has_ended_and_no_other_cluster_ends_with_it() {
+        let (_a, store) = store_after(3);
+        let record = cluster::read(&store).unwrap();
+        cluster::end(&store, CLUSTER + 1).unwrap();
+        assert_eq!(look(&store, &record, 1, 9), Presence::Present);
+
+        cluster::end(&store, CLUSTER).unwrap();
+        let compared = compare(&store, CLUSTER, &mut Some(record), Epoch(0));
+        assert!(matches!(compared, Err(ClusterError::Ended)), "{compared:?}");
+        assert!(matches!(cluster::next_epoch(&store, NodeId(12)), Err(ClusterError::Ended)));
+        assert!(crate::health::problems(&store, CLUSTER).unwrap()[0].contains("has ended"));
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        let certain: fn() = only_marks_make_it_certain_that_nothing_is_lost;
+        broken::assert_found(&[
+            ("ReportBeatsMark", certain),
+            ("LostQuorumUnnoticed", certain),
+            ("UnmarkedReportCertain", certain),
+            (
+                "EndedClusterGoesOn",
+                no_node_reads_a_cluster_that_has_ended_and_no_other_cluster_ends_with_it,
+            ),
+        ]);
     }
 }

@@ -1,6 +1,7 @@
 //! The contract of a metadata store.
 
 use std::fmt;
+use std::time::Duration;
 
 use crate::{CasError, MetaError};
 
@@ -107,6 +108,12 @@ pub trait MetaStore: Send + Sync {
     /// # Errors
     /// Those of [`Self::compare_and_set`]. If the key has no value, this is a conflict with `current: None`.
     fn delete(&self, key: &str, expected: Revision) -> Result<(), CasError>;
+
+    /// Lists the addresses of the members that do not work, if the store has several. Waits for at most
+    /// `within`. A member that has not answered by then counts as it did the last time.
+    fn members_down(&self, _within: Duration) -> Vec<String> {
+        Vec::new()
+    }
 }
 
 /// Checks that a key has 1 to [`KEY_MAX_BYTES`] bytes of printable ASCII without spaces. Every implementation

@@ -76,6 +76,10 @@ impl UntilStopped {
 }
 
 impl MetaStore for UntilStopped {
+    fn members_down(&self, within: Duration) -> Vec<String> {
+        self.call(move |store| store.members_down(within)).unwrap_or_default()
+    }
+
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         let key = key.to_owned();
         self.call(move |store| store.get(&key)).unwrap_or(Err(MetaError::ShuttingDown))

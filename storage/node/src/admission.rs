@@ -1,12 +1,15 @@
 //! What a node settles with the metadata store before it serves. The store may have lost the cluster, the
 //! directory may be old, and a twin may run. [`halfmoon_meta::marks`] has the rules.
 
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use halfmoon_meta::marks::{Admission, Entrant, History, Process, Progress, Step};
 use halfmoon_meta::recover::{self, Holdings, Presence};
 use halfmoon_meta::{ClusterError, MetaStore, cluster, disks};
+use halfmoon_transport::ListenError;
 use halfmoon_wire::{Epoch, Incarnation};
 
 use crate::data_dir::{DataDir, Identity, read_history};
@@ -40,7 +43,8 @@ pub fn meet_store(
     let identity = Identity::read(&config.data_dir.join("identity")).ok().flatten();
     let Some(mut identity) = identity.filter(|it| it.node == config.node) else { return Ok(()) };
     let (node, cluster) = (identity.node, identity.cluster);
-    let mut copy = read_history(&config.data_dir, cluster)?.record;
+    let history = read_history(&config.data_dir, cluster)?;
+    let (is_old, mut copy) = (history.is_old(), history.record);
 
     match recover::compare(meta, cluster, &mut copy, Epoch(0))? {
         Presence::Present => Ok(()),
@@ -49,7 +53,7 @@ pub fn meet_store(
             let config = RoleConfig { cluster, ..config.clone() };
             check_settings(&config)?;
             let found = ReadBack::open(&config, DataDir::open(&config.data_dir)?, meta, stop)?;
-            recover::watch(meta, (cluster, node), &mut copy, holdings(&found, false))?;
+            recover::watch(meta, (cluster, node), &mut copy, holdings(&found, is_old))?;
             // If the store has another cluster, the start names both.
             cluster::find(meta)?.map(drop).ok_or(NodeError::StoreEmpty { path: config.data_dir })
         }
@@ -75,12 +79,14 @@ pub(crate) fn wait(
     check_settings(role)?;
     let directory = DataDir::open(&role.data_dir)?;
     check_claim(&directory, role, meta)?;
+    check_address(&config.listen)?;
     let mut history = read_history(&role.data_dir, cluster)?;
 
     let address = config.advertise.map_or_else(|| config.listen.clone(), |it| it.to_string());
     let (flushes, place) = (role.durability == Durability::Flush, directory.place()?);
     let process = Process { cluster, node, incarnation, address, flushes, place };
-    let mut entrant = Entrant::new(process, TWIN_ANSWERS_WITHIN);
+    let mut entrant =
+        Entrant::new(process, TWIN_ANSWERS_WITHIN).waiting_for_witnesses(config.has_other_machines);
     let open = || ReadBack::open(role, directory.clone(), meta, stop);
     let found = if entrant.will_empty(meta, &history)? { None } else { Some(open()?) };
     let progress = found.as_ref().map_or_else(Progress::default, ReadBack::progress);
@@ -100,9 +106,16 @@ pub(crate) fn wait(
             Step::WaitForTwin => {}
             Step::WaitForMembers => {
                 on_old(&NodeError::OldDisk { path: role.data_dir.clone() });
+                let before = history.clone();
+                history.note_old(meta, cluster, node)?;
                 if let Some(found) = &found {
                     let holdings = holdings(found, true);
                     recover::watch(meta, (cluster, node), &mut history.record, holdings)?;
+                }
+                if history != before
+                    && let Err(error) = directory.set_history(&history)
+                {
+                    tracing::warn!(%error, "the directory does not remember that it is old");
                 }
             }
             Step::LeaveToTwin(address) => return Err(NodeError::Twin { node, address }),
@@ -129,6 +142,17 @@ fn check_claim(
         return Err(ClusterError::DiskReplaced { node: role.node.0 }.into());
     }
     Ok(())
+}
+
+/// Refuses an address that this machine does not have. A copy that can never serve must not begin to replace its
+/// original. An address that is in use is left to the question for a twin, whose answer says more.
+fn check_address(address: &str) -> Result<(), ListenError> {
+    match address.parse::<SocketAddr>().map(TcpListener::bind) {
+        Ok(Err(source)) if source.kind() != ErrorKind::AddrInUse => {
+            Err(ListenError::Io { address: address.to_owned(), source })
+        }
+        Ok(_) | Err(_) => Ok(()),
+    }
 }
 
 fn holdings(found: &ReadBack, is_old: bool) -> Holdings {

@@ -104,6 +104,8 @@ pub struct Config {
     pub scrub: ScrubPace,
     /// Whether to use `poll` instead of io_uring.
     pub no_uring: bool,
+    /// Whether the cluster may have nodes on other machines, which outlive a snapshot of this one.
+    pub has_other_machines: bool,
     /// The lane versions that this node supports.
     pub versions: Versions,
     /// The choice between TCP and RDMA.
@@ -215,6 +217,7 @@ impl Config {
             polling: Polling::Sleeping,
             scrub: ScrubPace::default(),
             no_uring: false,
+            has_other_machines: false,
             versions: Versions::OURS,
             transport: Choice::default(),
             traffic: Arc::default(),

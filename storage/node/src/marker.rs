@@ -6,7 +6,7 @@ use std::thread::JoinHandle;
 
 use halfmoon_meta::marks::{History, Keeper, Standing, Verdict};
 use halfmoon_meta::recover::{self, Holdings, Presence};
-use halfmoon_meta::{ClusterError, NodeEntry, versions};
+use halfmoon_meta::{ClusterError, NodeEntry, Witness, versions};
 
 use crate::data_dir::DataDir;
 use crate::limits::DISK_MARK_EVERY;
@@ -28,6 +28,7 @@ pub(crate) struct MarkerWork {
     /// The history as it is on the disk.
     pub(crate) history: History,
     pub(crate) keeper: Keeper,
+    pub(crate) witness: Witness,
     /// What the node has published.
     pub(crate) entry: NodeEntry,
 }
@@ -104,7 +105,10 @@ impl MarkerWork {
             return Ok(Some(error));
         }
 
-        // A store that takes no writes must not keep the copy from being made, so this comes first.
+        // `halfmoon recover` needs the marks before the report.
+        self.witness.look(meta).unwrap_or_else(|error| error.log("the store may have gone back"));
+
+        // A store that takes no writes must not keep the copy from being made, so this comes before the mark.
         let mut history = self.history.clone();
         let presence =
             recover::watch(meta, (role.cluster, role.node), &mut history.record, holdings);
@@ -121,6 +125,9 @@ impl MarkerWork {
             Verdict::LeaveToTwin(address) => {
                 return Ok(Some(NodeError::Twin { node: role.node, address }));
             }
+        }
+        if let Err(ended @ ClusterError::Ended) = presence {
+            return Ok(Some(ended.into()));
         }
         match presence? {
             Presence::Present if standing == Standing::Serving => {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use halfmoon_meta::marks::{Keeper, Standing};
-use halfmoon_meta::{NodeEntry, cluster, disks, nodes, versions};
+use halfmoon_meta::{NodeEntry, Witness, cluster, disks, nodes, versions};
 use halfmoon_rdma::{Wire, wire};
 use halfmoon_reactor::{Backend, Options, Reactor, SharedReactor};
 use halfmoon_transport::metrics::note_turn;
@@ -239,6 +239,9 @@ fn start(
         reactor.borrow_mut().wait(SLEEP_MAX)?;
     }
 
+    // A start that cannot listen must leave the mark alone. Peers are only accepted in the next turn.
+    let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
+
     // The node has not answered any request yet. From here on it belongs to this directory, and to no other.
     disks::claim(meta, node, role.log_id())?;
     if history.note(&admission) {
@@ -255,15 +258,14 @@ fn start(
     role.turn(Instant::now())?;
     (config.on_unready)(role.unready());
 
-    let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
     let entry = NodeEntry::new(RoleKind::Storage, node, incarnation, address);
     versions::publish(meta, &entry, config.versions)?;
     nodes::publish(meta, &entry)?;
     tracing::info!(%node, %address, "storage node serves");
 
     keeper.set_address(address.to_string());
-    let work =
-        MarkerWork { config: config.clone(), directory, history, keeper, entry: entry.clone() };
+    let (config, witness) = (config.clone(), Witness::new(cluster));
+    let work = MarkerWork { config, directory, history, keeper, witness, entry: entry.clone() };
     let marker = Marker::start(work, role.holdings())?;
     Ok(Some(Serving { role, marker, entry }))
 }

@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io;
 use std::process::ExitStatus;
 
+use halfmoon_meta::ClusterError;
 use halfmoon_storage::NodeError;
 
 /// Why a node's process has exited without being asked to.
@@ -60,7 +61,7 @@ fn is_full(cause: &(dyn Error + 'static)) -> bool {
     matches!(cause.downcast_ref(), Some(NodeError::Full { .. }))
 }
 
-/// Whether the cause of an error is in the node's directory, so that it remains after a restart.
+/// Whether the cause of an error is in the node's directory or its cluster, so that it remains after a restart.
 fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
     matches!(
         cause.downcast_ref(),
@@ -77,7 +78,7 @@ fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
                 | NodeError::StoreBehind { .. }
                 | NodeError::Twin { .. }
         )
-    )
+    ) || matches!(cause.downcast_ref(), Some(ClusterError::Ended))
 }
 
 /// Whether a sequencer or an engine has ended because of a twin. After a restart, the two would take turns.

@@ -313,6 +313,7 @@ impl NodeSettings {
         config.transport = self.transport.into();
         config.versions = Versions::up_to(self.lane_version);
         config.polling = self.polling.polling();
+        config.has_other_machines = is_alone;
         config.role.segment_bytes = u64::from(self.segment_mib) << 20;
         config.role.state_segment_bytes = config.role.segment_bytes;
         config.role.caches_bytes = u64::from(self.state_cache_mib) << 20;

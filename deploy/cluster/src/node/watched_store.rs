@@ -97,6 +97,10 @@ impl<S> WatchedStore<S> {
 }
 
 impl<S: MetaStore> MetaStore for WatchedStore<S> {
+    fn members_down(&self, within: Duration) -> Vec<String> {
+        self.store.members_down(within)
+    }
+
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         self.read(|store| store.get(key))
     }

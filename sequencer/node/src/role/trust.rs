@@ -1,7 +1,8 @@
 //! What the role does not take on trust: that a storage node is the only one with its number, that its disk
-//! is as new as it was, and that no other sequencer has had this epoch.
+//! is as new as it was, that no other sequencer has had this epoch, and that its cluster has no successor.
 
 use halfmoon_meta::marks::Mark;
+use halfmoon_meta::recover;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, SeqNum, broken};
 
@@ -63,6 +64,17 @@ impl Core {
 
     fn mark_of(&self, node: NodeId) -> Option<&Mark> {
         self.marks.iter().find(|(found, _)| *found == node).map(|(_, mark)| mark)
+    }
+}
+
+/// After `halfmoon recover --accept-loss`, the nodes that were taken for lost may still run. They go on dialling
+/// the member from which the new cluster goes on.
+impl Core {
+    /// Ends this cluster if the one with the id `other` has taken its place.
+    pub(super) fn end_if_succeeded_by(&mut self, other: u128) {
+        if recover::is_successor(other, self.options.cluster) && !broken!(SuccessorIgnored) {
+            self.requests.push_back(Request::EndCluster);
+        }
     }
 }
 

@@ -51,6 +51,8 @@ pub struct Store {
     pub epoch_requests: Vec<EpochRequest>,
     /// The storage nodes whose disks were reported as old.
     pub old_disks: Vec<NodeId>,
+    /// Whether a sequencer has ended the cluster.
+    pub has_ended: bool,
 }
 
 /// The request of a sequencer to take the next epoch.
@@ -90,6 +92,7 @@ impl Cluster {
             waiting: vec![],
             epoch_requests: vec![],
             old_disks: vec![],
+            has_ended: false,
         };
 
         let first = Process { role, address, is_paused: false };
@@ -145,6 +148,14 @@ impl Cluster {
         index
     }
 
+    /// Lets a node of the cluster with this id greet a sequencer, which turns it away.
+    pub fn greet_from(&mut self, cluster: u128, sequencer: NodeId) {
+        let address = self.processes[&sequencer].address.clone();
+        let stranger = halfmoon_wire::Hello { cluster, ..hello(WireRole::Engine, ENGINE, 1) };
+        self.engines.push(Client::new(&self.reactor, &address, &stranger));
+        self.wait_until(|cluster| cluster.engines.last().unwrap().is_down);
+    }
+
     /// Answers a request of a sequencer, as its metadata thread does.
     pub fn answer(&mut self, node: NodeId, request: Request) {
         let (now, view) = (self.now, self.store.view());
@@ -167,6 +178,7 @@ impl Cluster {
                 }
             }
             Request::ReportOldDisk(storage, _) => self.store.old_disks.push(storage),
+            Request::EndCluster => self.store.has_ended = true,
             Request::Publish | Request::MarkMembersCommitted(_) => {}
         }
     }

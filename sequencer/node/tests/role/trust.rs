@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_meta::FileStore;
 use halfmoon_meta::marks::{self, Entrant, History, Keeper, Mark, Process, Progress, Step};
+use halfmoon_meta::recover::successor_id;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::{Incarnation, NodeId, SeqNum};
 
@@ -77,8 +78,20 @@ fn an_epoch_that_a_quorum_has_promised_to_another_sequencer_is_not_opened() {
 }
 
 #[test]
+fn a_cluster_ends_when_it_meets_its_successor_and_not_for_any_other() {
+    let mut cluster = open_cluster();
+    for other in [CLUSTER + 1, successor_id(CLUSTER + 1, 77)] {
+        cluster.greet_from(other, FIRST);
+        assert!(!cluster.store.has_ended);
+    }
+    cluster.greet_from(successor_id(CLUSTER, 77), FIRST);
+    assert!(cluster.store.has_ended);
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
+        ("SuccessorIgnored", a_cluster_ends_when_it_meets_its_successor_and_not_for_any_other),
         ("EarlierTwinCounts", a_storage_node_does_not_count_once_a_later_process_has_its_mark),
         ("ShrunkLogTrusted", a_member_that_comes_back_with_less_than_it_has_reported_is_old),
         ("UsedEpochBegun", an_epoch_that_a_quorum_has_promised_to_another_sequencer_is_not_opened),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use halfmoon_wire::{Incarnation, Role, broken};
 
-use super::{History, Mark, Process, Progress, Standing, replace};
+use super::{History, Mark, Process, Progress, Standing, replace, restore};
 use crate::{ClusterError, MetaStore, cluster, nodes, typed};
 
 /// A process that does not serve yet.
@@ -14,6 +14,15 @@ pub struct Entrant {
     /// How long the last process may take to answer.
     answer_within: Duration,
     question: Option<Question>,
+    witnesses: Witnesses,
+}
+
+/// The time that witnesses get to bring the store up to date (D6).
+#[derive(Clone, Copy, Debug)]
+enum Witnesses {
+    NotAwaited,
+    /// The time of the first step, once there is one.
+    AwaitedSince(Option<Instant>),
 }
 
 /// The question whether the last process still runs.
@@ -31,7 +40,7 @@ pub enum Step {
     Serve(Admission),
     /// It empties the directory, and serves as a member that has lost the state.
     Empty(Admission),
-    /// It waits for an answer of the last process, and takes another step later.
+    /// It waits for an answer of the last process, or for witnesses, and takes another step later.
     WaitForTwin,
     /// The directory is old. It waits for the other members, and takes another step later.
     WaitForMembers,
@@ -46,13 +55,24 @@ pub enum Step {
 pub struct Admission {
     pub(super) process: Process,
     pub(super) mark: Option<Mark>,
+    /// How far the directory has got.
+    pub(super) progress: Progress,
 }
 
 impl Entrant {
     /// `answer_within` has to be longer than the time between two [looks](super::Keeper::look).
     #[must_use]
     pub const fn new(process: Process, answer_within: Duration) -> Self {
-        Self { process, answer_within, question: None }
+        Self { process, answer_within, question: None, witnesses: Witnesses::NotAwaited }
+    }
+
+    /// Says whether a process in a new place also waits after an orderly stop. That is of use only if the
+    /// cluster has other machines.
+    #[must_use]
+    pub fn waiting_for_witnesses(self, waits: bool) -> Self {
+        let waits = waits && !broken!(WitnessesNotAwaited);
+        let witnesses = if waits { Witnesses::AwaitedSince(None) } else { Witnesses::NotAwaited };
+        Self { witnesses, ..self }
     }
 
     /// Whether the directory is going to be emptied. An earlier process may have begun with that, so the logs
@@ -80,11 +100,21 @@ impl Entrant {
         progress: &Progress,
         now: Instant,
     ) -> Result<Step, ClusterError> {
+        if let Some(newer) = &history.newer {
+            restore(store, self.process.cluster, self.process.node, newer)?;
+        }
         let Some(mark) = typed::read::<Mark>(store, &self.process.key())? else {
-            return Ok(Step::Serve(self.admission(None)));
+            return Ok(Step::Serve(self.admission(None, *progress)));
         };
         if let Some(step) = self.look_for_twin(store, &mark, now)? {
             return Ok(step);
+        }
+        if let Witnesses::AwaitedSince(since) = &mut self.witnesses
+            && now.saturating_duration_since(*since.get_or_insert(now)) < self.answer_within
+            && mark.standing == Standing::Stopped
+            && mark.place != self.process.place
+        {
+            return Ok(Step::WaitForTwin);
         }
 
         // The last process knows a later one by its higher incarnation. A store that has gone back may have
@@ -98,9 +128,9 @@ impl Entrant {
         }
 
         if is_given_up(&mark, history) {
-            Ok(Step::Empty(self.admission(Some(mark))))
+            Ok(Step::Empty(self.admission(Some(mark), Progress::default())))
         } else if history.reaches(&mark, progress) || broken!(OldDiskTrusted) {
-            Ok(Step::Serve(self.admission(Some(mark))))
+            Ok(Step::Serve(self.admission(Some(mark), *progress)))
         } else {
             self.rejoin(store, &mark)
         }
@@ -143,6 +173,7 @@ impl Entrant {
             standing,
             incarnation: incarnation.0,
             address: address.clone(),
+            began: Some(mark.progress),
             ..mark.clone()
         };
         let info = cluster::read(store)?;
@@ -159,7 +190,7 @@ impl Entrant {
                 let (generation, progress) = (mark.generation + 1, Progress::default());
                 let emptied = Mark { generation, progress, place, ..with(Standing::Emptied) };
                 replace(store, &self.process, Some(mark), &emptied)?;
-                return Ok(Step::Empty(self.admission(Some(emptied))));
+                return Ok(Step::Empty(self.admission(Some(emptied), progress)));
             }
             // The mark has shut the last process out, so no epoch that begins from now on counts on it.
             Standing::Old { proposed: None } if mark.incarnation == incarnation.0 => {
@@ -187,8 +218,8 @@ impl Entrant {
         Ok(Step::WaitForMembers)
     }
 
-    fn admission(&self, mark: Option<Mark>) -> Admission {
-        Admission { process: self.process.clone(), mark }
+    fn admission(&self, mark: Option<Mark>, progress: Progress) -> Admission {
+        Admission { process: self.process.clone(), mark, progress }
     }
 }
 

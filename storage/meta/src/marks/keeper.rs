@@ -11,6 +11,8 @@ use crate::{ClusterError, MetaStore};
 pub struct Keeper {
     process: Process,
     generation: u64,
+    /// How far the directory had got when the process was admitted.
+    began: Progress,
 }
 
 /// What a look at the mark has shown.
@@ -20,7 +22,7 @@ pub enum Verdict {
     Serve,
     /// It ends, because a twin at this address has the mark.
     LeaveToTwin(String),
-    /// It begins anew, because a peer has found its directory old.
+    /// It begins anew, because a peer has found its directory old, or remembers a mark that it may lack.
     Old,
 }
 
@@ -36,8 +38,9 @@ impl Keeper {
         history: &History,
         progress: Progress,
     ) -> Result<Self, ClusterError> {
-        let Admission { process, mark: before } = admission;
-        let keeper = Self { process: process.clone(), generation: history.generation };
+        let Admission { process, mark: before, progress: began } = admission;
+        let keeper =
+            Self { process: process.clone(), generation: history.generation, began: *began };
         let first = keeper.mark_after(before.as_ref(), Standing::Serving, progress);
         replace(store, process, before.as_ref(), &first)?;
         Ok(keeper)
@@ -62,6 +65,13 @@ impl Keeper {
         typed::change(store, &self.process.key(), |found: Option<Mark>| {
             let next = self.mark_after(found.as_ref(), standing, progress);
             Ok(match found {
+                Some(found)
+                    if found.is_restored
+                        && !next.descends_from(&found)
+                        && !broken!(RestoredMarkIgnored) =>
+                {
+                    Change::Keep(Verdict::Old)
+                }
                 Some(found) if self.is_of_twin(&found, &progress) => {
                     Change::Keep(Verdict::LeaveToTwin(found.address))
                 }
@@ -93,6 +103,8 @@ impl Keeper {
             place,
             generation: self.generation,
             serial: before.map_or(0, |mark| mark.serial) + 1,
+            began: Some(self.began),
+            is_restored: false,
         }
     }
 }

@@ -2,6 +2,8 @@
 //! which writes each directory has. The rules know only how many.
 #![expect(clippy::unwrap_in_result, reason = "tests")]
 
+mod hosts;
+
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -244,6 +246,33 @@ fn each_planted_bug_is_found() {
         broken::set(None);
         assert!(found.as_ref().is_err_and(|why| why.starts_with(finding)), "{bug:?}: {found:?}");
     }
+}
+
+#[test]
+fn a_directory_that_was_found_old_stays_old_if_the_store_goes_back() {
+    let mut world = World::new();
+    let (store, mut directory) = (world.store.clone(), world.machines[0].directory.clone());
+    for event in [Event::Write, Event::Look, Event::Kill] {
+        world.apply(0, event).unwrap();
+    }
+
+    let is_old = |store: &Map, directory: &Directory| {
+        let (incarnation, address) = (halfmoon_wire::Incarnation(9), String::new());
+        let process =
+            Process { cluster: 1, node: NODE, incarnation, address, flushes: true, place: 0 };
+        let (mut entrant, progress) = (Entrant::new(process, ANSWER_WITHIN), directory.progress());
+        let step = entrant.step(store, &directory.history, &progress, Instant::now());
+        matches!(step.unwrap(), Step::WaitForMembers)
+    };
+    assert!(is_old(&world.store, &directory));
+    directory.history.note_old(&world.store, 1, NODE).unwrap();
+    assert!(is_old(&store, &directory));
+}
+
+#[test]
+fn a_directory_that_forgets_its_age_is_found() {
+    let test = a_directory_that_was_found_old_stays_old_if_the_store_goes_back;
+    broken::assert_found(&[("OldDirectoryForgets", test)]);
 }
 
 #[test]

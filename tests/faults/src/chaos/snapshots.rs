@@ -1,5 +1,5 @@
-//! The case `--snapshots`: whatever holds state comes back older, or twice. One thing is affected at a time,
-//! so nothing may be lost.
+//! The case `--snapshots`: whatever holds state comes back older, or twice. Some running node always knows
+//! better, so nothing may be lost.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -46,6 +46,8 @@ pub(super) fn play(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()>
     })?;
     driver.pass(CALM)?;
 
+    roll_hosts_back(stage, driver)?;
+
     driver.cluster.is_etcd_full = true;
     driver.during(Fault::Kill(ETCD), |_| Ok(()))?;
     driver.expect_problem("takes no writes")?;
@@ -56,9 +58,48 @@ pub(super) fn play(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()>
     driver.pass(CALM)
 }
 
+/// Lets two storage nodes go back together with etcd, and then gives them their newer disks again.
+fn roll_hosts_back(stage: &Stage, driver: &mut Driver<'_>) -> anyhow::Result<()> {
+    let [one, other, _] = STORAGE;
+    let older = [snapshot(stage, driver, one)?, snapshot(stage, driver, other)?];
+    let metadata = snapshot(stage, driver, ETCD)?;
+    driver.pass(2 * CALM)?;
+
+    let swap = |driver: &mut Driver<'_>, metadata: Option<&Path>| {
+        driver.during(Fault::Kill(one), |driver| {
+            driver.during(Fault::Kill(other), |driver| {
+                for (node, kept) in [one, other].into_iter().zip(&older) {
+                    let (data, taken) = (stage.setup.data(node), kept.with_extension("taken"));
+                    copy(&data, &taken)?;
+                    fill(&data, Some(kept))?;
+                    fs::remove_dir_all(kept)?;
+                    fs::rename(taken, kept)?;
+                }
+                metadata.map_or(Ok(()), |metadata| restore(stage, driver, ETCD, Some(metadata)))
+            })
+        })
+    };
+    swap(driver, Some(&metadata))?;
+    for node in [one, other] {
+        driver.expect_problem(&format!("storage node {} has an old disk", node.id()))?;
+    }
+    swap(driver, None)?;
+    driver.wait_until_ready()?;
+    stage.print("two hosts have gone back, and their newer disks serve again");
+    driver.pass(CALM)
+}
+
+/// Replaces the contents of a directory, which itself may be a mount point.
+fn fill(directory: &Path, from: Option<&Path>) -> anyhow::Result<()> {
+    must_run(Command::new("find").arg(directory).args(["-mindepth", "1", "-delete"]))?;
+    from.map_or(Ok(()), |from| copy(from, directory))
+}
+
 /// Copies the directory of a node, which is frozen meanwhile. Returns the copy.
 fn snapshot(stage: &Stage, driver: &mut Driver<'_>, node: Node) -> anyhow::Result<PathBuf> {
     let target = stage.setup.folder.join(format!("snapshot-{node}"));
+    // An earlier snapshot may be there.
+    fs::remove_dir_all(&target).ok();
     driver.during(Fault::Pause(node), |_| copy(&stage.setup.data(node), &target))?;
     Ok(target)
 }
@@ -70,12 +111,7 @@ fn restore(
     node: Node,
     snapshot: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let data = stage.setup.data(node);
-    driver.during(Fault::Kill(node), |_| {
-        // The directory itself may be a mount point.
-        must_run(Command::new("find").arg(&data).args(["-mindepth", "1", "-delete"]))?;
-        snapshot.map_or(Ok(()), |snapshot| copy(snapshot, &data))
-    })?;
+    driver.during(Fault::Kill(node), |_| fill(&stage.setup.data(node), snapshot))?;
     let how = if snapshot.is_some() { "is back from a snapshot" } else { "is wiped" };
     stage.print(&format!("{node} {how}"));
     Ok(())
