@@ -8,6 +8,9 @@ use halfmoon_meta::{MetaStore, health};
 /// The store is asked at most this often, because each look writes to it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
+/// How long a look waits for the members of the store. One that hangs is named by the next status.
+const MEMBERS_WITHIN: Duration = Duration::from_secs(5);
+
 /// Looks at the metadata store of one cluster.
 pub(super) struct Metadata {
     store: Arc<dyn MetaStore>,
@@ -19,6 +22,7 @@ pub(super) struct Metadata {
 struct LastLook {
     began: Option<Instant>,
     problems: Vec<String>,
+    of_members: Vec<String>,
 }
 
 impl Metadata {
@@ -32,13 +36,18 @@ impl Metadata {
             let this = Arc::clone(self);
             let look = tokio::task::spawn_blocking(move || {
                 // The status names a store that does not answer anyway, because no other engine is found.
-                let mut problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
-                problems.extend(health::problems_of_members(&*this.store, within / 2));
+                let problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
                 this.last().problems = problems;
             });
-            tokio::time::timeout(within, look).await.ok();
+            let this = Arc::clone(self);
+            let look_at_members = tokio::task::spawn_blocking(move || {
+                let problems = health::problems_of_members(&*this.store, MEMBERS_WITHIN);
+                this.last().of_members = problems;
+            });
+            tokio::time::timeout(within, async { tokio::join!(look, look_at_members) }).await.ok();
         }
-        self.last().problems.clone()
+        let last = self.last();
+        [&last.problems[..], &last.of_members].concat()
     }
 
     /// Whether a look is due. If so, it counts as begun.
