@@ -1,8 +1,8 @@
 //! Loads that are measured in several rounds.
 //!
 //! The speed of a machine changes from minute to minute. So each round measures all loads that are to be
-//! compared, one after the other. A rate is the median of the rounds. A percentile is of all their calls: a median
-//! of the rounds' percentiles would hide a stall that only some rounds have.
+//! compared, one after the other. A rate is the median of the rounds. A percentile is of all their calls: a
+//! median of the rounds' percentiles would hide a stall that only some rounds have.
 
 use std::collections::BTreeMap;
 use std::io;

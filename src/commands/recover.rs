@@ -129,9 +129,9 @@ fn go_on_with_loss(
     if !missing.is_empty() {
         print(&format!(
             "first switch off the hosts of storage nodes {}, and all sequencers and engines that cannot be \
-             reached. If they are only cut off, they go on as a second cluster: it acknowledges calls, runs \
-             schedules and makes side effects, until its sequencer reaches storage node {node} at its present \
-             address. What it does until then is lost",
+             reached. If they are only cut off, they go on as a second cluster: it acknowledges calls, \
+             runs schedules and makes side effects, until its sequencer reaches storage node {node} at its \
+             present address. What it does until then is lost",
             missing.join(", ")
         ));
     }

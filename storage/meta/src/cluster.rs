@@ -174,8 +174,8 @@ pub struct ClusterInfo {
     /// that do not know this field refuse records that have it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     refills: Option<Refills>,
-    /// Whether a sequencer has met the [successor](crate::recover::is_successor) of this cluster. Releases that
-    /// do not know this field refuse records that have it, which stops them, too.
+    /// Whether a sequencer has met the [successor](crate::recover::is_successor) of this cluster. Releases
+    /// that do not know this field refuse records that have it, which stops them, too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_ended: bool,
 }
@@ -400,8 +400,8 @@ pub fn require_authentication(store: &dyn MetaStore) -> Result<ClusterInfo, Clus
     })
 }
 
-/// Records that the cluster `id` has ended, unless the store has another one. From then on, its record cannot be
-/// read, so its nodes end, and none starts.
+/// Records that the cluster `id` has ended, unless the store has another one. From then on, its record cannot
+/// be read, so its nodes end, and none starts.
 ///
 /// # Errors
 /// Errors of the store.

@@ -52,8 +52,8 @@ pub fn problems(store: &dyn MetaStore, id: u128) -> Result<Vec<String>, ClusterE
     Ok(problems)
 }
 
-/// Names the members of the store that are down. It waits for their answers for at most `within`, and otherwise
-/// goes by those to the call before.
+/// Names the members of the store that are down. It waits for their answers for at most `within`, and
+/// otherwise goes by those to the call before.
 #[must_use]
 pub fn problems_of_members(store: &dyn MetaStore, within: Duration) -> Vec<String> {
     let problem = |member| format!("the member of etcd at {member} does not answer");

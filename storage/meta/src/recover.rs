@@ -222,8 +222,8 @@ impl Findings {
         Ok(this)
     }
 
-    /// Whether the reports are [complete](Self::are_complete) even without those that no mark confirms. Such a
-    /// directory may be old, and nothing would show it.
+    /// Whether the reports are [complete](Self::are_complete) even without those that no mark confirms. Such
+    /// a directory may be old, and nothing would show it.
     #[must_use]
     pub fn are_certain(&self) -> bool {
         let mut confirmed = self.clone();
@@ -431,7 +431,8 @@ mod tests {
     }
 
     /// Whether three members that report to an empty store are complete, and certain. Each has a log of so
-    /// many records, of which all but one are folded. Running nodes remember marks for the lengths in `marked`.
+    /// many records, of which all but one are folded. Running nodes remember marks for the lengths in
+    /// `marked`.
     fn judge(ends: [u64; 3], marked: &[u64]) -> (bool, bool) {
         let (record, (_b, empty)) = (cluster::read(&store_after(3).1).unwrap(), new_store());
         let progress =

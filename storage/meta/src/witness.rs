@@ -12,7 +12,8 @@ use halfmoon_wire::{Incarnation, NodeId, broken};
 use crate::marks::{self, Mark};
 use crate::{ClusterError, MetaStore, nodes};
 
-/// The latest marks and incarnations that one process has seen. It has no more entries than the store has had.
+/// The latest marks and incarnations that one process has seen. It has no more entries than the store has
+/// had.
 #[derive(Clone, Debug)]
 pub struct Witness {
     cluster: u128,

@@ -144,8 +144,8 @@ fn check_claim(
     Ok(())
 }
 
-/// Refuses an address that this machine does not have. A copy that can never serve must not begin to replace its
-/// original. An address that is in use is left to the question for a twin, whose answer says more.
+/// Refuses an address that this machine does not have. A copy that can never serve must not begin to replace
+/// its original. An address that is in use is left to the question for a twin, whose answer says more.
 fn check_address(address: &str) -> Result<(), ListenError> {
     match address.parse::<SocketAddr>().map(TcpListener::bind) {
         Ok(Err(source)) if source.kind() != ErrorKind::AddrInUse => {

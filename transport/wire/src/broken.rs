@@ -1,8 +1,8 @@
 //! Planted bugs: tests break a rule on purpose, to prove that they notice such a mistake.
 //!
 //! `broken!(Name)` asks whether the bug of this name is planted. In production builds, the answer is the
-//! constant `false`. With the feature `mutants`, one bug can be planted on one thread. `cargo xtask tidy` checks
-//! that a test or the simulator plants each name. The protocols have a list of their own, in
+//! constant `false`. With the feature `mutants`, one bug can be planted on one thread. `cargo xtask tidy`
+//! checks that a test or the simulator plants each name. The protocols have a list of their own, in
 //! `halfmoon-protocol`.
 
 #[cfg(feature = "mutants")]

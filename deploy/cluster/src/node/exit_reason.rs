@@ -61,7 +61,8 @@ fn is_full(cause: &(dyn Error + 'static)) -> bool {
     matches!(cause.downcast_ref(), Some(NodeError::Full { .. }))
 }
 
-/// Whether the cause of an error is in the node's directory or its cluster, so that it remains after a restart.
+/// Whether the cause of an error is in the node's directory or its cluster, so that it remains after a
+/// restart.
 fn is_unusable(cause: &(dyn Error + 'static)) -> bool {
     matches!(
         cause.downcast_ref(),

@@ -67,8 +67,8 @@ impl Core {
     }
 }
 
-/// After `halfmoon recover --accept-loss`, the nodes that were taken for lost may still run. They go on dialling
-/// the member from which the new cluster goes on.
+/// After `halfmoon recover --accept-loss`, the nodes that were taken for lost may still run. They go on
+/// dialling the member from which the new cluster goes on.
 impl Core {
     /// Ends this cluster if the one with the id `other` has taken its place.
     pub(super) fn end_if_succeeded_by(&mut self, other: u128) {
