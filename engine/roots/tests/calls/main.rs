@@ -6,6 +6,7 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
+    clippy::unwrap_in_result,
     clippy::unwrap_used,
     reason = "tests, whose workers are threads"
 )]
