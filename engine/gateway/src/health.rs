@@ -13,11 +13,13 @@ use halfmoon_roots::command::Command;
 use super::Context;
 use super::answer::{self, Problem};
 use super::ask::ask;
-use super::peers::PeerAnswer;
+use super::peers::{PeerAnswer, PeerError};
 
 /// How long the other engines may take to tell their problems. Programs ask for a status to see whether an
 /// engine is alive, and wait a second for it. So an engine that hangs must not hold up the others for long.
 const PEERS_WITHIN: Duration = Duration::from_millis(500);
+/// How much longer the metadata store may take if this engine has a problem. The store may know the cause.
+const CAUSE_WITHIN: Duration = Duration::from_secs(3);
 /// It is a problem if a call holds the log for this long, in ms. A long call makes a checkpoint every minute.
 const HOLDS_LOG_MS: u64 = 120_000;
 /// It is a problem if calls are woken this late, in ms.
@@ -32,11 +34,17 @@ pub(super) async fn status(
     }
 
     // The own status comes second, so that it is not out of date when the client gets it.
-    let (of_store, of_peers) = tokio::join!(
+    let (mut of_store, of_peers) = tokio::join!(
         context.peers.problems_of_store(PEERS_WITHIN),
         problems_of_peers(&context, &headers)
     );
     let mut status = ask(&context, Command::Describe).await?;
+    if !status.problems.is_empty() && of_peers.is_ok() {
+        of_store = context.peers.problems_of_store(CAUSE_WITHIN).await;
+    }
+
+    let of_peers =
+        of_peers.unwrap_or_else(|why| vec![format!("the other engines cannot be found: {why}")]);
     for problem in of_store.into_iter().chain(of_peers).chain(problems_of_cluster(&status)) {
         if !status.problems.contains(&problem) {
             status.problems.push(problem);
@@ -45,18 +53,18 @@ pub(super) async fn status(
     Ok(answer::document(StatusCode::OK, &status))
 }
 
-async fn problems_of_peers(context: &Context, headers: &HeaderMap) -> Vec<String> {
-    let answers = match context.peers.ask_all_within(PEERS_WITHIN, path::STATUS, headers).await {
-        Ok(answers) => answers,
-        Err(why) => return vec![format!("the other engines cannot be found: {why}")],
-    };
+async fn problems_of_peers(
+    context: &Context,
+    headers: &HeaderMap,
+) -> Result<Vec<String>, PeerError> {
+    let answers = context.peers.ask_all_within(PEERS_WITHIN, path::STATUS, headers).await?;
 
     let of_peer = |PeerAnswer { peer, reply }| match reply.and_then(|reply| reply.parse::<Status>())
     {
         Ok(status) => status.problems,
         Err(why) => vec![format!("engine {} cannot be reached: {why}", peer.engine)],
     };
-    answers.into_iter().flat_map(of_peer).collect()
+    Ok(answers.into_iter().flat_map(of_peer).collect())
 }
 
 /// The problems that all engines know of.

@@ -16,6 +16,8 @@ pub(super) struct Metadata {
     store: Arc<dyn MetaStore>,
     cluster: u128,
     last: Mutex<LastLook>,
+    /// Locked while a look is under way.
+    looking: Arc<tokio::sync::Mutex<()>>,
 }
 
 #[derive(Default)]
@@ -27,25 +29,34 @@ struct LastLook {
 
 impl Metadata {
     pub(super) fn new(store: Arc<dyn MetaStore>, cluster: u128) -> Arc<Self> {
-        Arc::new(Self { store, cluster, last: Mutex::default() })
+        Arc::new(Self { store, cluster, last: Mutex::default(), looking: Arc::default() })
     }
 
     /// Lists the problems. If the store takes longer than `within`, they are those of the look before.
     pub(super) async fn problems(self: &Arc<Self>, within: Duration) -> Vec<String> {
-        if self.begin_look() {
+        let mut look_at_members = None;
+        if let Ok(looking) = Arc::clone(&self.looking).try_lock_owned()
+            && self.begin_look()
+        {
             let this = Arc::clone(self);
-            let look = tokio::task::spawn_blocking(move || {
+            tokio::task::spawn_blocking(move || {
                 // The status names a store that does not answer anyway, because no other engine is found.
                 let problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
                 this.last().problems = problems;
+                drop(looking);
             });
             let this = Arc::clone(self);
-            let look_at_members = tokio::task::spawn_blocking(move || {
+            look_at_members = Some(tokio::task::spawn_blocking(move || {
                 let problems = health::problems_of_members(&*this.store, MEMBERS_WITHIN);
                 this.last().of_members = problems;
-            });
-            tokio::time::timeout(within, async { tokio::join!(look, look_at_members) }).await.ok();
+            }));
         }
+
+        let looks = async {
+            drop(self.looking.lock().await);
+            look_at_members?.await.ok()
+        };
+        tokio::time::timeout(within, looks).await.ok();
         let last = self.last();
         [&last.problems[..], &last.of_members].concat()
     }

@@ -142,7 +142,10 @@ pub fn incarnations(store: &dyn MetaStore) -> Result<Vec<(NodeId, Incarnation)>,
 }
 
 /// Makes sure that later incarnations of a node are higher than `last`.
-pub(crate) fn raise_incarnation(
+///
+/// # Errors
+/// Errors of the store.
+pub fn raise_incarnation(
     store: &dyn MetaStore,
     node: NodeId,
     last: Incarnation,
