@@ -6,6 +6,7 @@ mod by_hand;
 mod command;
 pub(crate) mod connection;
 mod quiet;
+mod ranges;
 mod restate;
 pub(crate) mod server;
 
@@ -22,7 +23,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 
-use crate::apps::work::{Deployed, Values};
+use crate::apps::work::{BOOK_BYTES, Deployed, Values};
 use crate::benchmark::{Figures, Name};
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
@@ -69,6 +70,10 @@ const SIZED_UPDATE: Work = Work {
     input: |seed, bytes| json!([seed, bytes]),
 };
 
+/// The change of a word of a large value.
+const RANGE: Work =
+    Work { name: "range", function: "write_range", appends: 1, input: |seed, _| json!(seed) };
+
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
 
@@ -106,9 +111,9 @@ pub struct Options {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
-    /// Streams in an append-only file, flushed for each batch of commands.
+    /// Streams and strings in an append-only file, flushed for each batch of commands.
     Redis,
-    /// Rows that are inserted by prepared statements; keyed updates with two standbys.
+    /// Rows that are inserted by prepared statements; keyed updates and large objects with two standbys.
     Postgres,
     /// Keys that are put through the JSON interface.
     Etcd,
@@ -127,6 +132,8 @@ pub enum Subject {
     Functions,
     /// The system keeps values and idempotency keys on three disks. Updates of several sizes are compared.
     Updates,
+    /// The system keeps large values. Changes of eight bytes are compared.
+    Ranges,
 }
 
 /// The results: one for each kind of work, each number of clients and each system.
@@ -172,6 +179,8 @@ enum Request {
     Call(Work),
     /// The request has an idempotency key, and replaces a value of this size.
     Update { bytes: u32 },
+    /// The request changes eight bytes of a large value.
+    Range,
 }
 
 /// A round of all loads.
@@ -215,8 +224,9 @@ impl Peer {
     const fn subjects(self) -> &'static [Subject] {
         match self {
             Self::Restate => &[Subject::Functions],
-            Self::Postgres => &[Subject::Records, Subject::Updates],
-            Self::Redis | Self::Etcd | Self::Nats => &[Subject::Records],
+            Self::Postgres => &[Subject::Records, Subject::Updates, Subject::Ranges],
+            Self::Redis => &[Subject::Records, Subject::Ranges],
+            Self::Etcd | Self::Nats => &[Subject::Records],
         }
     }
 }
@@ -251,6 +261,7 @@ impl Request {
             Self::Append { bytes } => format!("append {bytes} bytes"),
             Self::Call(work) => format!("call: {}", work.name),
             Self::Update { bytes } => format!("keyed update of {bytes} bytes"),
+            Self::Range => format!("change 8 bytes of {} MiB", BOOK_BYTES >> 20),
         }
     }
 }
@@ -309,6 +320,7 @@ pub fn calls(
         Subject::Updates => {
             options.value_bytes.iter().map(|&bytes| Request::Update { bytes }).collect()
         }
+        Subject::Ranges => vec![Request::Range],
         Subject::Functions | Subject::Records => WORK.map(Request::Call).to_vec(),
     };
     let loads = options.loads(&requests, &servers);
@@ -318,6 +330,7 @@ pub fn calls(
         let (work, bytes) = match load.work {
             Request::Call(work) => (work, 0),
             Request::Update { bytes } => (SIZED_UPDATE, bytes),
+            Request::Range => (RANGE, 0),
             Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
         let calls = Caller::new(&deployed, work, Keys::With, bytes.into()).load(
@@ -366,6 +379,7 @@ impl Servers {
             let started = runtime.block_on(async {
                 match subject {
                     Subject::Updates => by_hand::start(&directory, &options.value_bytes).await,
+                    Subject::Ranges => ranges::start(peer, &directory).await,
                     Subject::Records | Subject::Functions => {
                         Ok(vec![Server::start(peer, &directory.join(name)).await?])
                     }
@@ -439,8 +453,12 @@ async fn load_other(
     lasting: Duration,
     keep: Duration,
 ) -> anyhow::Result<Calls> {
-    if let Request::Update { bytes } = load.work {
-        return by_hand::load(server, bytes, load.clients, lasting, keep).await;
+    match load.work {
+        Request::Update { bytes } => {
+            return by_hand::load(server, bytes, load.clients, lasting, keep).await;
+        }
+        Request::Range => return ranges::load(server, load.clients, lasting, keep).await,
+        Request::Append { .. } | Request::Call(_) => {}
     }
 
     let mut connections = Vec::new();
@@ -484,7 +502,7 @@ impl Measured {
     /// this machine.
     fn floor_of(&self, load: Kind) -> Option<f64> {
         let appends = match load.work {
-            Request::Append { .. } | Request::Update { .. } => 1,
+            Request::Append { .. } | Request::Update { .. } | Request::Range => 1,
             Request::Call(work) => work.appends,
         };
         self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
@@ -652,6 +670,8 @@ impl Figures for Measured {
         }));
         let has_standbys = self.updates().any(|kind| kind.system != HALFMOON);
         lines.extend(has_standbys.then(|| by_hand::METHOD.to_owned()));
+        let has_ranges = self.loads.iter().any(|load| matches!(load.kind.work, Request::Range));
+        lines.extend(has_ranges.then(|| ranges::METHOD.to_owned()));
         lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
         lines.extend(self.missing.iter().cloned());
         lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));

@@ -62,6 +62,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::IgnoredCursor,
     ProtocolRule::BatchUnchecked,
     ProtocolRule::PastNotAsked,
+    ProtocolRule::PatchNotCumulative,
     ProtocolRule::ReservationNotHandedOn,
     ProtocolRule::ClaimIgnored,
     ProtocolRule::EngineClockDecides,

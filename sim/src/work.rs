@@ -1,6 +1,7 @@
 //! What the clients and functions of a run do: `log` has clients that use the log and the state store
 //! directly, and `functions` has clients that call functions.
 
+mod book;
 mod caller;
 pub(crate) mod functions;
 pub(crate) mod log;

@@ -2,7 +2,8 @@
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
 //! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
 //! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several
-//! parts, and large values in kept segments. `formats/write.sh` makes them.
+//! parts, and large values in kept segments. From version 6 on, they have packed results. `formats/write.sh`
+//! makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -225,6 +226,11 @@ fn a_cluster_of_the_fifth_release_opens_with_its_parts_and_its_kept_segments() {
 }
 
 #[test]
+fn a_cluster_of_the_sixth_release_opens_with_its_packed_results() {
+    check_format(6);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -242,6 +248,11 @@ fn a_backup_of_the_fourth_release_is_restored_with_its_backlog_its_loop_and_its_
 #[test]
 fn a_backup_of_the_fifth_release_is_restored_with_its_large_values() {
     check_backup(5);
+}
+
+#[test]
+fn a_backup_of_the_sixth_release_is_restored_with_its_results() {
+    check_backup(6);
 }
 
 fn check_backup(version: u32) {

@@ -1,8 +1,15 @@
-//! Large values reach a function, and leave it, without a copy by the engine.
+//! Large values reach a function, and leave it, without a copy by the engine. A small change of one
+//! costs what it changes.
 
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use halfmoon_api::objects::Object;
 use serde_json::json;
 
-use crate::support::{Dev, Scratch, block_on, example, get, text};
+use crate::backup::{backup, restore};
+use crate::sleepers::run;
+use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
 
 /// A metric of the first engine.
 async fn metric(dev: &Dev, name: &str) -> u64 {
@@ -31,4 +38,62 @@ fn a_value_of_one_mib_is_neither_copied_when_it_is_written_nor_when_it_is_read()
         assert_eq!(metric(&dev, "halfmoon_values_landed_total").await, before + 1);
         assert_eq!(metric(&dev, "halfmoon_value_bytes_copied_total").await, 0);
     });
+}
+
+/// The shares that were bid and offered at each price, and the number of orders there.
+type Model = BTreeMap<u64, [u64; 3]>;
+
+/// Enters these orders into the book `B`, at each engine in turn.
+fn enter_orders(dev: &Dev, model: &mut Model, numbers: Range<u64>) {
+    for (number, engine) in numbers.zip(dev.engines.iter().cycle()) {
+        let (cents, shares, side) = (1 + number * 7919 % 500 * 250, 1 + number % 9, number % 3 % 2);
+        let side_name = if side == 0 { "buy" } else { "sell" };
+        let order = json!({"book": "B", "side": side_name, "cents": cents, "shares": shares});
+        let reply = block_on(post(*engine, "/v1/functions/order/invoke", &[], &order.to_string()));
+        assert_eq!(reply.unwrap().status, 200);
+
+        let level = model.entry(cents).or_default();
+        level[side as usize] += shares;
+        level[2] += 1;
+    }
+}
+
+/// Compares the book with its model, byte for byte.
+fn assert_book(dev: &Dev, model: &Model) {
+    let mut levels = vec![[0_u64; 4]; 1 << 17];
+    for (cents, [bid, offered, orders]) in model {
+        let traded = *bid.min(offered);
+        let level = [*orders, bid - traded, offered - traded, traded];
+        levels[*cents as usize] = level;
+        levels[0].iter_mut().zip(level).for_each(|(sum, part)| *sum += part);
+    }
+    let book: Object = serde_json::from_str(&run(dev, &["table", "export", "books"])).unwrap();
+    assert!(book.value.unwrap() == bytemuck::cast_slice::<_, u8>(&levels), "the book differs");
+    assert_eq!(block_on(dev.result("audit", &json!("B"), None))["traded"], levels[0][3]);
+}
+
+#[test]
+fn a_book_equals_its_model_after_orders_at_two_engines_a_kill_and_a_restore() {
+    let (scratch, mut model) = (Scratch::new(), Model::new());
+    let (data, archive) = (scratch.path("data"), scratch.path("backup"));
+    let dev = Dev::start_with(&data, &["--engines", "2"]);
+    dev.deploy(&example("order_book"));
+    block_on(dev.result("open", &json!("B"), None));
+    enter_orders(&dev, &mut model, 0..300);
+    let copied = block_on(metric(&dev, "halfmoon_value_bytes_copied_total"));
+    assert!(copied < 30 * (4 << 20), "150 orders have copied {copied} bytes");
+
+    dev.kill_everything();
+    let dev = Dev::start_with(&data, &["--engines", "2"]);
+    enter_orders(&dev, &mut model, 300..600);
+    assert_book(&dev, &model);
+    backup(&archive, &data);
+    assert!(dev.stop());
+    let verified = halfmoon(&["verify", "--data-dir", data.to_str().unwrap()]);
+    assert!(verified.status.success(), "{}", text(&verified.stdout));
+
+    assert!(restore(&archive, &scratch.path("restored"), &[]).status.success());
+    let dev = Dev::start(&scratch.path("restored"));
+    enter_orders(&dev, &mut model, 600..610);
+    assert_book(&dev, &model);
 }

@@ -29,6 +29,9 @@ const OBJECTS: &str = "bench_objects";
 const OBJECT_BYTES: usize = 512;
 /// The number of values in each other table.
 pub(crate) const VALUE_COUNT: u64 = 2000;
+/// The number of large values of which ranges are written, and the size of each.
+pub(crate) const BOOKS: u64 = 6;
+pub(crate) const BOOK_BYTES: u64 = 4 << 20;
 /// The usual size of a value.
 pub(crate) const VALUE_BYTES: usize = 256;
 /// The number of values that one call of `fill` writes.
@@ -181,6 +184,7 @@ pub(crate) fn add_to(app: App) -> App {
         )
         .function_with(Function::new_async("read_objects", json_async(read_objects)).read_only())
         .async_function("update_sized", json_async(update_sized))
+        .async_function("write_range", json_async(write_range))
         .async_function("update_object", json_async(update_object))
         .function_with(Function::new_async("fill_objects", json_async(fill_objects)).batched())
         .function_with(Function::new("pause", handler(pause)).concurrency(1))
@@ -267,12 +271,37 @@ async fn update(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
 
 /// Replaces a value of this size, which cannot be compressed, in one transaction.
 async fn update_sized(ctx: &mut AsyncCtx, (seed, bytes): (u64, usize)) -> Result<()> {
+    let value = noise(seed, bytes);
+    let key = format!("{bytes}/{}", key(random_from(seed)));
+    ctx.update(UPDATED, key, |_| value.clone()).await.map(drop)
+}
+
+/// Bytes that cannot be compressed.
+pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     let mut value = vec![0; bytes];
     for (word, number) in value.as_chunks_mut().0.iter_mut().zip(0..) {
         *word = random_from(seed ^ number).to_le_bytes();
     }
-    let key = format!("{bytes}/{}", key(random_from(seed)));
-    ctx.update(UPDATED, key, |_| value.clone()).await.map(drop)
+    value
+}
+
+/// The number of a large value, and the offset of a word in it.
+pub(crate) fn word_in_book(seed: u64) -> (u64, u64) {
+    (random_from(seed) % BOOKS, random_from(!seed) % (BOOK_BYTES / 8) * 8)
+}
+
+/// Adds one to a word of a large value, in one transaction. The first such call makes the value.
+async fn write_range(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
+    let (book, offset) = word_in_book(seed);
+    let (key, offset) = (format!("book/{book}"), offset as usize);
+    ctx.transaction(async |txn| match txn.read(UPDATED, &key).await? {
+        Some(book) => {
+            let word = book.views::<u64>()?[offset / 8].wrapping_add(1);
+            txn.write_at(UPDATED, &key, offset, word.to_ne_bytes()).await
+        }
+        None => txn.write(UPDATED, &key, noise(seed, BOOK_BYTES as usize)).await,
+    })
+    .await
 }
 
 /// The key of the object with this number. Neighbours are far apart, as keys of users are.

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls};
 
 use super::connection::Address;
@@ -75,10 +76,26 @@ pub(super) async fn load(
     keep: Duration,
 ) -> anyhow::Result<Calls> {
     let update = format!(
-        "with call as (insert into calls values (gen_random_uuid(), '1') on conflict do nothing returning 1)
-         update objects_{bytes} set value = repeat(md5(random()::text), {}) || repeat('0', {})
+        "update objects_{bytes} set value = repeat(md5(random()::text), {}) || repeat('0', {})
          where key = $1 and exists (select from call)",
-        bytes / 32, bytes % 32
+        bytes / 32,
+        bytes % 32
+    );
+    let key = |seed| [1 + random_from(seed) % VALUE_COUNT];
+    keyed_load(primary, &update, key, (clients, lasting), keep).await
+}
+
+/// Runs clients that each note a key as `call`, and send `statement` with it. That has to change one row.
+pub(super) async fn keyed_load<const PARAMETERS: usize>(
+    primary: &Server,
+    statement: &str,
+    parameters_of_seed: fn(u64) -> [u64; PARAMETERS],
+    (clients, lasting): (u32, Duration),
+    keep: Duration,
+) -> anyhow::Result<Calls> {
+    let update = format!(
+        "with call as (insert into calls values (gen_random_uuid(), '1') on conflict do nothing returning 1)
+         {statement}"
     );
     let mut connections = Vec::new();
     for _ in 0..clients {
@@ -89,10 +106,12 @@ pub(super) async fn load(
     let (connections, seed) = (Arc::new(connections), fresh_seed());
     let request = move |client: u32, number: u64| {
         let connections = Arc::clone(&connections);
-        let key = 1 + random_from(seed ^ u64::from(client) << 32 ^ number) % VALUE_COUNT;
+        let numbers =
+            parameters_of_seed(seed ^ u64::from(client) << 32 ^ number).map(u64::cast_signed);
         async move {
             let (update, client) = &connections[client as usize];
-            let updated = client.execute(update, &[&key.cast_signed()]).await?;
+            let parameters = numbers.each_ref().map(|number| -> &(dyn ToSql + Sync) { number });
+            let updated = client.execute(update, &parameters).await?;
             anyhow::ensure!(updated == 1, "{updated} rows were updated");
             Ok(())
         }
@@ -137,7 +156,7 @@ impl Janitor {
     }
 }
 
-async fn connect(server: &Server) -> anyhow::Result<Client> {
+pub(super) async fn connect(server: &Server) -> anyhow::Result<Client> {
     let Address::Tcp(address) = server.address else { anyhow::bail!("PostgreSQL has no port") };
     let (client, connection) =
         tokio_postgres::connect(&format!("postgres://postgres@{address}"), NoTls).await?;

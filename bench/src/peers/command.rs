@@ -47,7 +47,12 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
                 .run(|own| appends(options, settings, &mut own.log_client()?, &peers, &say));
             measured = measured.and(appends?);
         }
-        for (name, subject) in [("functions", Subject::Functions), ("updates", Subject::Updates)] {
+        let of_calls = [
+            ("functions", Subject::Functions),
+            ("updates", Subject::Updates),
+            ("ranges", Subject::Ranges),
+        ];
+        for (name, subject) in of_calls {
             if options.wants(subject) {
                 let calls = start(name, 1)?
                     .run(|own| calls(options, subject, settings, own.gateways(), &peers, &say));

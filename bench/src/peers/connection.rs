@@ -232,6 +232,24 @@ impl Socket {
         Ok(piece)
     }
 
+    /// Writes a range of a string in Redis.
+    pub(super) async fn set_range(
+        &mut self,
+        key: u64,
+        offset: u64,
+        bytes: &[u8],
+    ) -> anyhow::Result<()> {
+        let (key, offset) = (key.to_string(), offset.to_string());
+        let mut command = b"*4\r\n".to_vec();
+        for word in [b"SETRANGE", key.as_bytes(), offset.as_bytes(), bytes] {
+            command.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat());
+        }
+        self.0.write_all(&command).await?;
+        let answer = self.line().await?;
+        anyhow::ensure!(answer.starts_with(':'), "SETRANGE: {answer}");
+        Ok(())
+    }
+
     /// Publishes a message over NATS, and returns the answer.
     async fn nats_request(&mut self, subject: &str, payload: &[u8]) -> anyhow::Result<String> {
         let head = format!("PUB {subject} {INBOX} {}\r\n", payload.len());

@@ -4,6 +4,7 @@ use std::any::Any;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
+use halfmoon_wire::payload::Stored;
 use halfmoon_wire::{Epoch, NodeId, SeqNum, WriteRank};
 
 use crate::staging::Room;
@@ -34,6 +35,8 @@ pub(crate) enum Reply {
     Rank(Option<WriteRank>),
     /// A stored value, a base, or what is kept of a root.
     Value(Option<ReadValue>),
+    /// The position of a base, and the stored value that it names.
+    StoredBase(SeqNum, Stored),
     /// The value is longer than the landing. It has this many bytes.
     NeedRoom(u32),
     /// A piece of a binary that has `total` bytes.

@@ -236,6 +236,7 @@ impl State {
             Reply::Value(Some(ReadValue { seq, value })) => {
                 Some(BaseAnswer::Present(Base { seq, value: value.map(to_value) }))
             }
+            Reply::StoredBase(seq, stored) => Some(BaseAnswer::Stored(seq, stored)),
             Reply::TooOld => Some(BaseAnswer::TooOld),
             _ => None,
         });

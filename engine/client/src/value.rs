@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use halfmoon_transport::memory::{append_out, crc32c};
 use halfmoon_transport::{Memory, RegionId};
+use halfmoon_wire::payload::Stored;
 use halfmoon_wire::{Landing, SeqNum, WriteRank};
 
 use crate::StateError;
@@ -87,6 +88,8 @@ pub enum BaseAnswer {
     Absent,
     /// The object had this value.
     Present(Base),
+    /// The record at this position has named a stored value, perhaps with a patch.
+    Stored(SeqNum, Stored),
     /// The object has changed after the reader's cursor, and its earlier value is gone. The reader has to
     /// start over, with a later cursor.
     TooOld,

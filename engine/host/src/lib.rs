@@ -144,8 +144,9 @@ pub trait Worker {
     /// Answers an operation.
     fn reply(&self, id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost>;
 
-    /// Answers an operation with a value. A value that lies in this worker's arena is not copied. If there is
-    /// no room for the value, the function is told so, and this returns false.
+    /// Answers an operation with a value. A value that lies in this worker's arena is not copied, and neither
+    /// is a stored one that has a view. If there is no room for the value, the function is told so, and this
+    /// returns false.
     fn reply_value(&self, id: u64, value: &Value, kind: ValueAnswer) -> Result<bool, WorkerLost>;
 
     /// Notes that the function has come to where it was when its root was suspended. What it logs or prints
@@ -274,10 +275,8 @@ pub trait Arena {
         true
     }
 
-    /// Whether other functions run in the worker. They may soon give back buffers.
-    fn is_shared(&self) -> bool {
-        false
-    }
+    /// Counts that a value of `len` bytes is copied out of this arena.
+    fn count_copy(&self, len: usize);
 
     /// Takes back a lent buffer that was not sent to the worker.
     fn free(&self, buffer: Buffer);

@@ -50,6 +50,7 @@ halfmoon_transport::define_metrics! {
     cache_hits_total: counter "Reads that found their value among those that the engine has fetched before.";
     cache_misses_total: counter "Reads that fetched a value which the engine could have kept.";
     cache_bytes: gauge "Memory of the fetched values that the engine keeps.";
+    view_bytes: gauge "Memory in which functions read large values in place.";
     export_age_seconds: gauge "Longest time for which an external table has waited for a complete export.";
     values_landed_total: counter "Large values that storage wrote straight into a worker's memory.";
     value_bytes_copied_total: counter "Bytes of large values that the engine copied on their way in.";

@@ -1,19 +1,27 @@
 //! Values on their way through the engine. Short values are bytes in this process. Large ones stay in the
 //! memory that a worker shares with the engine (its arena), so that they are not copied. They lie in *state
-//! buffers* there: some belong to the engine's part of the arena, and others to the worker's part.
+//! buffers* there: some belong to the engine's part of the arena, and others to the worker's part. A stored
+//! value that the engine keeps is shared by all of its readers, and by all versions that patch it.
 
 use std::any::Any;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use halfmoon_channel::Buffer;
 use halfmoon_client::NewValue;
 use halfmoon_protocol::ops;
 use halfmoon_transport::{Memory, memory};
+use halfmoon_wire::crc32c;
+use halfmoon_wire::patch::Patch;
 
 use crate::Arena;
+use crate::metrics::Metrics;
+
+/// A value in an arena is compared with a stored one in pieces of this many bytes.
+const COMPARED_BYTES: usize = 64 * 1024;
 
 /// A value on its way through the engine.
 #[derive(Clone)]
@@ -25,6 +33,15 @@ pub enum Value {
     Landed(Rc<LandedBuffer>, u32),
     /// The value is in the worker's part of its arena. A function has written it there.
     Lent(Rc<Loan>),
+    /// The value is a stored one, perhaps with a patch that is not applied yet.
+    Stored(Rc<StoredValue>, Option<Rc<Patch>>),
+}
+
+/// The bytes of a stored value, in this process.
+pub struct StoredValue {
+    /// They never change.
+    pub bytes: Bytes,
+    metrics: Arc<Metrics>,
 }
 
 /// A state buffer of the engine's part of an arena, for a value that is read. When this is dropped, no node
@@ -49,6 +66,19 @@ pub struct Loan {
     buffer: Buffer,
     memory: Arc<dyn Memory>,
     crc: u32,
+}
+
+impl StoredValue {
+    /// A stored value whose copies count in `metrics`.
+    pub fn new(bytes: Bytes, metrics: &Arc<Metrics>) -> Rc<Self> {
+        Rc::new(Self { bytes, metrics: Arc::clone(metrics) })
+    }
+
+    fn with(&self, patch: &Patch) -> Bytes {
+        let len = patch.value_len() as u64;
+        self.metrics.value_bytes_copied_total.fetch_add(len, Ordering::Relaxed);
+        patch.apply(&self.bytes).into()
+    }
 }
 
 impl LandedBuffer {
@@ -88,14 +118,17 @@ impl Loan {
         }
     }
 
-    /// Copies what the buffer holds now.
-    fn copy(&self) -> Bytes {
-        let mut bytes = Vec::new();
-        let (words, offset) = (self.memory.words(), self.buffer.offset.into());
-        let copied = memory::append_out(words, offset, self.len_bytes(), &mut bytes);
-        assert!(copied.is_ok(), "a loan lies in its memory");
-        bytes.into()
+    /// Copies what this part of the buffer holds now.
+    fn copy(&self, start: usize, len: usize) -> Vec<u8> {
+        copy_out(&*self.memory, u64::from(self.buffer.offset) + start as u64, len)
     }
+}
+
+fn copy_out(memory: &dyn Memory, offset: u64, len: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let copied = memory::append_out(memory.words(), offset, len, &mut bytes);
+    assert!(copied.is_ok(), "a buffer lies in its memory");
+    bytes
 }
 
 impl Drop for Loan {
@@ -105,20 +138,30 @@ impl Drop for Loan {
 }
 
 impl Value {
-    /// The bytes, copied if they lie in an arena.
+    /// The bytes, copied if they lie in an arena or have a patch.
     #[must_use]
     pub fn bytes(&self) -> Bytes {
         match self {
             Self::Bytes(bytes) => bytes.clone(),
             Self::Landed(landed, len) => {
-                let mut bytes = Vec::new();
-                let (offset, len) = (u64::from(landed.buffer.offset), *len as usize);
-                let copied = memory::append_out(landed.memory.words(), offset, len, &mut bytes);
-                assert!(copied.is_ok(), "a landed buffer lies in its memory");
-                bytes.into()
+                landed.arena.count_copy(*len as usize);
+                copy_out(&*landed.memory, landed.buffer.offset.into(), *len as usize).into()
             }
-            Self::Lent(loan) => loan.copy(),
+            Self::Lent(loan) => {
+                loan.arena.count_copy(loan.len_bytes());
+                loan.copy(0, loan.len_bytes()).into()
+            }
+            Self::Stored(stored, None) => stored.bytes.clone(),
+            Self::Stored(stored, Some(patch)) => stored.with(patch),
         }
+    }
+
+    /// The bytes as they were handed over. `None`: a worker has changed them since.
+    #[must_use]
+    pub fn original_bytes(&self) -> Option<Bytes> {
+        let bytes = self.bytes();
+        let is_changed = matches!(self, Self::Lent(loan) if loan.crc != crc32c(&bytes));
+        (!is_changed || halfmoon_wire::broken!(ChangedValueKept)).then_some(bytes)
     }
 
     /// The value, to be sent to storage. A value that a function has written is sent from where it lies. A
@@ -126,17 +169,25 @@ impl Value {
     pub fn to_new_value(&self) -> NewValue {
         match self {
             Self::Lent(loan) => loan.to_new_value(),
-            Self::Bytes(_) | Self::Landed(..) => NewValue::Shared(Rc::new(self.bytes())),
+            Self::Bytes(_) | Self::Landed(..) | Self::Stored(..) => {
+                NewValue::Shared(Rc::new(self.bytes()))
+            }
         }
     }
 
     /// The value, in a form that can be put again later. A value that has landed is copied, because its
-    /// buffer may be given to the worker meanwhile.
+    /// buffer may be given to the worker meanwhile. A patch is applied.
     pub fn kept(&self) -> Self {
         match self {
-            Self::Landed(..) => Self::Bytes(self.bytes()),
+            Self::Landed(..) | Self::Stored(..) => Self::Bytes(self.bytes()),
             Self::Bytes(_) | Self::Lent(_) => self.clone(),
         }
+    }
+
+    /// The value, in a form that holds no buffer of a worker.
+    #[must_use]
+    pub fn without_buffer(&self) -> Self {
+        if let Self::Stored(..) = self { self.clone() } else { Self::Bytes(self.bytes()) }
     }
 
     /// Kills the worker that has written this value, because it has changed the value since then.
@@ -169,6 +220,8 @@ impl ops::Value for Value {
             Self::Bytes(bytes) => bytes.len(),
             Self::Landed(_, len) => *len as usize,
             Self::Lent(loan) => loan.len_bytes(),
+            Self::Stored(stored, None) => stored.bytes.len(),
+            Self::Stored(_, Some(patch)) => patch.value_len(),
         }
     }
 
@@ -176,9 +229,32 @@ impl ops::Value for Value {
         record.extend_from_slice(&self.bytes());
     }
 
-    /// A copy of the value that holds no buffer of a worker.
+    fn to_vec(&self) -> Vec<u8> {
+        self.bytes().into()
+    }
+
+    fn checksum(&self) -> u32 {
+        if let Self::Lent(loan) = self { loan.crc } else { crc32c(&self.bytes()) }
+    }
+
+    fn patched(&self, patch: Patch) -> Self {
+        if let Self::Stored(stored, None) = self {
+            return Self::Stored(Rc::clone(stored), Some(Rc::new(patch)));
+        }
+        patch.apply(&self.bytes()).into()
+    }
+
+    fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch> {
+        let (stored, len) = (stored.bytes(), self.len_bytes());
+        let Self::Lent(loan) = self else {
+            return Patch::between(&stored, len, [self.bytes()], max_bytes);
+        };
+        let piece = |start| loan.copy(start, COMPARED_BYTES.min(len - start));
+        Patch::between(&stored, len, (0..len).step_by(COMPARED_BYTES).map(piece), max_bytes)
+    }
+
     fn kept(&self) -> Self {
-        Self::Bytes(self.bytes())
+        self.without_buffer()
     }
 }
 
@@ -191,5 +267,45 @@ impl Default for Value {
 impl From<Vec<u8>> for Value {
     fn from(bytes: Vec<u8>) -> Self {
         Self::Bytes(bytes.into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_channel::AllocError;
+    use halfmoon_transport::HeapMemory;
+    use halfmoon_wire::broken::assert_found;
+
+    use super::*;
+    use crate::LentBuffer;
+
+    /// The arena of a worker that is gone.
+    struct Gone;
+
+    impl Arena for Gone {
+        fn lend(&self, _len: usize) -> Option<Result<LentBuffer, AllocError>> {
+            None
+        }
+        fn count_copy(&self, _len: usize) {}
+        fn free(&self, _buffer: Buffer) {}
+        fn release(&self, _buffer: Buffer) {}
+        fn kill_broken(&self, _error: &dyn std::fmt::Display) {}
+    }
+
+    #[test]
+    fn a_value_that_its_worker_has_changed_is_not_taken_for_the_original() {
+        let (memory, buffer) =
+            (Arc::new(HeapMemory::new(8)), Buffer { offset: 0, len: 8, generation: 1 });
+        let loan = Loan::new(Rc::new(Gone), buffer, memory.clone(), crc32c(&[0; 8]));
+        let value = Value::Lent(Rc::new(loan));
+        assert_eq!(value.original_bytes().as_deref(), Some(&[0; 8][..]));
+        memory::copy_in(memory.words(), 3, b"x").unwrap();
+        assert_eq!(value.original_bytes(), None);
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        let test: fn() = a_value_that_its_worker_has_changed_is_not_taken_for_the_original;
+        assert_found(&[("ChangedValueKept", test)]);
     }
 }

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_wire::{InstanceId, RecordRef, RunId, SeqNum, Tag, tag};
+use halfmoon_wire::limits::VALUE_MAX_BYTES;
+use halfmoon_wire::{InstanceId, RecordRef, RunId, SeqNum, Tag, ValueId, tag};
 use thiserror::Error;
 
 pub use crate::payload::StoredValue;
-use crate::payload::{Body, Entry, Init};
+use crate::payload::{Body, Entry, Init, Object, Stored};
 use crate::step_log::tags_of;
 use crate::{ids, reservations};
 
@@ -26,6 +27,8 @@ pub struct StepAudit {
     /// The roots with a request to cancel them. Such a request may come before the root's Init.
     cancelled: BTreeSet<InstanceId>,
     instances: BTreeMap<InstanceId, Instance>,
+    /// The objects that have had a stored value, each with the one that its last write names.
+    named: BTreeMap<Object, Option<ValueId>>,
     counts: StepCounts,
 }
 
@@ -105,6 +108,12 @@ pub enum StepFlaw {
         /// The instance that the record belongs to.
         instance: InstanceId,
     },
+    /// A patch does not parse, or is for another stored value than its object has.
+    #[error("a patch in the table {table} does not fit the value of its object")]
+    UnfitPatch {
+        /// The full name of the table.
+        table: String,
+    },
     /// A step comes after a request to cancel its tree.
     #[error("{kind} of {instance} comes after the request to cancel its root")]
     AfterCancel {
@@ -150,6 +159,7 @@ impl StepAudit {
             self.counts.stored_values += 1;
             stored(value);
         });
+        self.check_patches(&entry, &mut flaw);
 
         if let Body::Cancel = entry.body {
             self.cancelled.insert(entry.instance);
@@ -197,6 +207,22 @@ impl StepAudit {
     pub fn unfinished(&self) -> impl Iterator<Item = (InstanceId, SeqNum)> {
         let open = self.roots.iter().filter(|(_, root)| !root.finished);
         open.map(|(id, root)| (*id, root.init))
+    }
+
+    /// Checks that each patch names the stored value of the write before it (rule P2 in `patches.rs`).
+    fn check_patches(&mut self, entry: &Entry, flaw: &mut impl FnMut(StepFlaw)) {
+        for (object, value) in entry.writes() {
+            let (before, id) = (self.named.get(object).copied(), value.and_then(Stored::id));
+            if let Some(Stored::Patched(patched)) = value {
+                let follows = before.map_or(self.start > SeqNum::ZERO, |before| before == id);
+                if !follows || !patched.patch.fits(VALUE_MAX_BYTES) {
+                    flaw(StepFlaw::UnfitPatch { table: object.table.clone() });
+                }
+            }
+            if before.flatten() != id {
+                self.named.insert(object.clone(), id);
+            }
+        }
     }
 
     /// Checks an Init in the record `entry`, and notes its root.

@@ -121,6 +121,16 @@ pub enum Broken {
     IndicesRunOn,
     /// A transaction does not see its own write if that is in the state store already.
     StoredWriteUnseen,
+    /// A patch has only the last range.
+    PatchNotCumulative,
+    /// A commit has no condition on an object of which it writes a range.
+    RangeIsNoRead,
+    /// A checkpoint does not remember the value of which a range was written.
+    RangeNotInHistory,
+    /// A transaction patches an object that it has not read.
+    BlindWritePatched,
+    /// Two attempts store different bytes under one id, and a patch names that.
+    ValueIdWithoutBytes,
     /// A callee in a transaction does not see what its caller has written there.
     BufferStaysAbove,
     /// The commit of a transaction without writes has no conditions, although a log-free write came before

@@ -106,6 +106,14 @@ pub enum Fault {
         #[source]
         source: DecodeError,
     },
+    /// A patch does not parse, or is for a stored value of another length.
+    #[error(
+        "a value of the table {table} is damaged: its patch does not fit; write the object anew"
+    )]
+    UnfitPatch {
+        /// The full name of the table.
+        table: Box<str>,
+    },
     /// What is kept of an ended root does not parse.
     #[error("the kept result of root {root} does not parse")]
     CorruptResult {

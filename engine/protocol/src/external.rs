@@ -7,8 +7,8 @@
 
 use halfmoon_wire::{Condition, SeqNum, tag};
 
-pub use crate::halfmoon_read::in_cluster;
 use crate::halfmoon_read::last_record;
+pub use crate::halfmoon_read::{in_cluster, write_in};
 use crate::ops::Value;
 pub use crate::payload::DELETION;
 use crate::payload::{Body, Stored};

@@ -52,8 +52,7 @@ pub(crate) async fn last_written<O: Ops>(
 
     match ops.exported(object, cursor).await.map_err(Stop::Ops)? {
         None => Ok(written),
-        Some(Base::Value(exported)) => Ok(exported),
-        Some(Base::TooOld) => Err(Stop::SnapshotTooOld),
+        Some(exported) => write_in(ops, object, exported).await,
     }
 }
 
@@ -71,7 +70,7 @@ pub async fn in_cluster<O: Ops>(
         Some(Stored::Inline(bytes)) => {
             return Ok(Some(Written { seq, value: Some(ops.value(bytes)) }));
         }
-        Some(large @ Stored::Large(_)) => large,
+        Some(large @ (Stored::Large(_) | Stored::Patched(_))) => large,
     };
 
     match Box::pin(load(ops, object, &stored)).await {
@@ -175,8 +174,20 @@ async fn base<O: Ops>(
     object: &Object,
     cursor: SeqNum,
 ) -> ProtocolResult<Option<Written<O::Value>>, O> {
-    match ops.base(object, cursor).await.map_err(Stop::Ops)? {
+    write_in(ops, object, ops.base(object, cursor).await.map_err(Stop::Ops)?).await
+}
+
+/// The write in a base, with its value.
+pub async fn write_in<O: Ops>(
+    ops: &O,
+    object: &Object,
+    base: Base<O::Value>,
+) -> ProtocolResult<Option<Written<O::Value>>, O> {
+    match base {
         Base::Value(written) => Ok(written),
+        Base::Stored(seq, stored) => {
+            Ok(Some(Written { seq, value: Some(Box::pin(load(ops, object, &stored)).await?) }))
+        }
         Base::TooOld => Err(Stop::SnapshotTooOld),
     }
 }

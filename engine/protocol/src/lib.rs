@@ -33,6 +33,7 @@
 //! | N | `scan` | G | `many`: reads of many objects at once |
 //! | A | [`side_effect`] | K | `rounds`: loops under one id |
 //! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for their turn |
+//! | P | `patches`: small changes of large values | | |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -92,6 +93,7 @@ mod many;
 mod marker;
 pub mod ops;
 pub mod outside;
+mod patches;
 mod pieces;
 pub mod queue;
 pub mod reservations;

@@ -6,6 +6,8 @@
 use std::future::Future;
 use std::sync::Arc;
 
+use halfmoon_wire::patch::Patch;
+use halfmoon_wire::payload::Stored;
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
 use crate::reservations::Reservation;
@@ -27,6 +29,16 @@ pub trait Value: Clone {
         self.copy_to(&mut bytes);
         bytes
     }
+
+    /// The CRC32C of the bytes.
+    fn checksum(&self) -> u32;
+
+    /// This stored value with a patch that [fits](Patch::fits) it.
+    #[must_use]
+    fn patched(&self, patch: Patch) -> Self;
+
+    /// The patch that makes this value from a stored one, unless it has more than `max_bytes`.
+    fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch>;
 
     /// The value in a form that can be kept as long as the root runs. This form holds no buffer of a worker.
     /// Those buffers are limited, and other functions wait for them.
@@ -107,6 +119,8 @@ pub struct Written<V> {
 pub enum Base<V> {
     /// The last write up to the cursor. `None`: there was none.
     Value(Option<Written<V>>),
+    /// That write is at this position, and names a stored value.
+    Stored(SeqNum, Stored),
     /// The object may have had another value at the cursor. The log is folded beyond the cursor, so that
     /// value is gone.
     TooOld,
@@ -188,6 +202,9 @@ pub trait Ops {
 
     /// Whether all nodes are known to speak the version [`LINEAGES`](halfmoon_wire::version::LINEAGES).
     fn has_lineages(&self) -> bool;
+
+    /// The same for the version [`PATCHES`](halfmoon_wire::version::PATCHES).
+    fn has_patches(&self) -> bool;
 
     /// The safe point, according to the log that the local index has applied.
     fn safe_point(&self) -> SeqNum;

@@ -21,7 +21,7 @@ use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, StreamRecord, Value};
 use crate::payload::{Body, Entry, Stored};
 use crate::root::Identity;
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, budget, ids, queue};
+use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, budget, ids, patches, queue};
 pub(crate) use known::StepLog;
 
 /// A step that the attempt has made or replayed.
@@ -364,10 +364,21 @@ pub(crate) async fn store<O: Ops>(
         return Ok(inline);
     }
 
+    let id = patches::id_of_bytes(ops, id, value);
+    put(ops, object, id, value).await?;
+    Ok(Stored::Large(id))
+}
+
+async fn put<O: Ops>(
+    ops: &O,
+    object: &Object,
+    id: ValueId,
+    value: &O::Value,
+) -> ProtocolResult<(), O> {
     if !broken!(CommitBeforePut) {
         ops.put_value(object, id, value).await.map_err(Stop::Ops)?;
     }
-    Ok(Stored::Large(id))
+    Ok(())
 }
 
 /// Prepares the values of several writes for one record. Those that do not fit are stored, all at once, and
@@ -379,12 +390,21 @@ pub(crate) async fn store_all<'a, O: Ops<Value: 'a>>(
 ) -> ProtocolResult<Writes, O> {
     let lengths = values.clone().map(|(object, value)| (object, value.map_or(0, Value::len_bytes)));
     let inline_max = budget::inline_max(ops.inline_max_bytes(), lengths);
+    store_above(ops, inline_max, values, id_of).await
+}
 
+/// Like [`store_all`], if the record has room for values of up to `inline_max` bytes.
+pub(crate) async fn store_above<'a, O: Ops<Value: 'a>>(
+    ops: &O,
+    inline_max: usize,
+    values: impl Iterator<Item = (&'a Object, Option<&'a O::Value>)>,
+    id_of: impl Fn(&Object) -> ValueId,
+) -> ProtocolResult<Writes, O> {
     let (mut writes, mut large) = (Writes::new(), Vec::new());
     for (object, value) in values {
         let stored = value.map(|value| {
             inline(value, inline_max).unwrap_or_else(|| {
-                let id = id_of(object);
+                let id = patches::id_of_bytes(ops, id_of(object), value);
                 large.push((object, id, value));
                 Stored::Large(id)
             })
@@ -393,8 +413,7 @@ pub(crate) async fn store_all<'a, O: Ops<Value: 'a>>(
     }
 
     if !large.is_empty() {
-        let puts =
-            large.into_iter().map(|(object, id, value)| store(ops, inline_max, object, id, value));
+        let puts = large.into_iter().map(|(object, id, value)| put(ops, object, id, value));
         Box::pin(ops.all(puts)).await?;
     }
     Ok(writes)
@@ -406,12 +425,16 @@ pub(crate) async fn load<O: Ops>(
     object: &Object,
     stored: &Stored,
 ) -> ProtocolResult<O::Value, O> {
-    match stored {
-        Stored::Inline(bytes) => Ok(ops.inline(bytes)),
-        Stored::Large(id) => {
-            let value = ops.get_value(object, *id).await.map_err(Stop::Ops)?;
-            value.ok_or(Stop::SnapshotTooOld)
-        }
+    let (id, patch) = match stored {
+        Stored::Inline(bytes) => return Ok(ops.inline(bytes)),
+        Stored::Large(id) => (*id, None),
+        Stored::Patched(patched) => (patched.id, Some(&patched.patch)),
+    };
+    let value = ops.get_value(object, id).await.map_err(Stop::Ops)?.ok_or(Stop::SnapshotTooOld)?;
+    match patch {
+        None => Ok(value),
+        Some(patch) if patch.fits(value.len_bytes()) => Ok(value.patched(patch.clone())),
+        Some(_) => Err(Fault::UnfitPatch { table: object.table.as_str().into() }.into()),
     }
 }
 

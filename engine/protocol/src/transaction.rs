@@ -22,20 +22,24 @@
 //!   The body then runs again, as if for the first time.
 //! - T8. The buffered writes take at most [`TXN_HELD_MAX_BYTES`] of the engine's memory. A large value beyond
 //!   that is stored at once, under an id of its own. Only the commit names it, so no other reader finds it.
+//!
+//! `patches.rs` has the rules for changes of large values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use halfmoon_wire::patch::Patched;
 use halfmoon_wire::{Condition, SeqNum, Tag, ValueId, tag};
 
 use crate::attempt::BeginTransaction;
+use crate::change;
 use crate::checkpoint::NextOperation;
 use crate::ops::Value;
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
-use crate::step_log::{Logged, store_all};
+use crate::step_log::{Logged, store_above};
 use crate::{
     Attempt, INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult, Refused, Stop,
-    TXN_HELD_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, halfmoon_read, ids,
+    TXN_HELD_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX, budget, halfmoon_read, ids, patches,
 };
 
 /// The reads and writes of an open transaction, so far. A caller passes them to its callee, and gets them
@@ -57,6 +61,8 @@ pub enum Buffered<V> {
     Held(V),
     /// The value is durable in the state store, under this id (T8).
     Stored(ValueId),
+    /// The value differs from the stored value of its object by a patch.
+    Patched(Patched),
 }
 
 /// The outcome of a commit.
@@ -103,14 +109,31 @@ impl<V> Frame<V> {
     }
 }
 
+impl<V: Value> Buffered<V> {
+    /// The bytes that are in memory.
+    fn held_bytes(&self) -> usize {
+        match self {
+            Self::Held(value) => value.len_bytes(),
+            Self::Stored(_) => 0,
+            Self::Patched(patched) => patched.patch.as_bytes().len(),
+        }
+    }
+}
+
 impl<V: Value> Frame<V> {
     /// The bytes of the written values that are in memory.
     fn held_bytes(&self) -> usize {
-        let held = self.writes.values().flatten().map(|written| match written {
-            Buffered::Held(value) => value.len_bytes(),
-            Buffered::Stored(_) => 0,
-        });
-        held.sum()
+        self.writes.values().flatten().map(Buffered::held_bytes).sum()
+    }
+
+    /// Whether a further write may take this much memory (T8).
+    pub(crate) fn may_hold(&self, len: usize) -> bool {
+        len <= INLINE_MAX_BYTES || self.held_bytes() + len <= TXN_HELD_MAX_BYTES
+    }
+
+    fn check_room(&self, object: &Object) -> Result<(), Refused> {
+        let is_full = self.writes.len() == TXN_WRITES_MAX && !self.writes.contains_key(object);
+        if is_full { Err(Refused::TransactionTooLarge) } else { Ok(()) }
     }
 }
 
@@ -182,6 +205,10 @@ pub(crate) async fn read<O: Ops>(
             Some(Buffered::Held(value)) => Ok(Some(value.clone())),
             Some(Buffered::Stored(_)) if broken!(StoredWriteUnseen) => Ok(None),
             Some(Buffered::Stored(id)) => attempt.load(object, &Stored::Large(*id)).await.map(Some),
+            Some(Buffered::Patched(patched)) => {
+                let stored = Stored::Patched(Box::new(patched.clone()));
+                attempt.load(object, &stored).await.map(Some)
+            }
             None => Ok(None),
         };
     }
@@ -211,15 +238,18 @@ pub(crate) async fn write<O: Ops>(
     object: Object,
     value: Option<O::Value>,
 ) -> ProtocolResult<(), O> {
-    let Attempt { transaction, ops, identity, log, .. } = attempt;
-    let Some(Open { frame, .. }) = transaction else { return Err(Refused::NoTransaction.into()) };
-    if frame.writes.len() == TXN_WRITES_MAX && !frame.writes.contains_key(&object) {
-        return Err(Refused::TransactionTooLarge.into());
+    if let Some(large) = value.as_ref().filter(|it| it.len_bytes() > attempt.ops.inline_max_bytes())
+        && let Some(patched) = Box::pin(attempt.as_patch(&object, large)).await?
+    {
+        return Ok(write_patched(attempt, object, patched)?);
     }
 
-    let may_hold = |len| len <= INLINE_MAX_BYTES || frame.held_bytes() + len <= TXN_HELD_MAX_BYTES;
+    let Attempt { transaction, ops, identity, log, .. } = attempt;
+    let Some(Open { frame, .. }) = transaction else { return Err(Refused::NoTransaction.into()) };
+    frame.check_room(&object)?;
+
     let written = match value {
-        Some(value) if may_hold(value.len_bytes()) => Some(Buffered::Held(value)),
+        Some(value) if frame.may_hold(value.len_bytes()) => Some(Buffered::Held(value)),
         Some(value) => {
             let id = ids::unique_value_id(identity.run, identity.instance, log.next, ops.nonce());
             ops.put_value(&object, id, &value).await.map_err(Stop::Ops)?;
@@ -228,6 +258,20 @@ pub(crate) async fn write<O: Ops>(
         None => None,
     };
     frame.writes.insert(object, written);
+    Ok(())
+}
+
+/// Buffers a patch.
+pub(crate) fn write_patched<O: Ops>(
+    attempt: &mut Attempt<O>,
+    object: Object,
+    patched: Patched,
+) -> Result<(), Refused> {
+    let Some(Open { frame, .. }) = &mut attempt.transaction else {
+        return Err(Refused::NoTransaction);
+    };
+    frame.check_room(&object)?;
+    frame.writes.insert(object, Some(Buffered::Patched(patched)));
     Ok(())
 }
 
@@ -424,21 +468,7 @@ async fn append_commit<O: Ops>(
     let held_max = TXN_HELD_MAX_BYTES + TXN_WRITES_MAX * INLINE_MAX_BYTES;
     assert_rule!(frame.held_bytes() <= held_max, "T8: only small values are held beyond the limit");
 
-    let (run_id, instance, place) =
-        (attempt.identity.run, attempt.identity.instance, attempt.log.next);
-    let held = frame.writes.iter().map(|(object, written)| match written {
-        Some(Buffered::Held(value)) => (object, Some(value)),
-        Some(Buffered::Stored(_)) | None => (object, None),
-    });
-    let id_of =
-        |object: &Object| ids::transaction_value_id(run_id, instance, place, object, frame.cursor);
-    let mut writes = store_all(&attempt.ops, held, id_of).await?;
-    for ((_, stored), written) in writes.iter_mut().zip(frame.writes.values()) {
-        if let Some(Buffered::Stored(id)) = written {
-            *stored = Some(Stored::Large(*id));
-        }
-    }
-
+    let writes = prepare_writes(attempt, frame).await?;
     let is_unchanged =
         |object: &Object| Condition::NothingAfter { tag: object.tag(), after: frame.cursor };
     let conditions: Vec<Condition> =
@@ -451,4 +481,38 @@ async fn append_commit<O: Ops>(
 
     let body = Body::Commit { transaction: run.transaction, cursor: frame.cursor, writes };
     attempt.append_step(body, &conditions).await
+}
+
+/// The writes of a commit, as its record has them. Large values are durable when this returns.
+async fn prepare_writes<O: Ops>(
+    attempt: &Attempt<O>,
+    frame: &Frame<O::Value>,
+) -> ProtocolResult<change::Writes, O> {
+    let Attempt { ops, identity, log, .. } = attempt;
+    let lengths = frame
+        .writes
+        .iter()
+        .map(|(object, it)| (object, it.as_ref().map_or(0, Buffered::held_bytes)));
+    let inline_max = budget::inline_max(ops.inline_max_bytes(), lengths);
+    let id_of = |object: &Object| {
+        ids::transaction_value_id(identity.run, identity.instance, log.next, object, frame.cursor)
+    };
+
+    let held = frame.writes.iter().map(|(object, written)| match written {
+        Some(Buffered::Held(value)) => (object, Some(value)),
+        Some(Buffered::Stored(_) | Buffered::Patched(_)) | None => (object, None),
+    });
+    let mut writes = store_above(ops, inline_max, held, id_of).await?;
+    for ((object, stored), written) in writes.iter_mut().zip(frame.writes.values()) {
+        match written {
+            Some(Buffered::Stored(id)) => *stored = Some(Stored::Large(*id)),
+            Some(Buffered::Patched(patched)) => {
+                let id = id_of(object);
+                *stored =
+                    Some(Box::pin(patches::prepare(ops, inline_max, object, id, patched)).await?);
+            }
+            Some(Buffered::Held(_)) | None => {}
+        }
+    }
+    Ok(writes)
 }

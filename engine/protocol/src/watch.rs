@@ -41,13 +41,8 @@ pub(crate) async fn write<O: Ops>(
     object: Object,
     value: Option<O::Value>,
 ) -> ProtocolResult<(), O> {
-    let mark = wait::mark(&object);
-    if let Some(open) = &attempt.transaction {
-        let writes = &open.frame.writes;
-        if writes.len() + 2 > TXN_WRITES_MAX && !writes.contains_key(&object) {
-            return Err(Refused::TransactionTooLarge.into());
-        }
-        transaction::write(attempt, mark, Some(attempt.ops.inline(&[]))).await?;
+    if attempt.transaction.is_some() {
+        write_mark(attempt, &object).await?;
         return transaction::write(attempt, object, value).await;
     }
 
@@ -72,6 +67,20 @@ pub(crate) async fn write<O: Ops>(
         return Ok(());
     }
     attempt.nondeterministic(&body, "a write of a watched object")
+}
+
+/// Writes the mark of an object in the open transaction, if that has room for the object, too.
+pub(crate) async fn write_mark<O: Ops>(
+    attempt: &mut Attempt<O>,
+    object: &Object,
+) -> ProtocolResult<(), O> {
+    if let Some(open) = &attempt.transaction
+        && open.frame.writes.len() + 2 > TXN_WRITES_MAX
+        && !open.frame.writes.contains_key(object)
+    {
+        return Err(Refused::TransactionTooLarge.into());
+    }
+    transaction::write(attempt, wait::mark(object), Some(attempt.ops.inline(&[]))).await
 }
 
 /// Resolves a promise from outside, unless it has a value at the position `at`. The caller holds the log from

@@ -134,8 +134,8 @@ pub struct Parts {
     pub host: Rc<dyn Host>,
     /// Memory for large values that are read before there is a worker.
     pub scratch: Scratch,
-    /// The memory for values that were fetched from storage nodes, in bytes. The filter of kept results may
-    /// take a quarter as much.
+    /// The memory for values that were fetched from storage nodes, in bytes. Stored values may take as much
+    /// again, and the filter of kept results a quarter of it.
     pub cache_bytes: usize,
     /// The bytes that calls may keep in memory. The gateway draws on them, too.
     pub memory: Arc<Budget>,

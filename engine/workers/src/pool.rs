@@ -5,7 +5,7 @@
 //!
 //! - P1. A worker runs functions of one binary. An isolated function has its worker to itself, and other
 //!   functions share theirs. An invocation gets a worker of its own only if no shared one has room. For all
-//!   its life, a worker belongs to the namespace of its first invocation.
+//!   its life, a worker belongs to the namespace for which it was started.
 //! - P2. Calls never deadlock because all workers are taken. Rule S2 sets aside [`DEPTH_MAX`] workers for
 //!   callees, so the deepest callee always finds one. Each of these workers runs one invocation at a time.
 //! - P3. The number of invocations that wait is bounded. Further ones are refused at once.
@@ -88,15 +88,15 @@ pub enum Action {
 #[derive(Debug)]
 struct Worker {
     version: Version,
-    /// The namespace of the worker's invocations; `None` until it gets its first one.
-    namespace: Option<String>,
+    /// The namespace of the worker's invocations.
+    namespace: String,
     state: WorkerState,
 }
 
 impl Worker {
     /// Whether P1 lets the worker run a function of its binary.
     fn may_run(&self, function: &FunctionName) -> bool {
-        self.namespace.as_ref().is_none_or(|own| own == function.namespace())
+        self.namespace == function.namespace()
     }
 }
 
@@ -323,7 +323,7 @@ impl Pool {
 
     /// Notes that a process is gone.
     pub fn exited(&mut self, id: WorkerId) {
-        let Some(Worker { version, state, .. }) = self.workers.remove(&id) else { return };
+        let Some(Worker { version, namespace, state }) = self.workers.remove(&id) else { return };
         self.spoiled.retain(|(spoiled, _)| *spoiled != id);
         match state {
             WorkerState::Busy(assigned) => {
@@ -334,15 +334,16 @@ impl Pool {
                 }
             }
             WorkerState::Idle { .. } => self.remove_idle(version, id),
-            WorkerState::Starting => self.fail_oldest(version),
+            WorkerState::Starting => self.fail_oldest(version, &namespace),
             WorkerState::Stopping => {}
         }
         self.schedule();
     }
 
-    /// By P4, fails the invocation that has waited longest for this binary.
-    fn fail_oldest(&mut self, version: Version) {
-        let waiting = self.queues.iter().flat_map(|(_, queue)| queue);
+    /// By P4, fails the invocation that has waited longest for this binary in a namespace.
+    fn fail_oldest(&mut self, version: Version, namespace: &str) {
+        let queues = self.queues.iter().filter(|(key, _)| key.function.namespace() == namespace);
+        let waiting = queues.flat_map(|(_, queue)| queue);
         let for_version = waiting.filter(|(_, waiting)| waiting.version == version);
         if let Some(oldest) = for_version.map(|(ticket, _)| *ticket).min() {
             self.queues.withdraw(oldest);
@@ -360,6 +361,12 @@ impl Pool {
         let Some(&Action::Assign(assigned, id)) = self.actions.front() else { return None };
         let is_own = assigned == ticket || broken!(ForeignAssignmentTaken);
         is_own.then(|| self.actions.pop_front()).map(|_| id)
+    }
+
+    /// The namespace to which a worker belongs (P1).
+    #[must_use]
+    pub fn namespace_of(&self, id: WorkerId) -> Option<&str> {
+        self.workers.get(&id).map(|worker| worker.namespace.as_str())
     }
 
     /// The number of worker processes. Those that start and those that end count, too.
@@ -387,7 +394,7 @@ impl Pool {
     }
 
     /// Starts a worker, if there may be another one. If not, an idle worker has to end first.
-    fn spawn(&mut self, version: Version) {
+    fn spawn(&mut self, version: Version, function: &FunctionName) {
         if self.workers.len() >= self.config.workers_max {
             self.make_room();
         }
@@ -398,7 +405,8 @@ impl Pool {
 
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
-        self.workers.insert(id, Worker { version, namespace: None, state: WorkerState::Starting });
+        let namespace = function.namespace().to_owned();
+        self.workers.insert(id, Worker { version, namespace, state: WorkerState::Starting });
         self.actions.push_back(Action::Spawn(id, version));
     }
 

@@ -10,7 +10,7 @@
 //!
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
 //! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
-//! other. `machine` notices the troubles of this machine.
+//! other. `machine` notices the troubles of this machine. `views` lets workers read large values in place.
 
 mod acquired;
 mod arena;
@@ -24,6 +24,8 @@ mod machine;
 mod message;
 mod process;
 mod start;
+mod values;
+mod views;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -48,6 +50,7 @@ use end::{ExitedProcess, LostWorker};
 use machine::DiskChecks;
 use process::WorkerProcess;
 use start::SlowStarts;
+use views::AllViews;
 
 /// Gives other nodes access to memory.
 pub trait Expose {
@@ -124,6 +127,7 @@ pub struct Workers {
     withdrawn_regions: RefCell<Vec<RegionId>>,
     /// See [`Self::limit_locked_arenas`].
     locked_max_bytes: Cell<Option<usize>>,
+    views: RefCell<AllViews>,
 
     inbox: RefCell<Inbox>,
     spawner: Box<dyn Spawner>,
@@ -162,6 +166,7 @@ impl Workers {
             exited_with_messages: RefCell::default(),
             withdrawn_regions: RefCell::default(),
             locked_max_bytes: Cell::new(None),
+            views: RefCell::new(AllViews::new(Arc::clone(&metrics))),
             inbox: RefCell::new(Inbox::default()),
             spawner,
             doorbell,
@@ -235,8 +240,9 @@ impl Workers {
             let was_greeted = process.channel.is_greeted();
             process.begin_turn(now);
             process.watch_async_thread();
-            let result =
-                self.take_messages(*id, process).and_then(|()| process.send_delayed_answers(now));
+            let result = self
+                .take_messages(*id, process)
+                .and_then(|()| process.send_delayed_answers(&self.metrics));
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => greeted.push(*id),
                 Ok(()) => silent.extend(process.silent_for().map(|time| (*id, time))),

@@ -101,6 +101,9 @@ typedef struct hm_txn hm_txn;
 /* A value that came from the engine. Free it with hm_value_free. */
 typedef struct hm_value hm_value;
 
+/* Memory in which a function builds a value. Write it, or free it with hm_draft_free. */
+typedef struct hm_draft hm_draft;
+
 /* Some keys of a table: see hm_scan. */
 typedef struct hm_page hm_page;
 
@@ -221,7 +224,8 @@ int32_t hm_app_function(hm_app *app, const char *name, hm_function function, voi
  * other names is refused here, with an error that says why. */
 int32_t hm_serve(hm_app *app);
 
-/* The bytes of a value. They stay valid until the value is freed. */
+/* The bytes of a value. They begin at a multiple of 64 bytes, and stay valid until the value is freed.
+ * Never write to them: other calls may read the same memory, so a write may end the process. */
 const uint8_t *hm_value_data(const hm_value *value);
 
 /* The number of bytes of a value. */
@@ -229,6 +233,12 @@ size_t hm_value_len(const hm_value *value);
 
 /* Frees a value. Null is allowed. */
 void hm_value_free(hm_value *value);
+
+/* The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first. */
+uint8_t *hm_draft_data(hm_draft *draft);
+
+/* Frees a draft that is not written. Null is allowed. */
+void hm_draft_free(hm_draft *draft);
 
 /* Gives the id of this invocation, 16 bytes. It is the same in every attempt, and for later
  * calls with the same idempotency key. hm_uuid gives an id that does not repeat. */
@@ -300,6 +310,13 @@ int32_t hm_read_latest(hm_ctx *ctx, const char *table, const uint8_t *key, size_
 int32_t hm_write(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,
     const uint8_t *data, size_t len);
 
+/* Gives a draft of `len` bytes. From there, a long value goes to storage without a copy. */
+int32_t hm_draft_new(hm_ctx *ctx, size_t len, hm_draft **out);
+
+/* Writes an object from a draft. This frees the draft, whatever it returns. */
+int32_t hm_write_draft(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,
+    hm_draft *draft);
+
 /* Deletes an object. It is no error if the object does not exist. */
 int32_t hm_delete(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len);
 
@@ -316,6 +333,19 @@ int32_t hm_txn_read(hm_txn *txn, const char *table, const uint8_t *key, size_t k
 /* Writes an object when the transaction commits. */
 int32_t hm_txn_write(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
     const uint8_t *data, size_t len);
+
+/* Writes a range of an object when the transaction commits. Only the change travels and is flushed. The
+ * value grows if the range ends after it, and an object that does not exist counts as empty. If the range
+ * begins after the value's end, the transaction is refused. */
+int32_t hm_txn_write_at(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    size_t offset, const uint8_t *data, size_t len);
+
+/* Like hm_draft_new, inside a transaction. */
+int32_t hm_txn_draft_new(hm_txn *txn, size_t len, hm_draft **out);
+
+/* Writes an object from a draft when the transaction commits. This frees the draft, whatever it returns. */
+int32_t hm_txn_write_draft(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    hm_draft *draft);
 
 /* Deletes an object when the transaction commits. */
 int32_t hm_txn_delete(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len);

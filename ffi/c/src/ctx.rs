@@ -4,7 +4,7 @@ use std::ffi::{CString, c_char, c_void};
 use std::time::{Duration, SystemTime};
 
 use halfmoon::webhook::{Request, Response};
-use halfmoon::{Ctx, Error, Level, Limits, Pending, Refusal, Result, Txn, Until, Value};
+use halfmoon::{Ctx, Draft, Error, Level, Limits, Pending, Refusal, Result, Txn, Until, Value};
 
 use crate::app::{
     HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_IN_DOUBT, HM_INVALID, HM_OK, HM_REFUSED,
@@ -53,6 +53,9 @@ pub struct hm_txn<'a, 'b> {
 
 /// A value that came from the engine. Free it with hm_value_free.
 pub struct hm_value(Value);
+
+/// Memory in which a function builds a value. Write it, or free it with hm_draft_free.
+pub struct hm_draft(Draft);
 
 /// Some keys of a table: see hm_scan.
 pub struct hm_page(halfmoon::Page);
@@ -255,6 +258,21 @@ unsafe fn deliver_value(value: Value, out: *mut *mut hm_value) -> i32 {
     status_of_write(unsafe { write_to(out, Box::into_raw(Box::new(hm_value(value)))) })
 }
 
+/// Gives a draft to C. Returns the status for C.
+unsafe fn deliver_draft(draft: Draft, out: *mut *mut hm_draft) -> i32 {
+    if out.is_null() {
+        return HM_INVALID;
+    }
+    // SAFETY: `out` is not null, so by the header's rules it may be written.
+    status_of_write(unsafe { write_to(out, Box::into_raw(Box::new(hm_draft(draft)))) })
+}
+
+/// Takes a draft from C. `None` if the pointer is null.
+unsafe fn take_draft(draft: *mut hm_draft) -> Option<Draft> {
+    // SAFETY: by the header's rules `draft` came from this package and is not used again.
+    (!draft.is_null()).then(|| unsafe { Box::from_raw(draft) }.0)
+}
+
 /// Turns a handle from C into a reference. If the handle is null, the calling function returns `HM_INVALID`.
 macro_rules! context {
     ($pointer:expr) => {{
@@ -290,7 +308,8 @@ macro_rules! parse {
     }};
 }
 
-/// The bytes of a value. They stay valid until the value is freed.
+/// The bytes of a value. They begin at a multiple of 64 bytes, and stay valid until the value is freed.
+/// Never write to them: other calls may read the same memory, so a write may end the process.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_value_data(value: *const hm_value) -> *const u8 {
     // SAFETY: by the header's rules `value` is null or was not freed.
@@ -311,6 +330,20 @@ pub unsafe extern "C" fn hm_value_free(value: *mut hm_value) {
         // SAFETY: by the header's rules `value` came from this package and is not used again.
         drop(unsafe { Box::from_raw(value) });
     }
+}
+
+/// The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_draft_data(draft: *mut hm_draft) -> *mut u8 {
+    // SAFETY: by the header's rules `draft` is null or was neither written nor freed.
+    unsafe { draft.as_mut() }.map_or(std::ptr::null_mut(), |draft| draft.0.as_mut_ptr())
+}
+
+/// Frees a draft that is not written. Null is allowed.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_draft_free(draft: *mut hm_draft) {
+    // SAFETY: as in `hm_draft_data`.
+    drop(unsafe { take_draft(draft) });
 }
 
 /// Gives the id of this invocation, 16 bytes. It is the same in every attempt, and for later
@@ -550,6 +583,31 @@ pub unsafe extern "C" fn hm_write(
     context!(ctx).run(|ctx| ctx.write(table, key, data), |()| HM_OK)
 }
 
+/// Gives a draft of `len` bytes. From there, a long value goes to storage without a copy.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_draft_new(
+    ctx: *mut hm_ctx<'_>,
+    len: usize,
+    out: *mut *mut hm_draft,
+) -> i32 {
+    // SAFETY: by the header's rules `out` is null or may be written.
+    context!(ctx).run(|ctx| ctx.draft(len), |draft| unsafe { deliver_draft(draft, out) })
+}
+
+/// Writes an object from a draft. This frees the draft, whatever it returns.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_write_draft(
+    ctx: *mut hm_ctx<'_>,
+    table: *const c_char,
+    key: *const u8,
+    key_len: usize,
+    draft: *mut hm_draft,
+) -> i32 {
+    let draft = parse!(ctx, take_draft(draft));
+    let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
+    context!(ctx).run(|ctx| ctx.write_draft(table, key, draft), |()| HM_OK)
+}
+
 /// Deletes an object. It is no error if the object does not exist.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_delete(
@@ -661,6 +719,55 @@ pub unsafe extern "C" fn hm_txn_write(
     let data = parse!(txn, bytes(data, len));
     let txn = context!(txn);
     let written = txn.txn.write(table, key, data);
+    txn.finish(written, |()| HM_OK)
+}
+
+/// Writes a range of an object when the transaction commits. Only the change travels and is flushed. The
+/// value grows if the range ends after it, and an object that does not exist counts as empty. If the range
+/// begins after the value's end, the transaction is refused.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_txn_write_at(
+    txn: *mut hm_txn<'_, '_>,
+    table: *const c_char,
+    key: *const u8,
+    key_len: usize,
+    offset: usize,
+    data: *const u8,
+    len: usize,
+) -> i32 {
+    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
+    let data = parse!(txn, bytes(data, len));
+    let txn = context!(txn);
+    let written = txn.txn.write_at(table, key, offset, data);
+    txn.finish(written, |()| HM_OK)
+}
+
+/// Like hm_draft_new, inside a transaction.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_txn_draft_new(
+    txn: *mut hm_txn<'_, '_>,
+    len: usize,
+    out: *mut *mut hm_draft,
+) -> i32 {
+    let txn = context!(txn);
+    let draft = txn.txn.draft(len);
+    // SAFETY: by the header's rules `out` is null or may be written.
+    txn.finish(draft, |draft| unsafe { deliver_draft(draft, out) })
+}
+
+/// Writes an object from a draft when the transaction commits. This frees the draft, whatever it returns.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_txn_write_draft(
+    txn: *mut hm_txn<'_, '_>,
+    table: *const c_char,
+    key: *const u8,
+    key_len: usize,
+    draft: *mut hm_draft,
+) -> i32 {
+    let draft = parse!(txn, take_draft(draft));
+    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
+    let txn = context!(txn);
+    let written = txn.txn.write_draft(table, key, draft);
     txn.finish(written, |()| HM_OK)
 }
 

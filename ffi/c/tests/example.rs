@@ -188,6 +188,22 @@ fn a_transaction_commits_nothing_if_its_body_ignores_a_status() {
 }
 
 #[test]
+fn a_c_function_writes_drafts_and_ranges() {
+    const BOOK_BYTES: usize = 100_000;
+    let folder = tempfile::tempdir().unwrap();
+    let program = compile("tests/buffers.c", folder.path());
+    let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
+
+    assert_eq!(engine.invoke("create", b"").unwrap(), returned(""));
+    assert_ne!(engine.invoke("change", &vec![0; BOOK_BYTES + 1]).unwrap(), returned(""));
+    assert!(engine.object("books", b"k") == Some(&vec![b'a'; BOOK_BYTES]), "nothing has committed");
+
+    assert_eq!(engine.invoke("change", &vec![0; BOOK_BYTES - 1]).unwrap(), returned(""));
+    let changed = "b".repeat(BOOK_BYTES - 1) + "cd";
+    assert!(engine.object("books", b"k") == Some(changed.as_bytes()));
+}
+
+#[test]
 fn a_c_webhook_gets_its_request_and_a_secret_and_chooses_its_answer() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/webhook.c", folder.path());

@@ -5,7 +5,7 @@ mod conversation;
 
 use std::collections::VecDeque;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::process::Command;
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ use crate::limits::{ARENA_BYTES_DEFAULT, BACKLOG_MAX, ENTRY_MAX_BYTES, INLINE_MA
 use crate::message::{Data, Finish, Invoke, Outcome, Request, RunsAs, Slot, ToWorker};
 use crate::ring::{Consumer, Producer, PushError, RingError};
 use crate::sys::{self, Mapping};
-use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV};
+use crate::views::{GivenViews, View, ViewMemory};
+use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV, VIEWS_FD_ENV};
 use conversation::Conversation;
 
 /// The most releases that one poll handles before it returns to its caller.
@@ -127,6 +128,9 @@ pub struct EngineSide {
     arena: Arc<Arena>,
     allocator: Allocator,
     lent: LentBuffers,
+    /// The descriptor of the memory for views, if the worker gets one.
+    views_fd: Option<Arc<OwnedFd>>,
+    views: GivenViews,
     /// The message that is being sent.
     outbox: Vec<u8>,
     /// Messages that wait for room in the ring. Only workers that run several invocations have them.
@@ -141,7 +145,7 @@ pub struct EngineSide {
 #[derive(Debug)]
 pub struct Inheritance {
     /// Environment variables.
-    pub environment: [(&'static str, String); 2],
+    pub environment: Vec<(&'static str, String)>,
     /// Descriptors that the worker has under the same numbers. They are closed on exec, unless that is
     /// changed.
     pub fds: Vec<Arc<OwnedFd>>,
@@ -162,6 +166,8 @@ impl EngineSide {
             arena: Arc::new(Arena::new(Arc::clone(&mapping), layout)),
             allocator: Allocator::engine_part(layout),
             lent: LentBuffers::new(layout),
+            views_fd: None,
+            views: GivenViews::default(),
             outbox: message_buffer(),
             backlog: VecDeque::new(),
             to_wake: Vec::new(),
@@ -169,6 +175,11 @@ impl EngineSide {
             layout,
             mapping,
         })
+    }
+
+    /// Lets the worker inherit this memory, so that it can read views there.
+    pub fn share_views(&mut self, memory: &ViewMemory) {
+        self.views_fd = Some(memory.fd());
     }
 
     /// Prepares `command` to start this channel's worker. The worker is killed when the *thread* that spawns
@@ -182,8 +193,11 @@ impl EngineSide {
     /// What this channel's worker inherits.
     #[must_use]
     pub fn inheritance(&self) -> Inheritance {
-        let fds = vec![Arc::clone(&self.memory_fd), self.doorbell.shared_fd()];
-        Inheritance { environment: self.environment(), fds }
+        let mut fds = vec![Arc::clone(&self.memory_fd), self.doorbell.shared_fd()];
+        fds.extend(self.views_fd.clone());
+        let names = [CHANNEL_FD_ENV, DOORBELL_FD_ENV, VIEWS_FD_ENV].into_iter();
+        let environment = names.zip(fds.iter().map(|fd| fd.as_raw_fd().to_string())).collect();
+        Inheritance { environment, fds }
     }
 
     /// The descriptors that the worker inherits: its memory and its doorbell. [`EngineSide::environment`] has
@@ -196,7 +210,6 @@ impl EngineSide {
     /// The environment variables that tell the worker about its channel.
     #[must_use]
     pub fn environment(&self) -> [(&'static str, String); 2] {
-        use std::os::fd::AsRawFd;
         let [memory, doorbell] = self.spawn_fds().map(|fd| fd.as_raw_fd().to_string());
         [(CHANNEL_FD_ENV, memory), (DOORBELL_FD_ENV, doorbell)]
     }
@@ -250,18 +263,18 @@ impl EngineSide {
         self.conversation.unanswered(Slot::FIRST)
     }
 
-    /// The number of state buffers in use in the engine's part of the arena. If there are some after a
-    /// `Finish`, the function holds values beyond its invocation. If their number grows, the worker has to be
-    /// replaced.
+    /// The number of state buffers in use in the engine's part of the arena, and of views. If there are some
+    /// after a `Finish`, the function holds values beyond its invocation. If their number grows, the worker
+    /// has to be replaced.
     #[must_use]
-    pub const fn buffers_in_use(&self) -> usize {
-        self.allocator.count()
+    pub fn buffers_in_use(&self) -> usize {
+        self.allocator.count() + self.views.count()
     }
 
     /// The bytes that the buffers of [`Self::buffers_in_use`] take.
     #[must_use]
     pub fn bytes_in_use(&self) -> usize {
-        self.allocator.bytes()
+        self.allocator.bytes() + self.views.bytes()
     }
 }
 
@@ -301,7 +314,10 @@ impl EngineSide {
                 return Ok(Some(len));
             }
             if let Request::Release(buffer) = Request::decode(message)? {
-                self.allocator.free_released(buffer)?;
+                match buffer.is_view() {
+                    true => self.views.release(buffer)?,
+                    false => self.allocator.free_released(buffer)?,
+                }
             }
         }
         Ok(None)
@@ -402,8 +418,8 @@ impl EngineSide {
     /// Notes that the worker gets the buffer of this data, if it has one.
     fn give(&mut self, data: Data<'_>) -> Result<(), BadBuffer> {
         match data {
-            Data::Inline(_) => Ok(()),
-            Data::Shared(buffer) => self.allocator.give(buffer),
+            Data::Shared(buffer) if !buffer.is_view() => self.allocator.give(buffer),
+            Data::Shared(_) | Data::Inline(_) => Ok(()),
         }
     }
 
@@ -502,6 +518,17 @@ impl EngineSide {
         let buffer = self.allocator.alloc(bytes.len())?;
         self.arena.fill(buffer, bytes);
         Ok(Data::Shared(buffer))
+    }
+
+    /// Whether the worker has mapped the memory of [`Self::share_views`].
+    #[must_use]
+    pub const fn takes_views(&self) -> bool {
+        self.conversation.takes_views()
+    }
+
+    /// Prepares a view for sending to a worker that [takes views](Self::takes_views).
+    pub fn place_view(&mut self, view: View) -> Result<Data<'static>, AllocError> {
+        self.views.add(view).map(Data::Shared)
     }
 
     /// Appends the worker's data to `into`.

@@ -18,7 +18,7 @@ use crate::layout::{ENGINE_SLEEPS, Layout, TO_ENGINE, TO_WORKER, sleep_word};
 use crate::limits::{ENTRY_MAX_BYTES, PARALLEL_REQUESTS_MAX, THREADS_MAX};
 use crate::message::{Operation, Request, Slot, ToWorker};
 use crate::ring::{self, Consumer, Producer, PushError};
-use crate::sys::Mapping;
+use crate::sys::{Mapping, ReadOnlyMapping};
 use crate::waiting::Waiting;
 use crate::worker::{Incoming, WorkerError, take_over};
 use crate::worker_buffers::{WorkerBuffers, lock};
@@ -47,6 +47,8 @@ pub(crate) struct Hub {
     pub(crate) knows_step_limits: bool,
     pub(crate) knows_releases: bool,
     pub(crate) knows_causes: bool,
+    /// Whether the engine knows `WriteAt`.
+    pub(crate) knows_ranges: bool,
     /// The number of parallel requests; see [`PARALLEL_REQUESTS_MAX`].
     parallel_requests: AtomicUsize,
     /// The number of invocations that have not ended.
@@ -92,6 +94,7 @@ impl Hub {
     pub(crate) fn new(
         mapping: Arc<Mapping>,
         layout: Layout,
+        views: Option<ReadOnlyMapping>,
         doorbell: OwnedFd,
         parent: Option<Pid>,
     ) -> Self {
@@ -108,13 +111,14 @@ impl Hub {
             end: None,
         };
         Self {
-            buffers: WorkerBuffers::new(Arc::clone(&mapping), layout),
+            buffers: WorkerBuffers::new(Arc::clone(&mapping), layout, views),
             supports_many: Layout::supports_many_invocations(&mapping),
             may_skip_effect_begin: Layout::may_skip_effect_begin(&mapping),
             takes_effect_names: Layout::takes_effect_names(&mapping),
             knows_step_limits: Layout::knows_step_limits(&mapping),
             knows_releases: Layout::knows_releases(&mapping),
             knows_causes: Layout::knows_causes(&mapping),
+            knows_ranges: Layout::knows_ranges(&mapping),
             mapping,
             doorbell,
             sending: Mutex::new(sending),

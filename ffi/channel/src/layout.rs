@@ -54,6 +54,10 @@ const RELEASES_VERSION: u32 = 7;
 /// The same for the operations from `Failing` on.
 const CAUSES_VERSION: u32 = 8;
 
+/// The same for `WriteAt`. A worker names this version in its hello if it has mapped the engine's
+/// [views](crate::ViewMemory).
+pub(crate) const VIEWS_VERSION: u32 = 9;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -186,7 +190,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(CAUSES_VERSION),
+            u64::from(VIEWS_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -224,6 +228,11 @@ impl Layout {
     /// Whether the engine that wrote this header knows the operations from `Failing` on.
     pub(crate) fn knows_causes(mapping: &Mapping) -> bool {
         Self::knows(mapping, CAUSES_VERSION)
+    }
+
+    /// Whether the engine that wrote this header knows `WriteAt`.
+    pub(crate) fn knows_ranges(mapping: &Mapping) -> bool {
+        Self::knows(mapping, VIEWS_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

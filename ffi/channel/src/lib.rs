@@ -7,7 +7,8 @@
 //!
 //! The engine exposes the arena to the network ([`EngineSide::region`]). So a value arrives where the
 //! function reads it, and leaves from where the function built it. A message that names a buffer hands it to
-//! the other side, and that side gives it back with a *release*.
+//! the other side, and that side gives it back with a *release*. Values that the engine keeps are read
+//! as [`View`]s, in memory that is shared by several workers.
 //!
 //! - [`EngineSide`] never blocks. If the worker runs one invocation at a time, this side also allocates
 //!   nothing after its creation. It does not trust the worker: it copies a message before it parses it, and
@@ -39,6 +40,7 @@ mod sys;
 #[cfg(feature = "testing")]
 pub mod testing;
 pub mod tries;
+mod views;
 mod waiting;
 pub mod webhook;
 mod worker;
@@ -58,6 +60,7 @@ pub use message::{
 };
 pub use operation::{Operation, OperationOf, Outcome, OutcomeOf};
 pub use ring::RingError;
+pub use views::{View, ViewMemory};
 pub use worker::{
     AlignedBytes, Answer, ConnectError, Incoming, Invocation, Received, Sender, TaskSide,
     WorkerError, WorkerSide, connect_from_env,
@@ -70,6 +73,8 @@ pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 pub const CHANNEL_FD_ENV: &str = "HALFMOON_CHANNEL_FD";
 /// Environment variable with the number of the descriptor of the engine's doorbell.
 pub const DOORBELL_FD_ENV: &str = "HALFMOON_DOORBELL_FD";
+/// Environment variable with the number of the descriptor of the memory for views, if there is one.
+pub const VIEWS_FD_ENV: &str = "HALFMOON_VIEWS_FD";
 /// Environment variable that limits how many times a worker checks for a message in a spin loop. After that,
 /// the worker *polls*: it yields its core after each check. Then it sleeps. On machines with two cores or
 /// fewer, a worker does not spin by default, because spinning would take the engine's core. Setting the

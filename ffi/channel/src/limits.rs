@@ -47,7 +47,11 @@ pub const BUFFERS_MAX: usize = 1024;
 /// The most state buffers that a worker may have lent for writes at once. The values of further writes are
 /// copied. The limit is low, so that the worker keeps most of its buffers if a storage node hangs.
 pub const LENT_MAX: usize = BUFFERS_MAX / 4;
-/// State buffers begin at multiples of this many bytes.
+/// The most views that a worker may have at once: four for each of its async functions.
+pub const VIEWS_MAX: usize = 4 * TASKS_MAX as usize;
+/// The largest memory for views, in bytes.
+pub const VIEW_MEMORY_BYTES_MAX: usize = 2047 * 1024 * 1024;
+/// State buffers and views begin at multiples of this many bytes.
 pub const BUFFER_ALIGN_BYTES: usize = 64;
 
 /// The most messages to a worker that wait for room in its ring. A worker with many invocations cannot have

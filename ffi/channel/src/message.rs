@@ -102,7 +102,7 @@ impl RunsAs {
 pub enum Data<'a> {
     /// In the message, at most [`crate::limits::INLINE_MAX_BYTES`].
     Inline(&'a [u8]),
-    /// In the sender's part of the arena.
+    /// In the sender's part of the arena, or in a view.
     Shared(Buffer),
 }
 
@@ -267,8 +267,8 @@ codes! {
 pub enum Request<'a> {
     /// The first message of a worker.
     Hello {
-        /// The version of the messages that the worker uses: [`crate::LAYOUT_VERSION`] or
-        /// [`crate::MANY_INVOCATIONS_VERSION`].
+        /// The version of the messages that the worker uses: [`crate::LAYOUT_VERSION`],
+        /// [`crate::MANY_INVOCATIONS_VERSION`], or 9 if it takes views.
         version: u32,
         /// Name and version of the worker's SDK.
         sdk: &'a str,

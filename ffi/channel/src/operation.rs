@@ -192,6 +192,17 @@ pub enum OperationOf<Name, Key, Value> {
     /// Asks whether the function takes part in a transaction of its caller. This is not recorded. → `Done` if
     /// so, otherwise `Absent`.
     IsInTransaction,
+    /// Writes a range of an object in a transaction, and counts as a read of it. → `Done`.
+    WriteAt {
+        /// The table.
+        table: Name,
+        /// The key.
+        key: Key,
+        /// Where the range begins in the value.
+        offset: u64,
+        /// The bytes of the range.
+        bytes: Value,
+    },
 }
 
 /// The outcome of an operation.
@@ -244,6 +255,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::SideEffectDone { result } => Some(result),
             Self::Wait { request } => Some(request),
             Self::ReadMany { keys, .. } => Some(keys),
+            Self::WriteAt { bytes, .. } => Some(bytes),
             Self::Read { .. }
             | Self::TxnBegin
             | Self::TxnCommit
@@ -286,6 +298,12 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
                 table: to_name(table),
                 key: to_key(key),
                 value: value.map(to_value),
+            },
+            Self::WriteAt { table, key, offset, bytes } => OperationOf::WriteAt {
+                table: to_name(table),
+                key: to_key(key),
+                offset,
+                bytes: to_value(bytes),
             },
             Self::TxnBegin => OperationOf::TxnBegin,
             Self::TxnCommit => OperationOf::TxnCommit,
@@ -394,6 +412,12 @@ impl<'a> Operation<'a> {
             Self::FailNextWait { why } => return to.kind(30).key(why),
             Self::Failing(cause) => to.0.u8(31).u8(cause.code()),
             Self::IsInTransaction => to.0.u8(32),
+            Self::WriteAt { table, key, offset, bytes } => {
+                to.kind(33).table(table)?;
+                to.key(key)?;
+                to.data(bytes)?;
+                to.0.u64(offset)
+            }
         };
         Ok(())
     }
@@ -456,6 +480,12 @@ impl<'a> Operation<'a> {
             30 => Self::FailNextWait { why: from.key()? },
             31 => Self::Failing(from.code(Cause::from_code)?),
             32 => Self::IsInTransaction,
+            33 => Self::WriteAt {
+                table: from.table()?,
+                key: from.key()?,
+                bytes: from.data()?,
+                offset: from.0.u64()?,
+            },
             other => return from.invalid_value(other),
         })
     }

@@ -2,7 +2,8 @@
 //! worker's process.
 //!
 //! The memory is *sealed*: neither side can change its size. Otherwise, a worker could shrink the memory, and
-//! the engine would crash when it touches what is gone.
+//! the engine would crash when it touches what is gone. The memory of views is also sealed against
+//! writes, once the engine has mapped it. So no other mapping of it can ever be made writable.
 
 use std::ffi::c_void;
 use std::io;
@@ -13,6 +14,7 @@ use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64};
 
+use halfmoon_wire::broken;
 use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::io::FdFlags;
 use rustix::mm::{MapFlags, ProtFlags};
@@ -25,6 +27,10 @@ pub(crate) struct Mapping {
     first: NonNull<AtomicU64>,
     words: usize,
 }
+
+/// Shared memory that this process cannot write to.
+#[derive(Debug)]
+pub(crate) struct ReadOnlyMapping(Mapping);
 
 // SAFETY: the address and the length of a mapping never change. Its content is only reached as atomics
 // (`words`, `sleep_flag`), or through `bytes` and `bytes_mut`, whose callers rule out conflicts.
@@ -40,26 +46,38 @@ fn seals() -> SealFlags {
 impl Mapping {
     /// Makes new zeroed memory of `bytes`, sealed against a change of size.
     pub(crate) fn create(bytes: usize) -> io::Result<(OwnedFd, Self)> {
-        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-        let fd = rustix::fs::memfd_create("halfmoon-channel", flags)?;
+        Self::create_sealed("halfmoon-channel", bytes, seals())
+    }
+
+    /// The same, but only the mapping that is returned can write to the memory.
+    pub(crate) fn create_for_readers(bytes: usize) -> io::Result<(OwnedFd, Self)> {
+        let writes = if broken!(ViewsWritable) { seals() } else { SealFlags::FUTURE_WRITE };
+        Self::create_sealed("halfmoon-views", bytes, seals() | writes)
+    }
+
+    fn create_sealed(name: &str, bytes: usize, seals: SealFlags) -> io::Result<(OwnedFd, Self)> {
+        let fd = rustix::fs::memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&fd, bytes as u64)?;
-        rustix::fs::fcntl_add_seals(&fd, seals())?;
-        let mapping = Self::map(fd.as_fd(), bytes)?;
+        let mapping = Self::map(fd.as_fd(), bytes, ProtFlags::READ | ProtFlags::WRITE)?;
+        rustix::fs::fcntl_add_seals(&fd, seals)?;
         Ok((fd, mapping))
     }
 
     /// Maps the memory behind `fd`. It must be sealed as by [`Mapping::create`].
     pub(crate) fn open(fd: BorrowedFd<'_>) -> io::Result<Self> {
+        Self::open_with(fd, ProtFlags::READ | ProtFlags::WRITE)
+    }
+
+    fn open_with(fd: BorrowedFd<'_>, protection: ProtFlags) -> io::Result<Self> {
         if !rustix::fs::fcntl_get_seals(fd)?.contains(seals()) {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the memory is not sealed"));
         }
         let size = rustix::fs::fstat(fd)?.st_size;
         let size = usize::try_from(size).map_err(|_| io::ErrorKind::InvalidData)?;
-        Self::map(fd, size)
+        Self::map(fd, size, protection)
     }
 
-    fn map(fd: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
-        let protection = ProtFlags::READ | ProtFlags::WRITE;
+    fn map(fd: BorrowedFd<'_>, bytes: usize, protection: ProtFlags) -> io::Result<Self> {
         // SAFETY: a null hint lets the kernel choose the address, so no mapping of this process is
         // replaced.
         let base = unsafe {
@@ -118,6 +136,26 @@ impl Mapping {
     fn check(&self, offset: usize, len: usize) {
         let end = offset.checked_add(len).expect("a range ends within the address space");
         assert!(end <= self.words * WORD, "a range lies in the mapping");
+    }
+}
+
+impl ReadOnlyMapping {
+    /// Maps the memory behind `fd`. It must be sealed as by [`Mapping::create`].
+    pub(crate) fn open(fd: BorrowedFd<'_>) -> io::Result<Self> {
+        Mapping::open_with(fd, ProtFlags::READ).map(Self)
+    }
+
+    pub(crate) const fn len_bytes(&self) -> usize {
+        self.0.words * WORD
+    }
+
+    /// Bytes of the memory, as a plain slice.
+    ///
+    /// # Safety
+    /// As for [`Mapping::bytes`].
+    pub(crate) unsafe fn bytes(&self, offset: usize, len: usize) -> &[u8] {
+        // SAFETY: the caller promises the same.
+        unsafe { self.0.bytes(offset, len) }
     }
 }
 

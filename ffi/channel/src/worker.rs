@@ -15,16 +15,17 @@ use rustix::process::Pid;
 
 use crate::arena::{AllocError, Buffer};
 use crate::codec::TooLong;
+use crate::engine::Inheritance;
 use crate::hub::{Hub, ROOM_RETRY_PAUSE};
-use crate::layout::{LAYOUT_VERSION, Layout, LayoutError, MANY_INVOCATIONS_VERSION};
-use crate::limits::{INLINE_MAX_BYTES, TEXT_MAX_BYTES};
+use crate::layout::{LAYOUT_VERSION, Layout, LayoutError, MANY_INVOCATIONS_VERSION, VIEWS_VERSION};
+use crate::limits::{BUFFER_ALIGN_BYTES, INLINE_MAX_BYTES, TEXT_MAX_BYTES};
 use crate::message::{Data, Finish, Level, Operation, Request, Slot, ToWorker};
 use crate::operation::OutcomeOf;
 use crate::ring::RingError;
-use crate::sys::{self, Mapping};
+use crate::sys::{self, Mapping, ReadOnlyMapping};
 use crate::waiting::Waiting;
 use crate::worker_buffers::{ArenaValue, Draft, WorkerBuffers};
-use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV};
+use crate::{CHANNEL_FD_ENV, DOORBELL_FD_ENV, VIEWS_FD_ENV};
 
 /// Why the worker could not open its channel.
 #[derive(Debug, thiserror::Error)]
@@ -76,27 +77,31 @@ pub enum WorkerError {
     EngineGone,
 }
 
-/// Bytes in this process's own memory, aligned to eight, so that they can be used as numbers.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// Bytes in this process's own memory. They are aligned like a state buffer, so that a value's alignment does
+/// not depend on its length.
+#[derive(Debug)]
 pub struct AlignedBytes {
-    words: Box<[u64]>,
-    len: usize,
+    padded: Vec<u8>,
+    start: usize,
 }
 
 impl AlignedBytes {
     /// A copy of `bytes`.
     #[must_use]
     pub fn copy_of(bytes: &[u8]) -> Self {
-        let mut words = bytemuck::allocation::zeroed_slice_box(bytes.len().div_ceil(8));
-        bytemuck::cast_slice_mut::<u64, u8>(&mut words)[..bytes.len()].copy_from_slice(bytes);
-        Self { words, len: bytes.len() }
+        // The allocator is quicker if it need not align.
+        let mut padded = Vec::<u8>::with_capacity(BUFFER_ALIGN_BYTES + bytes.len());
+        let start = padded.as_ptr().addr().wrapping_neg() % BUFFER_ALIGN_BYTES;
+        padded.resize(start, 0);
+        padded.extend_from_slice(bytes);
+        Self { padded, start }
     }
 }
 
 impl Deref for AlignedBytes {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        &bytemuck::cast_slice(&self.words)[..self.len]
+        &self.padded[self.start..]
     }
 }
 
@@ -105,7 +110,7 @@ impl Deref for AlignedBytes {
 pub enum Received {
     /// A short value, in this process's own memory.
     Owned(AlignedBytes),
-    /// A long value, in the arena.
+    /// A long value, in the arena or in a view.
     InArena(ArenaValue),
 }
 
@@ -213,9 +218,9 @@ pub fn connect_from_env(sdk: &str) -> Result<Option<WorkerSide>, ConnectError> {
 
     let memory = sys::take_inherited(memory).map_err(cannot_use("channel's memory"))?;
     let doorbell = sys::take_inherited(doorbell).map_err(cannot_use("doorbell"))?;
-    let worker = WorkerSide::open(&memory, doorbell, parent)?;
-    worker.greet(sdk)?;
-    Ok(Some(worker))
+    let views = number(VIEWS_FD_ENV)?.map(sys::take_inherited).transpose();
+    let views = views.map_err(cannot_use("memory for views"))?;
+    WorkerSide::open(&memory, doorbell, views.as_ref(), parent, sdk).map(Some)
 }
 
 /// A descriptor's number from the environment; `None` if the variable is not set.
@@ -233,31 +238,46 @@ impl WorkerSide {
         doorbell: OwnedFd,
         sdk: &str,
     ) -> Result<Self, ConnectError> {
-        let worker = Self::open(memory, doorbell, None)?;
-        worker.greet(sdk)?;
-        Ok(worker)
+        Self::open(memory, doorbell, None, None, sdk)
     }
 
+    /// The same with all that a worker inherits, and so with its views.
+    pub fn inherit_in_process(inheritance: &Inheritance, sdk: &str) -> Result<Self, ConnectError> {
+        let [memory, doorbell, views @ ..] = &inheritance.fds[..] else {
+            return Err(LayoutError::NotAChannel.into());
+        };
+        let doorbell =
+            doorbell.try_clone().map_err(|source| ConnectError::Io { what: "doorbell", source })?;
+        Self::open(memory, doorbell, views.first().map(Arc::as_ref), None, sdk)
+    }
+
+    /// Maps the memory, and sends the hello.
     fn open(
         memory: &OwnedFd,
         doorbell: OwnedFd,
+        views: Option<&OwnedFd>,
         parent: Option<Pid>,
+        sdk: &str,
     ) -> Result<Self, ConnectError> {
         let mapping = Mapping::open(memory.as_fd())
             .map_err(|source| ConnectError::Io { what: "channel's memory", source })?;
         let layout = Layout::read(&mapping)?;
-        let hub = Hub::new(Arc::new(mapping), layout, doorbell, parent);
-        Ok(Self::new(Sender { hub: Arc::new(hub), slot: Slot::FIRST }))
+        // A worker whose address space is too small for the views gets copies.
+        let views = views.and_then(|fd| ReadOnlyMapping::open(fd.as_fd()).ok());
+        let hub = Hub::new(Arc::new(mapping), layout, views, doorbell, parent);
+
+        let version = match (hub.buffers.takes_views(), hub.supports_many) {
+            (true, _) => VIEWS_VERSION,
+            (false, true) => MANY_INVOCATIONS_VERSION,
+            (false, false) => LAYOUT_VERSION,
+        };
+        let sender = Sender { hub: Arc::new(hub), slot: Slot::FIRST };
+        sender.send(&Request::Hello { version, sdk })?;
+        Ok(Self::new(sender))
     }
 
     fn new(sender: Sender) -> Self {
         Self { sender, waiting: Waiting::from_env() }
-    }
-
-    fn greet(&self, sdk: &str) -> Result<(), WorkerError> {
-        let supports_many = self.sender.hub.supports_many;
-        let version = if supports_many { MANY_INVOCATIONS_VERSION } else { LAYOUT_VERSION };
-        self.sender.send(&Request::Hello { version, sdk })
     }
 
     /// The side for async functions. `None` if the engine lets only one invocation run at a time.
@@ -402,6 +422,12 @@ impl Sender {
     #[must_use]
     pub fn knows_causes(&self) -> bool {
         self.hub.knows_causes
+    }
+
+    /// Whether the engine knows [`Operation::WriteAt`].
+    #[must_use]
+    pub fn knows_ranges(&self) -> bool {
+        self.hub.knows_ranges
     }
 
     /// Sends an operation. Returns the id of its answer.

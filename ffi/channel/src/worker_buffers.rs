@@ -2,8 +2,8 @@
 //! engine, and [`Draft`] one that the worker builds.
 //!
 //! The worker trusts its engine to keep the rules of [`crate::message`]. Once the engine has sent one of its
-//! own buffers, it does not change that buffer until the worker has released it. And the engine never writes
-//! to a buffer of the worker. The engine does not trust the worker, and has no such slices.
+//! own buffers or a view, it does not change that until the worker has released it. And the engine never
+//! writes to a buffer of the worker. The engine does not trust the worker, and has no such slices.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -11,13 +11,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::arena::{Allocator, Buffer};
 use crate::layout::{Layout, WORD};
-use crate::sys::Mapping;
+use crate::sys::{Mapping, ReadOnlyMapping};
+use crate::views::FIRST_OFFSET;
 
 /// What all buffers of one worker have in common.
 #[derive(Debug)]
 pub(crate) struct WorkerBuffers {
     mapping: Arc<Mapping>,
     layout: Layout,
+    views: Option<ReadOnlyMapping>,
     /// Allocates the buffers of drafts.
     drafts: Mutex<Allocator>,
     /// Buffers of the engine that the worker does not need any more, and has not released yet.
@@ -30,14 +32,27 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl WorkerBuffers {
-    pub(crate) fn new(mapping: Arc<Mapping>, layout: Layout) -> Arc<Self> {
+    pub(crate) fn new(
+        mapping: Arc<Mapping>,
+        layout: Layout,
+        views: Option<ReadOnlyMapping>,
+    ) -> Arc<Self> {
         let drafts = Mutex::new(Allocator::worker_part(layout));
-        Arc::new(Self { mapping, layout, drafts, unneeded: Mutex::default() })
+        Arc::new(Self { mapping, layout, views, drafts, unneeded: Mutex::default() })
     }
 
-    /// A value from the engine; `None` if it is not in the engine's part of the arena.
+    pub(crate) const fn takes_views(&self) -> bool {
+        self.views.is_some()
+    }
+
+    /// A value from the engine; `None` if it is neither in the engine's part of the arena nor a view.
     pub(crate) fn engine_value(self: &Arc<Self>, buffer: Buffer) -> Option<ArenaValue> {
-        let is_allowed = buffer.lies_in(0, self.layout.engine_bytes());
+        let is_allowed = match &self.views {
+            Some(views) if buffer.is_view() => {
+                buffer.lies_in(FIRST_OFFSET, FIRST_OFFSET + views.len_bytes())
+            }
+            Some(_) | None => buffer.lies_in(0, self.layout.engine_bytes()),
+        };
         is_allowed.then(|| ArenaValue { buffers: Arc::clone(self), buffer })
     }
 
@@ -68,14 +83,14 @@ impl WorkerBuffers {
     }
 }
 
-/// A value in the arena, where the network has written it. Dropping this object releases the value.
+/// A value in the arena, where the network has written it, or a view. Dropping this object releases it.
 pub struct ArenaValue {
     buffers: Arc<WorkerBuffers>,
     buffer: Buffer,
 }
 
 impl ArenaValue {
-    /// The value's offset in the arena, in bytes.
+    /// The value's offset in the arena, in bytes. Views count as lying after it.
     #[must_use]
     pub fn arena_offset(&self) -> u32 {
         self.buffer.offset
@@ -85,6 +100,13 @@ impl ArenaValue {
 impl Deref for ArenaValue {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
+        if let Some(views) = self.buffers.views.as_ref().filter(|_| self.buffer.is_view()) {
+            // SAFETY: only the engine can write to this memory. It leaves the range alone until `drop`
+            // releases it, and the slice is borrowed from `self`.
+            return unsafe {
+                views.bytes(self.buffer.start() - FIRST_OFFSET, self.buffer.len_bytes())
+            };
+        }
         let at = self.buffers.byte_offset(self.buffer);
         // SAFETY: the engine has sent this buffer, so it writes nothing there until the buffer is released
         // (see `message`). `drop` releases it, and the slice is borrowed from `self`. In this process only a

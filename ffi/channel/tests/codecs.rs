@@ -81,6 +81,7 @@ impl Parts {
             Operation::Read { table, key },
             Operation::Write { table, key, value: None },
             Operation::Write { table, key, value: Some(self.data()) },
+            Operation::WriteAt { table, key, offset: self.number, bytes: self.data() },
             Operation::TxnBegin,
             Operation::TxnCommit,
             Operation::TxnAbort,

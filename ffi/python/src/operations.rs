@@ -175,6 +175,15 @@ impl Operations {
         })
     }
 
+    fn write_at(&self, table: Text, key: Bytes, offset: usize, data: Bytes) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| it.write_at(&table, &key, offset, &data).await)
+    }
+
+    fn write_draft_in_transaction(&self, table: Text, key: Bytes, draft: &Draft) -> PyResult<Step> {
+        let draft = draft.take()?;
+        self.0.get().begin(async move |mut it| it.write_draft_in_transaction(&table, &key, draft).await)
+    }
+
     /// The step's result is false if the body has to run again.
     fn end_transaction(&self, has_failed: bool) -> PyResult<Step> {
         self.0.get().begin(async move |mut it| {

@@ -13,6 +13,7 @@ import halfmoon as hm
 app = hm.App()
 seats = app.table("seats", int, transactional=True)
 blobs = app.table("blobs", bytes)
+books = app.table("books", bytes, transactional=True)
 answers = app.table("answers", dict[str, int], watched=True)
 raw_answers = hm.Table("answers", bytes)
 
@@ -130,6 +131,31 @@ def fill(ctx: hm.Ctx, count: int) -> float:
         return float(np.frombuffer(data, np.float64).sum())
 
 
+@app.function
+def add_at(ctx: hm.Ctx, index: int) -> float:
+    def add(txn: hm.Txn) -> float:
+        with txn.view(books, "array") as data:
+            if data is None:
+                draft = txn.draft(2**16)
+                draft[:] = bytes(2**16)
+                txn.write_draft(books, "array", draft)
+            old = 0.0 if data is None else np.frombuffer(data, np.float64)[index:][:1].sum()
+        txn.write_at(books, "array", index * 8, np.array([old + 0.5]).data)
+        return float(old + 0.5)
+
+    return ctx.transaction(add)
+
+
+@app.function
+async def write_range_in_json(ctx: hm.AsyncCtx) -> None:
+    async def write(txn: hm.AsyncTxn) -> None:
+        await txn.write_at(books, "first", 0, b"kept?")
+        with pytest.raises(TypeError, match="needs a table of bytes"):
+            await txn.write_at(hm.Table("seats", int), "k", 0, b"1")  # type: ignore[arg-type]
+
+    await ctx.transaction(write)
+
+
 @app.function(waits=True)
 def approve(ctx: hm.Ctx, key: str) -> str:
     try:
@@ -226,6 +252,20 @@ def test_time_and_chance_are_the_same_in_each_attempt_and_a_secret_is_waited_for
 
 def test_numpy_builds_and_reads_a_value_in_shared_memory(engine: hm.testing.Engine) -> None:
     assert engine.call_with_crashes(fill, 2**17) == 2**16
+
+
+def test_a_transaction_reads_in_place_and_writes_drafts_and_ranges(engine: hm.testing.Engine) -> None:
+    assert [engine.call(add_at, index) for index in (7, 7, 2**13)] == [0.5, 1.0, 0.5]
+    assert engine.call_with_crashes(add_at, 7) == 1.5
+    with pytest.raises(hm.Fail, match="but the value has only 65544 bytes"):
+        engine.call(add_at, 2**14)
+    assert len(engine.get(books, "array") or b"") == 2**16 + 8
+
+
+def test_a_range_in_a_table_of_json_is_refused_and_nothing_commits(engine: hm.testing.Engine) -> None:
+    with pytest.raises(hm.Fail):
+        engine.call(write_range_in_json, None)
+    assert engine.get(books, "first") is None
 
 
 def test_a_promise_is_resolved_expires_or_is_cancelled(engine: hm.testing.Engine) -> None:

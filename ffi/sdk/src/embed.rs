@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use halfmoon_channel::{Cause, ErrorKind, WorkerError, WorkerSide, connect_from_env};
-use halfmoon_channel::{Incoming, Invocation, RunsAs, Slot, TaskSide, webhook};
+use halfmoon_channel::{Draft, Incoming, Invocation, RunsAs, Slot, TaskSide, webhook};
 
 use crate::app::Handler;
 #[cfg(feature = "json")]
@@ -205,6 +205,29 @@ impl Runner {
             None => ops.begin_delete(table, key).await?,
         };
         self.writes.add(ops, write).await
+    }
+
+    /// Writes a range of an object when the transaction commits.
+    pub async fn write_at(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<()> {
+        let write = self.ctx.ops.begin_write_at(table, key, offset, bytes).await?;
+        self.writes.add(&mut self.ctx.ops, write).await
+    }
+
+    /// Writes an object from a draft when the transaction commits.
+    pub async fn write_draft_in_transaction(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        value: Draft,
+    ) -> Result<()> {
+        let write = self.ctx.ops.begin_write_draft(table, key, value).await?;
+        self.writes.add(&mut self.ctx.ops, write).await
     }
 
     /// Ends a run of a transaction's body. Returns `None` if the body has to run again.

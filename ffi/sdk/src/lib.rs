@@ -127,6 +127,9 @@ mod pages {
     #[doc = include_str!("../../../docs/writing-functions.md")]
     struct WritingFunctions;
 
+    #[doc = include_str!("../../../docs/state-buffers.md")]
+    struct StateBuffers;
+
     #[doc = include_str!("../../../docs/waiting.md")]
     struct Waiting;
 

@@ -195,6 +195,11 @@ impl Link {
         self.port.sender().knows_causes()
     }
 
+    /// Whether the engine lets transactions write ranges.
+    pub(crate) fn knows_ranges(&self) -> bool {
+        self.port.sender().knows_ranges()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }
@@ -216,8 +221,8 @@ impl Link {
     }
 
     /// Allocates a buffer. If there is no room, this waits for buffers to become free. It waits without a
-    /// limit for buffers that the engine will release, and up to [`ROOM_WAIT_MAX`] for those of other
-    /// functions in this process.
+    /// limit for buffers that the engine will release or answer, and up to [`ROOM_WAIT_MAX`] for those of
+    /// other functions in this process.
     async fn with_room<T>(
         &mut self,
         allocate: impl Fn(&Sender) -> Result<T, AllocError>,
@@ -232,7 +237,9 @@ impl Link {
 
             let waited = waits_since.get_or_insert_with(Instant::now).elapsed();
             let others_may_free = sender.has_other_invocations() && waited < ROOM_WAIT_MAX;
-            if !sender.has_lent() && !others_may_free {
+            let engine_will_free =
+                sender.has_lent() || self.unanswered.values().any(Option::is_some);
+            if !engine_will_free && !others_may_free {
                 return Err(self.refusals.note(no_room));
             }
             if let Some(incoming) = self.port.receive_soon().await? {

@@ -137,7 +137,11 @@ impl Ops {
         if self.link.knows_step_limits() {
             return Ok(());
         }
-        Err(self.link.end_with(Error::retry(format!("this engine is too old for {what}"))))
+        Err(self.end_for_old_engine(what))
+    }
+
+    fn end_for_old_engine(&mut self, what: &str) -> Error {
+        self.link.end_with(Error::retry(format!("this engine is too old for {what}")))
     }
 
     /// Waits for the answer to an operation without a result.

@@ -26,7 +26,7 @@ use std::os::fd::OwnedFd;
 
 pub use halfmoon_channel::testing::{Ended, FakeEngine, FakeError, ProcessLaunch};
 use halfmoon_channel::testing::{Launch, RunningWorker, ThreadLaunch};
-use halfmoon_channel::{EngineSide, WorkerSide};
+use halfmoon_channel::{EngineSide, Inheritance, WorkerSide};
 #[cfg(feature = "json")]
 pub use typed::{CallError, Engine};
 
@@ -64,6 +64,14 @@ pub fn harness_with(
 ) -> io::Result<FakeEngine> {
     app.check().map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
     FakeEngine::new(Described { workers: ThreadLaunch(serve), manifest: app.manifest() })
+}
+
+/// Like [`serve_in_process`], with all that a worker inherits. This is for the tests of engines.
+#[doc(hidden)]
+pub fn serve_inherited(app: &App, inheritance: &Inheritance) {
+    if let Ok(worker) = WorkerSide::inherit_in_process(inheritance, SDK) {
+        drop(serve_on(app, worker));
+    }
 }
 
 /// Serves the functions of `app` on this thread to an engine in this process, until the engine asks it to

@@ -17,7 +17,7 @@ pub(crate) const RESULT: &str = "result for its caller";
 /// The bytes of a value, without a copy.
 ///
 /// A long value is in memory that this process shares with the engine. Dropping the value gives that memory
-/// back. Long values begin at a multiple of 64 bytes, short ones at a multiple of 8.
+/// back. Every value begins at a multiple of 64 bytes.
 ///
 /// If the result of a call does not have the form that you ask for, the call has still succeeded. So if your
 /// function returns that [`Error::Form`], nothing is undone: it is attempted again, until it is parked.

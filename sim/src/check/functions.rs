@@ -286,7 +286,7 @@ impl Ledger {
             let reply = if let Stored::Inline(bytes) = result { decode(bytes) } else { vec![] };
             let kept_until_ns = match result {
                 Stored::Inline(bytes) if bytes == PUT_OFF => 0,
-                Stored::Inline(_) | Stored::Large(_) => {
+                Stored::Inline(_) | Stored::Large(_) | Stored::Patched(_) => {
                     record.time_ns().saturating_add(self.keep_results_ns + self.raised_by_ns)
                 }
             };

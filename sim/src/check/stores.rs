@@ -56,7 +56,9 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
                 let what = format!("node {node}, folded up to {folded}: {key:?} is not {base:?}");
                 judge.report(now_ns, FOLDED, what);
             }
-            if let Some(Base { seq, value: BaseValue::Large(id) }) = base {
+            if let Some(Base { seq, value: BaseValue::Large(id) | BaseValue::Patched(id, _) }) =
+                base
+            {
                 named.insert(key::value_of_base(key, id), (key.clone(), seq));
             }
         }

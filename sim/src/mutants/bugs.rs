@@ -229,6 +229,10 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "HeaderVouchesAlone",
     // An engine keeps a cached base although a record writes its object.
     "CacheMissesWrite",
+    // A reader gets the stored value that the engine keeps for an object, whichever one its record names.
+    "OtherStoredValueCached",
+    // A base with a patch does not keep its stored value from being deleted.
+    "ValueDeletedUnderPatch",
     // A put that was never sent to its store keeps its root from being suspended.
     "UnsentIsUnknown",
     // A put that may have reached its store counts as not made.

@@ -207,6 +207,18 @@ impl Caller {
         self.ask_without_result(Operation::Write { table, key, value }).await
     }
 
+    pub(super) async fn write_at(
+        &self,
+        table: &str,
+        key: &[u8],
+        offset: usize,
+        bytes: &[u8],
+    ) -> ProgramResult<()> {
+        let (table, key, bytes) = (table.to_owned(), key.to_vec(), bytes.to_vec().into());
+        self.ask_without_result(Operation::WriteAt { table, key, offset: offset as u64, bytes })
+            .await
+    }
+
     pub(super) async fn delete(&self, table: &str, key: &[u8]) -> ProgramResult<()> {
         let (table, key) = (table.to_owned(), key.to_vec());
         self.ask_without_result(Operation::Write { table, key, value: None }).await

@@ -11,7 +11,7 @@ use halfmoon_wire::{FunctionName, InstanceId};
 use super::caller::{Caller, Stopped};
 use super::payroll::{self, PAYROLL, WAGE};
 use super::queues::{self, QUEUED, SENDER};
-use super::{sagas, second_store, waits, webhook};
+use super::{book, sagas, second_store, waits, webhook};
 use crate::check::functions::{Bank, decode};
 use crate::check::lineage::{FOUNDER, HEIR};
 use crate::check::queues::{CLERK, PACED, PAIR, PERIOD_MS, QUICK, SINGLE};
@@ -524,8 +524,30 @@ async fn read_balance(caller: &Caller, number: u8) -> ProgramResult<i64> {
 }
 
 async fn read_counter(caller: &Caller, number: u8) -> ProgramResult<i64> {
-    let count = caller.read(SHARED, &counter(number)).await?;
-    Ok(decode_number(count.as_deref(), 0))
+    let value = caller.read(SHARED, &counter(number)).await?;
+    let count = decode_number(value.as_deref(), 0);
+    if number == book::COUNTER && value.is_some_and(|value| value != book::value(count)) {
+        return Err(Stopped::Failed(format!("the book with the count {count} is damaged")));
+    }
+    Ok(count)
+}
+
+/// Writes a counter in a transaction. One instance in two writes only the ranges that change in the book.
+async fn write_counter(caller: &Caller, number: u8, count: i64) -> ProgramResult<()> {
+    let key = counter(number);
+    if number != book::COUNTER {
+        return caller.write(SHARED, &key, encode_number(count)).await;
+    }
+
+    let value = book::value(count);
+    let Some(ranges) = book::changes(count).filter(|_| caller.instance().0.is_multiple_of(2))
+    else {
+        return caller.write(SHARED, &key, value).await;
+    };
+    for range in ranges {
+        caller.write_at(SHARED, &key, range.start, &value[range]).await?;
+    }
+    Ok(())
 }
 
 async fn transfer(caller: &Caller, from: u8, to: u8, amount: u8) -> ProgramResult<Reply> {
@@ -559,7 +581,7 @@ async fn increment(caller: &Caller, number: u8, pause_ns: u64) -> ProgramResult<
         if pause_ns > 0 {
             caller.sleep(pause_ns).await;
         }
-        caller.write(SHARED, &counter(number), encode_number(next)).await?;
+        write_counter(caller, number, next).await?;
         Ok(vec![next])
     };
     transaction(caller, body).await

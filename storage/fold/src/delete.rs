@@ -298,5 +298,5 @@ pub(crate) fn is_named<S: StoreContents>(store: &S, key: &[u8]) -> Result<bool, 
 
     let found = store.get(&key::base(object))?;
     let base = found.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
-    Ok(base.is_some_and(|base| base.value == BaseValue::Large(id)))
+    Ok(base.is_some_and(|base| base.value.id() == Some(id)))
 }

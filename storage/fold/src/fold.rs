@@ -328,7 +328,7 @@ impl Changes {
                 self.keep_value_of(key, &old);
                 return;
             }
-            if let BaseValue::Large(id) = old.value {
+            if let Some(id) = old.value.id() {
                 self.unnamed.insert(key::value_of_base(key, id));
             }
         }
@@ -342,7 +342,7 @@ impl Changes {
 
     /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
     fn keep_value_of(&mut self, key: &Key, base: &Base<'_>) {
-        if let BaseValue::Large(id) = base.value {
+        if let Some(id) = base.value.id() {
             self.unnamed.remove(&key::value_of_base(key, id));
         }
     }

@@ -24,7 +24,7 @@
 //!   the value first gets a note. Only a root that may have stored the value can still append a record that
 //!   names it. The node waits until all such roots have ended, and all of their records are folded. Then it
 //!   deletes the value, unless something in the store names it by then. Binaries of functions are deleted in
-//!   the same way.
+//!   the same way. Later records may name the value in patches, but only while the object's last write does.
 //! - F5. An expired result is deleted without being read if its note has the node's current *stamp*. Such a
 //!   note promises that its key still has the result for which the note was written, and that this result
 //!   names no stored value. So a task that replaces or deletes a result also clears or deletes its note.

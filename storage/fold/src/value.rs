@@ -4,6 +4,7 @@
 //! base:    seq u64 | 0                          the object was deleted
 //!          seq u64 | 1 | value                  the object has this value
 //!          seq u64 | 2 | id u128                the object has the stored value with this id
+//!          seq u64 | 3 | id u128 | patch        the same, with a patch
 //! result:  the bytes of a `KeptRoot`
 //! note:    nothing, or for a result: stamp u64 | length of the result u32
 //! ```
@@ -100,6 +101,20 @@ pub enum BaseValue<'a> {
     Inline(&'a [u8]),
     /// A large value, which is stored under this id.
     Large(ValueId),
+    /// Such a value, with an encoded [patch](halfmoon_wire::patch).
+    Patched(ValueId, &'a [u8]),
+}
+
+impl BaseValue<'_> {
+    /// The stored value that the base names.
+    #[must_use]
+    pub fn id(&self) -> Option<ValueId> {
+        match *self {
+            Self::Deleted | Self::Inline(_) => None,
+            Self::Patched(..) if broken!(ValueDeletedUnderPatch) => None,
+            Self::Large(id) | Self::Patched(id, _) => Some(id),
+        }
+    }
 }
 
 impl<'a> Base<'a> {
@@ -113,6 +128,7 @@ impl<'a> Base<'a> {
             None => BaseValue::Deleted,
             Some(Stored::Inline(bytes)) => BaseValue::Inline(bytes),
             Some(Stored::Large(id)) => BaseValue::Large(*id),
+            Some(Stored::Patched(it)) => BaseValue::Patched(it.id, it.patch.as_bytes()),
         };
         Self { seq, value }
     }
@@ -132,6 +148,7 @@ impl<'a> Base<'a> {
             BaseValue::Deleted => out.u8(0),
             BaseValue::Inline(value) => out.u8(1).raw(value),
             BaseValue::Large(id) => out.u8(2).u128(id.0),
+            BaseValue::Patched(id, patch) => out.u8(3).u128(id.0).raw(patch),
         };
         bytes
     }
@@ -150,6 +167,7 @@ impl<'a> Base<'a> {
             0 => BaseValue::Deleted,
             1 => BaseValue::Inline(reader.take_rest()),
             2 => BaseValue::Large(reader.value_id()?),
+            3 => BaseValue::Patched(reader.value_id()?, reader.take_rest()),
             other => return Err(DecodeError::Value { what: "base", value: u64::from(other) }),
         };
         reader.finish()?;
@@ -209,8 +227,8 @@ mod tests {
 
     #[test]
     fn an_encoded_base_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
-        for value in [BaseValue::Deleted, BaseValue::Inline(&[1, 2]), BaseValue::Large(ValueId(9))]
-        {
+        let (large, patched) = (BaseValue::Large(ValueId(9)), BaseValue::Patched(ValueId(9), &[3]));
+        for value in [BaseValue::Deleted, BaseValue::Inline(&[1, 2]), large, patched] {
             let base = Base { seq: SeqNum(5), value };
             let bytes = base.encode();
             assert_eq!(Base::parse(&bytes), Ok(base));

@@ -16,6 +16,7 @@ use halfmoon_fold::{
     Base, BaseValue, Delete, Fold, Key, Outcome, Partition, SHORT_BELOW_BYTES, StoreContents,
     Sweep, Task, TaskResult,
 };
+use halfmoon_wire::patch::{Patch, Patched};
 use halfmoon_wire::payload::{
     Body, Entry, Init, KeptRoot, Lineage, Mode, Object, Point, Status, Stored,
 };
@@ -178,6 +179,9 @@ impl Store {
             BaseValue::Deleted => None,
             BaseValue::Inline(value) => Some(Stored::Inline(value.to_vec())),
             BaseValue::Large(id) => Some(Stored::Large(id)),
+            BaseValue::Patched(id, patch) => {
+                Some(Stored::Patched(Box::new(Patched { id, patch: patch.into() })))
+            }
         };
         Some((base.seq, value))
     }
@@ -249,6 +253,11 @@ fn inline(byte: u8) -> Stored {
 
 fn large(id: u128) -> Stored {
     Stored::Large(ValueId(id))
+}
+
+fn patched(id: u128, byte: u8) -> Stored {
+    let patch = Patch::empty(5).with_range(0, &[byte]).unwrap();
+    Stored::Patched(Box::new(Patched { id: ValueId(id), patch }))
 }
 
 fn record(seq: u64, tags: &[Tag], payload: &[u8]) -> Vec<u8> {
@@ -339,8 +348,9 @@ fn the_last_writes_of_a_log_become_the_bases_however_the_log_is_divided_into_fol
         let (mut log, mut last_writes) = (Vec::new(), BTreeMap::new());
         for seq in 1..=60 {
             let key = random.below(6) as u8;
-            let value = match random.below(4) {
+            let value = match random.below(5) {
                 0 => None,
+                2 => Some(patched(1, seq as u8)),
                 1 => Some(large(u128::from(seq))),
                 _ => Some(inline(seq as u8)),
             };
@@ -500,6 +510,24 @@ fn a_stored_value_is_deleted_once_another_value_has_replaced_it() {
     store.delete_due(2);
     assert!(!store.has(&first) && store.has(&second));
     assert_eq!(store.count(Kind::UnnamedNote), 0);
+}
+
+#[test]
+fn a_stored_value_is_kept_until_its_last_patch_is_replaced() {
+    let mut store = Store::default();
+    let key = store.put_value(&object(1), ValueId(1));
+    for (seq, value) in (1..).zip([large(1), patched(1, 1), patched(1, 2), inline(3)]) {
+        store.fold(&[write(seq, 1, Some(value.clone()))], seq);
+        store.sweep(seq);
+        store.delete_due(seq);
+        assert_eq!(store.has(&key), value.id().is_some(), "after {value:?}");
+    }
+}
+
+#[test]
+fn a_stored_value_that_is_deleted_under_its_patch_is_found() {
+    let test: fn() = a_stored_value_is_kept_until_its_last_patch_is_replaced;
+    halfmoon_wire::broken::assert_found(&[("ValueDeletedUnderPatch", test)]);
 }
 
 #[test]

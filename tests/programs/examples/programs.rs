@@ -6,9 +6,11 @@ use std::time::{Duration, SystemTime};
 use halfmoon::limits::KEY_MAX_BYTES;
 use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Order, Protocol, Result, Txn, Value};
 use halfmoon_programs::{
-    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, WAITS, bumped,
+    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, WAITS,
 };
 
+/// The bytes of a range that [`Action::Amend`] writes. Some take a buffer, and the last one may not.
+const RANGE_BYTES: usize = 1500;
 /// The table with turns, counters, and the last number that each client has drawn.
 const BOOKS: &str = "books";
 /// The key of the counter that all transactions of a namespace change.
@@ -67,9 +69,9 @@ async fn carry_out_async(
             Action::Read => drop(run.see(object, ctx.read(table, key).await?)?),
             Action::Write(stamp) => ctx.write(table, key, stamp.value()).await?,
             Action::Delete => ctx.delete(table, key).await?,
-            Action::Bump => {
+            Action::Bump | Action::Amend => {
                 let old = run.see(object, ctx.read(table, &key).await?)?;
-                ctx.write(table, key, bumped(old).value()).await?;
+                ctx.write(table, key, action.after(old).value()).await?;
             }
         }
     }
@@ -271,9 +273,9 @@ impl Run {
             Action::Read => self.see(object, ctx.read(table, key)?).map(drop),
             Action::Write(stamp) => ctx.write(table, key, stamp.value()),
             Action::Delete => ctx.delete(table, key),
-            Action::Bump => {
+            Action::Bump | Action::Amend => {
                 let old = self.see(object, ctx.read(table, &key)?)?;
-                ctx.write(table, key, bumped(old).value())
+                ctx.write(table, key, action.after(old).value())
             }
         }
     }
@@ -288,7 +290,17 @@ impl Run {
                 Action::Delete => txn.delete(table, key)?,
                 Action::Bump => {
                     let old = self.see(object, txn.read(table, &key)?)?;
-                    txn.write(table, key, bumped(old).value())?;
+                    txn.write(table, key, action.after(old).value())?;
+                }
+                Action::Amend => {
+                    let old = self.see(object, txn.read(table, &key)?)?;
+                    let (new, old) = (action.after(old).value(), old.map(Stamp::value));
+                    let mut old = old.iter().flat_map(|old| old.chunks(RANGE_BYTES));
+                    for (offset, range) in (0..).step_by(RANGE_BYTES).zip(new.chunks(RANGE_BYTES)) {
+                        if old.next() != Some(range) {
+                            txn.write_at(table, &key, offset, range)?;
+                        }
+                    }
                 }
             }
         }

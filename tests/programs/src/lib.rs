@@ -79,11 +79,13 @@ pub struct Object(pub Table, pub u8);
 pub struct Stamp(pub u32, pub usize);
 
 impl Stamp {
-    /// The value: the mark, the id, and a filling that follows from the id.
+    /// The value: the mark, the id, and a filling that follows from the id. The next id usually changes only
+    /// two bytes of the filling, so that a long value is patched.
     #[must_use]
     pub fn value(self) -> Vec<u8> {
         let Self(id, len) = self;
-        let filling = id.to_le_bytes().repeat(len / 4 + 1);
+        let mut filling = (id >> 4).to_le_bytes().repeat(len / 4 + 1);
+        filling[(id as usize).wrapping_mul(7919) % (len + 1)] ^= 0xff;
         // A constant would put the mark into the function binary.
         let mark = [MARK].repeat(MARK_LEN);
         [&mark[..], &id.to_le_bytes(), &filling[..len]].concat()
@@ -108,13 +110,17 @@ pub enum Action {
     Delete,
     /// Reads it, and writes the value with the next id. If that happens twice, later reads show it.
     Bump,
+    /// Is like [`Action::Bump`], and lets the value grow. A transaction writes only the ranges that differ.
+    Amend,
 }
 
-/// The value that [`Action::Bump`] writes, if it has read `old`.
-#[must_use]
-pub fn bumped(old: Option<Stamp>) -> Stamp {
-    let Stamp(id, len) = old.unwrap_or_default();
-    Stamp(id.wrapping_add(1), len)
+impl Action {
+    /// The value that [`Action::Bump`] or [`Action::Amend`] writes, if it has read `old`.
+    #[must_use]
+    pub fn after(self, old: Option<Stamp>) -> Stamp {
+        let Stamp(id, len) = old.unwrap_or_default();
+        Stamp(id.wrapping_add(1), len + if self == Self::Amend { id as usize % 64 } else { 0 })
+    }
 }
 
 /// An action, and its object.

@@ -17,6 +17,7 @@ pub mod loads;
 pub mod many;
 mod message;
 pub mod names;
+pub mod patch;
 pub mod payload;
 mod record;
 mod refused;

@@ -7,6 +7,7 @@ mod question;
 mod terms;
 
 use crate::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, TAGS_MAX, VALUE_MAX_BYTES};
+use crate::patch::Patched;
 use crate::wait::line::{Queuing, Ticket};
 use crate::{
     DecodeError, FunctionName, InstanceId, ObjectKey, Reader, RunId, SeqNum, Tag, ValueId, Writer,
@@ -243,13 +244,15 @@ pub enum Status {
 }
 
 /// A value as a record holds it.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Stored {
     /// A small value, in the record itself.
     Inline(Vec<u8>),
     /// A large value, which is in the state store under this id. It is durable there before the record is
     /// appended.
     Large(ValueId),
+    /// A large value that differs little from one in the state store. Only a commit writes this.
+    Patched(Box<Patched>),
 }
 
 /// Where a value lies in the state store.
@@ -753,25 +756,47 @@ impl KeptRoot {
     pub fn stored_values(&self, mut take: impl FnMut(StoredValue)) {
         let of_end = self.end.iter().flat_map(|end| std::iter::once(&end.result).chain(&end.trail));
         for value in std::iter::once(&self.init.input).chain(of_end) {
-            if let Stored::Large(id) = value {
-                take(StoredValue { object: Object::of_instance(self.init.root), id: *id });
+            if let Some(id) = value.id() {
+                take(StoredValue { object: Object::of_instance(self.init.root), id });
             }
         }
     }
 }
 
 impl Stored {
-    fn encode(&self, out: &mut Writer<'_>) {
+    /// The stored value that this names.
+    #[must_use]
+    pub fn id(&self) -> Option<ValueId> {
         match self {
-            Self::Inline(bytes) => out.u8(0).bytes(bytes),
-            Self::Large(id) => out.u8(1).u128(id.0),
-        };
+            Self::Inline(_) => None,
+            Self::Large(id) => Some(*id),
+            Self::Patched(patched) => Some(patched.id),
+        }
     }
 
-    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+    /// The bytes of the value or of the patch that are in the record itself.
+    #[must_use]
+    pub fn inline_bytes(&self) -> usize {
+        match self {
+            Self::Inline(bytes) => bytes.len(),
+            Self::Large(_) => 0,
+            Self::Patched(patched) => patched.patch.as_bytes().len(),
+        }
+    }
+
+    pub(crate) fn encode(&self, out: &mut Writer<'_>) {
+        match self {
+            Self::Inline(bytes) => _ = out.u8(0).bytes(bytes),
+            Self::Large(id) => _ = out.u8(1).u128(id.0),
+            Self::Patched(patched) => patched.encode(out.u8(2)),
+        }
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         match reader.u8()? {
             0 => Ok(Self::Inline(reader.copied(VALUE_MAX_BYTES)?)),
             1 => Ok(Self::Large(reader.value_id()?)),
+            2 => Ok(Self::Patched(Box::new(Patched::decode(reader)?))),
             other => Err(reader.invalid_value(u64::from(other))),
         }
     }
@@ -793,10 +818,7 @@ impl Entry {
 
     /// Enough room for the payload of most records, so that it is allocated once.
     fn likely_bytes(&self) -> usize {
-        let inline = |value: &Stored| match value {
-            Stored::Inline(bytes) => bytes.len(),
-            Stored::Large(_) => 0,
-        };
+        let inline = Stored::inline_bytes;
         let inits = self.inits().map(|init| INIT_LIKELY_BYTES + inline(&init.input));
         let writes = self.writes().map(|(_, value)| PART_LIKELY_BYTES + value.map_or(0, inline));
         PART_LIKELY_BYTES + inits.chain(writes).sum::<usize>()
@@ -841,8 +863,8 @@ impl Entry {
     /// Calls `take` for each value of the state store that this record names.
     pub fn stored_values(&self, mut take: impl FnMut(StoredValue)) {
         let mut take_large = |object: &Object, value: &Stored| {
-            if let Stored::Large(id) = value {
-                take(StoredValue { object: object.clone(), id: *id });
+            if let Some(id) = value.id() {
+                take(StoredValue { object: object.clone(), id });
             }
         };
 

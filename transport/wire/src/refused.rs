@@ -1,6 +1,6 @@
 //! What the protocols refuse. The engine for tests has no protocols, and refuses the same in the same words.
 
-use crate::limits::{TXN_READS_MAX, TXN_WRITES_MAX};
+use crate::limits::{TXN_READS_MAX, TXN_WRITES_MAX, VALUE_MAX_BYTES};
 
 /// A request of the function that the protocols refuse.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -32,6 +32,19 @@ pub enum Refused {
     /// A value is longer than [`crate::limits::VALUE_MAX_BYTES`].
     #[error("the value is too long")]
     ValueTooLong,
+    /// A range would make its value longer than [`VALUE_MAX_BYTES`].
+    #[error("the range ends beyond the {VALUE_MAX_BYTES} bytes that a value may have")]
+    RangeBeyondLimit,
+    /// A range would leave a gap after its value.
+    #[error(
+        "the range begins at {offset}, but the value has only {len} bytes; write the bytes in between first"
+    )]
+    RangeBeyondEnd {
+        /// Where the range begins.
+        offset: u32,
+        /// The length of the value.
+        len: u32,
+    },
     /// The value is [`DELETION`](crate::payload::DELETION).
     #[error("this value stands for a deletion in an external table, and cannot be written")]
     ReservedValue,

@@ -5,6 +5,7 @@ use crate::limits::{
     BINARY_PIECE_BYTES, KEY_MAX_BYTES, MESSAGE_MAX_BYTES, SCAN_ITEMS_MAX, SCAN_PAGE_BYTES,
     STORED_KEY_MAX_BYTES, STORED_VALUE_MAX_BYTES, TABLE_NAME_MAX_BYTES,
 };
+use crate::payload::Stored;
 use crate::scan;
 use crate::{
     DecodeError, Epoch, EpochStart, InstanceId, Reader, SeqNum, ValueId, WriteRank, Writer,
@@ -303,6 +304,9 @@ pub enum StateReply<'a> {
     /// For a base, the position is that of the object's last write before the log begins. A base without a
     /// value says that the object was deleted. For a stored value, the position is 0.
     Value(Option<(SeqNum, Option<ValueSource<'a>>)>),
+    /// The position of a base, and the stored value that it names, perhaps with a patch. The engine may have
+    /// that value already. Since version [`PATCHES`](crate::version::PATCHES).
+    StoredBase(SeqNum, Stored),
     /// The value is longer than the landing. The node that asks has to ask again, with a landing of `len`
     /// bytes.
     NeedRoom {
@@ -686,6 +690,7 @@ impl<'a> StateReply<'a> {
                     out.seq(seq).option(value, |out, value| value.encode(out));
                 });
             }
+            Self::StoredBase(seq, stored) => stored.encode(out.u8(19).seq(*seq)),
             Self::NeedRoom { len } => {
                 out.u8(3).u32(*len);
             }
@@ -742,6 +747,7 @@ impl<'a> StateReply<'a> {
                 Self::Page { end: reader.flag()?, folded: reader.seq()?, items: take_page(reader)? }
             }
             9 => Self::TooOld,
+            19 => Self::StoredBase(reader.seq()?, Stored::decode(reader)?),
             17 => Self::Same { folded: reader.seq()? },
             18 => Self::Hole {
                 folded: reader.seq()?,

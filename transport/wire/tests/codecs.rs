@@ -4,6 +4,7 @@
 
 use halfmoon_fuzz::Fuzzer;
 use halfmoon_wire::health::{EngineCheck, Fitness, Health, Probe, ProbeAnswer, Setting, Standing};
+use halfmoon_wire::payload::Stored;
 use halfmoon_wire::*;
 use proptest::prelude::*;
 
@@ -240,6 +241,7 @@ fn state_samples() -> Vec<Message<'static>> {
         state(StateRequest::GetBase { object, min_folded: SeqNum(2), cursor: SeqNum(6), landing }),
         state(StateRequest::GetResult { root: InstanceId(9), min_folded: SeqNum(2), landing }),
         answer(StateReply::TooOld),
+        answer(StateReply::StoredBase(SeqNum(4), Stored::Large(ValueId(5)))),
         state(StateRequest::PutBinary {
             hash: [3; 32],
             total: 9,

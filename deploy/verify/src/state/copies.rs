@@ -2,6 +2,8 @@
 
 use halfmoon_protocol::audit::StoredValue;
 use halfmoon_storage::{Base, BaseValue, StateItem};
+use halfmoon_wire::limits::VALUE_MAX_BYTES;
+use halfmoon_wire::patch::Patch;
 use halfmoon_wire::payload::Object;
 use halfmoon_wire::{ObjectKey, SeqNum, ValueId, WriteRank};
 
@@ -137,12 +139,15 @@ impl Copies {
             return;
         }
 
-        let named_value = if let BaseValue::Large(id) = base.value {
+        if let BaseValue::Patched(_, patch) = base.value
+            && !Patch::from(patch).fits(VALUE_MAX_BYTES)
+        {
+            report.flaw(|| format!("node {node}: the patch of {} does not parse", name(object)));
+        }
+        let named_value = base.value.id().map(|id| {
             let object = Object { table: object.table.to_owned(), key: object.key.to_vec() };
-            Some(StoredValue { object, id })
-        } else {
-            None
-        };
+            StoredValue { object, id }
+        });
         *self = Self::Base { position, hash, named_value };
     }
 }

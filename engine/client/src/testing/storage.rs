@@ -394,10 +394,10 @@ impl Storage {
                 };
 
                 let value = match stored {
-                    Some(payload::Stored::Large(id)) => {
-                        Some(self.store.values[&(object(key), id)].clone())
-                    }
                     Some(payload::Stored::Inline(bytes)) => Some(bytes),
+                    Some(stored) => {
+                        return self.answer(lane, token, StateReply::StoredBase(seq, stored));
+                    }
                     None => None,
                 };
 

@@ -27,7 +27,7 @@ use halfmoon_wire::{Incarnation, Role};
 use halfmoon_workers::binaries::Binaries;
 use halfmoon_workers::descendants::WorkerMarker;
 use halfmoon_workers::manifest_reader::SandboxedManifestReader;
-use halfmoon_workers::spawner::ThreadedSpawner;
+use halfmoon_workers::spawner::{Spawner, ThreadedSpawner};
 use halfmoon_workers::workers::Workers;
 
 use super::bell::WatchedBell;
@@ -113,7 +113,7 @@ impl Node {
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
         let spawner = start_spawner(&config, machine, waker.clone())?;
-        let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(&metrics));
+        let workers = make_workers(&config, spawner, &doorbell, &metrics);
 
         let engine = Engine::new(Parts {
             me: Owner { engine: config.node, incarnation },
@@ -215,6 +215,17 @@ fn make_lanes(
         driver.forward_at(&address.to_string()).map_err(RunError::Forward)?;
     }
     Ok(driver)
+}
+
+fn make_workers(
+    config: &Config,
+    spawner: Box<dyn Spawner>,
+    doorbell: &Doorbell,
+    metrics: &Arc<Metrics>,
+) -> Rc<Workers> {
+    let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(metrics));
+    workers.limit_views(config.cache_bytes);
+    workers
 }
 
 /// Starts the thread that looks after worker processes.

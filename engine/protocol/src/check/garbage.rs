@@ -177,9 +177,7 @@ impl World {
         }
 
         for (object, (_, value)) in &self.garbage.bases {
-            if let Some(Stored::Large(id)) = value {
-                named.insert((object.clone(), *id));
-            }
+            named.extend(value.as_ref().and_then(Stored::id).map(|id| (object.clone(), id)));
         }
 
         let Self { garbage, fingerprints, values, .. } = self;
@@ -238,8 +236,11 @@ impl World {
             return Ok(Base::TooOld);
         }
         let Some((seq, value)) = bases.get(object) else { return Ok(Base::Value(None)) };
-        let value = self.value_of(object, value.as_ref())?;
-        Ok(Base::Value(Some(Written { seq: *seq, value })))
+        let loaded = self.value_of(object, value.as_ref())?;
+        Ok(match value.clone().filter(|value| value.id().is_some()) {
+            Some(stored) => Base::Stored(*seq, stored),
+            None => Base::Value(Some(Written { seq: *seq, value: loaded })),
+        })
     }
 
     /// Whether the log has ever had the Finish of this root.

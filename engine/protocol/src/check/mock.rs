@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use halfmoon_wire::{InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
+use super::books;
 use super::stage::{Answer, Never, Post, Request, Stage, When};
 use super::world::{TestValue, World, hash_of};
 use crate::ops::{Append, AppendOutcome, Base, Cell, StreamRecord};
@@ -288,6 +289,14 @@ impl Ops for Mock {
 
     fn has_lineages(&self) -> bool {
         true
+    }
+
+    fn has_patches(&self) -> bool {
+        self.stage.0.borrow().world.has_books
+    }
+
+    fn inline_max_bytes(&self) -> usize {
+        if self.has_patches() { books::INLINE_MAX_BYTES } else { crate::INLINE_MAX_BYTES }
     }
 
     fn safe_point(&self) -> SeqNum {

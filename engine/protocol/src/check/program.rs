@@ -71,6 +71,12 @@ pub(crate) enum TransactionBody {
     ThroughCallee(u8, u8),
     /// Reads an object, and writes a random number to it.
     WriteRandom(u8),
+    /// Writes a range of a book without reading it first: the mark with this index, which it does not have.
+    Mark(u8, u32),
+    /// Writes an object without reading it.
+    Overwrite(u8, u32),
+    /// Writes a book with one mark. The place of the mark differs between attempts.
+    Scatter(u8),
 }
 
 /// A value that an operation has read or written.
@@ -117,6 +123,8 @@ pub(crate) struct Scenario {
     pub(crate) mode: Mode,
     /// Whether all values are too long for records.
     pub(crate) large: bool,
+    /// Whether the values of objects are [books](super::books).
+    pub(crate) has_books: bool,
     /// Whether attempts append their Finish.
     pub(crate) finish: bool,
     /// Whether only the weaker promise of [`crate::Order::Relaxed`] has to be kept.

@@ -20,8 +20,8 @@ use super::program::Op::{
     NextRound, Now, Random, Read, ReadMany, SideEffect, SpawnWithKey, Suspend, Transaction, Write,
 };
 use super::program::TransactionBody::{
-    CopyTo, Increment, IncrementAmongMany, ReadBoth, TakeSeat, ThroughCallee, WriteRandom,
-    WriteSkew,
+    CopyTo, Increment, IncrementAmongMany, Mark, Overwrite, ReadBoth, Scatter, TakeSeat,
+    ThroughCallee, WriteRandom, WriteSkew,
 };
 use super::program::{Op, RootSpec, Scenario, WantedCheckpoints, root_id};
 use super::stage::When;
@@ -114,6 +114,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         roots,
         mode: Mode::Halfmoon,
         large: false,
+        has_books: false,
         finish: false,
         relaxed: false,
         cancel: None,
@@ -137,6 +138,11 @@ impl Scenario {
     /// All values are too long for records.
     pub(crate) fn large(self) -> Self {
         Self { large: true, ..self }
+    }
+
+    /// The values of objects are books.
+    fn with_books(self) -> Self {
+        Self { has_books: true, ..self }
     }
 
     /// The tables have [`Order::Relaxed`].
@@ -227,7 +233,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     let mut all =
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
-    all.extend([batches(), batches_and_more(), many(), long_calls()].concat());
+    all.extend([batches(), batches_and_more(), many(), long_calls(), patches()].concat());
     all.extend(switching());
     all.extend(emptying());
     all
@@ -501,6 +507,46 @@ fn transactions() -> Vec<Scenario> {
             &[rivals(0), lagging(1)],
         ),
     ]
+}
+
+/// In each program, one root stores a book, and the others begin after its end.
+fn patches() -> Vec<Scenario> {
+    let store: &[Op] = &[Write(S, 1)];
+    let mark = |index| Transaction(Mark(S, index));
+    let (first, after) = (root(0, false, &[When::AtOnce]), When::AtTailAfter(0));
+    let (once, twice) = (|it| root(it, false, &[after]), |it| root(it, true, &[after, after]));
+    let roots = &[first.clone(), twice(1), once(2)];
+    let all = [
+        case("patches: ranges", &[store, &[mark(9), Read(S)], &[mark(8)]], roots),
+        case(
+            "patches: a range and a difference",
+            &[store, &[Transaction(Increment(S))], &[mark(8)]],
+            roots,
+        ),
+        case(
+            "patches: a write without a read",
+            &[store, &[Transaction(Overwrite(S, 2))], &[Write(S, 5)]],
+            roots,
+        ),
+        case(
+            "patches: attempts store different bytes",
+            &[&[Transaction(Scatter(S))], &[Transaction(Increment(S)), Read(S)]],
+            &[root(0, true, &[When::AtOnce, When::AtOnce]), once(1)],
+        ),
+        case(
+            "patches: folded, and stored anew",
+            &[store, &[mark(9), mark(8), Read(S)], &[mark(7), mark(6)]],
+            &[first.clone(), once(1), once(2)],
+        )
+        .collected(),
+        case(
+            "patches: before a checkpoint",
+            &[&[Write(S, 1), Write(A, 1), mark(9), Write(A, 2), Read(S)]],
+            &[root(0, true, &[When::AtOnce, When::Init(root_id(0))])],
+        )
+        .checkpoints(1, 3),
+    ];
+    all.map(Scenario::with_books).into()
 }
 
 fn reservations() -> Vec<Scenario> {

@@ -11,6 +11,7 @@ use std::task::Poll;
 
 use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
+use super::books;
 use super::mock::Mock;
 use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBody, root_id};
 use super::stage::{Never, Reply, When};
@@ -67,7 +68,7 @@ struct Session<'a> {
 /// The number that a value stands for. An absent value stands for 0.
 pub(super) fn number(value: Option<&TestValue>) -> u32 {
     let bytes = value.and_then(|value| value.bytes.first_chunk()).copied();
-    bytes.map_or(0, u32::from_le_bytes)
+    value.and_then(books::marks).unwrap_or_else(|| bytes.map_or(0, u32::from_le_bytes))
 }
 
 /// The result of a function: the last value that it has seen, and all that it has observed.
@@ -544,9 +545,12 @@ impl Session<'_> {
         value: Option<u32>,
     ) -> Result<(), Stopped> {
         let table = self.table(attempt, object);
-        let large = self.scenario.large;
-        let bytes =
-            value.map(|value| TestValue { bytes: value.to_le_bytes().as_slice().into(), large });
+        let Scenario { large, has_books, .. } = **self.scenario;
+        let value = value.map(|value| if has_books { value % books::MARKS_MAX } else { value });
+        let bytes = value.map(|value| match has_books {
+            true => books::with_marks(0..value),
+            false => TestValue { bytes: value.to_le_bytes().as_slice().into(), large },
+        });
         attempt.write(&table, b"k", bytes).await?;
         if attempt.batched_writes() == 1 {
             self.before_batch = self.observed.len();
@@ -811,6 +815,22 @@ impl Session<'_> {
             TransactionBody::WriteRandom(object) => {
                 self.read(attempt, at, object).await?;
                 (object, 1 + u32::from(attempt.random()[0]))
+            }
+            TransactionBody::Mark(object, index) => {
+                let table = self.table(attempt, object);
+                attempt.write_at(&table, b"k", books::offset(index), &books::MARK).await?;
+                self.seen = number(attempt.read(&table, b"k").await?.as_ref());
+                self.note_read(at, object, self.seen - 1);
+                self.note_write(at, object, self.seen);
+                return Ok(());
+            }
+            TransactionBody::Overwrite(object, value) => (object, value),
+            TransactionBody::Scatter(object) => {
+                let (table, index) = (self.table(attempt, object), self.mock.strand % 2);
+                let book = books::with_marks([u32::from(index == 1)]);
+                attempt.write(&table, b"k", Some(book)).await?;
+                self.note_write(at, object, 1);
+                return Ok(());
             }
         };
 

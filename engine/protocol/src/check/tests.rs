@@ -129,6 +129,11 @@ fn keys_side_effects_first_of_detached_calls_and_cancels_hold_in_every_interleav
 }
 
 #[test]
+fn patches_hold_in_every_interleaving() {
+    all_hold("patches:");
+}
+
+#[test]
 fn long_journals_and_rounds_hold_in_every_interleaving() {
     all_hold("long:");
 }

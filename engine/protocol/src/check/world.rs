@@ -6,6 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use halfmoon_wire::patch::Patch;
 use halfmoon_wire::{
     Condition, Epoch, Incarnation, InstanceId, LocalId, NewRecord, NodeId, Origin, RecordKind,
     SeqNum, Tag, TagPlace, ValueId, WriteRank, tag,
@@ -61,6 +62,8 @@ pub(crate) struct World {
     pub(super) fingerprints: Fingerprints,
     /// Whether the sequencer has a clock. Otherwise, every time has come.
     pub(super) has_clock: bool,
+    /// Whether values are [books](super::books), and are patched.
+    pub(super) has_books: bool,
 }
 
 /// The records of a tag that are not trimmed.
@@ -113,6 +116,18 @@ impl Value for TestValue {
 
     fn to_vec(&self) -> Vec<u8> {
         self.bytes.to_vec()
+    }
+
+    fn checksum(&self) -> u32 {
+        halfmoon_wire::crc32c(&self.bytes)
+    }
+
+    fn patched(&self, patch: Patch) -> Self {
+        Self::small(&patch.apply(&self.bytes))
+    }
+
+    fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch> {
+        Patch::between(&stored.bytes, self.bytes.len(), [&self.bytes], max_bytes)
     }
 }
 
@@ -374,6 +389,10 @@ impl World {
             Some(Stored::Large(id)) => {
                 let value = self.values.get(&(object.clone(), *id)).cloned();
                 value.map(Some).ok_or_else(|| format!("the stored value of {object:?} is lost"))
+            }
+            Some(Stored::Patched(patched)) => {
+                let stored = self.value_of(object, Some(&Stored::Large(patched.id)))?;
+                Ok(stored.map(|stored| stored.patched(patched.patch.clone())))
             }
             None => Ok(None),
         }

@@ -1,7 +1,7 @@
 //! What an engine keeps of the values that it has fetched, so that a log-free read needs no network.
 //!
-//! Records and stored values never change. The base of an object does, when a write is folded. But the engine
-//! applies each write before its index forgets it.
+//! Large values have a [cache of their own](stored). Records never change. The base of an object does, when a
+//! write is folded. But the engine applies each write before its index forgets it.
 //!
 //! - C1. A cached base is the last write of its object in the applied log. So a record with the object's tag
 //!   removes it.
@@ -12,14 +12,18 @@
 //! - C6. A cached row of an external table was fetched after the object's last applied eviction, and after
 //!   the table's last adoption. A later write is in the cluster, where readers look first.
 
+mod stored;
+
 use std::cell::RefCell;
 
 use bytes::Bytes;
-use halfmoon_protocol::ops::{Object, StreamRecord, Written};
-use halfmoon_wire::{RecordRef, SeqNum, Tag, ValueId, broken};
+use halfmoon_protocol::ops::{Base, Object, StreamRecord};
+use halfmoon_wire::{RecordRef, SeqNum, Tag, broken};
 use quick_cache::Weighter;
 use quick_cache::unsync::{self, DefaultLifecycle};
 use rustc_hash::FxBuildHasher;
+
+pub(crate) use stored::{Landing, StoredValues};
 
 /// The cache has this many parts. When a hash table grows, the engine stands still, so each part is small.
 const PARTS: usize = 8;
@@ -33,6 +37,7 @@ pub(crate) struct Cache {
     parts: [RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>>; PARTS],
     /// The longest value that is kept, in bytes.
     value_bytes_max: usize,
+    pub(crate) stored: StoredValues,
 }
 
 /// What is read. The tag is that of the object.
@@ -40,27 +45,16 @@ pub(crate) struct Cache {
 pub(crate) enum Key {
     Base(Tag),
     Row(Tag),
-    Value(Tag, ValueId),
     Record(Tag, SeqNum),
-}
-
-/// Where a value should land if it is long.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Landing {
-    /// In the memory of the worker, without a copy. The value is not kept.
-    Worker,
-    /// In the engine's own memory, because the value is read for the second time.
-    Engine,
 }
 
 enum Entry {
     /// The value was asked for. No record with its tag is after the position `since`.
     Wanted {
         since: SeqNum,
-        landing: Landing,
     },
-    /// An object, and its write. `None`: it has none. Objects may share a tag.
-    Found(Box<(Object, Option<Written<Bytes>>)>),
+    /// An object, and its base or row. Objects may share a tag.
+    Found(Box<(Object, Base<Bytes>)>),
     Record(StreamRecord),
 }
 
@@ -74,7 +68,8 @@ impl Cache {
             let (items, lifecycle) = (part_bytes / USUAL_BYTES, DefaultLifecycle::default());
             unsync::Cache::with(items, part_bytes as u64, Weigher, FxBuildHasher, lifecycle).into()
         };
-        Self { parts: std::array::from_fn(part), value_bytes_max: part_bytes / 2 }
+        let stored = StoredValues::new(bytes);
+        Self { parts: std::array::from_fn(part), value_bytes_max: part_bytes / 2, stored }
     }
 
     /// Removes the bases and rows of the objects that an applied record may write (C1, C6).
@@ -97,59 +92,34 @@ impl Cache {
         }
     }
 
-    /// Calls `read` with the write that is cached for an object.
-    pub(crate) fn with_write<R>(
-        &self,
-        key: Key,
-        object: &Object,
-        read: impl FnOnce(Option<&Written<Bytes>>) -> R,
-    ) -> Option<R> {
+    /// The base or the row that is cached for an object.
+    pub(crate) fn get(&self, key: Key, object: &Object) -> Option<Base<Bytes>> {
         match self.part(key).borrow().get(&key)? {
-            Entry::Found(found) if found.0 == *object => Some(read(found.1.as_ref())),
+            Entry::Found(found) if found.0 == *object => Some(found.1.clone()),
             Entry::Found(_) | Entry::Wanted { .. } | Entry::Record(_) => None,
         }
     }
 
     /// Notes that a fetch begins while the log is applied up to `applied`.
-    pub(crate) fn want(&self, key: Key, applied: SeqNum) -> Landing {
+    pub(crate) fn want(&self, key: Key, applied: SeqNum) {
         let mut part = self.part(key).borrow_mut();
-        if let Some(Entry::Wanted { landing, .. }) = part.peek(&key) {
-            return *landing;
+        if !matches!(part.peek(&key), Some(Entry::Wanted { .. })) {
+            part.insert(key, Entry::Wanted { since: applied });
         }
-        part.insert(key, Entry::Wanted { since: applied, landing: Landing::Worker });
-        Landing::Worker
     }
 
     /// Keeps what a fetch has found. It began at the position `began`.
-    pub(crate) fn fill(
-        &self,
-        key: Key,
-        began: SeqNum,
-        object: &Object,
-        written: Option<Written<Bytes>>,
-    ) {
+    pub(crate) fn fill(&self, key: Key, began: SeqNum, object: &Object, base: Base<Bytes>) {
         let mut part = self.part(key).borrow_mut();
-        let is_wanted =
-            matches!(part.peek(&key), Some(Entry::Wanted { since, .. }) if *since <= began);
-        let fits = len_bytes(written.as_ref()) <= self.value_bytes_max;
-        let found = || Entry::Found(Box::new((object.clone(), written)));
+        let is_wanted = matches!(part.peek(&key), Some(Entry::Wanted { since }) if *since <= began);
+        let fits = len_bytes(&base) <= self.value_bytes_max;
+        let found = || Entry::Found(Box::new((object.clone(), base)));
         if broken!(OvertakenBaseCached) {
             part.insert(key, found());
         } else if is_wanted && fits {
             // An insertion would count as a second read.
             let is_soft = true;
             part.replace(key, found(), is_soft).ok(); // C3
-        }
-    }
-
-    /// Notes that a value of `len` bytes has landed in the memory of a worker. If it is read again, it is
-    /// kept.
-    pub(crate) fn note_landed(&self, key: Key, len: usize) {
-        let mut part = self.part(key).borrow_mut();
-        if let Some(&Entry::Wanted { since, .. }) = part.peek(&key)
-            && len <= self.value_bytes_max
-        {
-            part.insert(key, Entry::Wanted { since, landing: Landing::Engine });
         }
     }
 
@@ -167,11 +137,11 @@ impl Cache {
 
     /// The memory that all entries take, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
-        self.parts.iter().map(|part| part.borrow().weight()).sum()
+        self.parts.iter().map(|part| part.borrow().weight()).sum::<u64>() + self.stored.bytes()
     }
 
     fn part(&self, key: Key) -> &RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>> {
-        let (Key::Base(tag) | Key::Row(tag) | Key::Value(tag, _) | Key::Record(tag, _)) = key;
+        let (Key::Base(tag) | Key::Row(tag) | Key::Record(tag, _)) = key;
         &self.parts[usize::from(tag.0.to_le_bytes()[0]) % PARTS]
     }
 }
@@ -181,8 +151,8 @@ impl Weighter<Key, Entry> for Weigher {
         let bytes = match entry {
             Entry::Wanted { .. } => 0,
             Entry::Found(found) => {
-                let (Object { table, key }, written) = &**found;
-                table.len() + key.len() + len_bytes(written.as_ref())
+                let (Object { table, key }, base) = &**found;
+                table.len() + key.len() + len_bytes(base)
             }
             Entry::Record(record) => record.payload.len(),
         };
@@ -190,12 +160,18 @@ impl Weighter<Key, Entry> for Weigher {
     }
 }
 
-fn len_bytes(written: Option<&Written<Bytes>>) -> usize {
-    written.and_then(|written| written.value.as_ref()).map_or(0, Bytes::len)
+fn len_bytes(base: &Base<Bytes>) -> usize {
+    match base {
+        Base::Value(Some(written)) => written.value.as_ref().map_or(0, Bytes::len),
+        Base::Stored(_, stored) => stored.inline_bytes(),
+        Base::Value(None) | Base::TooOld => 0,
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_protocol::ops::Written;
+
     use super::*;
 
     fn object(number: u64) -> (Key, Object) {
@@ -206,11 +182,11 @@ mod tests {
     /// Reads an object whose value has `len` bytes. Returns whether the cache had it.
     fn read(cache: &Cache, number: u64, len: usize) -> bool {
         let (key, object) = object(number);
-        let is_hit = cache.with_write(key, &object, |_| ()).is_some();
+        let is_hit = cache.get(key, &object).is_some();
         if !is_hit {
             cache.want(key, SeqNum(1));
             let written = Written { seq: SeqNum(1), value: Some(vec![0; len].into()) };
-            cache.fill(key, SeqNum(1), &object, Some(written));
+            cache.fill(key, SeqNum(1), &object, Base::Value(Some(written)));
         }
         is_hit
     }
@@ -229,17 +205,11 @@ mod tests {
     }
 
     #[test]
-    fn a_long_value_is_kept_from_its_second_read_on_unless_it_is_too_long() {
+    fn a_value_is_kept_unless_it_is_too_long() {
         let cache = Cache::new(1 << 20);
-        for (number, len, second) in
-            [(0, 64 << 10, Landing::Engine), (1, 65 << 10, Landing::Worker)]
-        {
-            let (key, _) = object(number);
-            assert_eq!(cache.want(key, SeqNum(1)), Landing::Worker);
-            cache.note_landed(key, len);
-            assert_eq!(cache.want(key, SeqNum(1)), second);
+        for (number, len, is_kept) in [(0, 64 << 10, true), (1, 65 << 10, false)] {
             read(&cache, number, len);
-            assert_eq!(read(&cache, number, len), second == Landing::Engine);
+            assert_eq!(read(&cache, number, len), is_kept);
         }
     }
 
@@ -247,6 +217,6 @@ mod tests {
     fn an_object_does_not_get_the_value_of_another_one_with_its_tag() {
         let cache = Cache::new(1 << 20);
         read(&cache, 0, 1);
-        assert_eq!(cache.with_write(object(0).0, &object(1).1, |_| ()), None);
+        assert!(cache.get(object(0).0, &object(1).1).is_none());
     }
 }

@@ -138,6 +138,7 @@ impl Base {
                         Err(error) => error.to_string(),
                     }
                 }
+                Ok(ProtocolBase::Stored(..)) => "their base names a stored value".to_owned(),
                 Ok(ProtocolBase::TooOld) => {
                     "the storage node answered \"too old\" to a read of the latest value".to_owned()
                 }

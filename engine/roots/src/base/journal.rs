@@ -170,7 +170,9 @@ impl Asked {
                 (Kind::Read, of_object(table, &keys.bytes()).rotate_left(1))
             }
             Operation::Scan { table, prefix, .. } => (Kind::Read, !of_object(table, prefix)),
-            Operation::Write { table, key, .. } => (Kind::Write, of_object(table, key)),
+            Operation::Write { table, key, .. } | Operation::WriteAt { table, key, .. } => {
+                (Kind::Write, of_object(table, key))
+            }
             Operation::TxnBegin => (Kind::Begin, 0),
             Operation::TxnCommit | Operation::TxnAbort => (Kind::End, 0),
             Operation::Call { function, .. } | Operation::CallBegin { function, .. } => {

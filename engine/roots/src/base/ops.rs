@@ -29,6 +29,7 @@ use halfmoon_protocol::ops::{
 };
 use halfmoon_protocol::payload::{self, Kind};
 use halfmoon_protocol::reservations::FairReservation;
+use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{
     Condition, InstanceId, RecordRef, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag,
 };
@@ -138,6 +139,7 @@ impl EngineOps {
                 let value = base.value.map(|value| received(&self.base.metrics, value, room));
                 ProtocolBase::Value(Some(Written { seq: base.seq, value }))
             }
+            BaseAnswer::Stored(seq, stored) => ProtocolBase::Stored(seq, stored),
             BaseAnswer::TooOld if broken!(TooOldIsAbsent) => ProtocolBase::Value(None),
             BaseAnswer::TooOld => ProtocolBase::TooOld,
         })
@@ -263,14 +265,6 @@ impl EngineOps {
             Appended::RootGone { .. } => Ok(AppendOutcome::RootGone),
             Appended::Evicted => Err(OpsError::Evicted),
             Appended::Invalid => Err(OpsError::Invalid),
-        }
-    }
-
-    /// Counts the bytes of a value that has to be copied out of the worker's memory before it is sent.
-    fn count_copy(&self, value: &Value) {
-        if let Value::Landed(_, len) = value {
-            let copied = &self.base.metrics.value_bytes_copied_out_total;
-            copied.fetch_add(u64::from(*len), Ordering::Relaxed);
         }
     }
 
@@ -443,6 +437,10 @@ impl Ops for EngineOps {
         self.base.has_lineages()
     }
 
+    fn has_patches(&self) -> bool {
+        self.base.log.is_version_active(PATCHES)
+    }
+
     fn safe_point(&self) -> SeqNum {
         self.base.log.safe_point()
     }
@@ -502,13 +500,15 @@ impl Ops for EngineOps {
     async fn put_value(&self, object: &Object, id: ValueId, value: &Value) -> Result<(), OpsError> {
         let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Flush));
         let Object { table, key } = object;
-        self.count_copy(value);
+        let value = &value.kept();
         let _charge = self.charge_put(value);
         let (to_put, deadline_ns) = (value.to_new_value(), self.deadline_ns());
         let began_ns = self.base.now_ns();
         let result = self.base.state.put_value(table, key, id, to_put, deadline_ns).await;
         self.measure(WaitKind::Store, began_ns);
-        after_put(result, Some(value))
+        after_put(result, Some(value))?;
+        self.keep_written(object, id, value);
+        Ok(())
     }
 
     async fn base(&self, object: &Object, cursor: SeqNum) -> Result<ProtocolBase<Value>, OpsError> {
@@ -571,7 +571,6 @@ impl Ops for EngineOps {
     }
 
     fn pin(&self, value: &Value) -> (Value, u128) {
-        self.count_copy(value);
         let bytes = value.bytes();
         let fingerprint = ids::fingerprint(&bytes);
         (Value::Bytes(bytes), fingerprint)

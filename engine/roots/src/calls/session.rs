@@ -726,10 +726,13 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::KeyReused
         | Refused::KeyUnlogged
         | Refused::ReservedValue
+        | Refused::RangeBeyondEnd { .. }
         | Refused::CallsOutstanding => Refusal::NotAllowed,
         Refused::NotTransactional => Refusal::NotTransactional,
         Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
-        Refused::NameTooLong | Refused::ValueTooLong => Refusal::TooLong,
+        Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {
+            Refusal::TooLong
+        }
         Refused::NoSuchCall => Refusal::NoSuchCall,
     }
 }

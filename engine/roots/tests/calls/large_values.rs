@@ -69,7 +69,7 @@ fn a_worker_that_changes_a_value_after_its_write_is_killed() {
 
 #[test]
 fn beyond_the_budget_of_locked_arenas_a_value_is_copied_to_its_worker() {
-    for (budget_bytes, landed) in [(0, 0), (halfmoon_channel::limits::ARENA_BYTES_DEFAULT, 2)] {
+    for (budget_bytes, landed) in [(0, 0), (halfmoon_channel::limits::ARENA_BYTES_DEFAULT, 1)] {
         let app =
             storing().function("read", |ctx, _| Ok(ctx.read("t", "k")?.unwrap()[..2].to_vec()));
         let mut engine = TestEngine::new(app);

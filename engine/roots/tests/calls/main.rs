@@ -48,6 +48,7 @@ mod rounds;
 mod sagas;
 mod scans;
 mod seeds;
+mod state_buffers;
 mod status;
 mod stops;
 mod suspended;
@@ -136,6 +137,8 @@ struct WorkerControl {
     start_takes: Cell<Duration>,
     /// Whether each invocation seems to have started a process that goes on.
     have_descendants: Cell<bool>,
+    /// Whether workers take no views, like those of earlier SDKs and of the engine for tests.
+    lack_views: Cell<bool>,
     /// The versions that have other code than the engine's app.
     apps: RefCell<BTreeMap<Version, App>>,
 }
@@ -200,12 +203,15 @@ impl Spawner for ThreadWorkers {
         if within <= self.control.start_takes.get() {
             return events.send(Event::StartIsOver { id, within }).unwrap();
         }
-        let [memory, doorbell] = channel.spawn_fds().map(|fd| fd.try_clone_to_owned().unwrap());
+        let mut inheritance = channel.inheritance();
+        if self.control.lack_views.get() {
+            inheritance.fds.truncate(2);
+        }
         // A bug in the SDK is planted in the worker's first thread.
         let bug = broken::planted();
         std::thread::spawn(move || {
             broken::set(bug);
-            halfmoon::testing::serve_in_process(&app, &memory, doorbell);
+            halfmoon::testing::serve_inherited(&app, &inheritance);
             events.send(Event::Exited { id, how: "gone".to_owned() }).ok();
         });
     }

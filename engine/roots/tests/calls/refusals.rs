@@ -50,9 +50,9 @@ const REFUSALS: [(Refusal, Coverage); Refusal::ALL.len()] = [
 
 /// Makes a list of the arms of a `match` on [`Refused`], so the list has every variant.
 macro_rules! each_refused {
-    ($($variant:ident => $coverage:expr,)*) => {
-        [$(Refused::$variant),*].map(|refused| match refused {
-            $(Refused::$variant => (refused, $coverage),)*
+    ($($variant:ident $({ $($field:ident: $value:expr),* })? => $coverage:expr,)*) => {
+        [$(Refused::$variant { $($($field: $value),*)? }),*].map(|refused| match refused {
+            $(Refused::$variant { .. } => (refused, $coverage),)*
         })
     };
 }
@@ -69,6 +69,8 @@ fn refused_by_protocols() -> impl IntoIterator<Item = (Refused, Coverage)> {
         LoggedTable => Exception(NAMESPACE),
         NameTooLong => Exception("an SDK refuses such a name before it sends it"),
         ValueTooLong => InOtherWords("read_many_too_long"),
+        RangeBeyondLimit => Case("range_beyond_limit"),
+        RangeBeyondEnd { offset: 2, len: 1 } => Case("range_beyond_end"),
         ReservedValue => Exception("`TestEngine` has no external tables; each engine has a test of its own"),
         NoSuchCall => Case("join_twice"),
         CallsOutstanding => Case("wait_beside_call"),
@@ -161,6 +163,24 @@ const TRANSACTIONS: &[Program] = &[
     ("writes_too_many", PLAIN, |ctx| writes(ctx, TXN_WRITES_MAX + 1, 0), TOO_LARGE),
     ("watched_most", PLAIN, |ctx| writes(ctx, 2, TXN_WRITES_MAX / 2 - 1), PASSES),
     ("watched_too_many", PLAIN, |ctx| writes(ctx, 1, TXN_WRITES_MAX / 2), TOO_LARGE),
+    ("range_at_end", PLAIN, |ctx| range(ctx, "accounts", 1), PASSES),
+    (
+        "range_beyond_end",
+        PLAIN,
+        |ctx| range(ctx, "accounts", 2),
+        "NotAllowed: the range begins at 2",
+    ),
+    (
+        "range_beyond_limit",
+        PLAIN,
+        |ctx| range(ctx, "accounts", usize::MAX),
+        "TooLong: the range ends",
+    ),
+    ("range_watched", PLAIN, |ctx| range(ctx, "promises", 0), PASSES),
+    ("range_plain", PLAIN, |ctx| range(ctx, "plain", 0), NOT_TRANSACTIONAL),
+    ("range_unknown", PLAIN, |ctx| range(ctx, "unknown", 0), NO_TABLE),
+    ("range_read_only", READ_ONLY, |ctx| range(ctx, "accounts", 0), NO_EFFECT),
+    ("range_is_read", PLAIN, range_after_most_reads, TOO_LARGE),
     ("nested_transaction", PLAIN, |ctx| inside(ctx, "update"), IN_TRANSACTION),
     ("spawn_in_transaction", PLAIN, |ctx| inside(ctx, "spawn"), IN_TRANSACTION),
     ("effect_in_transaction", PLAIN, |ctx| inside(ctx, "effect"), IN_TRANSACTION),
@@ -382,6 +402,20 @@ fn update(ctx: &mut Ctx, table: &str) -> Result<()> {
     ctx.update(table, "k", |_| b"v".to_vec()).map(drop)
 }
 
+/// Writes the first byte of an object by a range, and then the one at `offset`.
+fn range(ctx: &mut Ctx, table: &str, offset: usize) -> Result<()> {
+    ctx.transaction(|txn| {
+        [0, offset].into_iter().try_for_each(|at| txn.write_at(table, offset.to_string(), at, "v"))
+    })
+}
+
+fn range_after_most_reads(ctx: &mut Ctx) -> Result<()> {
+    ctx.transaction(|txn| {
+        txn.read_many("accounts", &keys(TXN_READS_MAX))?;
+        txn.write_at("accounts", "one more", 0, "v")
+    })
+}
+
 fn effect(ctx: &mut Ctx, result_bytes: usize) -> Result<()> {
     ctx.side_effect(|| vec![0; result_bytes]).map(drop)
 }
@@ -559,6 +593,7 @@ fn app() -> App {
 
 fn real_engine() -> TestEngine {
     let mut engine = TestEngine::with_long_values(app());
+    engine.control.lack_views.set(true);
 
     let (namespace, name) = (DEFAULT_NAMESPACE.into(), SECRET.0.into());
     let change = Change { namespace, name, value: Some(SECRET.1.into()) };

@@ -160,6 +160,7 @@ fn in_memory(engine: &mut FakeEngine, function: &str, debit: &str) -> (bool, boo
 fn a_transaction_commits_nothing_after_a_refusal_that_its_body_ignores() {
     let (mut real, mut fake) =
         (TestEngine::with_long_values(app()), testing::harness(&app()).unwrap());
+    real.control.lack_views.set(true);
     for (function, debit, commits) in calls() {
         assert_eq!(on_real(&mut real, function, &debit), (commits, commits), "{debit}");
         assert_eq!(in_memory(&mut fake, function, &debit), (commits, commits), "{debit} in memory");

@@ -64,7 +64,7 @@ impl Pool {
             return;
         }
 
-        let mut starting = self.count_starting();
+        let mut starting = self.starting();
         let mut missing = Vec::new();
         let mut plan = Plan::default();
         while let Some((key, Candidate { ticket, version, placement })) = self.next(&plan) {
@@ -90,9 +90,11 @@ impl Pool {
                 continue;
             }
 
-            match starting.get_mut(&version) {
-                Some(count) if *count > 0 => *count -= 1,
-                Some(_) | None => missing.push((version, key.interpreted)),
+            let fits =
+                |id| self.workers[id].version == version && self.workers[id].may_run(&key.function);
+            match starting.iter().position(fits) {
+                Some(index) => _ = starting.swap_remove(index),
+                None => missing.push((version, key.function.clone(), key.interpreted)),
             }
             let (root, capacity) =
                 (key.root.clone(), Capacity::new(place, self.kept_apart(&key).cloned()));
@@ -118,20 +120,18 @@ impl Pool {
         }
 
         self.queues.forget_gone_functions();
-        for (version, interpreted) in missing {
-            if interpreted { self.spawn_in_turn(version) } else { self.spawn(version) }
+        for (version, function, interpreted) in missing {
+            match interpreted {
+                true => self.spawn_in_turn(version, &function),
+                false => self.spawn(version, &function),
+            }
         }
     }
 
-    /// The number of workers that are already starting, for each binary.
-    fn count_starting(&self) -> BTreeMap<Version, usize> {
-        let mut starting = BTreeMap::new();
-        for worker in self.workers.values() {
-            if worker.state == WorkerState::Starting {
-                *starting.entry(worker.version).or_default() += 1;
-            }
-        }
-        starting
+    /// The workers that are already starting.
+    fn starting(&self) -> Vec<WorkerId> {
+        let starting = self.workers.iter().filter(|(_, it)| it.state == WorkerState::Starting);
+        starting.map(|(id, _)| *id).collect()
     }
 
     /// The invocation that is served next, by P6, and its queue.
@@ -225,7 +225,6 @@ impl Pool {
     fn use_idle(&mut self, id: WorkerId, key: &QueueKey, place: Place) {
         let capacity = Capacity::new(place, self.kept_apart(key).cloned());
         if let Some(worker) = self.workers.get_mut(&id) {
-            worker.namespace.get_or_insert_with(|| key.function.namespace().to_owned());
             let assignments = Assignments::new(key.root.clone(), place, capacity);
             worker.state = WorkerState::Busy(Box::new(assignments));
             self.open_workers.entry(worker.version).or_default().insert(id);

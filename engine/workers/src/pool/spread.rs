@@ -2,6 +2,7 @@
 
 use halfmoon_host::DEPTH_MAX;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::FunctionName;
 
 use super::queues::QueueKey;
 use super::{Pool, Worker, WorkerId, WorkerState};
@@ -45,15 +46,15 @@ impl Pool {
     pub(super) fn spawn_ahead(&mut self, key: &QueueKey, version: Version) {
         let has_room = self.workers.len() + DEPTH_MAX < self.config.workers_max;
         if has_room && self.workers_for(key, version).count() < self.config.processors {
-            self.spawn_in_turn(version);
+            self.spawn_in_turn(version, &key.function);
         }
     }
 
     /// By P9, starts a worker unless enough are starting. When one of them is ready, `schedule` runs again.
-    pub(super) fn spawn_in_turn(&mut self, version: Version) {
+    pub(super) fn spawn_in_turn(&mut self, version: Version, function: &FunctionName) {
         let is_starting = |it: &&Worker| it.version == version && it.state == WorkerState::Starting;
         if self.workers.values().filter(is_starting).count() < self.config.processors {
-            self.spawn(version);
+            self.spawn(version, function);
         }
     }
 }

@@ -23,11 +23,12 @@ use halfmoon_wire::limits::INLINE_MAX_BYTES;
 use tokio::sync::oneshot;
 
 use super::arena::WorkerArena;
-use super::buffers::WorkerBuffers;
+use super::buffers::{WorkerBuffers, count_if_large};
 use super::departure::InvocationPlace;
 use super::long_value::{LongMessage, PIECE_BYTES};
 use super::message::FunctionMessage;
-use super::process::{DelayedAnswer, RunningInvocation, WorkerProcess};
+use super::process::{RunningInvocation, WorkerProcess};
+use super::values::ValueReply;
 use super::{Admission, PendingRequest, Workers};
 use crate::lines::Author;
 use crate::pool::{Ticket, WorkerId};
@@ -157,6 +158,7 @@ impl AcquiredWorker {
         let slot = process.channel.vacant_among(self.runs_as, is_free).ok_or(SendError::Busy)?;
 
         let input = process.channel.place(input)?;
+        count_if_large(&self.workers.metrics.value_bytes_copied_total, input.len_bytes());
         let invoke = Invoke {
             function: function.name(),
             instance: instance.0,
@@ -313,24 +315,22 @@ impl Worker for AcquiredWorker {
             return Ok(true);
         }
 
-        let value = value.bytes();
         let mut has_room = true;
-        self.with_process(|process| match process.channel.place(&value) {
-            Ok(data) => self.answer(process, id, &kind.with(data)),
-            Err(AllocError::Full { .. } | AllocError::TooMany) if process.invocations.len() > 1 => {
+        self.with_process(|process| {
+            let slot = self.slot.get().ok_or(SendError::NotAsked)?;
+            let until = self.workers.now.get() + Duration::from_nanos(ROOM_WITHIN_NS);
+            let value = value.without_buffer();
+            let answer = ValueReply { slot, operation_id: id, value, kind, until };
+            if process.send_value(&answer, &self.workers.metrics)? {
+                return Ok(());
+            }
+            if process.invocations.len() > 1 {
                 // The other invocations may soon give back buffers.
-                let slot = self.slot.get().ok_or(SendError::NotAsked)?;
-                let until = self.workers.now.get() + Duration::from_nanos(ROOM_WITHIN_NS);
-                let value = value.clone();
-                let delayed = DelayedAnswer { slot, operation_id: id, value, kind, until };
-                process.delayed_answers.push_back(delayed);
-                Ok(())
+                process.delayed_answers.push_back(answer);
+                return Ok(());
             }
-            Err(AllocError::Full { .. } | AllocError::TooMany) => {
-                has_room = false;
-                self.answer(process, id, &arena_full())
-            }
-            Err(error) => Err(error.into()),
+            has_room = false;
+            self.answer(process, id, &arena_full())
         })?;
         Ok(has_room)
     }

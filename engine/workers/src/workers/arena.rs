@@ -53,9 +53,8 @@ impl Arena for WorkerArena {
         })
     }
 
-    fn is_shared(&self) -> bool {
-        let processes = self.workers.processes.borrow();
-        processes.get(&self.worker).is_some_and(|process| process.invocations.len() > 1)
+    fn count_copy(&self, len: usize) {
+        self.workers.count_copy(len);
     }
 
     fn free(&self, buffer: Buffer) {

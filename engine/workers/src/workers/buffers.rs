@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use halfmoon_channel::{BadBuffer, Buffer, ChannelError, Data, EngineSide, SendError};
@@ -48,7 +48,7 @@ impl WorkerBuffers<'_> {
     }
 
     fn copy(&self, buffer: Buffer) -> Result<Bytes, SendError> {
-        self.workers.count_copy(buffer);
+        self.workers.count_copy(buffer.len_bytes());
         let mut bytes = Vec::with_capacity(buffer.len_bytes());
         self.channel.copy_out(Data::Shared(buffer), &mut bytes)?;
         Ok(bytes.into())
@@ -72,11 +72,15 @@ impl WorkerBuffers<'_> {
 }
 
 impl Workers {
-    /// Adds a copied buffer to the metric of copied bytes. Short buffers are not counted.
-    pub(super) fn count_copy(&self, buffer: Buffer) {
-        if buffer.len_bytes() > INLINE_MAX_BYTES {
-            let copied = &self.metrics.value_bytes_copied_out_total;
-            copied.fetch_add(u64::from(buffer.len), Ordering::Relaxed);
-        }
+    /// Counts a value that is copied out of a worker's memory.
+    pub(super) fn count_copy(&self, len: usize) {
+        count_if_large(&self.metrics.value_bytes_copied_out_total, len);
+    }
+}
+
+/// Adds a copied value to a metric of copied bytes. Short values are not counted.
+pub(super) fn count_if_large(copied: &AtomicU64, len: usize) {
+    if len > INLINE_MAX_BYTES {
+        copied.fetch_add(len as u64, Ordering::Relaxed);
     }
 }

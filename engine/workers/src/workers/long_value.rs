@@ -34,7 +34,7 @@ impl LongMessage {
         worker: WorkerId,
     ) -> impl Future<Output = Result<Message, memory::OutOfBounds>> + use<> {
         let Self { mut message, buffer, arena } = self;
-        workers.count_copy(buffer);
+        workers.count_copy(buffer.len_bytes());
         let is_result = matches!(message, Message::Finish(_));
         let result_buffer =
             is_result.then(|| ResultBuffer { workers: Rc::clone(workers), worker, buffer });

@@ -3,19 +3,17 @@
 //! The session of an invocation answers what its function asks for. An invocation that has lost its session
 //! is *abandoned*.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use halfmoon_api::logs::LineLevel;
-use halfmoon_channel::{
-    AllocError, EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot,
-};
+use halfmoon_channel::{EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot};
+use halfmoon_host::TreeNotes;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::Notify;
-use halfmoon_host::{TreeNotes, ValueAnswer};
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::RegionId;
 use halfmoon_wire::broken;
@@ -23,6 +21,8 @@ use halfmoon_wire::broken;
 use super::cancelled::Unfinished;
 use super::held_up::AsyncThread;
 use super::message::{FunctionMessage, WorkerMessage};
+use super::values::ValueReply;
+use super::views::Views;
 use crate::lines::Author;
 use crate::pool::Ticket;
 use crate::spawner::Label;
@@ -46,6 +46,8 @@ pub(super) struct WorkerProcess {
     pub(super) region: Option<RegionId>,
     /// Whether that memory counts as locked by an adapter.
     pub(super) is_arena_locked: bool,
+    /// The views of the worker's namespace, unless there is no memory for them.
+    pub(super) views: Option<Rc<RefCell<Views>>>,
     pub(super) pid: Option<u32>,
     /// The time for the worker's first message, its *hello*, once that time is over.
     pub(super) hello_was_due_in: Option<Duration>,
@@ -68,7 +70,7 @@ pub(super) struct WorkerProcess {
     pub(super) unfinished: VecDeque<Unfinished>,
     pub(super) async_thread: AsyncThread,
     /// Answers whose values wait for room.
-    pub(super) delayed_answers: VecDeque<DelayedAnswer>,
+    pub(super) delayed_answers: VecDeque<ValueReply>,
     /// Why the process is to be killed, once no side effect runs in it.
     pub(super) doomed_for: Option<&'static str>,
     /// Whether the engine has killed the process. Its messages are ignored then.
@@ -102,16 +104,6 @@ pub(super) struct RunningInvocation {
     /// Whether the invocation has lost its session. Then the function is told that its attempt is over, and
     /// nothing that it still does has an effect.
     pub(super) is_abandoned: bool,
-}
-
-/// An answer whose value has to wait, because other functions have taken the room in the worker.
-pub(super) struct DelayedAnswer {
-    pub(super) slot: Slot,
-    pub(super) operation_id: u64,
-    pub(super) value: Bytes,
-    pub(super) kind: ValueAnswer,
-    /// When the value has waited too long.
-    pub(super) until: Duration,
 }
 
 /// What an abandoned function does next.
@@ -169,6 +161,7 @@ impl WorkerProcess {
             channel,
             region: Some(region),
             is_arena_locked: false,
+            views: None,
             pid: None,
             hello_was_due_in: None,
             slow_hellos: 0,
@@ -304,28 +297,6 @@ impl WorkerProcess {
             invocation.note_answer(operation_id, self.now);
         }
         self.channel.reply_in(slot, operation_id, outcome)
-    }
-
-    /// Sends answers whose values had to wait for room, as far as there is room now.
-    pub(super) fn send_delayed_answers(&mut self, now: Duration) -> Result<(), SendError> {
-        while let Some(answer) = self.delayed_answers.pop_front() {
-            match self.channel.place(&answer.value) {
-                Ok(data) => {
-                    self.reply(answer.slot, answer.operation_id, &answer.kind.with(data))?
-                }
-                Err(AllocError::Full { .. } | AllocError::TooMany) if now < answer.until => {
-                    self.delayed_answers.push_front(answer);
-                    break;
-                }
-                Err(_) => {
-                    if let Some(invocation) = self.invocations.get_mut(&answer.slot) {
-                        invocation.lacks_room = true;
-                        invocation.notify.notify();
-                    }
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Notes that an invocation has lost its session before the function's end, and tells the function.

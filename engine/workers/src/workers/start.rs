@@ -42,7 +42,7 @@ pub(super) struct SlowStarts {
 impl Workers {
     /// Makes a worker, and starts its process once its binary is here.
     pub(super) fn create(&self, id: WorkerId, version: Version, lanes: &mut impl Expose) {
-        let process = match self.create_channel(version, lanes) {
+        let process = match self.create_channel(id, version, lanes) {
             Ok(process) => process,
             Err(why) => return self.remove_not_started(id, version, AcquireError::Machine(why)),
         };
@@ -53,6 +53,7 @@ impl Workers {
     /// Makes the memory that the engine shares with a worker, and lets storage nodes write to it.
     fn create_channel(
         &self,
+        id: WorkerId,
         version: Version,
         lanes: &mut impl Expose,
     ) -> Result<WorkerProcess, String> {
@@ -60,7 +61,15 @@ impl Workers {
             .map_err(|error| format!("cannot make a worker's shared memory: {error}"))?;
         let region = lanes.expose(channel.region()).map_err(|error| error.to_string())?;
         let label = Label::new(Arc::clone(&self.lines));
-        Ok(WorkerProcess::new(channel, region, version, label, self.now.get()))
+        let mut process = WorkerProcess::new(channel, region, version, label, self.now.get());
+
+        let views =
+            self.pool.borrow().namespace_of(id).and_then(|it| self.views.borrow_mut().of(it));
+        if let Some(views) = views {
+            process.channel.share_views(views.borrow().memory());
+            process.views = Some(views);
+        }
+        Ok(process)
     }
 
     /// Starts the process of a worker. Only the spawner asks the disk, so it may answer that the binary is

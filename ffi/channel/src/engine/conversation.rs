@@ -1,16 +1,15 @@
 //! Tracks what runs in a worker, and which of the worker's messages are allowed now.
 
 use super::ChannelError;
-use crate::layout::{LAYOUT_VERSION, MANY_INVOCATIONS_VERSION};
+use crate::layout::{LAYOUT_VERSION, MANY_INVOCATIONS_VERSION, VIEWS_VERSION};
 use crate::limits::{OUTSTANDING_MAX, PARALLEL_REQUESTS_MAX, THREADS_MAX};
 use crate::message::{RunsAs, Slot};
 
 /// The state of the conversation with one worker.
 #[derive(Debug)]
 pub(super) struct Conversation {
-    is_greeted: bool,
-    /// Whether the worker can run several invocations at once.
-    runs_many: bool,
+    /// The version of the worker's messages, once it has sent its hello.
+    version: Option<u32>,
     /// The id of the worker's last operation.
     last_id: u64,
     /// The slots that were used so far, by their numbers.
@@ -33,8 +32,7 @@ struct SlotState {
 impl Conversation {
     pub(super) fn new() -> Self {
         Self {
-            is_greeted: false,
-            runs_many: false,
+            version: None,
             last_id: 0,
             slots: vec![SlotState::default()],
             free_tasks: Vec::new(),
@@ -43,11 +41,16 @@ impl Conversation {
     }
 
     pub(super) const fn is_greeted(&self) -> bool {
-        self.is_greeted
+        self.version.is_some()
     }
 
+    /// Whether the worker can run several invocations at once.
     pub(super) const fn runs_many(&self) -> bool {
-        self.runs_many
+        matches!(self.version, Some(MANY_INVOCATIONS_VERSION..))
+    }
+
+    pub(super) const fn takes_views(&self) -> bool {
+        matches!(self.version, Some(VIEWS_VERSION))
     }
 
     pub(super) fn is_busy(&self, slot: Slot) -> bool {
@@ -76,7 +79,7 @@ impl Conversation {
         mut is_allowed: impl FnMut(Slot) -> bool,
     ) -> Option<Slot> {
         // A worker that runs one invocation at a time has only the first slot.
-        let runs_as = if self.runs_many { runs_as } else { RunsAs::Process };
+        let runs_as = if self.runs_many() { runs_as } else { RunsAs::Process };
         match runs_as {
             RunsAs::Process => {
                 let first = Slot::FIRST;
@@ -101,21 +104,20 @@ impl Conversation {
 impl Conversation {
     /// Notes the worker's hello, which names the version of its messages. A second hello is refused.
     pub(super) fn note_hello(&mut self, version: u32) -> Result<(), ChannelError> {
-        if self.is_greeted {
+        if self.is_greeted() {
             return Err(ChannelError::Rules(HELLO_RULE));
         }
-        if version != LAYOUT_VERSION && version != MANY_INVOCATIONS_VERSION {
+        if ![LAYOUT_VERSION, MANY_INVOCATIONS_VERSION, VIEWS_VERSION].contains(&version) {
             return Err(ChannelError::Version { theirs: version });
         }
 
-        self.is_greeted = true;
-        self.runs_many = version == MANY_INVOCATIONS_VERSION;
+        self.version = Some(version);
         Ok(())
     }
 
     /// Refuses a message that comes before the hello.
     pub(super) fn check_greeted(&self) -> Result<(), ChannelError> {
-        if self.is_greeted { Ok(()) } else { Err(ChannelError::Rules(HELLO_RULE)) }
+        if self.is_greeted() { Ok(()) } else { Err(ChannelError::Rules(HELLO_RULE)) }
     }
 
     /// Notes that the worker asks for an operation.

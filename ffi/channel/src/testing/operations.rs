@@ -1,6 +1,6 @@
 //! Carries out the operations of functions, on the objects in memory.
 
-use halfmoon_wire::{Refused, scan};
+use halfmoon_wire::{Refused, patch, scan};
 
 use super::refusals::{Reason, own_name};
 use super::{
@@ -137,11 +137,10 @@ impl FakeEngine {
             OwnedOperation::Read { table, key } => self.read(attempt, &(table, key)),
             OwnedOperation::ReadMany { table, keys } => self.read_many(attempt, &table, &keys),
             OwnedOperation::Write { table, key, value } => self.write(attempt, (table, key), value),
-            OwnedOperation::TxnBegin => {
-                let last_instance = self.last_instance;
-                attempt.transaction = Some(Transaction { last_instance, ..Transaction::default() });
-                OwnedOutcome::Done
+            OwnedOperation::WriteAt { table, key, offset, bytes } => {
+                self.write_at(attempt, (table, key), offset, &bytes)
             }
+            OwnedOperation::TxnBegin => self.begin_transaction(attempt),
             OwnedOperation::TxnCommit => self.commit(attempt),
             OwnedOperation::TxnAbort => {
                 attempt.transaction = None;
@@ -315,11 +314,35 @@ impl FakeEngine {
         OwnedOutcome::Done
     }
 
+    fn write_at(
+        &mut self,
+        attempt: &mut Attempt<'_>,
+        object: Object,
+        offset: u64,
+        bytes: &[u8],
+    ) -> OwnedOutcome {
+        let mut value = if let OwnedOutcome::Value(old) = self.read(attempt, &object) {
+            old
+        } else {
+            Vec::new()
+        };
+        match patch::write_at(&mut value, usize::try_from(offset).unwrap_or(usize::MAX), bytes) {
+            Ok(()) => self.write(attempt, object, Some(value)),
+            Err(refused) => Reason::from(refused).into(),
+        }
+    }
+
     fn apply(&mut self, object: Object, value: Option<Vec<u8>>) {
         match value {
             Some(value) => self.objects.insert(object, value),
             None => self.objects.remove(&object),
         };
+    }
+
+    fn begin_transaction(&self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
+        let last_instance = self.last_instance;
+        attempt.transaction = Some(Transaction { last_instance, ..Transaction::default() });
+        OwnedOutcome::Done
     }
 
     fn commit(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {

@@ -53,10 +53,13 @@ impl From<Refused> for Reason {
             | Refused::KeyReused
             | Refused::KeyUnlogged
             | Refused::ReservedValue
+            | Refused::RangeBeyondEnd { .. }
             | Refused::CallsOutstanding => Refusal::NotAllowed,
             Refused::NotTransactional => Refusal::NotTransactional,
             Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
-            Refused::NameTooLong | Refused::ValueTooLong => Refusal::TooLong,
+            Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {
+                Refusal::TooLong
+            }
             Refused::NoSuchCall => Refusal::NoSuchCall,
         };
         Self(code, refused.to_string())
@@ -132,6 +135,7 @@ impl FakeEngine {
             OwnedOperation::Write { table, key, value } => {
                 self.check_write(attempt, table, key, value.as_deref())
             }
+            OwnedOperation::WriteAt { table, key, .. } => self.check_range(attempt, table, key),
             OwnedOperation::Scan { table, after, .. } => {
                 self.declared_table(table)?;
                 attempt.check_no_transaction()?;
@@ -228,6 +232,12 @@ impl FakeEngine {
         let written: usize = open.writes.keys().map(|(table, _)| objects(table)).sum();
         let is_new = !open.writes.contains_key(&(table.to_owned(), key.to_vec()));
         refuse_if(is_new && written + objects(table) > TXN_WRITES_MAX, Refused::TransactionTooLarge)
+    }
+
+    fn check_range(&self, attempt: &mut Attempt<'_>, table: &str, key: &[u8]) -> Checked {
+        self.check_write(attempt, table, key, None)?;
+        refuse_if(attempt.transaction.is_none(), Refused::NoTransaction)?;
+        attempt.note_read(table, key)
     }
 
     fn check_function(&self, function: &str) -> Checked {

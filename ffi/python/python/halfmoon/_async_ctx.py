@@ -38,6 +38,7 @@ from halfmoon._types import (
 
 if TYPE_CHECKING:
     from psycopg import AsyncConnection
+    from typing_extensions import Buffer
 
     from halfmoon import _native
 
@@ -99,6 +100,15 @@ class Handle:
             data = await self._do(self._operations.read, table.name, key_bytes(key))
         return self._decode(table, key, data)
 
+    async def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
+        """Reads the bytes of an object without a copy: `with await ctx.view(table, key) as data:`."""
+        with self._refusals:
+            return _lend(await self._do(self._operations.view, table.name, key_bytes(key)))
+
+    async def draft(self, length: int) -> memoryview:
+        """Allocates memory in which to build a long value."""
+        return memoryview(await self._do(self._operations.draft, length))
+
     async def read_many(self, table: Table[T], keys: Iterable[Key]) -> list[T | None]:
         """Reads objects of one table at once. Returns their values in the order of the keys."""
         with self._refusals:
@@ -141,6 +151,22 @@ class AsyncTxn(Handle):
         with self._refusals:
             data = await self._encode(table, key, value)
             await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
+
+    async def write_at(self, table: Table[bytes], key: Key, offset: int, data: Buffer) -> None:
+        """Writes a range of an object when the transaction commits."""
+        with self._refusals:
+            if table._codec.decode is not bytes:
+                raise TypeError(f"write_at needs a table of bytes, and {table.name} has another type")
+            if offset < 0:
+                raise ValueError(f"the offset of a range is {offset}; it counts from the value's start")
+            write, copy = self._operations.write_at, memoryview(data).tobytes()
+            await self._do(write, table.name, key_bytes(key), offset, copy)
+
+    async def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
+        """Writes an object from a draft when the transaction commits, and releases `draft`."""
+        with self._refusals:
+            write = self._operations.write_draft_in_transaction
+            await self._do(write, table.name, key_bytes(key), _release(draft))
 
     async def delete(self, table: Table[Any], key: Key) -> None:
         """Deletes an object when the transaction commits."""
@@ -189,27 +215,16 @@ class AsyncCtx(Handle):
             data = await self._do(self._operations.read_latest, table.name, key_bytes(key))
         return self._decode(table, key, data)
 
-    async def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
-        """Reads the bytes of an object without a copy: `with await ctx.view(table, key) as data:`."""
-        with self._refusals:
-            return _lend(await self._do(self._operations.view, table.name, key_bytes(key)))
-
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object."""
         with self._refusals:
             data = await self._encode(table, key, value)
             await self._do(self._operations.write, table.name, key_bytes(key), data)
 
-    async def draft(self, length: int) -> memoryview:
-        """Allocates memory in which to build a long value."""
-        return memoryview(await self._do(self._operations.draft, length))
-
     async def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
         """Writes an object from memory that came from `draft`, and releases `draft`."""
         with self._refusals:
-            owner: Any = draft.obj
-            draft.release()
-            await self._do(self._operations.write_draft, table.name, key_bytes(key), owner)
+            await self._do(self._operations.write_draft, table.name, key_bytes(key), _release(draft))
 
     async def delete(self, table: Table[Any], key: Key) -> None:
         """Deletes an object."""
@@ -550,3 +565,10 @@ def _lend(value: _native.View | None) -> Iterator[memoryview | None]:
         # Y6. If an array still uses the view, the memory is given back when that array is deleted.
         with contextlib.suppress(BufferError):
             view.release()
+
+
+def _release(draft: memoryview) -> Any:
+    """Releases a draft, and returns the object that owns its memory."""
+    owner = draft.obj
+    draft.release()
+    return owner

@@ -31,6 +31,7 @@ from halfmoon._types import (
 
 if TYPE_CHECKING:
     from psycopg import Connection
+    from typing_extensions import Buffer
 
 
 class Txn:
@@ -50,6 +51,26 @@ class Txn:
     def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object when the transaction commits."""
         ready(self._inner.write(table, key, value))
+
+    def view(self, table: Table[Any], key: Key) -> AbstractContextManager[memoryview | None]:
+        """Reads the bytes of an object without a copy, as `Ctx.view` does."""
+        return ready(self._inner.view(table, key))
+
+    def write_at(self, table: Table[bytes], key: Key, offset: int, data: Buffer) -> None:
+        """Writes a range of an object when the transaction commits. Only the change travels and is flushed.
+
+        The value grows if the range ends after it. An object that does not exist counts as empty. A range
+        that begins after the value's end is refused, and nothing commits.
+        """
+        ready(self._inner.write_at(table, key, offset, data))
+
+    def draft(self, length: int) -> memoryview:
+        """Allocates memory in which to build a long value, as `Ctx.draft` does."""
+        return ready(self._inner.draft(length))
+
+    def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
+        """Writes an object from a draft when the transaction commits. This releases `draft`."""
+        ready(self._inner.write_draft(table, key, draft))
 
     def delete(self, table: Table[Any], key: Key) -> None:
         """Deletes an object when the transaction commits."""

@@ -99,8 +99,35 @@ impl Ops {
         self.send_write(table, key, payload).await
     }
 
+    /// Sends the write of a range in a transaction. [`Self::wait_until_done`] waits for its answer.
+    pub(crate) async fn begin_write_at(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        offset: usize,
+        bytes: &[u8],
+    ) -> Result<u64> {
+        if !self.link.knows_ranges() {
+            return Err(self.end_for_old_engine("writes of ranges"));
+        }
+        let (payload, offset) = (self.link.payload(bytes).await?, offset as u64);
+        self.link
+            .send_payload(payload, |bytes| Operation::WriteAt { table, key, offset, bytes })
+            .await
+    }
+
+    /// Sends the write of a draft. [`Self::wait_until_done`] waits for its answer.
+    pub(crate) async fn begin_write_draft(
+        &mut self,
+        table: &str,
+        key: &[u8],
+        value: Draft,
+    ) -> Result<u64> {
+        self.send_write(table, key, Payload::Draft(value)).await
+    }
+
     async fn write_draft(&mut self, table: &str, key: &[u8], value: Draft) -> Result<()> {
-        let id = self.send_write(table, key, Payload::Draft(value)).await?;
+        let id = self.begin_write_draft(table, key, value).await?;
         self.wait_until_done(id).await
     }
 

@@ -1,7 +1,7 @@
 //! Transactions.
 
 use halfmoon_channel::limits::TXN_WRITES_MAX;
-use halfmoon_channel::{Answer, ErrorKind, Operation, broken};
+use halfmoon_channel::{Answer, Draft, ErrorKind, Operation, broken};
 
 use super::{Ops, unexpected};
 #[cfg(feature = "async")]
@@ -241,6 +241,43 @@ impl Txn<'_> {
         ready(self.writes.add(self.ops, write))
     }
 
+    /// Writes a range of an object when the transaction commits. Only the change travels and is flushed,
+    /// however large the value is. This counts as a read of the object.
+    ///
+    /// The value grows if the range ends after it. An object that does not exist counts as empty. A range
+    /// that begins after the value's end is refused, as [`Txn::write`] reports it, and nothing commits.
+    ///
+    /// ```no_run
+    /// # fn add(ctx: &mut halfmoon::Ctx, index: usize) -> halfmoon::Result<()> {
+    /// ctx.transaction(|txn| {
+    ///     let counters = txn.read("counters", "all")?.ok_or("there are no counters")?;
+    ///     let count = counters.views::<u64>()?[index] + 1;
+    ///     txn.write_at("counters", "all", index * size_of::<u64>(), count.to_ne_bytes())
+    /// })
+    /// # }
+    /// ```
+    pub fn write_at(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        offset: usize,
+        bytes: impl AsRef<[u8]>,
+    ) -> Result<()> {
+        let write = ready(self.ops.begin_write_at(table, key.as_ref(), offset, bytes.as_ref()))?;
+        ready(self.writes.add(self.ops, write))
+    }
+
+    /// Allocates memory in which to build a long value, as [`Ctx::draft`] does.
+    pub fn draft(&mut self, len: usize) -> Result<Draft> {
+        ready(self.ops.link.draft(len))
+    }
+
+    /// Writes an object from a draft when the transaction commits.
+    pub fn write_draft(&mut self, table: &str, key: impl AsRef<[u8]>, value: Draft) -> Result<()> {
+        let write = ready(self.ops.begin_write_draft(table, key.as_ref(), value))?;
+        ready(self.writes.add(self.ops, write))
+    }
+
     /// Deletes an object when the transaction commits.
     pub fn delete(&mut self, table: &str, key: impl AsRef<[u8]>) -> Result<()> {
         let write = ready(self.ops.begin_delete(table, key.as_ref()))?;
@@ -315,6 +352,34 @@ impl AsyncTxn<'_> {
         value: impl AsRef<[u8]>,
     ) -> Result<()> {
         let write = self.ops.begin_write(table, key.as_ref(), value.as_ref()).await?;
+        self.writes.add(self.ops, write).await
+    }
+
+    /// Writes a range of an object when the transaction commits, as [`Txn::write_at`] does.
+    pub async fn write_at(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        offset: usize,
+        bytes: impl AsRef<[u8]>,
+    ) -> Result<()> {
+        let write = self.ops.begin_write_at(table, key.as_ref(), offset, bytes.as_ref()).await?;
+        self.writes.add(self.ops, write).await
+    }
+
+    /// Allocates memory in which to build a long value, as [`Ctx::draft`] does.
+    pub async fn draft(&mut self, len: usize) -> Result<Draft> {
+        self.ops.link.draft(len).await
+    }
+
+    /// Writes an object from a draft when the transaction commits.
+    pub async fn write_draft(
+        &mut self,
+        table: &str,
+        key: impl AsRef<[u8]>,
+        value: Draft,
+    ) -> Result<()> {
+        let write = self.ops.begin_write_draft(table, key.as_ref(), value).await?;
         self.writes.add(self.ops, write).await
     }
 

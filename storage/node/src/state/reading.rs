@@ -13,6 +13,9 @@
 use std::sync::Arc;
 
 use halfmoon_fold::{Base, BaseValue, expiry_ns, key};
+use halfmoon_wire::patch::Patched;
+use halfmoon_wire::payload::Stored;
+use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{SeqNum, StateReply, broken};
 
 use crate::lanes::Lanes;
@@ -103,7 +106,7 @@ impl<F: Clone> State<F> {
     }
 
     /// Answers a read with the value that was found. If that is a base which names a large value, the large
-    /// value is read first.
+    /// value is read first for an engine of an earlier release.
     fn answer_value(&mut self, pending: &Pending, stored: Option<Arc<[u8]>>, lanes: &mut Lanes) {
         let Wanted::Value { form, key, landing } = &pending.wanted else { return };
         let ValueForm::Base { cursor } = *form else {
@@ -127,6 +130,15 @@ impl<F: Clone> State<F> {
             }
             Ok(Base { seq, value: BaseValue::Deleted }) => {
                 pending.answer(StateReply::Value(Some((seq, None))), lanes);
+            }
+            Ok(Base { seq, value: BaseValue::Patched(id, patch) }) => {
+                let stored = Stored::Patched(Box::new(Patched { id, patch: patch.into() }));
+                pending.answer(StateReply::StoredBase(seq, stored), lanes);
+            }
+            Ok(Base { seq, value: BaseValue::Large(id) })
+                if lanes.get(pending.id.lane).is_some_and(|lane| lane.version >= PATCHES) =>
+            {
+                pending.answer(StateReply::StoredBase(seq, Stored::Large(id)), lanes);
             }
             Ok(Base { seq, value: BaseValue::Large(id) }) => {
                 let form = ValueForm::ValueOfBase { seq };

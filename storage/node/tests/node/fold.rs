@@ -18,6 +18,8 @@ use crate::support::*;
 /// The answer to a request for the base of an object.
 #[derive(Clone, PartialEq, Debug)]
 enum BaseAnswer {
+    /// The position of the base, and the stored value that it names.
+    Stored(u64, ValueId),
     /// The position of the base, and its value.
     Value(u64, Vec<u8>),
     /// The position of the base. The object was deleted there.
@@ -62,16 +64,27 @@ fn base(peer: &mut Peer, node: &mut Node, key: u8, reader: Reader) -> BaseAnswer
     let (min_folded, cursor) = (SeqNum(reader.min_folded), SeqNum(reader.cursor));
     let request =
         StateRequest::GetBase { object: object_key(&object), min_folded, cursor, landing: None };
-    peer.request(node, request, |reply| match reply {
+    let answer = peer.request(node, request, base_answer);
+    let BaseAnswer::Stored(seq, id) = answer else { return answer };
+    let request = StateRequest::GetValue { object: object_key(&object), id, landing: None };
+    match peer.request(node, request, base_answer) {
+        BaseAnswer::Value(_, value) => BaseAnswer::Value(seq, value),
+        other => panic!("the stored value of a base is {other:?}"),
+    }
+}
+
+fn base_answer(reply: &StateReply<'_>) -> BaseAnswer {
+    match reply {
         StateReply::Value(Some((seq, Some(ValueSource::Inline(value))))) => {
             BaseAnswer::Value(seq.0, value.to_vec())
         }
+        StateReply::StoredBase(seq, Stored::Large(id)) => BaseAnswer::Stored(seq.0, *id),
         StateReply::Value(Some((seq, None))) => BaseAnswer::Deleted(seq.0),
         StateReply::Value(None) => BaseAnswer::None,
         StateReply::TooOld => BaseAnswer::TooOld,
         StateReply::Failed(_) => BaseAnswer::NotFolded,
         other => panic!("{other:?}"),
-    })
+    }
 }
 
 /// Stores a large value of an object.

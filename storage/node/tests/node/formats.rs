@@ -63,6 +63,9 @@ impl LogContents {
                     Some((seq.0, bytes.to_vec()))
                 }
                 StateReply::Value(None | Some((_, None))) => None,
+                StateReply::StoredBase(seq, Stored::Large(id)) => {
+                    Some((seq.0, id.0.to_le_bytes().to_vec()))
+                }
                 other => panic!("{other:?}"),
             })
         };
@@ -81,8 +84,10 @@ impl LogContents {
                 Some(Stored::Large(id)) => {
                     let id = *id;
                     let large = StateRequest::GetValue { object: key, id, landing: None };
-                    Some(ask(large).expect("the value is here").1)
+                    ask(large).expect("the value is here");
+                    Some(id.0.to_le_bytes().to_vec())
                 }
+                Some(Stored::Patched(_)) => panic!("that release has no patches"),
             };
             assert_eq!(ask(base(key)), expected.map(|value| (*seq, value)), "{object:?}");
         }

@@ -51,7 +51,11 @@ impl Asking {
                 self.body = 0;
                 return Some(0);
             }
-            Operation::Write { table, key, .. } if is_in_transaction => of_object(table, key),
+            Operation::Write { table, key, .. } | Operation::WriteAt { table, key, .. }
+                if is_in_transaction =>
+            {
+                of_object(table, key)
+            }
             Operation::Call { function, input }
             | Operation::CallBegin { function, input }
             | Operation::Spawn { function, input }

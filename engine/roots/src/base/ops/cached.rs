@@ -4,9 +4,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_host::metrics::count;
-use halfmoon_host::value::Value;
+use halfmoon_host::value::{StoredValue, Value};
 use halfmoon_protocol::ops::{Base, Object, StreamRecord, Value as _, Written};
-use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
 use halfmoon_wire::{SeqNum, Tag, ValueId, broken};
 
 use super::{EngineOps, OpsError};
@@ -25,7 +24,7 @@ impl EngineOps {
         let is_written = log.has_record(tag) && !broken!(WrittenBaseCached); // C2
         let key = (cursor <= log.applied() && !is_written).then_some(Key::Base(tag));
 
-        let fetch = async |ops: &Self| ops.base_from(object, min_folded, cursor).await;
+        let fetch = async || self.base_from(object, min_folded, cursor).await;
         Ok(as_of(self.through_cache(key, object, fetch).await?, cursor))
     }
 
@@ -38,7 +37,7 @@ impl EngineOps {
     ) -> Result<Base<Value>, OpsError> {
         table.check_owner()?;
         let key = (cursor <= self.base.log.applied()).then(|| Key::Row(object.tag())); // C6
-        let fetch = async |_: &Self| table.exported(&object.key, cursor).await;
+        let fetch = async || table.exported(&object.key, cursor).await;
         Ok(as_of(self.through_cache(key, object, fetch).await?, cursor))
     }
 
@@ -48,13 +47,55 @@ impl EngineOps {
         object: &Object,
         id: ValueId,
     ) -> Result<Option<Value>, OpsError> {
-        let found = |value| Base::Value(Some(Written { seq: SeqNum::ZERO, value: Some(value) }));
-        let fetch =
-            async |ops: &Self| Ok(ops.fetch_value(object, id).await?.map_or(Base::TooOld, found));
-        Ok(match self.through_cache(Some(Key::Value(object.tag(), id)), object, fetch).await? {
-            Base::Value(written) => written.and_then(|written| written.value),
-            Base::TooOld => None,
-        })
+        if !self.uses_cache() {
+            return Box::pin(self.fetch_value(object, id)).await;
+        }
+        match self.stored_hit(object, id) {
+            Ok(value) => Ok(Some(value)),
+            Err(_) => Box::pin(self.fetch_in_turn(object, id)).await,
+        }
+    }
+
+    fn stored_hit(&self, object: &Object, id: ValueId) -> Result<Value, Landing> {
+        let stored = self.base.cache.stored.get(object, id)?;
+        count(&self.base.metrics.cache_hits_total);
+        Ok(Value::Stored(stored, None))
+    }
+
+    /// Fetches a stored value, unless the reader before has done that.
+    async fn fetch_in_turn(&self, object: &Object, id: ValueId) -> Result<Option<Value>, OpsError> {
+        let (cache, _under_way) = (&self.base.cache.stored, self.begin_operation());
+        // While storage nodes do not answer, each reader finds that out by itself.
+        let _turn =
+            self.base.executor.timeout_at(self.deadline_ns(), cache.turn(object).lock()).await;
+        let own = match self.stored_hit(object, id) {
+            Ok(value) => return Ok(Some(value)),
+            Err(Landing::Engine) => Some(Self::new(Rc::clone(&self.base), Rc::clone(&self.tree))),
+            Err(Landing::Worker) => None,
+        };
+
+        let fetched = own.as_ref().unwrap_or(self).fetch_value(object, id).await?;
+        let Some(mut value) = fetched else { return Ok(None) };
+        if let Value::Landed(..) = value {
+            cache.note_landed(object, value.len_bytes()); // C5
+        } else {
+            let stored = StoredValue::new(value.bytes(), &self.base.metrics);
+            cache.keep(object, id, Rc::clone(&stored));
+            value = Value::Stored(stored, None);
+        }
+        self.count_miss();
+        Ok(Some(value))
+    }
+
+    /// Keeps a value that this engine has stored, if it is likely to be read here.
+    pub(super) fn keep_written(&self, object: &Object, id: ValueId, value: &Value) {
+        let cache = &self.base.cache.stored;
+        if self.uses_cache()
+            && cache.wants(object, value.len_bytes())
+            && let Some(bytes) = value.original_bytes()
+        {
+            cache.keep(object, id, StoredValue::new(bytes, &self.base.metrics));
+        }
     }
 
     /// The last record of an object. The engine has only the newest part of the log in memory.
@@ -84,46 +125,26 @@ impl EngineOps {
         &self,
         key: Option<Key>,
         object: &Object,
-        fetch: impl AsyncFnOnce(&Self) -> Result<Base<Value>, OpsError>,
+        fetch: impl AsyncFnOnce() -> Result<Base<Value>, OpsError>,
     ) -> Result<Base<Value>, OpsError> {
         let (cache, began) = (&self.base.cache, self.base.log.applied());
-        let key = key.filter(|_| self.uses_cache());
-        if let Some(written) = key.and_then(|key| self.hit(key, object)) {
-            return Ok(written);
+        let Some(key) = key.filter(|_| self.uses_cache()) else { return Box::pin(fetch()).await };
+        if let Some(base) = cache.get(key, object) {
+            count(&self.base.metrics.cache_hits_total);
+            return Ok(map_value(base, Value::Bytes));
         }
 
-        let without_arena = key.is_some_and(|key| cache.want(key, began) == Landing::Engine);
-        let own = without_arena.then(|| Self::new(Rc::clone(&self.base), Rc::clone(&self.tree)));
-        let base = Box::pin(fetch(own.as_ref().unwrap_or(self))).await?;
-
-        let (Some(key), Base::Value(written)) = (key, &base) else { return Ok(base) };
-        match written {
-            Some(Written { value: Some(landed @ Value::Landed(..)), .. }) => {
-                cache.note_landed(key, landed.len_bytes()); // C5
-            }
-            Some(Written { seq, value }) => {
-                let value = value.as_ref().map(Value::bytes);
-                cache.fill(key, began, object, Some(Written { seq: *seq, value }));
-            }
-            None => cache.fill(key, began, object, None),
+        cache.want(key, began);
+        let base = Box::pin(fetch()).await?;
+        // C5: a storage node of an earlier release lets the stored value of a base land.
+        if !matches!(
+            base,
+            Base::TooOld | Base::Value(Some(Written { value: Some(Value::Landed(..)), .. }))
+        ) {
+            cache.fill(key, began, object, map_value(base.clone(), |value| value.bytes()));
+            self.count_miss();
         }
-        self.count_miss();
         Ok(base)
-    }
-
-    fn hit(&self, key: Key, object: &Object) -> Option<Base<Value>> {
-        let metrics = &self.base.metrics;
-        self.base.cache.with_write(key, object, |written| {
-            count(&metrics.cache_hits_total);
-            Base::Value(written.map(|Written { seq, value }| {
-                if let Some(long) = value.as_ref().filter(|value| value.len() > MESSAGE_MAX_BYTES) {
-                    metrics
-                        .value_bytes_copied_total
-                        .fetch_add(long.len() as u64, Ordering::Relaxed);
-                }
-                Written { seq: *seq, value: value.clone().map(Value::Bytes) }
-            }))
-        })
     }
 
     /// A batch reads each object once. And until an engine has caught up, it may skip trimmed records.
@@ -140,9 +161,21 @@ impl EngineOps {
 /// What a reader at `cursor` gets of a write that may come from the cache.
 fn as_of(base: Base<Value>, cursor: SeqNum) -> Base<Value> {
     match base {
-        Base::Value(Some(written)) if written.seq > cursor && !broken!(CacheIgnoresCursor) => {
+        Base::Value(Some(Written { seq, .. })) | Base::Stored(seq, _)
+            if seq > cursor && !broken!(CacheIgnoresCursor) =>
+        {
             Base::TooOld // C4
         }
-        Base::Value(_) | Base::TooOld => base,
+        Base::Value(_) | Base::Stored(..) | Base::TooOld => base,
+    }
+}
+
+fn map_value<From, To>(base: Base<From>, map: impl FnOnce(From) -> To) -> Base<To> {
+    match base {
+        Base::Value(written) => Base::Value(
+            written.map(|Written { seq, value }| Written { seq, value: value.map(map) }),
+        ),
+        Base::Stored(seq, stored) => Base::Stored(seq, stored),
+        Base::TooOld => Base::TooOld,
     }
 }

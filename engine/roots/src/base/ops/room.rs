@@ -1,7 +1,7 @@
 //! Room for large values that the engine reads from the state store. A storage node writes such a value
 //! directly into memory that the engine names: the value *lands* there. Usually, this is the memory of the
-//! worker whose function reads the value. If there is no worker yet, or too many arenas are locked, the value
-//! lands in the engine's own memory ([`Scratch`]).
+//! worker whose function reads the value. If there is no worker yet, its arena is full, or too many arenas
+//! are locked, the value lands in the engine's own memory ([`Scratch`]).
 //!
 //! [`Scratch`]: crate::base::scratch::Scratch
 
@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use halfmoon_client::{LentMemory, StateError, Value as ReadValue};
+use halfmoon_host::LentBuffer;
 use halfmoon_host::budget::{Account, Charge};
 use halfmoon_host::metrics::{Metrics, count};
 use halfmoon_host::stages::Stage;
 use halfmoon_host::value::{LandedBuffer, Value};
-use halfmoon_host::{LentBuffer, ROOM_WITHIN_NS};
 use halfmoon_protocol::ops::Value as _;
 
 use super::{EngineOps, OpsError};
@@ -36,30 +36,13 @@ impl EngineOps {
     /// Finds room for a value of `len` bytes.
     async fn find_room(&self, len: usize) -> Result<Room, OpsError> {
         let Some(arena) = self.arena.borrow().clone().filter(|arena| arena.admit_landing()) else {
-            if let Some(room) = self.tree.batch_room.get() {
-                let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
-                self.tree.batch_room.set(Some(left));
-            }
-            let (scratch, memory) = (self.base.scratch.borrow(len).await, &self.base.memory);
-            // A wake stores what it has read. Reads are quicker, so they wait for the puts.
-            while !self.tree.has_root && memory.of(Account::CHORES) > memory.max() / CHORES_PART {
-                self.base.executor.sleep(ROOM_PAUSE_NS).await;
-            }
-            return Ok(Room::Own(scratch));
+            return self.find_own_room(len).await;
+        };
+        let lent = arena.lend(len).ok_or(StateError::Unavailable)?;
+        let Ok(LentBuffer { buffer, region, memory }) = lent else {
+            return self.find_own_room(len).await;
         };
 
-        let until_ns = self.base.now_ns() + ROOM_WITHIN_NS;
-        let lent = loop {
-            let lent = arena.lend(len).ok_or(StateError::Unavailable)?;
-            // Other functions in the worker may soon make room.
-            let may_wait = arena.is_shared() && self.base.now_ns() < until_ns;
-            if lent.is_ok() || !may_wait {
-                break lent;
-            }
-            self.base.executor.sleep(ROOM_PAUSE_NS).await;
-        };
-
-        let LentBuffer { buffer, region, memory } = lent.map_err(|_full| OpsError::ArenaFull)?;
         let landed = Rc::new(LandedBuffer::new(arena, buffer, Arc::clone(&memory)));
         let lent = LentMemory {
             region,
@@ -69,6 +52,19 @@ impl EngineOps {
             hold: Rc::clone(&landed) as Rc<dyn Any>,
         };
         Ok(Room::Arena(lent, landed))
+    }
+
+    async fn find_own_room(&self, len: usize) -> Result<Room, OpsError> {
+        if let Some(room) = self.tree.batch_room.get() {
+            let left = room.checked_sub(len).ok_or(OpsError::ArenaFull)?;
+            self.tree.batch_room.set(Some(left));
+        }
+        let (scratch, memory) = (self.base.scratch.borrow(len).await, &self.base.memory);
+        // A wake stores what it has read. Reads are quicker, so they wait for the puts.
+        while !self.tree.has_root && memory.of(Account::CHORES) > memory.max() / CHORES_PART {
+            self.base.executor.sleep(ROOM_PAUSE_NS).await;
+        }
+        Ok(Room::Own(scratch))
     }
 
     /// Reads a value. At first, `read` gets no room, because most values are short. If the value turns out to

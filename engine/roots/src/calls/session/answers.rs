@@ -272,6 +272,7 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::ReadMany { .. }
         | Operation::Scan { .. }
         | Operation::CancelChild { .. }
+        | Operation::WriteAt { .. }
         | Operation::TxnBegin
         | Operation::Call { .. }
         | Operation::CallBegin { .. }
@@ -303,7 +304,9 @@ pub(super) fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> Stri
         | Operation::CallBegin { function, .. }
         | Operation::Spawn { function, .. }
         | Operation::SpawnAt { function, .. } => format!(" of {function}"),
-        Operation::Read { table, key } | Operation::Write { table, key, .. } => {
+        Operation::Read { table, key }
+        | Operation::Write { table, key, .. }
+        | Operation::WriteAt { table, key, .. } => {
             format!(" of {table}/{}", key.escape_ascii())
         }
         Operation::NamedEffectBegin { name } => format!(" named \"{}\"", name.escape_ascii()),

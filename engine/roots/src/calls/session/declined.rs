@@ -75,6 +75,7 @@ const fn asks_again(status: u16) -> bool {
 pub(super) const fn changes_something(operation: &Operation) -> bool {
     match operation {
         Operation::Write { .. }
+        | Operation::WriteAt { .. }
         | Operation::Spawn { .. }
         | Operation::SpawnAt { .. }
         | Operation::CancelChild { .. }

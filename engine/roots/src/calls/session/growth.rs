@@ -21,6 +21,7 @@ impl Session {
         )]
         let bytes = match operation {
             Operation::Write { value: Some(value), .. }
+            | Operation::WriteAt { bytes: value, .. }
             | Operation::Spawn { input: value, .. }
             | Operation::SpawnAt { input: value, .. } => value.len_bytes(),
             _ => return Ok(()),

@@ -40,6 +40,9 @@ impl Session {
                 Box::pin(self.read_many(id, &table, &keys)).await
             }
             Operation::Write { table, key, value } => self.write(id, &table, &key, value).await,
+            Operation::WriteAt { table, key, offset, bytes } => {
+                Box::pin(self.write_at(id, &table, &key, offset, &bytes)).await
+            }
             Operation::TxnBegin => self.begin_transaction(id).await,
             Operation::TxnCommit => {
                 let commit = self.attempt.commit().await?;
@@ -245,6 +248,24 @@ impl Session {
             self.calls.base.meter.write(&spec.name, len_bytes, follows_other, only_after);
         }
         Ok(self.worker.reply(id, &Answer::Done)?)
+    }
+
+    async fn write_at(
+        &mut self,
+        id: u64,
+        table: &str,
+        key: &[u8],
+        offset: u64,
+        bytes: &Value,
+    ) -> Result<(), Unanswered> {
+        count(&self.calls.base.metrics.writes_total);
+        let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        match self.attempt.write_at(&spec, key, offset, &bytes.bytes()).await {
+            Err(Stop::Refused(Refused::NotTransactional)) => self.refuse_plain_table(id, table)?,
+            written => written.map(|()| self.worker.reply(id, &Answer::Done))??,
+        }
+        Ok(())
     }
 
     /// Answers with the value of a secret. That is no step. The journal keeps it sealed (J5).

@@ -125,6 +125,7 @@ impl Steps {
             | Operation::Wait { .. } => None,
             Operation::TxnCommit
             | Operation::TxnAbort
+            | Operation::WriteAt { .. }
             | Operation::Join { .. }
             | Operation::CancelChild { .. }
             | Operation::Fence
@@ -198,7 +199,9 @@ impl Steps {
             return false;
         };
 
-        if let Operation::Write { table, key, .. } = operation {
+        if let Operation::Write { table, key, .. } | Operation::WriteAt { table, key, .. } =
+            operation
+        {
             let before: &[u8] = if writes.is_empty() { b"writes " } else { b", " };
             writes.add(&[before, table.as_bytes(), b"/", key]);
         } else if matches!(operation, Operation::TxnCommit | Operation::TxnAbort) && is_replayed {

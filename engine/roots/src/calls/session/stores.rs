@@ -21,7 +21,7 @@ impl Session {
             Operation::Read { table, .. }
             | Operation::ReadMany { table, .. }
             | Operation::Scan { table, .. } => (table, false),
-            Operation::Write { table, .. } => (table, true),
+            Operation::Write { table, .. } | Operation::WriteAt { table, .. } => (table, true),
             _ => return Ok(()),
         };
         let Some(table) = self.table(table) else { return Ok(()) };

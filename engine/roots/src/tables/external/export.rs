@@ -8,7 +8,7 @@ use std::rc::Rc;
 use futures_util::future::{join_all, join3};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::external::{self, EVICTIONS_MAX};
-use halfmoon_protocol::ops::{Base, Value as _, Written};
+use halfmoon_protocol::ops::{Value as _, Written};
 use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use halfmoon_wire::{SeqNum, broken, scan};
@@ -187,7 +187,7 @@ impl External<'_> {
         let min_folded = if broken!(ExportFromLaggingNode) { SeqNum::ZERO } else { start }; // E1
         let found = ops.base_from(&object, min_folded, SeqNum::MAX).await.map_err(Stop::Ops)?;
 
-        let Base::Value(Some(written)) = found else { return Ok(None) };
+        let Some(written) = external::write_in(ops, &object, found).await? else { return Ok(None) };
         let is_last = last <= Some(written.seq) || broken!(EvictedAfterWrite); // E7
 
         // The adoption has evicted this base. In the new era, it would overwrite a newer row (E11).

@@ -126,6 +126,7 @@ impl TestEngine {
                     Some(Stored::Large(id)) => {
                         all.insert(key.clone(), stored[&((TABLE.to_owned(), key), *id)].clone())
                     }
+                    Some(Stored::Patched(_)) => panic!("only transactions write patches"),
                     None => all.remove(&key),
                 };
             }

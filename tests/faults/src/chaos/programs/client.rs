@@ -84,6 +84,9 @@ impl<'a> Client<'a> {
             } else {
                 let end = if self.dice.one_in(10) { End::Fail } else { End::Succeed };
                 let mut ops = self.dice.ops();
+                if self.dice.one_in(3) {
+                    self.dice.add_changes(&mut ops, self.programs.has_ranges);
+                }
                 if self.programs.has_waits(self.account.namespace) {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);

@@ -69,6 +69,22 @@ impl Dice {
         ops.insert(self.0.index(ops.len() + 1), wait);
     }
 
+    /// Puts small changes of one object among the other operations, and often a long value before them. An
+    /// earlier release has no ranges.
+    pub(super) fn add_changes(&mut self, ops: &mut Vec<Op>, has_ranges: bool) {
+        let book = Object(Table::Transactional, 0);
+        for _ in 0..=self.0.index(3) {
+            let change = |is_range| (book, if is_range { Action::Amend } else { Action::Bump });
+            let body =
+                (0..=self.0.index(2)).map(|_| change(has_ranges && self.one_in(2))).collect();
+            ops.insert(self.0.index(ops.len() + 1), Op::Transaction(body));
+        }
+        if self.one_in(3) {
+            let long = Stamp(self.stamp().0, (32 << 10) + self.0.index(40_000));
+            ops.insert(0, Op::Access((book, Action::Write(long))));
+        }
+    }
+
     /// Operations that only read.
     pub(super) fn reads(&mut self) -> Vec<Op> {
         self.list(|dice| Op::Access((dice.object(0..KEYS), Action::Read)))

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_programs::{Access, Action, End, Object, Op, Program, Stamp, Table, bumped};
+use halfmoon_programs::{Access, Action, End, Object, Op, Program, Stamp, Table};
 
 /// The state of one client.
 #[derive(Clone, Default)]
@@ -58,7 +58,7 @@ impl Model {
         let mut values = Vec::new();
         for (object, action) in accesses.iter().copied() {
             let old = self.objects.get(&object).copied();
-            if matches!(action, Action::Read | Action::Bump) {
+            if matches!(action, Action::Read | Action::Bump | Action::Amend) {
                 self.read_bytes += old.map_or(0, |Stamp(_, len)| len);
                 values.extend((object.0 != Table::Unlogged).then_some(old));
             }
@@ -66,7 +66,7 @@ impl Model {
                 Action::Read => None,
                 Action::Write(stamp) => self.objects.insert(object, stamp),
                 Action::Delete => self.objects.remove(&object),
-                Action::Bump => self.objects.insert(object, bumped(old)),
+                Action::Bump | Action::Amend => self.objects.insert(object, action.after(old)),
             };
         }
         values
