@@ -181,7 +181,9 @@ impl Operations {
 
     fn write_draft_in_transaction(&self, table: Text, key: Bytes, draft: &Draft) -> PyResult<Step> {
         let draft = draft.take()?;
-        self.0.get().begin(async move |mut it| it.write_draft_in_transaction(&table, &key, draft).await)
+        self.0
+            .get()
+            .begin(async move |mut it| it.write_draft_in_transaction(&table, &key, draft).await)
     }
 
     /// The step's result is false if the body has to run again.

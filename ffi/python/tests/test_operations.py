@@ -151,7 +151,7 @@ async def write_range_in_json(ctx: hm.AsyncCtx) -> None:
     async def write(txn: hm.AsyncTxn) -> None:
         await txn.write_at(books, "first", 0, b"kept?")
         with pytest.raises(TypeError, match="needs a table of bytes"):
-            await txn.write_at(hm.Table("seats", int), "k", 0, b"1")  # type: ignore[arg-type]
+            await txn.write_at(hm.Table("seats", int), "k", 0, b"1")
 
     await ctx.transaction(write)
 
@@ -259,13 +259,13 @@ def test_a_transaction_reads_in_place_and_writes_drafts_and_ranges(engine: hm.te
     assert engine.call_with_crashes(add_at, 7) == 1.5
     with pytest.raises(hm.Fail, match="but the value has only 65544 bytes"):
         engine.call(add_at, 2**14)
-    assert len(engine.get(books, "array") or b"") == 2**16 + 8
+    assert len(engine.read(books, "array") or b"") == 2**16 + 8
 
 
 def test_a_range_in_a_table_of_json_is_refused_and_nothing_commits(engine: hm.testing.Engine) -> None:
-    with pytest.raises(hm.Fail):
+    with pytest.raises(hm.Parked, match="needs a table of bytes"):
         engine.call(write_range_in_json, None)
-    assert engine.get(books, "first") is None
+    assert engine.read(books, "first") is None
 
 
 def test_a_promise_is_resolved_expires_or_is_cancelled(engine: hm.testing.Engine) -> None:
