@@ -642,8 +642,9 @@ impl Figures for Measured {
         let mut lines: Vec<String> = self.compared().filter_map(compare_with_best).collect();
         if let Some(floor_ms) = self.floor_ms {
             lines.push(format!(
-                "Halfmoon keeps three copies of each record, and the others one. The floor is the least that \
-                 an append with three copies can take here: three delays and one flush, {} ms.",
+                "Halfmoon keeps three copies of each record, and a system without standbys one. The floor \
+                 is the least that an append with three copies can take here: three delays and one flush, \
+                 {} ms.",
                 digits(floor_ms)
             ));
         }
