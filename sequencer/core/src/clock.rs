@@ -11,6 +11,7 @@
 //! - T4. An epoch opens once a quorum backs a time. Otherwise, it goes on from the earliest time that a
 //!   member has kept of earlier epochs. If all have restarted, it waits a little for agreement, then takes
 //!   the earliest of their clocks. Without agreement, it never begins before the last record.
+//! - T5. A new cluster has no record to go by. So it waits longer for a member that may settle the time.
 
 use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
 use halfmoon_wire::{NodeId, broken};
@@ -24,6 +25,9 @@ const COUNTS_FOR_NS: u64 = 2_000_000_000;
 /// How long an epoch waits for agreement if no member knows the time of the log, in ns (T4). Nodes that start
 /// together have connected by then.
 const OPENING_WAIT_NS: u64 = 2_000_000_000;
+
+/// The same wait for a new cluster, while a member has not answered (T5).
+const FIRST_OPENING_WAIT_NS: u64 = 30_000_000_000;
 
 /// The time on two clocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -160,8 +164,8 @@ impl LogClock {
         if backed.is_some() { Agreement::Found } else { Agreement::Missing }
     }
 
-    /// Whether the epoch may open (T4). Call this again and again until it may.
-    pub fn may_open(&mut self, now: Now) -> bool {
+    /// Whether the epoch may open (T4, T5). Call this again and again until it may.
+    pub fn may_open(&mut self, now: Now, is_log_empty: bool) -> bool {
         if self.set_to.is_some() {
             return true;
         }
@@ -169,7 +173,10 @@ impl LogClock {
             return false;
         }
         let since_ns = *self.waits_since_ns.get_or_insert(now.mono_ns);
-        self.kept_ns(now.mono_ns).is_some() || now.mono_ns - since_ns >= OPENING_WAIT_NS
+        let lacks_member = self.members.iter().any(|member| member.reading.is_none());
+        let waits_longer = is_log_empty && lacks_member && !broken!(NewClusterGuessesTime);
+        let wait_ns = if waits_longer { FIRST_OPENING_WAIT_NS } else { OPENING_WAIT_NS };
+        self.kept_ns(now.mono_ns).is_some() || now.mono_ns - since_ns >= wait_ns
     }
 
     /// The time of the opening record, after a record with the timestamp `last_ns` (T4).

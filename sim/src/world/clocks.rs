@@ -151,13 +151,20 @@ impl World {
         }
     }
 
+    /// Whether the right clocks may be a bare quorum, and the log is still empty. None of them may go wrong or
+    /// be lost then: without agreement, the first record could have any time.
+    pub(super) fn needs_all_clocks(&self) -> bool {
+        self.plan.clocks == Clocks::SomeWrong && self.work.history().borrow().end() == SeqNum::ZERO
+    }
+
     /// Does to the clocks what the plan allows.
     pub(super) fn disturb_clock(&mut self) {
+        if self.needs_all_clocks() {
+            return;
+        }
         let (clocks, now) = (&mut self.clocks, self.env.now());
         match self.plan.clocks {
             Clocks::Right => {}
-            // Without agreement, the first record could have any time.
-            Clocks::SomeWrong if self.work.history().borrow().end() == SeqNum::ZERO => {}
             Clocks::SomeWrong => {
                 let index = clocks.random.index(clocks.machines.len());
                 clocks.disturb(index, now);

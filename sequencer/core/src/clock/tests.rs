@@ -63,7 +63,7 @@ impl Cluster {
     /// Opens the epoch a day after the last record, if it may. Returns the error of its time.
     fn open(&mut self) -> Option<i64> {
         let now = self.now();
-        self.clock.may_open(now).then(|| self.clock.open(now, BEGIN_NS - DAY as u64))?;
+        self.clock.may_open(now, false).then(|| self.clock.open(now, BEGIN_NS - DAY as u64))?;
         self.error_ns()
     }
 }
@@ -182,6 +182,25 @@ fn after_a_restart_without_agreement_the_earliest_clock_counts_or_else_the_last_
 }
 
 #[test]
+fn a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member() {
+    for is_member_late in [true, false] {
+        let mut cluster = Cluster::new(&[-2 * DAY, 0, 0], 0);
+        cluster.read(&[0, 1], 0, 0);
+        for passed_ns in [0, FIRST_OPENING_WAIT_NS - 1] {
+            cluster.mono_ns += passed_ns;
+            assert!(!cluster.clock.may_open(cluster.now(), true));
+        }
+
+        cluster.mono_ns += 1;
+        if is_member_late {
+            cluster.read_all();
+            assert_eq!(cluster.error_ns(), Some(0));
+        }
+        assert!(cluster.clock.may_open(cluster.now(), true));
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     let model = the_log_stays_within_a_second_of_the_true_time_while_most_members_have_it;
     let kept = without_agreement_an_epoch_goes_on_from_the_time_that_the_members_have_kept;
@@ -192,5 +211,9 @@ fn each_planted_bug_is_found() {
         ("MedianWithoutAgreement", without_agreement_the_time_runs_on_by_the_monotonic_clock),
         ("KeptTimeIgnored", kept),
         ("OpensByOwnClock", kept),
+        (
+            "NewClusterGuessesTime",
+            a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member,
+        ),
     ]);
 }

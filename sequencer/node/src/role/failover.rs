@@ -90,11 +90,11 @@ impl Core {
     pub(super) fn recover(&mut self, now: Now) {
         self.read_log(now);
         let is_too_early = self.opens_at_ns(now).is_none_or(|at_ns| at_ns > now.mono_ns);
-        if is_too_early || !self.clocks.log.may_open(now) {
+        let Stage::Recovering(recovery) = &mut self.stage else { return };
+        if is_too_early || !self.clocks.log.may_open(now, recovery.epoch_count() == Some(0)) {
             return;
         }
 
-        let Stage::Recovering(recovery) = &mut self.stage else { return };
         if let Some(recovered) = recovery.open(|last_ns| self.clocks.log.open(now, last_ns)) {
             (self.pending_read, self.opens_at_ns) = (None, None);
             self.open(now, recovered);
