@@ -541,10 +541,10 @@ fn patches() -> Vec<Scenario> {
         .collected(),
         case(
             "patches: before a checkpoint",
-            &[&[Write(S, 1), Write(A, 1), mark(9), Write(A, 2), Read(S)]],
+            &[&[Write(S, 1), Write(A, 1), mark(9), mark(8), Write(A, 2), Read(S)]],
             &[root(0, true, &[When::AtOnce, When::Init(root_id(0))])],
         )
-        .checkpoints(1, 3),
+        .checkpoints(1, 4),
     ];
     all.map(Scenario::with_books).into()
 }
