@@ -151,8 +151,8 @@ impl World {
         }
     }
 
-    /// Whether the right clocks may be a bare quorum, and the log is still empty. None of them may go wrong or
-    /// be lost then: without agreement, the first record could have any time.
+    /// Whether the right clocks may be a bare quorum, and the log is still empty. None of them may go wrong
+    /// or be lost then: without agreement, the first record could have any time.
     pub(super) fn needs_all_clocks(&self) -> bool {
         self.plan.clocks == Clocks::SomeWrong && self.work.history().borrow().end() == SeqNum::ZERO
     }
