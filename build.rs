@@ -1,23 +1,25 @@
-//! Lists the sources of the Rust SDK. The command carries them for `halfmoon new`.
+//! Lists the sources of the SDKs for Rust and C. The command carries them for `halfmoon new`.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
 /// The crates that users depend on, and those that these need.
-const CRATES: [&str; 8] = [
+const CRATES: [&str; 10] = [
+    "ffi/c",
     "ffi/sdk",
     "ffi/postgres",
     "engine/api",
     "ffi/channel",
+    "ffi/crash",
     "transport/api",
     "transport/postgres",
     "transport/tls",
     "transport/wire",
 ];
 /// No build of a library reads these folders.
-const LEFT_OUT: [&str; 5] = ["benches", "examples", "target", "testdata", "tests"];
-const EXTENSIONS: [&str; 4] = ["json", "rs", "sql", "toml"];
+const LEFT_OUT: [&str; 6] = ["benches", "examples", "target", "template", "testdata", "tests"];
+const EXTENSIONS: [&str; 7] = ["h", "hpp", "json", "rs", "sql", "toml", "txt"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut files = Vec::from(["Cargo.toml", "LICENSE-APACHE", "LICENSE-MIT"].map(PathBuf::from));

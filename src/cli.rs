@@ -298,8 +298,8 @@ pub(crate) struct Verify {
 
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// The program to keep deployed: a file of Python, a directory with pyproject.toml or Cargo.toml, or an
-    /// executable or a bundle that you build yourself.
+    /// The program to keep deployed: a file of Python, a directory with pyproject.toml, Cargo.toml or
+    /// CMakeLists.txt, or an executable or a bundle that you build yourself.
     #[arg(value_name = "FILE_OR_PROJECT", value_parser = paths::path())]
     pub(crate) program: Option<PathBuf>,
 

@@ -49,6 +49,11 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE", conflicts_with = "input", value_parser = paths::path())]
     inputs: Option<PathBuf>,
 
+    /// A file whose bytes are one input, such as a struct. May be given several times, and calls take the
+    /// files in turn.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["input", "inputs"], value_parser = paths::path())]
+    binary: Vec<PathBuf>,
+
     #[command(flatten)]
     options: Options,
 
@@ -132,7 +137,8 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     say(format!("These are real calls: whatever {function} writes, sends or pays really happens."));
     let inputs = Arc::new(match &arguments.inputs {
         Some(file) => Inputs::read(file)?,
-        None => Inputs::of_pattern(&arguments.input)?,
+        None if arguments.binary.is_empty() => Inputs::of_pattern(&arguments.input)?,
+        None => Inputs::read_binary(&arguments.binary)?,
     });
 
     let measure = |clusters: Vec<Arc<dyn Cluster>>| {

@@ -17,6 +17,14 @@ pub(crate) struct New {
     #[arg(long, conflicts_with = "sdk")]
     pub(crate) python: bool,
 
+    /// Write them in C, and build them with CMake.
+    #[arg(long, conflicts_with_all = ["sdk", "python"])]
+    pub(crate) c: bool,
+
+    /// Write them in C++, and build them with CMake.
+    #[arg(long, conflicts_with_all = ["sdk", "python", "c"])]
+    pub(crate) cpp: bool,
+
     /// A git URL of Halfmoon, a clone, or another project whose copy of the SDK this one shares [default: the
     /// project or its workspace gets a copy].
     #[arg(long, value_parser = paths::path())]

@@ -1,6 +1,7 @@
 //! `halfmoon dev`: runs a whole cluster on this machine, and keeps a program deployed in it.
 
 mod cargo;
+mod cmake;
 mod follow;
 mod reload;
 mod watch;

@@ -1,5 +1,6 @@
 //! `halfmoon new`: makes a project with a function, a test and a README.
 
+mod c;
 mod sdk;
 
 use std::fs;
@@ -29,7 +30,12 @@ pub(crate) fn run(options: &New) -> anyhow::Result<ExitCode> {
     );
     ensure!(!TAKEN_NAMES.contains(&name), "a program cannot have the name {name}");
 
-    let files = if options.python { in_python(name) } else { in_rust(name, options)? };
+    let files = match options {
+        New { python: true, .. } => in_python(name),
+        New { c: true, .. } => c::project(name, &c::C)?,
+        New { cpp: true, .. } => c::project(name, &c::CPP)?,
+        _ => in_rust(name, options)?,
+    };
     let is_empty = fs::read_dir(directory).map_or(true, |mut entries| entries.next().is_none());
     ensure!(is_empty, "{} has files already", directory.display());
     for (file, text) in files {

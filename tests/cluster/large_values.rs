@@ -3,13 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::path::Path;
 
 use halfmoon_api::objects::Object;
 use serde_json::json;
 
 use crate::backup::{backup, restore};
+use crate::native::{compile, has_programs};
 use crate::sleepers::run;
-use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
+use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, skip, text};
 
 /// A metric of the first engine.
 async fn metric(dev: &Dev, name: &str) -> u64 {
@@ -74,10 +76,26 @@ fn assert_book(dev: &Dev, model: &Model) {
 
 #[test]
 fn a_book_equals_its_model_after_orders_at_two_engines_a_kill_and_a_restore() {
+    keep_a_book(&example("order_book"));
+}
+
+#[test]
+fn so_does_a_book_in_cpp() {
+    const NAME: &str = "the order book in C++";
+    if !Path::new("/usr/include/nlohmann/json.hpp").exists() {
+        return skip(NAME, "install nlohmann-json3-dev");
+    }
+    if has_programs(NAME, &["c++"]) {
+        let flags = ["-std=c++17", "-Wall", "-Wextra", "-Werror"];
+        keep_a_book(&compile("c++", "examples/order_book.cpp", &flags, &Scratch::new()));
+    }
+}
+
+fn keep_a_book(program: &str) {
     let (scratch, mut model) = (Scratch::new(), Model::new());
     let (data, archive) = (scratch.path("data"), scratch.path("backup"));
     let dev = Dev::start_with(&data, &["--engines", "2"]);
-    dev.deploy(&example("order_book"));
+    dev.deploy(program);
     block_on(dev.result("open", &json!("B"), None));
     enter_orders(&dev, &mut model, 0..300);
     let copied = block_on(metric(&dev, "halfmoon_value_bytes_copied_total"));

@@ -27,6 +27,7 @@ mod members;
 mod metadata;
 #[cfg(feature = "mongodb")]
 mod mongo;
+mod native;
 mod objects;
 mod older_engine;
 mod orders;

@@ -108,6 +108,18 @@ fn the_page_shows_text_as_text_and_acts_with_the_rights_of_its_token() {
         look_at_every_view(&browser);
     }
 
+    // A struct of small numbers is valid UTF-8.
+    let structs = scratch.path("structs.jsonl");
+    let lines = [r#"{"key":"z1","base64":"BwAAAA=="}"#, r#"{"key":"z2","base64":"/0E="}"#];
+    std::fs::write(&structs, lines.join("\n")).unwrap();
+    run(&["table", "import", "notes", structs.to_str().unwrap()]);
+    browser.open(&format!("{page}#table?name=notes&key=z2"));
+    check(&browser, "td", "07 00 00 00");
+    check(&browser, "pre", "ff 41");
+    let started = run(&["invoke", "refuse", "a\u{1}", "--async"]);
+    browser.open(&format!("{page}#call?id={}", started.split_whitespace().last().unwrap()));
+    check(&browser, "pre", "61 01");
+
     browser.click("nav a", "Calls");
     browser.enter("input[name=function]", MARKUP);
     check(&browser, "main:not(:has(table))", "");

@@ -60,6 +60,7 @@ fn a_worker_that_always_crashes_is_given_up_and_its_caller_is_told() {
     let mut unruly = Unruly::start(&scratch);
     let message = expect_error(&unruly.dev, &["crash"]);
     assert!(message.contains("SIGABRT") && message.contains("no effect"), "{message}");
+    assert!(message.contains("in unruly::crash"), "{message}");
     unruly.check_others();
 }
 

@@ -1,7 +1,7 @@
 //! `cargo xtask deb`: packages for Debian and Ubuntu, and an archive for other systems.
 //!
 //! The package `halfmoon` has the program and what an operator needs, and `halfmoon-dev` has what functions
-//! in C need. The archive has all of it.
+//! in C and C++ need. The archive has all of it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -144,20 +144,29 @@ impl Packages {
         Ok(fs::remove_dir_all(generated)?)
     }
 
-    /// Packs the library for functions in C, with its header.
+    /// Packs the library for functions in C and C++, with its headers, and files for pkg-config and CMake.
     fn pack_library(&self, library: &Path) -> anyhow::Result<PathBuf> {
         let tree = self.folder.join("halfmoon-dev");
         install("644", library, &tree.join("usr/lib/libhalfmoon_c.a"))?;
-        let header = root().join("ffi/c/include/halfmoon.h");
-        install("644", &header, &tree.join("usr/include/halfmoon.h"))?;
+        for header in ["halfmoon.h", "halfmoon.hpp"] {
+            let from = root().join("ffi/c/include").join(header);
+            install("644", &from, &tree.join("usr/include").join(header))?;
+        }
 
-        let template = fs::read_to_string(root().join("deploy/package/halfmoon.pc"))?;
-        let file = self.folder.join("halfmoon.pc");
-        fs::write(&file, template.replace("VERSION", &self.version))?;
-        install("644", &file, &tree.join("usr/lib/pkgconfig/halfmoon.pc"))?;
-        fs::remove_file(file)?;
+        for (folder, name, version) in [
+            ("pkgconfig", "halfmoon.pc", &*self.version),
+            ("cmake/Halfmoon", "HalfmoonConfig.cmake", ""),
+            // CMake takes only numbers.
+            ("cmake/Halfmoon", "HalfmoonConfigVersion.cmake", env!("CARGO_PKG_VERSION")),
+        ] {
+            let template = fs::read_to_string(root().join("deploy/package").join(name))?;
+            let file = self.folder.join(name);
+            fs::write(&file, template.replace("@VERSION@", version))?;
+            install("644", &file, &tree.join("usr/lib").join(folder).join(name))?;
+            fs::remove_file(file)?;
+        }
 
-        let text = "Header and static library for functions in C";
+        let text = "Headers and static library for functions in C and C++";
         let fields = format!("Section: libdevel\nDepends: libc6-dev\nDescription: {text}\n");
         self.add_licences("halfmoon-dev", "ffi/c")?;
         self.pack_tree("halfmoon-dev", &fields, &[])

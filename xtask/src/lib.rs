@@ -8,6 +8,7 @@
 
 mod bindings;
 pub mod build;
+mod c;
 mod ci;
 mod cluster;
 mod compare;

@@ -6,7 +6,7 @@ use std::time::Instant;
 use self::Suite::{AllTests, Ci, CiAll, QuickTests};
 use crate::run::{Tally, side_by_side};
 use crate::{
-    bindings, build, ci, cost, faults, hosts, mongodb, page, python, sim, site, test, tidy,
+    bindings, build, c, ci, cost, faults, hosts, mongodb, page, python, sim, site, test, tidy,
 };
 
 /// The nice value of a process that runs only if no other one wants to.
@@ -71,6 +71,7 @@ const IN_IDLE_TIME: &[Stage] = &[
     Stage(Ci, "clippy", ci::clippy),
     Stage(Ci, "ansible-lint", hosts::lint),
     Stage(Ci, "eslint and tsc", page::lint),
+    Stage(Ci, "clang-tidy", c::lint),
     Stage(Ci, "bindings", bindings::check),
     Stage(Ci, "sim", sim::short),
     Stage(Ci, "cost", cost::run),

@@ -20,7 +20,7 @@ use crate::run::{self, Tally};
 /// A file of the repository.
 pub(crate) struct TextFile {
     /// The file's path, from the root of the workspace.
-    path: String,
+    pub(crate) path: String,
     text: String,
 }
 

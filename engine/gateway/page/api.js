@@ -45,21 +45,22 @@ export class Refusal extends Error {
 async function exchange(method, path, query, content) {
   const headers = { ...content?.headers, ...(token.get() && { authorization: `Bearer ${token.get()}` }) };
   const [body, signal] = [content?.body, AbortSignal.timeout(TIMEOUT_MS)];
-  let answer, text;
+  let answer, bytes;
   try {
     answer = await fetch(`${path}?${queryOf(query)}`, { method, headers, body, signal, cache: "no-store" });
-    text = await answer.text();
+    bytes = new Uint8Array(await answer.arrayBuffer());
   } catch {
     const unknown = method === "POST" ? " It may have done what you asked for." : "";
     throw new Refusal(null, `The engine does not answer.${unknown}`);
   }
 
+  const text = new TextDecoder().decode(bytes);
   // An error of a proxy is not JSON.
   const isJson = answer.headers.get("content-type") === "application/json";
   const error = !answer.ok && isJson ? JSON.parse(text).error : undefined;
   const why = error?.message ?? `The answer has the status ${answer.status}.`;
   const refusal = answer.ok ? null : new Refusal(answer.status, why, error?.code);
-  return { text, refusal, call: answer.headers.get("halfmoon-instance") };
+  return { text, bytes, refusal, call: answer.headers.get("halfmoon-instance") };
 }
 
 /**
@@ -73,6 +74,17 @@ export async function send(method, path, query = {}, content) {
   const { text, refusal } = await exchange(method, path, query, content);
   if (refusal) throw refusal;
   return text;
+}
+
+/**
+ * Gets the bytes of an answer.
+ * @param {string} path
+ * @param {Query} query
+ */
+export async function getBytes(path, query) {
+  const { bytes, refusal } = await exchange("GET", path, query);
+  if (refusal) throw refusal;
+  return bytes;
 }
 
 /**

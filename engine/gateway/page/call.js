@@ -124,12 +124,13 @@ const sideBySide = (...parts) => nodes(parts).length > 0 && columns(...parts);
 function input({ input, input_text: text, input_bytes: bytes, input_len: length }) {
   if (input === undefined && !text && !bytes) return null;
   const cut = length && remark(`This is the beginning of ${size(length)}.`);
-  return section("Input", element("pre", {}, data(input, text, 2)), cut);
+  return section("Input", element("pre", {}, data(input, text, bytes, 2)), cut);
 }
 
 /** @param {Schemas["Invocation"]} call */
-function result({ result, result_text: text }) {
-  return section("Result", text === "" ? remark("It is empty.") : element("pre", {}, data(result, text, 2)));
+function result({ result, result_text: text, result_bytes: bytes }) {
+  const shown = text === "" ? remark("It is empty.") : element("pre", {}, data(result, text, bytes, 2));
+  return section("Result", shown);
 }
 
 /** @type {(history: Schemas["History"], state: string) => import("./dom.js").Child[]} */

@@ -3,6 +3,9 @@
 /** The most characters of a value in a cell of a table. */
 const PREVIEW_MAX_CHARACTERS = 160;
 
+/** The most bytes that are shown in hex. */
+const HEX_MAX_BYTES = 16 * 1024;
+
 /** @type {[unit: string, ms: number][]} */
 const TIME_UNITS = [["d", 86_400_000], ["h", 3_600_000], ["min", 60_000], ["s", 1000]];
 
@@ -70,11 +73,33 @@ export function preview(text) {
 }
 
 /**
- * Shows users' data, which an answer has as JSON, as text, or as neither.
+ * Shows bytes as text if they are that, and otherwise in hex. A struct of small numbers is valid UTF-8, so
+ * control characters count, too.
+ * @param {Uint8Array} bytes
+ */
+export function textOrHex(bytes) {
+  const isControl = (/** @type {number} */ byte) => byte === 127 || (byte < 32 && ![9, 10, 13].includes(byte));
+  try {
+    if (!bytes.some(isControl)) return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    // The bytes are not UTF-8.
+  }
+  const pairs = Array.from(bytes.subarray(0, HEX_MAX_BYTES), (byte) => byte.toString(16).padStart(2, "0"));
+  const lines = pairs.join(" ").replace(/(.{47}) /g, "$1\n");
+  return `${size(bytes.length)} in hex:\n${lines}${bytes.length > HEX_MAX_BYTES ? " …" : ""}`;
+}
+
+/** @param {string} digits */
+export const fromBase64 = (digits) => Uint8Array.from(atob(digits), (letter) => letter.charCodeAt(0));
+
+/**
+ * Shows users' data, which an answer has as JSON, as text, or as bytes.
  * @param {unknown} json
  * @param {string | null | undefined} text
+ * @param {ArrayLike<number> | null | undefined} bytes
  * @param {number} [indent]
  */
-export function data(json, text, indent) {
-  return json === undefined ? (text ?? "(bytes that are not text)") : JSON.stringify(json, null, indent);
+export function data(json, text, bytes, indent) {
+  if (json !== undefined) return JSON.stringify(json, null, indent);
+  return textOrHex(bytes ? Uint8Array.from(bytes) : new TextEncoder().encode(text ?? ""));
 }

@@ -1,9 +1,9 @@
 // The views of tables: all of them, and the objects of one.
 
-import { Refusal, get, optional, send, tablePath } from "./api.js";
+import { Refusal, get, getBytes, optional, tablePath } from "./api.js";
 import { address, badge, code, element, facts, field, form, heading } from "./dom.js";
 import { link, remark, section, table } from "./dom.js";
-import { count, data, duration, preview, size } from "./format.js";
+import { count, data, duration, fromBase64, preview, size, textOrHex } from "./format.js";
 
 /** @typedef {import("./api.js").Schemas} Schemas */
 
@@ -57,14 +57,15 @@ export async function objects(parameters) {
   const [all, page, value] = await Promise.all([
     optional(get("Tables", "v1/tables")),
     get("Page", `${tablePath(name)}/scan`, { ...place, limit: String(PAGE_OBJECTS) }),
-    key === null ? null : optional(send("GET", `${tablePath(name)}/get`, { key })),
+    key === null ? null : optional(getBytes(`${tablePath(name)}/get`, { key })),
   ]);
 
   const declared = all instanceof Refusal ? undefined : all.tables.find((of) => of.name === name);
   const keyLink = (/** @type {string} */ key) => link(address("table", { name, ...place, key }), code(key));
+  const ofBase64 = (/** @type {string} */ digits) => code(preview(textOrHex(fromBase64(digits))));
   const rows = table(page.objects, page.next ? "This page is empty." : "There is no such object.", [
-    ["Key", (of) => (typeof of.key === "string" ? keyLink(of.key) : `${of.key_base64} (Base64)`), "long"],
-    ["Value", (of) => code(preview(data(of.value, of.text))), "long"],
+    ["Key", (of) => (typeof of.key === "string" ? keyLink(of.key) : ofBase64(of.key_base64 ?? "")), "long"],
+    ["Value", (of) => (of.base64 ? ofBase64(of.base64) : code(preview(data(of.value, of.text, null)))), "long"],
   ]);
   const next = page.next && link(address("table", { name, ...place, after: page.next }), "Next page");
   const ownName = element("input", { type: "hidden", name: "name", value: name });
@@ -92,8 +93,9 @@ function about(of) {
   });
 }
 
-/** @param {string} value */
-function whole(value) {
+/** @param {Uint8Array} bytes */
+function whole(bytes) {
+  const value = textOrHex(bytes);
   const rest = value.length > VALUE_MAX_CHARACTERS ? "\n… `halfmoon table get` shows all of it." : "";
   return element("pre", {}, value.slice(0, VALUE_MAX_CHARACTERS), rest);
 }

@@ -9,13 +9,15 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use halfmoon_registry::manifest::{DEPLOY_MAX_BYTES, Manifest};
+use halfmoon_channel::manifest::{self, PRINTED_MAX_BYTES};
+use halfmoon_registry::manifest::Manifest;
 use halfmoon_registry::variables::{self, Variables};
 use halfmoon_sandbox::{Options, Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::bundles::{self, Runnable, Runtimes};
 use crate::own_time::OwnTime;
+use crate::spawner::LEAKS_VARIABLE;
 use crate::{binaries, descendants};
 
 /// The environment variable that makes a function binary print its manifest and exit.
@@ -128,20 +130,21 @@ pub fn lane_version_for(
 
 /// The environment in which a program describes itself. Its functions and tables may depend on its variables.
 fn environment(variables: Variables) -> Vec<(OsString, OsString)> {
-    let all = variables.into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
+    let mut all = variables;
+    all.entry(LEAKS_VARIABLE.0.into()).or_insert(LEAKS_VARIABLE.1.into());
+    let all = all.into_iter().chain([(DESCRIBE_ENV.into(), "1".into())]);
     all.map(|(name, value)| (name.into(), value.into())).collect()
 }
 
-/// Waits for a process that describes itself, and returns its output.
+/// Waits for a process that describes itself. Returns its manifest, or else all of its output.
 fn collect(
     process: &Process,
     output: OwnedFd,
     errors: JoinHandle<Vec<u8>>,
     within: Duration,
 ) -> Result<Vec<u8>, ReadManifestError> {
-    // A manifest that is too long is cut one byte past the limit. So it is still too long, and is refused
-    // later.
-    let output = read_on_thread(output, DEPLOY_MAX_BYTES as u64 + 1);
+    // A manifest that is cut here is still too long, and is refused later.
+    let output = read_on_thread(output, PRINTED_MAX_BYTES as u64);
 
     let ended = wait_for_end(process, within);
     // Processes that the binary has started would keep its pipes open.
@@ -156,7 +159,7 @@ fn collect(
         let stderr = String::from_utf8_lossy(&errors).trim().to_owned();
         return Err(ReadManifestError::Failed { status, stderr });
     }
-    Ok(output)
+    Ok(manifest::find(&output).unwrap_or(&output).to_vec())
 }
 
 /// Waits for the end of the process, unless that takes too long.

@@ -42,6 +42,9 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Gives the threads of a Rust program 8 MiB of stack, unless it chooses a size. Older SDKs do not choose one
 /// for async functions, which would get a quarter of the stack of other functions.
 const STACK_VARIABLE: (&str, &str) = ("RUST_MIN_STACK", "8388608");
+/// A build with AddressSanitizer looks for leaks at its end. That needs ptrace, which the sandbox refuses, and
+/// so the program would fail.
+pub(crate) const LEAKS_VARIABLE: (&str, &str) = ("LSAN_OPTIONS", "detect_leaks=0");
 /// Variables that workers get from the engine's own environment.
 const INHERITED_VARIABLES: [&str; 6] =
     ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", "HALFMOON_SPIN"];
@@ -346,8 +349,9 @@ impl SpawnerThread {
         label: Label,
         within: Duration,
     ) -> io::Result<Child> {
-        let mut environment: Vec<(OsString, OsString)> =
-            vec![(STACK_VARIABLE.0.into(), STACK_VARIABLE.1.into())];
+        let mut environment: Vec<(OsString, OsString)> = [STACK_VARIABLE, LEAKS_VARIABLE]
+            .map(|(name, value)| (name.into(), value.into()))
+            .into();
         for name in INHERITED_VARIABLES {
             if let Some(value) = std::env::var_os(name) {
                 environment.push((name.into(), value));
@@ -395,9 +399,10 @@ impl SpawnerThread {
     fn look_after_children(&mut self) {
         let mut ended = Vec::new();
         for (id, child) in &mut self.children {
-            ended.extend(child.reap().map(|how| (*id, how)));
+            let how = child.reap();
             // This comes second, so that the last lines of a process are read, too.
             child.outputs.read();
+            ended.extend(how.map(|how| (*id, child.outputs.with_summary(how))));
         }
 
         for (id, how) in ended {

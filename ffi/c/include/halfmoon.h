@@ -17,6 +17,10 @@
  *
  * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
+ *
+ * An engine runs your program in several processes, and each of them serves many invocations. So a
+ * global variable has what earlier invocations have left there, and is lost at any time. Keep only
+ * caches and connections in it.
  */
 #ifndef HALFMOON_H
 #define HALFMOON_H
@@ -77,7 +81,8 @@ extern "C" {
 /* The system chooses the protocol that leaves fewer bytes in the log. */
 #define HM_PROTOCOL_AUTO_SPACE 5
 
-/* An app: the functions and tables of a program. */
+/* An app: the functions and tables of a program. If an hm_app_ function returns HM_INVALID, it has
+ * printed why on standard error. */
 typedef struct hm_app hm_app;
 
 /* The settings of a function. Zero lets the engine choose. */
@@ -92,17 +97,14 @@ typedef struct hm_options {
     bool read_only;
 } hm_options;
 
-/* The handle for all operations of a function. Valid until the function returns. */
-typedef struct hm_ctx hm_ctx;
-
-/* The handle for the body of a transaction. Valid until the body returns. */
-typedef struct hm_txn hm_txn;
-
 /* A value that came from the engine. Free it with hm_value_free. */
 typedef struct hm_value hm_value;
 
 /* Memory in which a function builds a value. Write it, or free it with hm_draft_free. */
 typedef struct hm_draft hm_draft;
+
+/* The handle for all operations of a function. Valid until the function returns. */
+typedef struct hm_ctx hm_ctx;
 
 /* Some keys of a table: see hm_scan. */
 typedef struct hm_page hm_page;
@@ -127,13 +129,18 @@ typedef struct hm_until {
     const hm_pending *ended;
 } hm_until;
 
+/* The handle for the body of a transaction. Valid until the body returns. */
+typedef struct hm_txn hm_txn;
+
+/* An engine in memory, for tests. It refuses what a cluster refuses. Functions run on other threads of
+ * this process, so they all have the same global variables. Free it with hm_test_free. */
+typedef struct hm_test hm_test;
+
 /* A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
  * its error with hm_fail, and returns HM_FAILED. If an operation has failed and the function cannot
- * go on, it returns the status of that operation. */
+ * go on, it returns the status of that operation. `input` begins at a multiple of 64 bytes, and is
+ * valid until the function returns. Never write to it. */
 typedef int32_t (*hm_function)(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user);
-
-/* The body of a transaction. HM_OK commits, any other status drops its writes. It may run again. */
-typedef int32_t (*hm_body)(hm_txn *txn, void *user);
 
 /* Does something to the world outside, and puts its result into `output`. */
 typedef void (*hm_effect)(hm_output *output, void *user);
@@ -141,6 +148,9 @@ typedef void (*hm_effect)(hm_output *output, void *user);
 /* Does something to the world outside. With HM_OK, `output` has the result. Any other status means
  * that it cannot be done now, and `output` may have a text that says why. */
 typedef int32_t (*hm_try_effect)(hm_output *output, void *user);
+
+/* The body of a transaction. HM_OK commits, any other status drops its writes. It may run again. */
+typedef int32_t (*hm_body)(hm_txn *txn, void *user);
 
 /* Makes an app without functions and tables. Never returns null. */
 hm_app *hm_app_new(void);
@@ -210,7 +220,7 @@ int32_t hm_app_key_field(hm_app *app, const char *path);
 int32_t hm_app_retry_for(hm_app *app, uint64_t time_ms);
 
 /* Says whether functions may run on several threads at once. If so, one process runs many
- * invocations, each on a thread of its own. Otherwise, each invocation has a process of its own.
+ * invocations, each on a thread of its own. Otherwise, a process runs one invocation at a time.
  * This applies to functions that are added after this call. The default is false. */
 int32_t hm_app_thread_safe(hm_app *app, bool thread_safe);
 
@@ -221,7 +231,8 @@ int32_t hm_app_function(hm_app *app, const char *name, hm_function function, voi
 /* Serves the functions of `app` to the engine that started this process, until the engine ends
  * the process. Frees `app`. Returns the exit status for the process. Names of functions and
  * tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
- * other names is refused here, with an error that says why. */
+ * other names is refused here, with an error that says why. From now on, stdout has no buffer, and a
+ * crash prints a backtrace. */
 int32_t hm_serve(hm_app *app);
 
 /* The bytes of a value. They begin at a multiple of 64 bytes, and stay valid until the value is freed.
@@ -248,7 +259,8 @@ int32_t hm_instance(hm_ctx *ctx, uint8_t *out);
  * which operations the function does. */
 int32_t hm_attempt(hm_ctx *ctx, uint32_t *out);
 
-/* The text of the last error of an operation, valid until the next error. Empty if there is none. */
+/* The text of the last error of an operation, valid until the next error. Empty if there is none.
+ * Each status has a text, except HM_OK and HM_ABSENT. */
 const char *hm_error_text(const hm_ctx *ctx);
 
 /* Sets the result of the function. It counts if the function returns HM_OK. */
@@ -319,36 +331,6 @@ int32_t hm_write_draft(hm_ctx *ctx, const char *table, const uint8_t *key, size_
 
 /* Deletes an object. It is no error if the object does not exist. */
 int32_t hm_delete(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len);
-
-/* Runs `body` so that all its reads and writes happen at one moment, or not at all. If others have
- * changed what the body read, it runs again, until it commits. Use only hm_txn_ functions inside
- * it. If any operation of the body is refused, nothing is committed, even if the body returns HM_OK.
- * This then returns the status of that refusal. */
-int32_t hm_transaction(hm_ctx *ctx, hm_body body, void *user);
-
-/* Reads an object inside a transaction. Returns HM_OK and a value, or HM_ABSENT. */
-int32_t hm_txn_read(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
-    hm_value **out);
-
-/* Writes an object when the transaction commits. */
-int32_t hm_txn_write(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
-    const uint8_t *data, size_t len);
-
-/* Writes a range of an object when the transaction commits. Only the change travels and is flushed. The
- * value grows if the range ends after it, and an object that does not exist counts as empty. If the range
- * begins after the value's end, the transaction is refused. */
-int32_t hm_txn_write_at(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
-    size_t offset, const uint8_t *data, size_t len);
-
-/* Like hm_draft_new, inside a transaction. */
-int32_t hm_txn_draft_new(hm_txn *txn, size_t len, hm_draft **out);
-
-/* Writes an object from a draft when the transaction commits. This frees the draft, whatever it returns. */
-int32_t hm_txn_write_draft(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
-    hm_draft *draft);
-
-/* Deletes an object when the transaction commits. */
-int32_t hm_txn_delete(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len);
 
 /* Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED. A function that
  * waits or is in a queue becomes a child, so only a function that waits can call it. */
@@ -451,6 +433,91 @@ int32_t hm_fence(hm_ctx *ctx);
 
 /* Writes a line to the engine's output. `level`: 1 error, 2 warning, 3 information, 4 debugging. */
 int32_t hm_log(hm_ctx *ctx, int32_t level, const char *line);
+
+/* Runs `body` so that all its reads and writes happen at one moment, or not at all. If others have
+ * changed what the body read, it runs again, until it commits. Use only hm_txn_ functions inside
+ * it. If any operation of the body is refused, nothing is committed, even if the body returns HM_OK.
+ * This then returns the status of that refusal. */
+int32_t hm_transaction(hm_ctx *ctx, hm_body body, void *user);
+
+/* Like hm_error_text, for the operations of a transaction's body. */
+const char *hm_txn_error_text(const hm_txn *txn);
+
+/* Sets the error of a transaction's body. Returns HM_FAILED, and the body has to return it, too. Its
+ * writes are then dropped, and hm_transaction fails with this error. If the function returns that
+ * status, the error is its own, as after hm_fail. */
+int32_t hm_txn_fail(hm_txn *txn, const uint8_t *data, size_t len);
+
+/* Like hm_txn_fail, for an error that is a normal end: see hm_fail_expected. */
+int32_t hm_txn_fail_expected(hm_txn *txn, const uint8_t *data, size_t len);
+
+/* Reads an object inside a transaction. Returns HM_OK and a value, or HM_ABSENT. */
+int32_t hm_txn_read(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    hm_value **out);
+
+/* Like hm_read_many, inside a transaction. */
+int32_t hm_txn_read_many(hm_txn *txn, const char *table, const uint8_t *const *keys,
+    const size_t *key_lens, size_t count, hm_value **out);
+
+/* Writes an object when the transaction commits. */
+int32_t hm_txn_write(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    const uint8_t *data, size_t len);
+
+/* Writes a range of an object when the transaction commits. Only the change travels and is flushed. The
+ * value grows if the range ends after it, and an object that does not exist counts as empty. If the range
+ * begins after the value's end, the transaction is refused. */
+int32_t hm_txn_write_at(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    size_t offset, const uint8_t *data, size_t len);
+
+/* Like hm_draft_new, inside a transaction. */
+int32_t hm_txn_draft_new(hm_txn *txn, size_t len, hm_draft **out);
+
+/* Writes an object from a draft when the transaction commits. This frees the draft, whatever it returns. */
+int32_t hm_txn_write_draft(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len,
+    hm_draft *draft);
+
+/* Deletes an object when the transaction commits. */
+int32_t hm_txn_delete(hm_txn *txn, const char *table, const uint8_t *key, size_t key_len);
+
+/* Calls a function that takes part in the transaction. Returns HM_OK and a value, or HM_FAILED. */
+int32_t hm_txn_call(hm_txn *txn, const char *function, const uint8_t *input, size_t input_len,
+    hm_value **out);
+
+/* Gives the time of the transaction's snapshot, in ns since 1970. */
+int32_t hm_txn_now_ns(hm_txn *txn, uint64_t *out);
+
+/* Makes an engine in memory that runs the functions of `app`, and frees `app`. If hm_serve would refuse
+ * the app, this prints why on standard error, and returns null. */
+hm_test *hm_test_new(hm_app *app);
+
+/* Frees an engine in memory. Null is allowed. */
+void hm_test_free(hm_test *test);
+
+/* Like hm_error_text, for the hm_test_ functions. */
+const char *hm_test_error_text(const hm_test *test);
+
+/* Runs a function to its end, with all that it starts. Sleeps and deadlines take no time. Returns HM_OK
+ * and the result, or HM_FAILED for the function's error. Returns HM_REFUSED if the call has no end,
+ * for example because each attempt fails. `out` may be null. */
+int32_t hm_test_call(hm_test *test, const char *function, const uint8_t *input, size_t input_len,
+    hm_value **out);
+
+/* Like hm_test_call, and checks that a crash changes nothing. The call is made again from the same state
+ * for each of its operations, with a crash before that one. Returns HM_REFUSED if that leads to other
+ * operations, objects or results. Afterwards, the objects are as after one call. */
+int32_t hm_test_call_with_crashes(hm_test *test, const char *function, const uint8_t *input,
+    size_t input_len, hm_value **out);
+
+/* Reads an object of the engine in memory. Returns HM_OK and a value, or HM_ABSENT. `out` may be null. */
+int32_t hm_test_read(hm_test *test, const char *table, const uint8_t *key, size_t key_len,
+    hm_value **out);
+
+/* Writes an object of the engine in memory. */
+int32_t hm_test_write(hm_test *test, const char *table, const uint8_t *key, size_t key_len,
+    const uint8_t *data, size_t len);
+
+/* Sets a secret of the engine in memory. */
+int32_t hm_test_set_secret(hm_test *test, const char *name, const uint8_t *data, size_t len);
 
 #ifdef __cplusplus
 }

@@ -6,8 +6,10 @@ use std::time::Duration;
 use halfmoon::webhook::{Request, Webhook};
 use halfmoon::{App, Ctx, DESCRIBE_ENV, Function, Order, Prefer, Protocol, ServeError, Table};
 
+use crate::buffers::{HeapBytes, has_sanitizer};
 use crate::ctx::hm_ctx;
-use crate::pointers::{UserData, text};
+use crate::errors::{Handle, check, context, in_words_of_c, invalid};
+use crate::pointers::{UserData, take};
 
 /// The operation has succeeded.
 pub const HM_OK: i32 = 0;
@@ -46,9 +48,10 @@ pub const HM_PROTOCOL_UNLOGGED: i32 = 4;
 /// The system chooses the protocol that leaves fewer bytes in the log.
 pub const HM_PROTOCOL_AUTO_SPACE: i32 = 5;
 
-/// An app: the functions and tables of a program.
+/// An app: the functions and tables of a program. If an hm_app_ function returns HM_INVALID, it has
+/// printed why on standard error.
 pub struct hm_app {
-    app: App,
+    pub(crate) app: App,
     /// How long a failing function is attempted again. This applies to functions that are added from now on.
     retry_for: Option<Duration>,
     /// Whether a function may run on several threads at once. This applies to functions that are added from
@@ -96,7 +99,8 @@ pub struct hm_options {
 
 /// A function. To succeed, it sets its result with hm_return, and returns HM_OK. To fail, it sets
 /// its error with hm_fail, and returns HM_FAILED. If an operation has failed and the function cannot
-/// go on, it returns the status of that operation.
+/// go on, it returns the status of that operation. `input` begins at a multiple of 64 bytes, and is
+/// valid until the function returns. Never write to it.
 pub type hm_function = Option<
     unsafe extern "C" fn(
         ctx: *mut hm_ctx<'_>,
@@ -127,10 +131,8 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
 /// Frees an app that is not served. Null is allowed.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_free(app: *mut hm_app) {
-    if !app.is_null() {
-        // SAFETY: by the header's rules `app` came from `hm_app_new` and is not used again.
-        drop(unsafe { Box::from_raw(app) });
-    }
+    // SAFETY: by the header's rules `app` came from `hm_app_new` and is not used again.
+    drop(unsafe { take(app) });
 }
 
 /// Adds a table. `protocol` is an HM_PROTOCOL_ number. If the table is `relaxed`, others may see
@@ -144,11 +146,7 @@ pub unsafe extern "C" fn hm_app_table(
     relaxed: bool,
     transactional: bool,
 ) -> i32 {
-    // SAFETY: by the header's rules `app` is null or came from `hm_app_new`, and only this call uses it now.
-    // A text is null or ends with a NUL.
-    let (Some(app), Some(name)) = (unsafe { app.as_mut() }, unsafe { text(name) }) else {
-        return HM_INVALID;
-    };
+    let name = check!(app, text(name));
 
     let prefer = if protocol == HM_PROTOCOL_AUTO_SPACE { Prefer::Space } else { Prefer::Time };
     let protocol = match protocol {
@@ -157,9 +155,10 @@ pub unsafe extern "C" fn hm_app_table(
         HM_PROTOCOL_HALFMOON_WRITE => Protocol::HalfmoonWrite,
         HM_PROTOCOL_BOKI => Protocol::Boki,
         HM_PROTOCOL_UNLOGGED => Protocol::Unlogged,
-        _ => return HM_INVALID,
+        _ => invalid!(app, "`protocol` is no HM_PROTOCOL_ number"),
     };
 
+    let app = context!(app);
     let order = if relaxed { Order::Relaxed } else { Order::Sequential };
     let table = Table::new(name).protocol(protocol).prefer(prefer).order(order);
     let table = if transactional { table.transactional() } else { table };
@@ -172,24 +171,15 @@ pub unsafe extern "C" fn hm_app_table(
 /// that hm_app_table adds after this call. Null, the default, keeps them in the cluster.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_store(app: *mut hm_app, secret: *const c_char) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), name) = (unsafe { app.as_mut() }, unsafe { text(secret) }) else {
-        return HM_INVALID;
-    };
-    if name.is_none() && !secret.is_null() {
-        return HM_INVALID;
-    }
-    app.store = name.map(str::to_owned);
+    let secret = check!(app, text_or_null(secret));
+    context!(app).store = secret.map(str::to_owned);
     HM_OK
 }
 
 /// Adds a watched table: functions can wait on its objects. It is transactional, too.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_watched_table(app: *mut hm_app, name: *const c_char) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(name)) = (unsafe { app.as_mut() }, unsafe { text(name) }) else {
-        return HM_INVALID;
-    };
+    let (name, app) = (check!(app, text(name)), context!(app));
     app.app = std::mem::take(&mut app.app).table(Table::new(name).watched());
     HM_OK
 }
@@ -198,9 +188,7 @@ pub unsafe extern "C" fn hm_app_watched_table(app: *mut hm_app, name: *const c_c
 /// to functions that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_waits(app: *mut hm_app, waits: bool) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.waits = waits;
+    context!(app).waits = waits;
     HM_OK
 }
 
@@ -209,9 +197,7 @@ pub unsafe extern "C" fn hm_app_waits(app: *mut hm_app, waits: bool) -> i32 {
 /// applies to functions that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_batched(app: *mut hm_app, batched: bool) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.batched = batched;
+    context!(app).batched = batched;
     HM_OK
 }
 
@@ -220,9 +206,7 @@ pub unsafe extern "C" fn hm_app_batched(app: *mut hm_app, batched: bool) -> i32 
 /// The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_history(app: *mut hm_app, history: bool) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.history = history;
+    context!(app).history = history;
     HM_OK
 }
 
@@ -230,9 +214,7 @@ pub unsafe extern "C" fn hm_app_history(app: *mut hm_app, history: bool) -> i32 
 /// that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_private(app: *mut hm_app, is_private: bool) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.is_private = is_private;
+    context!(app).is_private = is_private;
     HM_OK
 }
 
@@ -244,12 +226,8 @@ pub unsafe extern "C" fn hm_app_schedule(
     cron: *const c_char,
     zone: *const c_char,
 ) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(cron), Some(zone)) = (unsafe { (app.as_mut(), text(cron), text(zone)) })
-    else {
-        return HM_INVALID;
-    };
-    app.schedule = Some((cron.to_owned(), zone.to_owned()));
+    let (cron, zone) = (check!(app, text(cron)), check!(app, text(zone)));
+    context!(app).schedule = Some((cron.to_owned(), zone.to_owned()));
     HM_OK
 }
 
@@ -267,18 +245,11 @@ pub unsafe extern "C" fn hm_app_queue(
     rate_calls: u32,
     rate_period_ms: u64,
 ) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(name), pointer) = (unsafe { (app.as_mut(), text(name), text(by)) }) else {
-        return HM_INVALID;
-    };
-    if pointer.is_none() && !by.is_null() {
-        return HM_INVALID;
-    }
-
+    let (name, by) = (check!(app, text(name)), check!(app, text_or_null(by)));
     let has_rate = rate_calls != 0 || rate_period_ms != 0;
     let rate = has_rate.then(|| (rate_calls, Duration::from_millis(rate_period_ms)));
-    let (name, by) = (name.to_owned(), pointer.map(str::to_owned));
-    app.queue = Some(QueueParts { name, by, at_once, rate });
+    let (name, by) = (name.to_owned(), by.map(str::to_owned));
+    context!(app).queue = Some(QueueParts { name, by, at_once, rate });
     HM_OK
 }
 
@@ -293,20 +264,12 @@ pub unsafe extern "C" fn hm_app_webhook(
     key_header: *const c_char,
     public_per_s: u32,
 ) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(headers), key) =
-        (unsafe { (app.as_mut(), text(headers), text(key_header)) })
-    else {
-        return HM_INVALID;
-    };
-    if key.is_none() && !key_header.is_null() {
-        return HM_INVALID;
-    }
-
+    let (headers, key) = (check!(app, text(headers)), check!(app, text_or_null(key_header)));
     let headers = headers.split(',').map(str::trim).filter(|name| !name.is_empty());
     let webhook =
         key.into_iter().fold(headers.fold(Webhook::new(), Webhook::header), Webhook::key_header);
-    app.webhook = Some(if public_per_s == 0 { webhook } else { webhook.public(public_per_s) });
+    context!(app).webhook =
+        Some(if public_per_s == 0 { webhook } else { webhook.public(public_per_s) });
     HM_OK
 }
 
@@ -315,12 +278,12 @@ pub unsafe extern "C" fn hm_app_webhook(
 /// this after hm_app_webhook.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_key_field(app: *mut hm_app, path: *const c_char) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(path)) = (unsafe { (app.as_mut(), text(path)) }) else {
-        return HM_INVALID;
+    let path = check!(app, text(path));
+    let Some(webhook) = context!(app).webhook.take() else {
+        invalid!(app, "hm_app_webhook has to come first")
     };
-    app.webhook = app.webhook.take().map(|webhook| webhook.key_field(path));
-    if app.webhook.is_some() { HM_OK } else { HM_INVALID }
+    context!(app).webhook = Some(webhook.key_field(path));
+    HM_OK
 }
 
 /// Sets for how long a function is attempted again while its attempts fail. The pause between two
@@ -329,20 +292,16 @@ pub unsafe extern "C" fn hm_app_key_field(app: *mut hm_app, path: *const c_char)
 /// The limit applies to functions that are added after this call. Zero: an hour.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_retry_for(app: *mut hm_app, time_ms: u64) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.retry_for = (time_ms != 0).then(|| Duration::from_millis(time_ms));
+    context!(app).retry_for = (time_ms != 0).then(|| Duration::from_millis(time_ms));
     HM_OK
 }
 
 /// Says whether functions may run on several threads at once. If so, one process runs many
-/// invocations, each on a thread of its own. Otherwise, each invocation has a process of its own.
+/// invocations, each on a thread of its own. Otherwise, a process runs one invocation at a time.
 /// This applies to functions that are added after this call. The default is false.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_thread_safe(app: *mut hm_app, thread_safe: bool) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let Some(app) = (unsafe { app.as_mut() }) else { return HM_INVALID };
-    app.thread_safe = thread_safe;
+    context!(app).thread_safe = thread_safe;
     HM_OK
 }
 
@@ -355,11 +314,9 @@ pub unsafe extern "C" fn hm_app_function(
     user: *mut c_void,
     options: *const hm_options,
 ) -> i32 {
-    // SAFETY: as in `hm_app_table`.
-    let (Some(app), Some(name)) = (unsafe { app.as_mut() }, unsafe { text(name) }) else {
-        return HM_INVALID;
-    };
-    let Some(function) = function else { return HM_INVALID };
+    let name = check!(app, text(name));
+    let Some(function) = function else { invalid!(app, "`function` is null") };
+    let app = context!(app);
 
     // SAFETY: by the header's rules `options` is null or points to options.
     let options = unsafe { options.as_ref() }.copied().unwrap_or_default();
@@ -374,13 +331,14 @@ pub unsafe extern "C" fn hm_app_function(
         Some(webhook) => {
             Function::webhook(name, webhook, move |ctx: &mut Ctx, request: Request| {
                 let mut handle = hm_ctx::of_webhook(ctx, &request);
-                let status = run(&mut handle, &request.body);
+                let status = run(&mut handle, &HeapBytes::copy_of(&request.body));
                 handle.into_response(status)
             })
         }
         None => Function::new(name, move |ctx: &mut Ctx, input: &[u8]| {
             let mut handle = hm_ctx::new(ctx);
-            let status = run(&mut handle, input);
+            let copy = has_sanitizer().then(|| HeapBytes::copy_of(input));
+            let status = run(&mut handle, copy.as_deref().unwrap_or(input));
             handle.into_result(status)
         }),
     };
@@ -429,20 +387,32 @@ pub unsafe extern "C" fn hm_app_function(
 /// Serves the functions of `app` to the engine that started this process, until the engine ends
 /// the process. Frees `app`. Returns the exit status for the process. Names of functions and
 /// tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
-/// other names is refused here, with an error that says why.
+/// other names is refused here, with an error that says why. From now on, stdout has no buffer, and a
+/// crash prints a backtrace.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_serve(app: *mut hm_app) -> i32 {
-    if app.is_null() {
-        return HM_INVALID;
-    }
     // SAFETY: by the header's rules `app` came from `hm_app_new` and is not used again.
-    let app = unsafe { Box::from_raw(app) };
+    let Some(app) = (unsafe { take(app) }) else { return HM_INVALID };
+    print_at_once();
     match halfmoon::serve_worker(&app.app, concat!("c ", env!("CARGO_PKG_VERSION"))) {
         Ok(()) => 0,
         Err(error) => {
             print_error(&error);
             error.exit_code()
         }
+    }
+}
+
+/// Takes the buffer from C's standard output. What a function prints must reach the engine while its call
+/// runs, and before a crash or a kill.
+fn print_at_once() {
+    unsafe extern "C" {
+        static mut stdout: *mut libc::FILE;
+    }
+    // SAFETY: `stdout` is the C library's own stream. Without a buffer, the stream borrows no memory.
+    unsafe {
+        libc::fflush(stdout);
+        libc::setvbuf(stdout, std::ptr::null_mut(), libc::_IONBF, 0);
     }
 }
 
@@ -455,6 +425,18 @@ fn print_error(error: &ServeError) {
              Deploy it with `halfmoon deploy PROGRAM`; {DESCRIBE_ENV}=1 shows what it holds."
         );
     } else {
-        eprintln!("halfmoon: {error}");
+        print_cause(error);
+    }
+}
+
+/// Prints why a declaration is refused. An app has no other place for a text.
+#[expect(clippy::print_stderr, reason = "`halfmoon deploy` shows this")]
+pub(crate) fn print_cause(error: &dyn std::error::Error) {
+    eprintln!("halfmoon: {}", in_words_of_c(error.to_string()));
+}
+
+impl Handle for hm_app {
+    fn note_invalid(&mut self, error: halfmoon::Error) {
+        print_cause(&error);
     }
 }

@@ -4,31 +4,27 @@ use std::ffi::{CString, c_char, c_void};
 use std::time::{Duration, SystemTime};
 
 use halfmoon::webhook::{Request, Response};
-use halfmoon::{Ctx, Draft, Error, Level, Limits, Pending, Refusal, Result, Txn, Until, Value};
+use halfmoon::{Ctx, Error, Level, Limits, Pending, Result, Until, Value};
 
-use crate::app::{
-    HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_IN_DOUBT, HM_INVALID, HM_OK, HM_REFUSED,
-    HM_RETRY,
-};
-use crate::pointers::{UserData, bytes, text, write_to};
+use crate::app::{HM_ABSENT, HM_ENDED, HM_FAILED, HM_OK, HM_RETRY};
+use crate::buffers::{deliver_draft, deliver_value, deliver_values, hm_draft, hm_value};
+use crate::errors::{Handle, LastError, check, context, invalid, parse, refuse, returned_alone};
+use crate::pointers::{status_of_write, text, write_to};
 
 /// The handle for all operations of a function. Valid until the function returns.
 pub struct hm_ctx<'a> {
     /// The SDK's handle. `None` while a transaction's body or a side effect runs, so that these cannot use
     /// it.
-    ctx: Option<&'a mut Ctx>,
+    pub(crate) ctx: Option<&'a mut Ctx>,
     /// What `hm_return` has set.
     result: Vec<u8>,
     /// What `hm_fail`, `hm_fail_expected` or `hm_next_round` has set.
     failure: Option<Error>,
     /// What `hm_retry` has set.
-    retry: Option<Error>,
-    /// The last error of an operation.
-    last_error: Option<Error>,
-    /// The text of `last_error`, for `hm_error_text`.
-    last_error_text: CString,
+    pub(crate) retry: Option<Error>,
+    pub(crate) last_error: LastError,
     /// Whether the body of a transaction has asked this handle for an operation.
-    is_misused: bool,
+    pub(crate) is_misused: bool,
     /// `None` if the function is no webhook.
     exchange: Option<Exchange>,
 }
@@ -41,21 +37,6 @@ struct Exchange {
     answer: (u16, String),
     answer_headers: Vec<(String, String)>,
 }
-
-/// The handle for the body of a transaction. Valid until the body returns.
-pub struct hm_txn<'a, 'b> {
-    txn: &'a mut Txn<'b>,
-    /// The last error of an operation.
-    last_error: Option<Error>,
-    /// Whether an operation has had an argument that is not valid.
-    has_invalid_argument: bool,
-}
-
-/// A value that came from the engine. Free it with hm_value_free.
-pub struct hm_value(Value);
-
-/// Memory in which a function builds a value. Write it, or free it with hm_draft_free.
-pub struct hm_draft(Draft);
 
 /// Some keys of a table: see hm_scan.
 pub struct hm_page(halfmoon::Page);
@@ -82,9 +63,6 @@ pub struct hm_until {
     pub ended: *const hm_pending,
 }
 
-/// The body of a transaction. HM_OK commits, any other status drops its writes. It may run again.
-pub type hm_body = Option<unsafe extern "C" fn(txn: *mut hm_txn<'_, '_>, user: *mut c_void) -> i32>;
-
 /// Does something to the world outside, and puts its result into `output`.
 pub type hm_effect = Option<unsafe extern "C" fn(output: *mut hm_output, user: *mut c_void)>;
 
@@ -100,8 +78,7 @@ impl<'a> hm_ctx<'a> {
             result: Vec::new(),
             failure: None,
             retry: None,
-            last_error: None,
-            last_error_text: CString::default(),
+            last_error: LastError::default(),
             is_misused: false,
             exchange: None,
         }
@@ -140,40 +117,22 @@ impl<'a> hm_ctx<'a> {
 
         if status == HM_RETRY {
             let without_reason = || Error::retry("the function wants another attempt");
-            return Err(self.retry.unwrap_or_else(without_reason));
+            return Err(self.retry.or(self.last_error.into_retry()).unwrap_or_else(without_reason));
         }
 
-        match (self.failure, self.last_error) {
+        match (self.failure, self.last_error.error) {
             // The engine has ended the attempt, so an error of the function does not count.
             (_, Some(ended @ Error::Ended(_))) => Err(ended),
             (Some(failure), _) => Err(failure),
             (None, Some(error)) => Err(error),
-            (None, None) => Err(Error::app(format!("the function returned {status}"))),
+            (None, None) => Err(returned_alone("the function", status, "hm_fail")),
         }
-    }
-
-    /// Notes an operation's error. Returns the status for it.
-    fn note_error(&mut self, error: Error) -> i32 {
-        let status = status_of(&error);
-        let text = error.to_string().replace('\0', " ");
-        self.last_error_text = CString::new(text).unwrap_or_default();
-        self.last_error = Some(error);
-        status
     }
 
     /// Refuses an operation in a transaction's body or a side effect. Returns the status for it.
-    fn refuse_here(&mut self) -> i32 {
+    pub(crate) fn refuse_here(&mut self) -> i32 {
         self.is_misused = true;
-        self.note_error(NOT_ALLOWED_HERE.into())
-    }
-
-    /// Refuses an operation for its arguments. The function may take part in its caller's transaction.
-    fn refuse_arguments(&mut self) -> i32 {
-        match &mut self.ctx {
-            Some(ctx) => halfmoon::note_refusal(ctx, invalid_argument()),
-            None => self.is_misused = true,
-        }
-        HM_INVALID
+        self.last_error.note(NOT_ALLOWED_HERE.into())
     }
 
     /// Runs an operation, and passes its result to `deliver`, which gives it to C. Returns the status for C.
@@ -185,20 +144,28 @@ impl<'a> hm_ctx<'a> {
         let Some(ctx) = self.ctx.as_deref_mut() else {
             return self.refuse_here();
         };
-        match operation(ctx) {
-            Ok(value) => deliver(value),
-            Err(error) => self.note_error(error),
-        }
+        self.last_error.finish(operation(ctx), deliver)
     }
 }
 
 /// The error of an operation that a transaction's body or a side effect may not use.
-const NOT_ALLOWED_HERE: &str = "this operation is not allowed in a transaction or side effect";
+pub(crate) const NOT_ALLOWED_HERE: &str =
+    "this operation is not allowed in a transaction or side effect";
 
-/// The refusal of an operation that has returned `HM_INVALID` at once.
-fn invalid_argument() -> Error {
-    let text = "an operation has had a null pointer, or a name that is not UTF-8".to_owned();
-    Error::Refused { code: Refusal::NotAllowed, text }
+const NO_WEBHOOK: &str = "this function is no webhook; see hm_app_webhook";
+
+impl Handle for hm_ctx<'_> {
+    fn note_invalid(&mut self, error: Error) {
+        self.last_error.note(error);
+    }
+
+    /// The function may take part in its caller's transaction.
+    fn note_refusal(&mut self, error: Error) {
+        match &mut self.ctx {
+            Some(ctx) => halfmoon::note_refusal(ctx, error),
+            None => self.is_misused = true,
+        }
+    }
 }
 
 impl hm_ctx<'_> {
@@ -222,128 +189,8 @@ impl hm_ctx<'_> {
             }
         });
         self.ctx = Some(inner);
-
-        match recorded {
-            Ok(value) => deliver(value),
-            Err(error) => self.note_error(error),
-        }
+        self.last_error.finish(recorded, deliver)
     }
-}
-
-/// The status that stands for an error in C.
-#[expect(clippy::wildcard_enum_match_arm, reason = "future errors are refusals, too")]
-fn status_of(error: &Error) -> i32 {
-    match error {
-        Error::App(_) | Error::Expected(_) | Error::Callee { .. } => HM_FAILED,
-        Error::InDoubt(_) => HM_IN_DOUBT,
-        Error::Ended(_) | Error::Channel(_) => HM_ENDED,
-        Error::Retry { .. } => HM_RETRY,
-        Error::Cancelled => HM_CANCELLED,
-        Error::TooLong(_) => HM_INVALID,
-        _ => HM_REFUSED,
-    }
-}
-
-/// The status for C after [`write_to`], which fails only if the pointer is null.
-fn status_of_write(is_written: bool) -> i32 {
-    if is_written { HM_OK } else { HM_INVALID }
-}
-
-/// Gives a value to C. Returns the status for C.
-unsafe fn deliver_value(value: Value, out: *mut *mut hm_value) -> i32 {
-    if out.is_null() {
-        return HM_INVALID;
-    }
-    // SAFETY: `out` is not null, so by the header's rules it may be written.
-    status_of_write(unsafe { write_to(out, Box::into_raw(Box::new(hm_value(value)))) })
-}
-
-/// Gives a draft to C. Returns the status for C.
-unsafe fn deliver_draft(draft: Draft, out: *mut *mut hm_draft) -> i32 {
-    if out.is_null() {
-        return HM_INVALID;
-    }
-    // SAFETY: `out` is not null, so by the header's rules it may be written.
-    status_of_write(unsafe { write_to(out, Box::into_raw(Box::new(hm_draft(draft)))) })
-}
-
-/// Takes a draft from C. `None` if the pointer is null.
-unsafe fn take_draft(draft: *mut hm_draft) -> Option<Draft> {
-    // SAFETY: by the header's rules `draft` came from this package and is not used again.
-    (!draft.is_null()).then(|| unsafe { Box::from_raw(draft) }.0)
-}
-
-/// Turns a handle from C into a reference. If the handle is null, the calling function returns `HM_INVALID`.
-macro_rules! context {
-    ($pointer:expr) => {{
-        // SAFETY: by the header's rules the pointer is null or was given to the function or body
-        // that runs now, and no other call uses it at the same time.
-        let context = unsafe { $pointer.as_mut() };
-        match context {
-            Some(context) => context,
-            None => return HM_INVALID,
-        }
-    }};
-}
-
-/// Unwraps the result of `text` or `bytes`. If the argument from C was not valid, the calling function
-/// returns `HM_INVALID`. With a handle, that counts as a refused operation of it.
-macro_rules! parse {
-    ($handle:expr, $parsed:expr) => {{
-        // SAFETY: as below.
-        let parsed = unsafe { $parsed };
-        match parsed {
-            Some(parsed) => parsed,
-            None => return context!($handle).refuse_arguments(),
-        }
-    }};
-    ($parsed:expr) => {{
-        // SAFETY: by the header's rules texts end with a NUL, bytes are as many as their length
-        // says, and both stay as they are during the call.
-        let parsed = unsafe { $parsed };
-        match parsed {
-            Some(parsed) => parsed,
-            None => return HM_INVALID,
-        }
-    }};
-}
-
-/// The bytes of a value. They begin at a multiple of 64 bytes, and stay valid until the value is freed.
-/// Never write to them: other calls may read the same memory, so a write may end the process.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_value_data(value: *const hm_value) -> *const u8 {
-    // SAFETY: by the header's rules `value` is null or was not freed.
-    unsafe { value.as_ref() }.map_or(std::ptr::null(), |value| value.0.as_ptr())
-}
-
-/// The number of bytes of a value.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_value_len(value: *const hm_value) -> usize {
-    // SAFETY: as in `hm_value_data`.
-    unsafe { value.as_ref() }.map_or(0, |value| value.0.len())
-}
-
-/// Frees a value. Null is allowed.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_value_free(value: *mut hm_value) {
-    if !value.is_null() {
-        // SAFETY: by the header's rules `value` came from this package and is not used again.
-        drop(unsafe { Box::from_raw(value) });
-    }
-}
-
-/// The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_draft_data(draft: *mut hm_draft) -> *mut u8 {
-    // SAFETY: by the header's rules `draft` is null or was neither written nor freed.
-    unsafe { draft.as_mut() }.map_or(std::ptr::null_mut(), |draft| draft.0.as_mut_ptr())
-}
-
-/// Frees a draft that is not written. Null is allowed.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_draft_free(draft: *mut hm_draft) {
-    // SAFETY: as in `hm_draft_data`.
-    drop(unsafe { take_draft(draft) });
 }
 
 /// Gives the id of this invocation, 16 bytes. It is the same in every attempt, and for later
@@ -366,16 +213,18 @@ pub unsafe extern "C" fn hm_attempt(ctx: *mut hm_ctx<'_>, out: *mut u32) -> i32 
 }
 
 /// The text of the last error of an operation, valid until the next error. Empty if there is none.
+/// Each status has a text, except HM_OK and HM_ABSENT.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_error_text(ctx: *const hm_ctx<'_>) -> *const c_char {
     // SAFETY: as for `context!`, and nothing is changed.
-    unsafe { ctx.as_ref() }.map_or(c"".as_ptr(), |ctx| ctx.last_error_text.as_ptr())
+    unsafe { ctx.as_ref() }.map_or(c"".as_ptr(), |ctx| ctx.last_error.text())
 }
 
 /// Sets the result of the function. It counts if the function returns HM_OK.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_return(ctx: *mut hm_ctx<'_>, data: *const u8, len: usize) -> i32 {
-    context!(ctx).result = parse!(bytes(data, len)).to_vec();
+    let data = check!(ctx, bytes(data, len));
+    context!(ctx).result = data.to_vec();
     HM_OK
 }
 
@@ -418,10 +267,9 @@ pub unsafe extern "C" fn hm_respond(
     status: u32,
     content_type: *const c_char,
 ) -> i32 {
-    let content_type = parse!(text(content_type));
-    let (Some(exchange), Ok(status)) = (&mut context!(ctx).exchange, u16::try_from(status)) else {
-        return HM_INVALID;
-    };
+    let content_type = check!(ctx, text(content_type));
+    let Ok(status) = u16::try_from(status) else { invalid!(ctx, "`status` is no HTTP status") };
+    let Some(exchange) = &mut context!(ctx).exchange else { invalid!(ctx, NO_WEBHOOK) };
     exchange.answer = (status, content_type.to_owned());
     HM_OK
 }
@@ -434,8 +282,8 @@ pub unsafe extern "C" fn hm_respond_header(
     name: *const c_char,
     value: *const c_char,
 ) -> i32 {
-    let (name, value) = (parse!(text(name)), parse!(text(value)));
-    let Some(exchange) = &mut context!(ctx).exchange else { return HM_INVALID };
+    let (name, value) = (check!(ctx, text(name)), check!(ctx, text(value)));
+    let Some(exchange) = &mut context!(ctx).exchange else { invalid!(ctx, NO_WEBHOOK) };
     exchange.answer_headers.push((name.to_owned(), value.to_owned()));
     HM_OK
 }
@@ -444,7 +292,8 @@ pub unsafe extern "C" fn hm_respond_header(
 /// HM_FAILED. The error is a result: it is recorded, and the function is not attempted again.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_fail(ctx: *mut hm_ctx<'_>, data: *const u8, len: usize) -> i32 {
-    context!(ctx).failure = Some(Error::app_bytes(parse!(bytes(data, len)).to_vec()));
+    let data = check!(ctx, bytes(data, len));
+    context!(ctx).failure = Some(Error::app_bytes(data.to_vec()));
     HM_FAILED
 }
 
@@ -455,7 +304,8 @@ pub unsafe extern "C" fn hm_fail_expected(
     data: *const u8,
     len: usize,
 ) -> i32 {
-    context!(ctx).failure = Some(Error::Expected(parse!(bytes(data, len)).to_vec()));
+    let data = check!(ctx, bytes(data, len));
+    context!(ctx).failure = Some(Error::Expected(data.to_vec()));
     HM_FAILED
 }
 
@@ -467,7 +317,8 @@ pub unsafe extern "C" fn hm_next_round(
     input: *const u8,
     input_len: usize,
 ) -> i32 {
-    context!(ctx).failure = Some(Error::next_round(parse!(bytes(input, input_len))));
+    let input = check!(ctx, bytes(input, input_len));
+    context!(ctx).failure = Some(Error::next_round(input));
     HM_ENDED
 }
 
@@ -475,7 +326,7 @@ pub unsafe extern "C" fn hm_next_round(
 /// engine choose. Returns HM_RETRY. The function has to return it, too.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_retry(ctx: *mut hm_ctx<'_>, why: *const c_char, after_ms: u64) -> i32 {
-    let why = parse!(text(why));
+    let why = check!(ctx, text(why));
     context!(ctx).retry = Some(match after_ms {
         0 => Error::retry(why),
         ms => Error::retry_after(Duration::from_millis(ms), why),
@@ -514,27 +365,13 @@ pub unsafe extern "C" fn hm_read_many(
     count: usize,
     out: *mut *mut hm_value,
 ) -> i32 {
-    if count > 0 && (keys.is_null() || key_lens.is_null() || out.is_null()) {
-        return context!(ctx).refuse_arguments();
+    let (table, keys) = (parse!(ctx, text(table)), parse!(ctx, many_keys(keys, key_lens, count)));
+    if count > 0 && out.is_null() {
+        refuse!(ctx, "`out` is null");
     }
-    let (table, mut wanted) = (parse!(ctx, text(table)), Vec::new());
-    for index in 0..count {
-        // SAFETY: by the header's rules both arrays have `count` entries.
-        let (key, len) = unsafe { (*keys.add(index), *key_lens.add(index)) };
-        wanted.push(parse!(ctx, bytes(key, len)));
-    }
-
-    context!(ctx).run(
-        |ctx| ctx.read_many(table, &wanted),
-        |values| {
-            for (index, value) in values.into_iter().enumerate() {
-                let value = value.map(|value| Box::into_raw(Box::new(hm_value(value))));
-                // SAFETY: by the header's rules `out` has room for one entry for each key.
-                unsafe { out.add(index).write(value.unwrap_or_default()) };
-            }
-            HM_OK
-        },
-    )
+    // SAFETY: by the header's rules `out` has room for one entry for each key.
+    context!(ctx)
+        .run(|ctx| ctx.read_many(table, &keys), |values| unsafe { deliver_values(values, out) })
 }
 
 /// Gives the value of a secret of the function's namespace. The value is not recorded, so a later
@@ -545,7 +382,7 @@ pub unsafe extern "C" fn hm_secret(
     name: *const c_char,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let name = parse!(text(name));
+    let name = check!(ctx, text(name));
     // SAFETY: by the header's rules `out` is null or may be written.
     context!(ctx).run(|ctx| ctx.secret(name), |secret| unsafe { deliver_value(secret.into(), out) })
 }
@@ -603,7 +440,7 @@ pub unsafe extern "C" fn hm_write_draft(
     key_len: usize,
     draft: *mut hm_draft,
 ) -> i32 {
-    let draft = parse!(ctx, take_draft(draft));
+    let draft = parse!(ctx, take(draft)).into_draft();
     let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
     context!(ctx).run(|ctx| ctx.write_draft(table, key, draft), |()| HM_OK)
 }
@@ -618,171 +455,6 @@ pub unsafe extern "C" fn hm_delete(
 ) -> i32 {
     let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
     context!(ctx).run(|ctx| ctx.delete(table, key), |()| HM_OK)
-}
-
-/// Runs `body` so that all its reads and writes happen at one moment, or not at all. If others have
-/// changed what the body read, it runs again, until it commits. Use only hm_txn_ functions inside
-/// it. If any operation of the body is refused, nothing is committed, even if the body returns HM_OK.
-/// This then returns the status of that refusal.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_transaction(
-    ctx: *mut hm_ctx<'_>,
-    body: hm_body,
-    user: *mut c_void,
-) -> i32 {
-    let Some(body) = body else { return context!(ctx).refuse_arguments() };
-    let Some(inner) = context!(ctx).ctx.take() else {
-        return context!(ctx).refuse_here();
-    };
-
-    context!(ctx).is_misused = false;
-    let user = UserData(user);
-    let mut status = HM_OK;
-    let outcome = inner.transaction(|txn| {
-        let mut handle = hm_txn { txn, last_error: None, has_invalid_argument: false };
-        // SAFETY: by the header's rules `body` is a function of this type. What it is given lives until it
-        // returns.
-        status = unsafe { body(&raw mut handle, user.pointer()) };
-        // SAFETY: `ctx` was not null, and the body does not use it any more.
-        let is_misused = unsafe { std::mem::take(&mut (*ctx).is_misused) };
-        match (status, handle.last_error) {
-            // The SDK knows of all other refusals.
-            (HM_OK, _) if is_misused => Err(NOT_ALLOWED_HERE.into()),
-            (HM_OK, _) if handle.has_invalid_argument => Err(invalid_argument()),
-            (HM_OK, _) => Ok(()),
-            (HM_RETRY, _) => Err(Error::retry("a transaction's body wants another attempt")),
-            (_, Some(error)) => Err(error),
-            (_, None) => Err(Error::app(format!("the transaction's body returned {status}"))),
-        }
-    });
-
-    let ctx = context!(ctx);
-    ctx.ctx = Some(inner);
-    match outcome {
-        Ok(()) => HM_OK,
-        // If the body has failed, the caller gets its status. Otherwise, the transaction itself has failed.
-        Err(error) => {
-            let status_of_error = ctx.note_error(error);
-            if status == HM_OK { status_of_error } else { status }
-        }
-    }
-}
-
-impl hm_txn<'_, '_> {
-    /// Refuses an operation for its arguments. Returns the status for C.
-    const fn refuse_arguments(&mut self) -> i32 {
-        self.has_invalid_argument = true;
-        HM_INVALID
-    }
-
-    /// Passes the result of an operation to `deliver`, which gives it to C, or notes the operation's error.
-    /// Returns the status for C.
-    fn finish<T>(&mut self, result: Result<T>, deliver: impl FnOnce(T) -> i32) -> i32 {
-        match result {
-            Ok(value) => deliver(value),
-            Err(error) => {
-                let status = status_of(&error);
-                self.last_error = Some(error);
-                status
-            }
-        }
-    }
-}
-
-/// Reads an object inside a transaction. Returns HM_OK and a value, or HM_ABSENT.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_read(
-    txn: *mut hm_txn<'_, '_>,
-    table: *const c_char,
-    key: *const u8,
-    key_len: usize,
-    out: *mut *mut hm_value,
-) -> i32 {
-    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
-    let txn = context!(txn);
-    let read = txn.txn.read(table, key);
-    // SAFETY: by the header's rules `out` is null or may be written.
-    txn.finish(read, |value| value.map_or(HM_ABSENT, |value| unsafe { deliver_value(value, out) }))
-}
-
-/// Writes an object when the transaction commits.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_write(
-    txn: *mut hm_txn<'_, '_>,
-    table: *const c_char,
-    key: *const u8,
-    key_len: usize,
-    data: *const u8,
-    len: usize,
-) -> i32 {
-    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
-    let data = parse!(txn, bytes(data, len));
-    let txn = context!(txn);
-    let written = txn.txn.write(table, key, data);
-    txn.finish(written, |()| HM_OK)
-}
-
-/// Writes a range of an object when the transaction commits. Only the change travels and is flushed. The
-/// value grows if the range ends after it, and an object that does not exist counts as empty. If the range
-/// begins after the value's end, the transaction is refused.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_write_at(
-    txn: *mut hm_txn<'_, '_>,
-    table: *const c_char,
-    key: *const u8,
-    key_len: usize,
-    offset: usize,
-    data: *const u8,
-    len: usize,
-) -> i32 {
-    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
-    let data = parse!(txn, bytes(data, len));
-    let txn = context!(txn);
-    let written = txn.txn.write_at(table, key, offset, data);
-    txn.finish(written, |()| HM_OK)
-}
-
-/// Like hm_draft_new, inside a transaction.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_draft_new(
-    txn: *mut hm_txn<'_, '_>,
-    len: usize,
-    out: *mut *mut hm_draft,
-) -> i32 {
-    let txn = context!(txn);
-    let draft = txn.txn.draft(len);
-    // SAFETY: by the header's rules `out` is null or may be written.
-    txn.finish(draft, |draft| unsafe { deliver_draft(draft, out) })
-}
-
-/// Writes an object from a draft when the transaction commits. This frees the draft, whatever it returns.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_write_draft(
-    txn: *mut hm_txn<'_, '_>,
-    table: *const c_char,
-    key: *const u8,
-    key_len: usize,
-    draft: *mut hm_draft,
-) -> i32 {
-    let draft = parse!(txn, take_draft(draft));
-    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
-    let txn = context!(txn);
-    let written = txn.txn.write_draft(table, key, draft);
-    txn.finish(written, |()| HM_OK)
-}
-
-/// Deletes an object when the transaction commits.
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn hm_txn_delete(
-    txn: *mut hm_txn<'_, '_>,
-    table: *const c_char,
-    key: *const u8,
-    key_len: usize,
-) -> i32 {
-    let (table, key) = (parse!(txn, text(table)), parse!(txn, bytes(key, key_len)));
-    let txn = context!(txn);
-    let deleted = txn.txn.delete(table, key);
-    txn.finish(deleted, |()| HM_OK)
 }
 
 /// Calls a function and waits for its result. Returns HM_OK and a value, or HM_FAILED. A function that
@@ -814,7 +486,7 @@ pub unsafe extern "C" fn hm_call_async(
 ) -> i32 {
     let (function, input) = (parse!(ctx, text(function)), parse!(ctx, bytes(input, input_len)));
     if out.is_null() {
-        return context!(ctx).refuse_arguments();
+        refuse!(ctx, "`out` is null");
     }
     let boxed = |pending| Box::into_raw(Box::new(hm_pending(pending)));
     context!(ctx).run(
@@ -832,7 +504,7 @@ pub unsafe extern "C" fn hm_join(
     out: *mut *mut hm_value,
 ) -> i32 {
     if pending.is_null() {
-        return context!(ctx).refuse_arguments();
+        refuse!(ctx, "`pending` is null");
     }
     // SAFETY: by the header's rules `pending` came from `hm_call_async` and is not used again.
     let pending = unsafe { Box::from_raw(pending) }.0;
@@ -870,7 +542,7 @@ pub unsafe extern "C" fn hm_key_next_spawn(
     key: *const u8,
     key_len: usize,
 ) -> i32 {
-    let key = parse!(bytes(key, key_len));
+    let key = check!(ctx, bytes(key, key_len));
     let give_key = |ctx: &mut Ctx| {
         ctx.key_next_spawn(key);
         Ok(())
@@ -921,7 +593,7 @@ pub unsafe extern "C" fn hm_scan(
 ) -> i32 {
     let (table, prefix) = (parse!(ctx, text(table)), parse!(ctx, bytes(prefix, prefix_len)));
     // SAFETY: by the header's rules `page` is null or may be read and written.
-    let Some(page) = (unsafe { page.as_mut() }) else { return context!(ctx).refuse_arguments() };
+    let Some(page) = (unsafe { page.as_mut() }) else { refuse!(ctx, "`page` is null") };
     let last = std::mem::replace(page, std::ptr::null_mut());
     // SAFETY: by the header's rules a page came from this function, and was not freed.
     let after = match (!last.is_null()).then(|| unsafe { Box::from_raw(last) }.0.next) {
@@ -996,7 +668,7 @@ pub unsafe extern "C" fn hm_wait(
     out: *mut *mut hm_value,
 ) -> i32 {
     if (conditions.is_null() && count > 0) || index.is_null() || out.is_null() {
-        return context!(ctx).refuse_arguments();
+        refuse!(ctx, "`conditions`, `index` or `out` is null");
     }
     let mut all = Vec::new();
     for number in 0..count {
@@ -1007,11 +679,11 @@ pub unsafe extern "C" fn hm_wait(
             all.push(Until::ended(&call.0));
             continue;
         }
-        let (table, key) =
-            (parse!(ctx, text(until.table)), parse!(ctx, bytes(until.key, until.key_len)));
+        let hm_until { table, key, key_len, .. } = until;
+        let (table, key) = (parse!(ctx, text(table)), parse!(ctx, bytes(key, key_len)));
         // SAFETY: by the header's rules `seen` is null or was not freed.
         let seen = unsafe { until.seen.as_ref() };
-        all.push(Until::changed(table, key, seen.map(|seen| &*seen.0)));
+        all.push(Until::changed(table, key, seen.map(hm_value::bytes)));
     }
 
     let deadline =
@@ -1020,8 +692,7 @@ pub unsafe extern "C" fn hm_wait(
         |ctx| ctx.wait(&all, deadline),
         |changed| {
             let Some((first, value)) = changed else { return HM_ABSENT };
-            let value = value
-                .map_or(std::ptr::null_mut(), |value| Box::into_raw(Box::new(hm_value(value))));
+            let value = value.map_or(std::ptr::null_mut(), hm_value::give);
             // SAFETY: by the header's rules `index` may be written.
             let has_index = unsafe { write_to(index, first) };
             // SAFETY: by the header's rules `out` may be written.
@@ -1089,7 +760,7 @@ pub unsafe extern "C" fn hm_uuid(ctx: *mut hm_ctx<'_>, out: *mut u8) -> i32 {
 /// Sets the result of a side effect.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_output_set(output: *mut hm_output, data: *const u8, len: usize) -> i32 {
-    context!(output).0 = parse!(bytes(data, len)).to_vec();
+    context!(output).0 = check!(bytes(data, len)).to_vec();
     HM_OK
 }
 
@@ -1102,7 +773,7 @@ pub unsafe extern "C" fn hm_name_next_effect(
     name: *const u8,
     name_len: usize,
 ) -> i32 {
-    let name = parse!(bytes(name, name_len));
+    let name = check!(ctx, bytes(name, name_len));
     let give_name = |ctx: &mut Ctx| {
         ctx.name_next_effect(name);
         Ok(())
@@ -1143,7 +814,7 @@ pub unsafe extern "C" fn hm_side_effect(
     user: *mut c_void,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let Some(effect) = effect else { return context!(ctx).refuse_arguments() };
+    let Some(effect) = effect else { refuse!(ctx, "`effect` is null") };
     context!(ctx).run_side_effect(
         |output| {
             // SAFETY: by the header's rules `effect` is a function of this type. What it is given lives until
@@ -1167,7 +838,7 @@ pub unsafe extern "C" fn hm_try_side_effect(
     user: *mut c_void,
     out: *mut *mut hm_value,
 ) -> i32 {
-    let Some(effect) = effect else { return context!(ctx).refuse_arguments() };
+    let Some(effect) = effect else { refuse!(ctx, "`effect` is null") };
     context!(ctx).run_side_effect(
         // SAFETY: as in `hm_side_effect`.
         |output| unsafe { effect(output, user) },
@@ -1185,13 +856,13 @@ pub unsafe extern "C" fn hm_fence(ctx: *mut hm_ctx<'_>) -> i32 {
 /// Writes a line to the engine's output. `level`: 1 error, 2 warning, 3 information, 4 debugging.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_log(ctx: *mut hm_ctx<'_>, level: i32, line: *const c_char) -> i32 {
-    let line = parse!(text(line));
+    let line = check!(ctx, text(line));
     let level = u8::try_from(level).ok().and_then(Level::from_code);
-    let Some(level) = level else { return HM_INVALID };
+    let Some(level) = level else { invalid!(ctx, "`level` is not from 1 to 4") };
     let ctx = context!(ctx);
     // A line is no part of a transaction, which may commit without it.
     if ctx.ctx.is_none() {
-        return ctx.note_error(NOT_ALLOWED_HERE.into());
+        return ctx.last_error.note(NOT_ALLOWED_HERE.into());
     }
     ctx.run(|ctx| ctx.log(level, line), |()| HM_OK)
 }

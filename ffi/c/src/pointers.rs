@@ -3,6 +3,8 @@
 
 use std::ffi::{CStr, c_char, c_void};
 
+use crate::app::{HM_INVALID, HM_OK};
+
 /// The pointer that a C program gets back with each call of a function.
 #[derive(Clone, Copy)]
 pub(crate) struct UserData(pub(crate) *mut c_void);
@@ -43,6 +45,36 @@ pub(crate) unsafe fn bytes<'a>(pointer: *const u8, len: usize) -> Option<&'a [u8
     // SAFETY: `pointer` is not null, so by the header's rules it points to `len` bytes, which stay as they
     // are during the call. The result is not used for longer.
     Some(unsafe { std::slice::from_raw_parts(pointer, len) })
+}
+
+/// Like [`text`], for a text that may be null.
+pub(crate) unsafe fn text_or_null<'a>(pointer: *const c_char) -> Option<Option<&'a str>> {
+    // SAFETY: the caller promises the same.
+    if pointer.is_null() { Some(None) } else { unsafe { text(pointer) }.map(Some) }
+}
+
+/// Parses `count` keys, as [`bytes`] parses one.
+pub(crate) unsafe fn many_keys<'a>(
+    keys: *const *const u8,
+    lens: *const usize,
+    count: usize,
+) -> Option<Vec<&'a [u8]>> {
+    if count > 0 && (keys.is_null() || lens.is_null()) {
+        return None;
+    }
+    // SAFETY: by the header's rules both arrays have `count` entries.
+    (0..count).map(|index| unsafe { bytes(*keys.add(index), *lens.add(index)) }).collect()
+}
+
+/// Takes a handle back from C. `None` if the pointer is null.
+pub(crate) unsafe fn take<T>(handle: *mut T) -> Option<T> {
+    // SAFETY: by the header's rules the handle came from a `Box` of this package, and is not used again.
+    (!handle.is_null()).then(|| *unsafe { Box::from_raw(handle) })
+}
+
+/// The status for C after [`write_to`], which fails only if the pointer is null.
+pub(crate) const fn status_of_write(is_written: bool) -> i32 {
+    if is_written { HM_OK } else { HM_INVALID }
 }
 
 /// Writes a value to an output parameter of a C program. Returns `false` if the pointer is null.

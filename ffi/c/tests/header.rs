@@ -25,6 +25,10 @@ const PREAMBLE: &str = "\
  *
  * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
+ *
+ * An engine runs your program in several processes, and each of them serves many invocations. So a
+ * global variable has what earlier invocations have left there, and is lost at any time. Keep only
+ * caches and connections in it.
  */
 #ifndef HALFMOON_H
 #define HALFMOON_H
@@ -235,7 +239,13 @@ fn declare_struct(out: &mut String, rest: &str) {
 
 /// The header for the sources as they are now.
 fn generate() -> String {
-    let sources = [include_str!("../src/app.rs"), include_str!("../src/ctx.rs")];
+    let sources = [
+        include_str!("../src/app.rs"),
+        include_str!("../src/buffers.rs"),
+        include_str!("../src/ctx.rs"),
+        include_str!("../src/txn.rs"),
+        include_str!("../src/testing.rs"),
+    ];
     let items: Vec<Item> = sources.iter().flat_map(|source| items(source)).collect();
     // In C, a name must be declared before it is used: constants, handles, callbacks, functions.
     let kinds: [fn(&str) -> bool; 4] = [

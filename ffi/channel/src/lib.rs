@@ -32,6 +32,8 @@ mod error_kind;
 mod hub;
 mod layout;
 pub mod limits;
+#[cfg(feature = "json")]
+pub mod manifest;
 pub mod message;
 mod operation;
 pub mod queues;
@@ -66,6 +68,10 @@ pub use worker::{
     WorkerError, WorkerSide, connect_from_env,
 };
 pub use worker_buffers::{ArenaValue, Draft};
+
+/// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
+/// the used part of a stack takes memory.
+pub const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// If this environment variable is `1`, the program prints its manifest and exits.
 pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";

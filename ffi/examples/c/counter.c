@@ -1,7 +1,8 @@
 /* A program with three functions in C: `count` adds one to a counter, `look` returns its count, and `twice`
  * calls both.
  *
- *     cc -I ffi/c/include counter.c -L target/release -lhalfmoon_c -o counter
+ *     cargo build --release -p halfmoon-c
+ *     cc -g -I ffi/c/include ffi/examples/c/counter.c target/release/libhalfmoon_c.a -lm -lpthread -ldl -o counter
  *     halfmoon deploy ./counter
  */
 #include <stdio.h>

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
+pub(crate) use halfmoon_channel::STACK_BYTES;
 use halfmoon_channel::{
     ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
 };
@@ -13,10 +14,6 @@ use crate::app::Handler;
 use crate::link::{Link, Port, ready};
 use crate::ops::Ops;
 use crate::{App, AppError, Ctx, DESCRIBE_ENV, Error, Result, SDK};
-
-/// The stack size of a thread that runs functions. A process's main thread usually has the same size. Only
-/// the used part of a stack takes memory.
-pub(crate) const STACK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Why a program has stopped serving.
 #[derive(Debug, thiserror::Error)]
@@ -83,6 +80,7 @@ fn run(app: &App, sdk: &str) -> Result<(), ServeError> {
     }
     let worker = connect_from_env(sdk)?.ok_or(ServeError::NoEngine)?;
     note_places_of_panics();
+    halfmoon_crash::report_crashes();
     serve_on(app, worker)
 }
 
@@ -162,6 +160,7 @@ impl Threads {
 
 /// Runs the invocations of one thread, one after another.
 fn serve_thread(threads: &Arc<Threads>, worker: WorkerSide) -> Result<(), ServeError> {
+    halfmoon_crash::prepare_thread();
     let mut ops = Ops::new(Link::new(Port::Thread(worker)));
     while let Some(invocation) = ops.link.next_invocation()? {
         ops = attempt(threads, ops, invocation)?;

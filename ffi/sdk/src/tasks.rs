@@ -60,6 +60,7 @@ pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
 
 /// The loop of the thread: takes all messages, and then runs the functions that can go on.
 fn serve(app: App, mut tasks: TaskSide, runtime: &Runtime) {
+    halfmoon_crash::prepare_thread();
     let _context = runtime.enter();
     let (app, sender, waker) = (Rc::new(app), tasks.sender(), tasks.waker());
     let mut invocations = pin!(LocalSet::new());

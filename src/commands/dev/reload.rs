@@ -8,8 +8,8 @@ use halfmoon_api::Request;
 use halfmoon_api::functions::DeployQuery;
 use halfmoon_cluster::output::complain;
 
-use super::cargo;
 use super::watch::{Before, Inputs};
+use super::{cargo, cmake};
 use crate::cli::Target;
 use crate::client::Session;
 use crate::commands::{deploy, print, python};
@@ -27,6 +27,8 @@ enum Kind {
     Python,
     /// A directory with `Cargo.toml`.
     Rust,
+    /// A directory with `CMakeLists.txt`.
+    CMake,
     /// An executable or a bundle, which somebody else builds.
     Built,
 }
@@ -46,12 +48,15 @@ impl Program {
             Kind::Python
         } else if path.join("Cargo.toml").exists() {
             Kind::Rust
+        } else if path.join(cmake::LISTS).exists() {
+            Kind::CMake
         } else {
-            let is_part = path.extension().is_some_and(|end| end == "rs" || end == "toml");
+            let ends = ["c", "cc", "cpp", "rs", "toml", "txt"];
+            let is_part = ends.iter().any(|end| path.extension() == Some(end.as_ref()));
             ensure!(
                 file.is_file() && !is_part,
-                "{} is no program; name a file of Python, a directory with pyproject.toml or Cargo.toml, \
-                 or an executable",
+                "{} is no program; name a file of Python, a directory with pyproject.toml, Cargo.toml or \
+                 CMakeLists.txt, or an executable",
                 path.display()
             );
             Kind::Built
@@ -89,6 +94,7 @@ impl Program {
         match self.kind {
             Kind::Python => python::pack_and_name_inputs(&self.path, inputs),
             Kind::Rust => cargo::build(&self.path, inputs),
+            Kind::CMake => cmake::build(&self.path, inputs),
             Kind::Built => std::fs::read(&self.path)
                 .with_context(|| format!("cannot read {}", self.path.display())),
         }

@@ -1,4 +1,4 @@
-//! Where a new project gets the Rust SDK from.
+//! Where a new project gets the SDK from.
 
 use std::fs;
 use std::iter::repeat_n;
@@ -115,13 +115,28 @@ fn seen_from(project: &Path, sdk: &Path) -> Option<PathBuf> {
     Some(up.chain(sdk.components().skip(shared)).collect())
 }
 
+/// The copy for a project in Rust.
 fn copy(folder: &str) -> anyhow::Result<Files> {
+    copy_without(folder, "ffi/c/")
+}
+
+/// The copy for a project in C or C++. Cargo builds it by itself, even if a workspace is around it.
+pub(super) fn copy_for_c() -> anyhow::Result<Files> {
+    let mut files = copy_without(COPY, "ffi/postgres/")?;
+    let manifest = files.iter_mut().find(|(path, _)| path.ends_with("ffi/c/Cargo.toml"));
+    manifest.context("no manifest")?.1 += "\n[workspace]\n";
+    Ok(files)
+}
+
+fn copy_without(folder: &str, left_out: &str) -> anyhow::Result<Files> {
     let (_, root) = FILES.iter().find(|(path, _)| *path == "Cargo.toml").context("no manifest")?;
     let workspace = &root.parse::<Table>()?["workspace"];
 
     let mut files =
         vec![(format!("{folder}/rustfmt.toml"), "disable_all_formatting = true\n".to_owned())];
-    for &(path, text) in FILES.iter().filter(|(path, _)| *path != "Cargo.toml") {
+    for &(path, text) in
+        FILES.iter().filter(|(path, _)| *path != "Cargo.toml" && !path.starts_with(left_out))
+    {
         let is_manifest = path.ends_with("Cargo.toml");
         let text = if is_manifest {
             standing_alone(text.parse()?, workspace).to_string()

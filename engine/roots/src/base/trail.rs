@@ -313,8 +313,24 @@ impl Detail {
         self.bytes.is_empty()
     }
 
+    /// Bytes that are not text are written in hex, as in `\x00`.
     pub(crate) fn to_text(&self) -> String {
-        String::from_utf8_lossy(&self.bytes).into_owned() + if self.is_cut { "…" } else { "" }
+        let in_hex = |byte: u8| format!("\\x{byte:02x}");
+        let (mut text, mut chunks) = (String::new(), self.bytes.utf8_chunks().peekable());
+        while let Some(chunk) = chunks.next() {
+            for letter in chunk.valid().chars() {
+                if letter.is_ascii_control() && !letter.is_ascii_whitespace() {
+                    text += &in_hex(letter as u8);
+                } else {
+                    text.push(letter);
+                }
+            }
+            // The cut may be within a character.
+            if !self.is_cut || chunks.peek().is_some() {
+                text.extend(chunk.invalid().iter().copied().map(in_hex));
+            }
+        }
+        text + if self.is_cut { "…" } else { "" }
     }
 }
 
@@ -331,6 +347,12 @@ mod tests {
         for other in ["away\n  caused by 503", "no  File \"a\"\nhere", "cut\n  File \"a\""] {
             assert_eq!(Detail::of_failure(other).to_text(), other);
         }
+    }
+
+    #[test]
+    fn bytes_that_are_not_text_are_in_hex() {
+        assert_eq!(Detail::of(&[b"books/\x07\0\xff\n"]).to_text(), "books/\\x07\\x00\\xff\n");
+        assert_eq!(Detail::cut("aüü".as_bytes(), 4).to_text(), "aü…");
     }
 
     #[test]

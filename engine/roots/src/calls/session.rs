@@ -616,8 +616,9 @@ impl Session {
                 Err(Value::Bytes(text.into_bytes().into()))
             }
             Finished::Crashed(text) => {
-                let text = text.strip_prefix("panic: ").unwrap_or(&text);
-                return Err(AttemptLost::Failed(format!("the function panicked: {text}")));
+                let panic = text.strip_prefix("panic: ");
+                let panic = panic.map(|panic| format!("the function panicked: {panic}"));
+                return Err(AttemptLost::Failed(panic.unwrap_or(text)));
             }
         };
 

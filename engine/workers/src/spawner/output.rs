@@ -7,15 +7,18 @@ use std::collections::VecDeque;
 use std::io::Read as _;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 use std::{fs, io, mem};
 
 use halfmoon_api::logs::LineLevel;
+use halfmoon_crash::SUMMARY;
+use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::lines::{Author, Lines, lock};
 
 /// The most bytes of one line. Longer ones are cut.
 const LINE_MAX_BYTES: usize = 2048;
+/// The most bytes of the summary of a crash that become part of an error.
+const SUMMARY_MAX_BYTES: usize = 512;
 /// Bytes read from a pipe at a time.
 const READ_BYTES: usize = 16 * 1024;
 /// The most bytes of one worker that wait for the spawner thread. Both of its pipes hold less.
@@ -23,9 +26,6 @@ const UNREAD_MAX_BYTES: usize = 256 * 1024;
 /// Bytes that a worker may print to each pipe for one invocation. The rest is dropped. Invocations that run
 /// at once have their bytes in common, because a pipe does not say which one has written.
 const PRINTED_MAX_BYTES: usize = 64 * 1024;
-/// The main thread reads the pipes of a worker that has never printed at most this often. So a busy engine
-/// makes hardly any system calls for functions that print nothing.
-const READ_SILENT_EVERY: Duration = Duration::from_millis(10);
 
 /// What may have printed something.
 #[derive(Clone, Default)]
@@ -53,11 +53,10 @@ struct Printed {
     source: Source,
     /// Whether the pipes may have bytes from before `source` was set.
     may_be_older: bool,
-    has_printed: bool,
+    /// Whether the worker runs nothing now. What comes late is still of `source`.
+    is_idle: bool,
     /// For each pipe, what the invocations add to its limit that have begun since its last chunk.
     grants: [Grant; 2],
-    /// When the main thread has last read the pipes.
-    read_at: Option<Duration>,
     unread: VecDeque<Chunk>,
     unread_bytes: usize,
 }
@@ -96,6 +95,8 @@ struct Output {
     is_replayed: bool,
     /// The bytes that may still be printed.
     left_bytes: usize,
+    /// The last summary of a crash, and what has printed it.
+    summary: Option<(Source, String)>,
 }
 
 impl Source {
@@ -111,12 +112,16 @@ impl Source {
         }
     }
 
+    /// The beginning of a line must not go to the next invocation, which may be of another caller.
+    fn ends_line_of(&self, earlier: &Self) -> bool {
+        matches!(self, Self::Invocation(_)) && !self.is(earlier)
+    }
+
     fn is(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Unknown, Self::Unknown) => true,
-            (Self::Function(a), Self::Function(b)) | (Self::Invocation(a), Self::Invocation(b)) => {
-                Arc::ptr_eq(a, b)
-            }
+            (Self::Function(a), Self::Function(b)) => a.function == b.function,
+            (Self::Invocation(a), Self::Invocation(b)) => Arc::ptr_eq(a, b),
             _ => false,
         }
     }
@@ -133,18 +138,24 @@ impl Label {
     }
 
     /// Notes that the worker runs only this invocation from now on.
-    pub(crate) fn set_alone(&self, author: &Arc<Author>, now: Duration) {
-        lock(&self.shared).change_to(Source::Invocation(Arc::clone(author)), now);
+    pub(crate) fn set_alone(&self, author: &Arc<Author>) {
+        lock(&self.shared).change_to(Source::Invocation(Arc::clone(author)));
+    }
+
+    /// Notes that the last invocation has left the worker.
+    pub(crate) fn set_idle(&self) {
+        lock(&self.shared).is_idle = true;
     }
 
     /// Notes that this invocation is about to begin, while the worker runs so many others.
-    pub(crate) fn begin(&self, author: &Arc<Author>, others: usize, now: Duration) {
+    pub(crate) fn begin(&self, author: &Arc<Author>, others: usize) {
         let mut printed = lock(&self.shared);
         let source = match others {
             0 => Source::Invocation(Arc::clone(author)),
             _ => printed.source.with(author),
         };
-        printed.change_to(source, now);
+        printed.change_to(source);
+        printed.is_idle = false;
         for Grant { begun, at_once } in &mut printed.grants {
             (*begun, *at_once) = (begun.saturating_add(1), (*at_once).max(others + 1));
         }
@@ -157,18 +168,22 @@ impl Label {
 }
 
 impl Printed {
-    fn change_to(&mut self, source: Source, now: Duration) {
-        if self.source.is(&source) {
-            return;
+    fn change_to(&mut self, source: Source) {
+        if !self.source.is(&source) {
+            self.may_be_older = self.has_news() && !self.read();
+            self.source = source;
         }
+    }
 
-        let is_due =
-            self.has_printed || self.read_at.is_none_or(|at| now >= at + READ_SILENT_EVERY);
-        if is_due {
-            self.read_at = Some(now);
+    /// Whether a pipe may have bytes, or is closed. Most workers print nothing, and this is one system call.
+    fn has_news(&self) -> bool {
+        match &self.pipes {
+            [Some(output), Some(errors)] => {
+                let mut fds = [output, errors].map(|pipe| PollFd::new(pipe, PollFlags::IN));
+                rustix::event::poll(&mut fds, Some(&Timespec::default())) != Ok(0)
+            }
+            pipes => pipes.iter().any(Option::is_some),
         }
-        self.may_be_older = !(is_due && self.read());
-        self.source = source;
     }
 
     /// Takes what is in the pipes. Returns whether that was all.
@@ -197,7 +212,6 @@ impl Printed {
     fn push(&mut self, pipe: usize, bytes: Vec<u8>) {
         let source = if self.may_be_older { Source::Unknown } else { self.source.clone() };
         let is_replayed = matches!(&source, Source::Invocation(author) if author.is_replaying());
-        self.has_printed = true;
         self.unread_bytes += size_of::<Chunk>() + bytes.len();
         let grant = mem::take(&mut self.grants[pipe]);
         self.unread.push_back(Chunk { pipe, grant, source, is_replayed, bytes });
@@ -219,6 +233,7 @@ impl Outputs {
             source: Source::Unknown,
             is_replayed: false,
             left_bytes: PRINTED_MAX_BYTES,
+            summary: None,
         });
         Ok(Self { label, outputs })
     }
@@ -231,7 +246,8 @@ impl Outputs {
     /// Reads what the worker has printed, and logs each complete line.
     pub(super) fn read(&mut self) {
         let mut printed = lock(&self.label.shared);
-        printed.read();
+        let is_whole = printed.read();
+        let (source, is_idle) = (printed.source.clone(), printed.is_idle);
         printed.unread_bytes = 0;
         let chunks = mem::take(&mut printed.unread);
         drop(printed);
@@ -239,14 +255,28 @@ impl Outputs {
         for chunk in chunks {
             self.outputs[chunk.pipe].take(chunk, &self.label.lines);
         }
+        // A line ends with its invocation.
+        for output in &mut self.outputs {
+            if is_whole && (is_idle || source.ends_line_of(&output.source)) {
+                output.log_line(&self.label.lines);
+            }
+        }
+    }
+
+    /// Adds the place of its crash to how the worker has ended. Some sanitizers print a summary and go on, so
+    /// one from an earlier invocation does not count.
+    pub(super) fn with_summary(&self, how: String) -> String {
+        let Some((source, summary)) = &self.outputs[1].summary else { return how };
+        match (source, &lock(&self.label.shared).source) {
+            (Source::Invocation(a), Source::Invocation(b)) if !Arc::ptr_eq(a, b) => how,
+            _ => format!("{how}, {summary}"),
+        }
     }
 }
 
 impl Output {
     fn take(&mut self, Chunk { grant, source, is_replayed, bytes, .. }: Chunk, lines: &Lines) {
-        // The beginning of a line must not go to the next invocation, which may be of another caller.
-        let is_other = !self.source.is(&source);
-        if bytes.is_empty() || (is_other && matches!(source, Source::Invocation(_))) {
+        if bytes.is_empty() || source.ends_line_of(&self.source) {
             self.log_line(lines);
         }
         (self.source, self.is_replayed) = (source, is_replayed);
@@ -267,6 +297,10 @@ impl Output {
 
     /// Logs the line, unless the function has printed too much.
     fn log_line(&mut self, lines: &Lines) {
+        if let Some(summary) = self.line.strip_prefix(SUMMARY.as_bytes()) {
+            let summary = String::from_utf8_lossy(&summary[..summary.len().min(SUMMARY_MAX_BYTES)]);
+            self.summary = Some((self.source.clone(), summary.trim_end().to_owned()));
+        }
         if !self.line.is_empty() && self.left_bytes > 0 {
             self.log(&String::from_utf8_lossy(&self.line), lines);
             self.left_bytes = self.left_bytes.saturating_sub(self.line.len());
@@ -309,28 +343,28 @@ mod tests {
     use crate::lines::tests::attempt;
 
     #[test]
-    fn a_line_that_is_read_late_goes_to_the_invocation_that_has_printed_it_or_to_none() {
+    fn a_line_that_is_read_late_goes_to_the_invocation_that_has_printed_it() {
         let ((out, mut worker), (error, _open)) = (io::pipe().unwrap(), io::pipe().unwrap());
         let label = Label::default();
         let mut outputs = Outputs::new(label.clone(), [out.into(), error.into()]).unwrap();
         let [a, b, c, d] = [1, 2, 3, 4].map(|id| Arc::new(attempt("f", id)));
-        let now = Duration::ZERO;
 
-        // The worker has never printed, and the pipes were read a moment ago.
-        label.set_alone(&a, now);
-        writeln!(worker, "unsure").unwrap();
-        label.set_alone(&b, now);
+        writeln!(worker, "of main").unwrap();
+        label.set_alone(&a);
+        writeln!(worker, "of a").unwrap();
+        label.set_alone(&b);
         outputs.read();
 
         write!(worker, "of b\nrest of b").unwrap();
-        label.set_alone(&c, now);
+        label.set_alone(&c);
         writeln!(worker, "of c").unwrap();
-        label.begin(&d, 1, now);
+        label.begin(&d, 1);
         writeln!(worker, "of c or d").unwrap();
-        label.begin(&Arc::new(attempt("g", 5)), 2, now);
+        label.begin(&Arc::new(attempt("g", 5)), 2);
         writeln!(worker, "of f or g").unwrap();
-        label.set_alone(&d, now);
-        writeln!(worker, "of d").unwrap();
+        label.set_alone(&d);
+        write!(worker, "of d").unwrap();
+        label.set_idle();
         outputs.read();
 
         let lines = label.lines().page(|_| true, None, 0).lines;
@@ -338,6 +372,7 @@ mod tests {
         let lines: Vec<_> =
             lines.iter().map(|(line, _)| (&*line.text, id(&line.invocation))).collect();
         let expected = [
+            ("of a", Some(1)),
             ("of b", Some(2)),
             ("rest of b", Some(2)),
             ("of c", Some(3)),
@@ -345,6 +380,23 @@ mod tests {
             ("of d", Some(4)),
         ];
         assert_eq!(lines, expected);
+    }
+
+    #[test]
+    fn the_end_of_a_worker_has_the_summary_of_its_last_invocation_even_after_a_flood() {
+        let ((out, _open), (error, mut worker)) = (io::pipe().unwrap(), io::pipe().unwrap());
+        let label = Label::default();
+        let mut outputs = Outputs::new(label.clone(), [out.into(), error.into()]).unwrap();
+
+        label.begin(&Arc::new(attempt("f", 1)), 0);
+        for line in vec!["x".repeat(1024); 100].into_iter().chain([format!("{SUMMARY}in f")]) {
+            writeln!(worker, "{line}").unwrap();
+            outputs.read();
+        }
+        assert_eq!(outputs.with_summary("signal: 6".to_owned()), "signal: 6, in f");
+
+        label.begin(&Arc::new(attempt("f", 2)), 0);
+        assert_eq!(outputs.with_summary("signal: 9".to_owned()), "signal: 9");
     }
 
     #[test]
@@ -359,7 +411,7 @@ mod tests {
             }
         };
         let begin = |function, id, others| {
-            label.begin(&Arc::new(attempt(function, id)), others, READ_SILENT_EVERY * id as u32);
+            label.begin(&Arc::new(attempt(function, id)), others);
         };
         let count =
             |function| label.lines().page(|name| name.ends_with(function), None, 0).lines.len();

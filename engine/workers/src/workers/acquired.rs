@@ -169,7 +169,7 @@ impl AcquiredWorker {
 
         // The label changes first, because the function may print at once.
         let instance = Arc::new(Author::of(invocation));
-        process.label.begin(&instance, process.invocations.len(), process.now);
+        process.label.begin(&instance, process.invocations.len());
         process.channel.invoke_in(slot, &invoke)?;
         self.slot.set(Some(slot));
 

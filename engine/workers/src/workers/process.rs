@@ -348,8 +348,10 @@ impl WorkerProcess {
 
     /// Notes that an invocation has left, for the lines that the process prints.
     pub(super) fn update_label(&self) {
-        if let Some(last) = self.first_invocation().filter(|_| self.invocations.len() == 1) {
-            self.label.set_alone(last, self.now);
+        match self.first_invocation() {
+            None => self.label.set_idle(),
+            Some(last) if self.invocations.len() == 1 => self.label.set_alone(last),
+            Some(_) => {}
         }
     }
 }

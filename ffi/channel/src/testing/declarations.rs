@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use serde_json::{Deserializer, Value};
+use serde_json::Value;
 
 use super::FakeEngine;
 use super::failures::Retries;
@@ -55,16 +55,13 @@ struct MayWait {
 }
 
 impl Declarations {
-    /// Takes the declarations from what a program prints as its manifest. A harness of tests that the program
-    /// runs in may print more around it.
+    /// Takes the declarations from what a program prints as its manifest.
     pub(super) fn parse(printed: &str) -> io::Result<Self> {
-        let mut objects = printed.match_indices('{').filter_map(|(at, _)| {
-            Deserializer::from_str(&printed[at..]).into_iter::<Value>().next()?.ok()
-        });
-        let manifest = objects.find(|object| object["functions"].is_array()).ok_or_else(|| {
+        let manifest = crate::manifest::find(printed.as_bytes()).ok_or_else(|| {
             let why = format!("the program prints no manifest if {}=1", crate::DESCRIBE_ENV);
             io::Error::new(io::ErrorKind::InvalidData, why)
         })?;
+        let manifest: Value = serde_json::from_slice(manifest)?;
 
         let named = |list: &str| {
             let items = manifest[list].as_array().into_iter().flatten();

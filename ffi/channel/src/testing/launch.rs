@@ -7,11 +7,9 @@ use std::sync::mpsc;
 use std::thread::JoinHandle;
 
 use super::ATTEMPT_TIMEOUT;
-use crate::DESCRIBE_ENV;
 use crate::engine::EngineSide;
-
-/// The most bytes that are read of what a program prints as its manifest. No cluster takes a longer one.
-const PRINTED_MAX_BYTES: u64 = 1024 * 1024;
+use crate::manifest::PRINTED_MAX_BYTES;
+use crate::{DESCRIBE_ENV, STACK_BYTES};
 
 /// Starts workers.
 pub trait Launch {
@@ -42,7 +40,8 @@ where
         let [memory, doorbell] = side.spawn_fds();
         let (memory, doorbell) = (memory.try_clone_to_owned()?, doorbell.try_clone_to_owned()?);
         let serve = self.0.clone();
-        Ok(Box::new(std::thread::Builder::new().spawn(move || serve(memory, doorbell))?))
+        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        Ok(Box::new(thread.spawn(move || serve(memory, doorbell))?))
     }
 }
 
@@ -72,7 +71,7 @@ impl<F: FnMut() -> Command> Launch for ProcessLaunch<F> {
         let (sender, printed) = mpsc::channel();
         std::thread::Builder::new().spawn(move || {
             let mut bytes = Vec::new();
-            let read = output.by_ref().take(PRINTED_MAX_BYTES).read_to_end(&mut bytes);
+            let read = output.by_ref().take(PRINTED_MAX_BYTES as u64).read_to_end(&mut bytes);
             // The engine may have given up.
             drop(sender.send(read.map(|_| bytes)));
         })?;

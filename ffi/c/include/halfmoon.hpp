@@ -1,0 +1,401 @@
+// The C++17 interface of Halfmoon: exactly-once stateful functions.
+//
+// Each operation here is the one of halfmoon.h with the same name, and that header has its rules. For all
+// other operations, pass `handle()` to their hm_ function.
+//
+// Errors are returned, and never thrown. If an exception leaves your function, the body of a transaction or a
+// side effect, it is caught here and counts as HM_RETRY: nothing of that is recorded, and the function is
+// attempted again.
+#ifndef HALFMOON_HPP
+#define HALFMOON_HPP
+
+#include <cstdio>
+#include <cstdlib>
+#include <exception>
+#include <iostream>
+#include <memory>
+#include <optional>
+#include <string>
+#include <string_view>
+#include <type_traits>
+#include <utility>
+#include <vector>
+
+#include "halfmoon.h"
+
+namespace halfmoon {
+
+// How an operation has ended: one of the HM_ statuses. If it is false and you cannot go on, return it.
+class [[nodiscard]] Status {
+public:
+    constexpr Status(int32_t code = HM_OK) : code_(code) {}
+    // `return true` would mean HM_ABSENT.
+    Status(bool) = delete;
+
+    constexpr int32_t code() const { return code_; }
+    constexpr explicit operator bool() const { return code_ == HM_OK; }
+    constexpr bool is_absent() const { return code_ == HM_ABSENT; }
+
+private:
+    int32_t code_;
+};
+
+// A status, with a value if it is HM_OK. To use the value otherwise is a crash.
+template <class T> class [[nodiscard]] Result : public Status {
+public:
+    Result(int32_t code, T value) : Status(code), value_(std::move(value)) {}
+
+    T &operator*() & { return *operator->(); }
+    const T &operator*() const & { return *operator->(); }
+    T operator*() && { return std::move(*operator->()); }
+    T *operator->() { return expect_value(), &value_; }
+    const T *operator->() const { return expect_value(), &value_; }
+
+private:
+    void expect_value() const {
+        if (code() != HM_OK) {
+            std::cerr << "halfmoon: a result with the status " << code() << " has no value\n";
+            std::abort();
+        }
+    }
+
+    T value_;
+};
+
+// Plain structs that lie somewhere else, like std::span.
+template <class T> class Span {
+public:
+    constexpr Span() = default;
+    constexpr Span(T *data, size_t size) : data_(data), size_(size) {}
+
+    constexpr T *data() const { return data_; }
+    constexpr size_t size() const { return size_; }
+    constexpr T *begin() const { return data_; }
+    constexpr T *end() const { return data_ + size_; }
+    constexpr T &operator[](size_t index) const { return data_[index]; }
+
+private:
+    T *data_ = nullptr;
+    size_t size_ = 0;
+};
+
+namespace detail {
+
+template <class T> constexpr void expect_plain() {
+    static_assert(std::is_trivially_copyable_v<T> && !std::is_pointer_v<T>, "only plain structs are stored");
+    static_assert(alignof(T) <= 64, "values begin at a multiple of 64 bytes");
+}
+
+template <class T, class Byte> std::optional<Span<T>> cast(Byte *data, size_t size) {
+    expect_plain<T>();
+    if (size % sizeof(T) != 0 || reinterpret_cast<uintptr_t>(data) % alignof(T) != 0) {
+        return std::nullopt;
+    }
+    return Span<T>(reinterpret_cast<T *>(data), size / sizeof(T));
+}
+
+template <auto Free> struct Deleter {
+    template <class T> void operator()(T *handle) const { Free(handle); }
+};
+
+// Returns the status of `run`, or that of `caught`, which gets the text of an exception.
+template <class Run, class Caught> int32_t guard(Run run, [[maybe_unused]] Caught caught) noexcept {
+#if defined(__cpp_exceptions)
+    try {
+        return Status(run()).code();
+    } catch (const std::exception &error) {
+        char text[512];
+        (void)std::snprintf(text, sizeof text, "an exception: %s", error.what());
+        return caught(text);
+    } catch (...) {
+        return caught("an exception that is no std::exception");
+    }
+#else
+    return Status(run()).code();
+#endif
+}
+
+} // namespace detail
+
+// Bytes that lie somewhere else: a key, an input, or the content of a value.
+class Bytes : public Span<const uint8_t> {
+public:
+    using Span::Span;
+    Bytes(std::string_view text) : Span(reinterpret_cast<const uint8_t *>(text.data()), text.size()) {}
+    Bytes(const std::string &text) : Bytes(std::string_view(text)) {}
+    Bytes(const char *text) : Bytes(std::string_view(text)) {}
+
+    // The bytes of a plain struct. Give it no padding, because that differs between attempts.
+    template <class T> static Bytes of(const T &plain) {
+        detail::expect_plain<T>();
+        return {reinterpret_cast<const uint8_t *>(&plain), sizeof plain};
+    }
+
+    std::string_view text() const { return {reinterpret_cast<const char *>(data()), size()}; }
+
+    // The bytes as a T, without a copy. Null if their number or their address does not fit.
+    template <class T> const T *view() const {
+        const auto all = views<T>();
+        return all && all->size() == 1 ? all->data() : nullptr;
+    }
+
+    // The same for a sequence of T.
+    template <class T> std::optional<Span<const T>> views() const {
+        return detail::cast<const T>(data(), size());
+    }
+};
+
+// A value from the engine. Its bytes and views are valid for as long as it lives.
+class Value {
+public:
+    // Takes over a handle, which may be null.
+    explicit Value(hm_value *handle = nullptr) : handle_(handle) {}
+    const hm_value *handle() const { return handle_.get(); }
+
+    // Whether the object exists. Only read_many gives values for those that do not.
+    explicit operator bool() const { return handle_ != nullptr; }
+    operator Bytes() const { return {hm_value_data(handle()), hm_value_len(handle())}; }
+
+    size_t size() const { return hm_value_len(handle()); }
+    std::string_view text() const & { return Bytes(*this).text(); }
+    template <class T> const T *view() const & { return Bytes(*this).view<T>(); }
+    template <class T> std::optional<Span<const T>> views() const & { return Bytes(*this).views<T>(); }
+
+    // These would outlive their value.
+    void text() const && = delete;
+    template <class T> void view() const && = delete;
+    template <class T> void views() const && = delete;
+
+private:
+    std::unique_ptr<hm_value, detail::Deleter<hm_value_free>> handle_;
+};
+
+// Memory for plain structs, from which they go to storage without a copy. They are arbitrary at first.
+template <class T> class Draft : public Span<T> {
+public:
+    Draft(hm_draft *handle, size_t count)
+        : Span<T>(reinterpret_cast<T *>(hm_draft_data(handle)), count), handle_(handle) {
+        detail::expect_plain<T>();
+    }
+
+    hm_draft *release() { return handle_.release(); }
+
+private:
+    std::unique_ptr<hm_draft, detail::Deleter<hm_draft_free>> handle_;
+};
+
+namespace detail {
+
+// Calls an hm_ function whose last argument gets a value, a draft, a number, or several values.
+template <class F, class... Args> Result<Value> value_of(F function, Args... arguments) {
+    hm_value *value = nullptr;
+    const int32_t status = function(arguments..., &value);
+    return {status, Value(value)};
+}
+
+template <class T, class F, class Handle> Result<Draft<T>> draft_of(F function, Handle handle, size_t count) {
+    hm_draft *draft = nullptr;
+    const size_t len = count > SIZE_MAX / sizeof(T) ? SIZE_MAX : count * sizeof(T);
+    const int32_t status = function(handle, len, &draft);
+    return {status, Draft<T>(draft, count)};
+}
+
+template <class F, class Handle> Result<uint64_t> number_of(F function, Handle handle) {
+    uint64_t number = 0;
+    const int32_t status = function(handle, &number);
+    return {status, number};
+}
+
+template <class F, class Handle>
+Result<std::vector<Value>> values_of(F function, Handle handle, const char *table,
+                                     const std::vector<Bytes> &keys) {
+    std::vector<const uint8_t *> starts;
+    std::vector<size_t> lens;
+    for (const Bytes key : keys) {
+        starts.push_back(key.data());
+        lens.push_back(key.size());
+    }
+    std::vector<hm_value *> values(keys.size());
+    const int32_t status = function(handle, table, starts.data(), lens.data(), keys.size(), values.data());
+    return {status, std::vector<Value>(values.begin(), values.end())};
+}
+
+// Asks for another attempt. The text of an exception may not be UTF-8.
+inline int32_t retry(hm_ctx *ctx, const char *why) {
+    return hm_retry(ctx, why, 0) == HM_RETRY ? HM_RETRY : hm_retry(ctx, "an exception", 0);
+}
+
+} // namespace detail
+
+// The operations of a transaction's body: hm_txn_read and so on.
+class Txn {
+public:
+    explicit Txn(hm_txn *handle) : txn_(handle) {}
+    hm_txn *handle() const { return txn_; }
+    const char *error_text() const { return hm_txn_error_text(txn_); }
+
+    Result<Value> read(const char *table, Bytes key) {
+        return detail::value_of(hm_txn_read, txn_, table, key.data(), key.size());
+    }
+    Result<std::vector<Value>> read_many(const char *table, const std::vector<Bytes> &keys) {
+        return detail::values_of(hm_txn_read_many, txn_, table, keys);
+    }
+    Status write(const char *table, Bytes key, Bytes value) {
+        return hm_txn_write(txn_, table, key.data(), key.size(), value.data(), value.size());
+    }
+    Status write_at(const char *table, Bytes key, size_t offset, Bytes range) {
+        return hm_txn_write_at(txn_, table, key.data(), key.size(), offset, range.data(), range.size());
+    }
+    template <class T> Result<Draft<T>> draft(size_t count) {
+        return detail::draft_of<T>(hm_txn_draft_new, txn_, count);
+    }
+    template <class T> Status write_draft(const char *table, Bytes key, Draft<T> draft) {
+        return hm_txn_write_draft(txn_, table, key.data(), key.size(), draft.release());
+    }
+    // hm_txn_delete
+    Status erase(const char *table, Bytes key) { return hm_txn_delete(txn_, table, key.data(), key.size()); }
+    Result<Value> call(const char *function, Bytes input) {
+        return detail::value_of(hm_txn_call, txn_, function, input.data(), input.size());
+    }
+    Result<uint64_t> now_ns() { return detail::number_of(hm_txn_now_ns, txn_); }
+    Status fail(Bytes error) { return hm_txn_fail(txn_, error.data(), error.size()); }
+    Status fail_expected(Bytes error) { return hm_txn_fail_expected(txn_, error.data(), error.size()); }
+
+private:
+    hm_txn *txn_;
+};
+
+// The operations of a function.
+class Ctx {
+public:
+    explicit Ctx(hm_ctx *handle) : ctx_(handle) {}
+    hm_ctx *handle() const { return ctx_; }
+    const char *error_text() const { return hm_error_text(ctx_); }
+
+    // hm_return
+    Status reply(Bytes result) { return hm_return(ctx_, result.data(), result.size()); }
+    Status fail(Bytes error) { return hm_fail(ctx_, error.data(), error.size()); }
+    Status fail_expected(Bytes error) { return hm_fail_expected(ctx_, error.data(), error.size()); }
+    Status retry(const char *why, uint64_t after_ms = 0) { return hm_retry(ctx_, why, after_ms); }
+
+    Result<Value> read(const char *table, Bytes key) {
+        return detail::value_of(hm_read, ctx_, table, key.data(), key.size());
+    }
+    Result<std::vector<Value>> read_many(const char *table, const std::vector<Bytes> &keys) {
+        return detail::values_of(hm_read_many, ctx_, table, keys);
+    }
+    Status write(const char *table, Bytes key, Bytes value) {
+        return hm_write(ctx_, table, key.data(), key.size(), value.data(), value.size());
+    }
+    template <class T> Result<Draft<T>> draft(size_t count) {
+        return detail::draft_of<T>(hm_draft_new, ctx_, count);
+    }
+    template <class T> Status write_draft(const char *table, Bytes key, Draft<T> draft) {
+        return hm_write_draft(ctx_, table, key.data(), key.size(), draft.release());
+    }
+    // hm_delete
+    Status erase(const char *table, Bytes key) { return hm_delete(ctx_, table, key.data(), key.size()); }
+    Result<Value> call(const char *function, Bytes input) {
+        return detail::value_of(hm_call, ctx_, function, input.data(), input.size());
+    }
+    Status spawn(const char *function, Bytes input) {
+        return hm_spawn(ctx_, function, input.data(), input.size(), nullptr);
+    }
+    Status sleep(uint64_t ms) { return hm_sleep(ctx_, ms); }
+    Result<uint64_t> now_ns() { return detail::number_of(hm_now_ns, ctx_); }
+    Result<uint64_t> random() { return detail::number_of(hm_random, ctx_); }
+
+    // `body` takes a Txn&, and returns a Status.
+    template <class Body> Status transaction(Body body) {
+        auto run = [&](hm_txn *handle) {
+            Txn txn(handle);
+            return detail::guard([&] { return body(txn); },
+                                 [&](const char *why) { return detail::retry(ctx_, why); });
+        };
+        const auto call = [](hm_txn *txn, void *user) { return (*static_cast<decltype(run) *>(user))(txn); };
+        return hm_transaction(ctx_, call, &run);
+    }
+
+    // hm_try_side_effect. `effect` takes nothing, and returns its result as a std::string.
+    template <class Effect> Result<Value> side_effect(Effect effect) {
+        const hm_try_effect call = [](hm_output *output, void *user) {
+            const auto set = [&](Bytes bytes) { return hm_output_set(output, bytes.data(), bytes.size()); };
+            return detail::guard([&] { return set((*static_cast<Effect *>(user))()); },
+                                 [&](const char *why) { return set(why), HM_RETRY; });
+        };
+        return detail::value_of(hm_try_side_effect, ctx_, call, &effect);
+    }
+
+private:
+    hm_ctx *ctx_;
+};
+
+// The functions and tables of a program. If a declaration has failed, the program does not serve.
+class App {
+public:
+    hm_app *handle() const { return app_.get(); }
+
+    App &table(const char *name) { return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, false)); }
+    App &transactional_table(const char *name) {
+        return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, true));
+    }
+
+    // `run` takes a Ctx& and the input as Bytes, and returns a Status.
+    template <class Run> App &function(const char *name, Run run, const hm_options &options = {}) {
+        const hm_function call = [](hm_ctx *handle, const uint8_t *input, size_t len, void *user) {
+            Ctx ctx(handle);
+            return detail::guard([&] { return (*static_cast<Run *>(user))(ctx, Bytes(input, len)); },
+                                 [&](const char *why) { return detail::retry(handle, why); });
+        };
+        functions_.push_back(std::make_shared<Run>(std::move(run)));
+        return note(hm_app_function(handle(), name, call, functions_.back().get(), &options));
+    }
+
+    // Returns the exit status for `main`. From now on, std::cout has no buffer either.
+    int serve() {
+        std::cout << std::unitbuf << std::flush;
+        return app_ ? hm_serve(app_.release()) : EXIT_FAILURE;
+    }
+
+private:
+    friend class Test;
+
+    App &note(int32_t status) {
+        if (status != HM_OK) {
+            app_.reset();
+        }
+        return *this;
+    }
+
+    std::vector<std::shared_ptr<void>> functions_;
+    std::unique_ptr<hm_app, detail::Deleter<hm_app_free>> app_{hm_app_new()};
+};
+
+// An engine in memory: hm_test_call and so on.
+class Test {
+public:
+    explicit Test(App app) : app_(std::move(app)), test_(hm_test_new(app_.app_.release())) {}
+    hm_test *handle() const { return test_.get(); }
+    const char *error_text() const { return hm_test_error_text(handle()); }
+
+    Result<Value> call(const char *function, Bytes input) {
+        return detail::value_of(hm_test_call, handle(), function, input.data(), input.size());
+    }
+    Result<Value> call_with_crashes(const char *function, Bytes input) {
+        return detail::value_of(hm_test_call_with_crashes, handle(), function, input.data(), input.size());
+    }
+    Result<Value> read(const char *table, Bytes key) {
+        return detail::value_of(hm_test_read, handle(), table, key.data(), key.size());
+    }
+    Status write(const char *table, Bytes key, Bytes value) {
+        return hm_test_write(handle(), table, key.data(), key.size(), value.data(), value.size());
+    }
+
+private:
+    App app_;
+    std::unique_ptr<hm_test, detail::Deleter<hm_test_free>> test_;
+};
+
+} // namespace halfmoon
+
+#endif

@@ -1,0 +1,3 @@
+#include "app.hpp"
+
+int main() { return make_app().serve(); }

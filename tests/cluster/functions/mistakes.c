@@ -1,0 +1,102 @@
+/* Functions that make the usual mistakes of C. A comment at the end of a line names its mistake, so that the
+ * test finds the line. */
+/* NOLINTBEGIN */
+#include <assert.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+
+#include <halfmoon.h>
+
+#define FUNCTION(name) static int32_t name(hm_ctx *ctx, const uint8_t *input, size_t len, void *user)
+#define KEY(text) (const uint8_t *)(text), strlen(text)
+
+FUNCTION(speak) {
+    if (len > 0) {
+        printf("said %.*s", (int)len, (const char *)input);
+    }
+    return HM_OK;
+}
+
+FUNCTION(null) {
+    printf("last words");
+    return *(volatile int *)user; /* null */
+}
+
+FUNCTION(callback) {
+    hm_function volatile none = NULL;
+    return none(ctx, input, len, user) + 1; /* callback */
+}
+
+FUNCTION(asserts) {
+    assert(len > 1000); /* asserts */
+    return HM_OK;
+}
+
+FUNCTION(recurses) { return len > 1000 ? HM_OK : recurses(ctx, input, len, user) + 1; /* recurses */ }
+
+FUNCTION(heap) {
+    for (;;) {
+        memset(malloc(5000), 0xff, 5100); /* heap */
+    }
+}
+
+static int32_t body(hm_txn *txn, void *user) {
+    return hm_txn_write(txn, (const char *)8, KEY("k"), KEY("v")); /* pointer */
+}
+
+FUNCTION(pointer) { return hm_transaction(ctx, body, NULL); }
+
+/* Uses the value `a` after it is freed, and after another one may have taken its place. */
+FUNCTION(freed) {
+    hm_value *a, *b;
+    hm_read(ctx, "t", KEY("a"), &a);
+    const uint8_t *bytes = hm_value_data(a);
+    hm_value_free(a);
+    hm_read(ctx, "t", KEY("b"), &b);
+    return bytes[0]; /* freed */
+}
+
+FUNCTION(past_value) {
+    hm_value *a;
+    hm_read(ctx, "t", KEY("a"), &a);
+    return hm_value_data(a)[hm_value_len(a)]; /* past_value */
+}
+
+FUNCTION(past_input) { return input[len]; /* past_input */ }
+
+FUNCTION(past_draft) {
+    hm_draft *draft;
+    hm_draft_new(ctx, 100001, &draft);
+    return hm_draft_data(draft)[100001] = 1; /* past_draft */
+}
+
+/* Makes the values `a` and `b`, and returns the last byte of `b`. */
+FUNCTION(fill) {
+    for (const char *key = "ab"; *key; key++) {
+        hm_draft *draft;
+        hm_draft_new(ctx, 100001, &draft);
+        memset(hm_draft_data(draft), *key, 100001);
+        hm_write_draft(ctx, "t", (const uint8_t *)key, 1, draft);
+    }
+    hm_value *b;
+    hm_read(ctx, "t", KEY("b"), &b);
+    hm_return(ctx, hm_value_data(b) + 100000, 1);
+    hm_value_free(b);
+    return HM_OK;
+}
+
+#define ADD(name) hm_app_function(app, #name, name, NULL, &once)
+
+int main(void) {
+    printf("starting {\n");
+    const hm_options once = {.max_attempts = 1};
+    hm_app *app = hm_app_new();
+    hm_app_table(app, "t", HM_PROTOCOL_HALFMOON_READ, false, true);
+    ADD(speak), ADD(null), ADD(callback), ADD(asserts), ADD(recurses), ADD(heap), ADD(pointer);
+    ADD(freed), ADD(past_value), ADD(past_input), ADD(past_draft), ADD(fill);
+    int status = hm_serve(app);
+    printf("ended }\n");
+    return status;
+}
+/* NOLINTEND */

@@ -1,0 +1,243 @@
+//! Functions in C and C++: new projects, and how mistakes are named.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::sleepers::run;
+use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
+use crate::waiting::until;
+
+const MISTAKES: &str = "tests/cluster/functions/mistakes.c";
+const STRICT: [&str; 4] = ["-Wall", "-Wextra", "-Wpedantic", "-Werror"];
+
+fn in_tree(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+}
+
+/// Cargo builds the library with these tests, and puts it into the same directory.
+fn library() -> PathBuf {
+    std::env::current_exe().unwrap().with_file_name("libhalfmoon_c.a")
+}
+
+/// Whether these programs are here. If not, the test is skipped.
+pub fn has_programs(test: &str, programs: &[&str]) -> bool {
+    let is_missing = |program: &&&str| Command::new(program).arg("--version").output().is_err();
+    let missing = programs.iter().find(is_missing);
+    missing.inspect(|program| skip(test, &format!("no {program} here; install it"))).is_none()
+}
+
+fn succeed(command: &mut Command) {
+    let output = command.output().unwrap();
+    assert!(
+        output.status.success(),
+        "{command:?}: {}{}",
+        text(&output.stdout),
+        text(&output.stderr)
+    );
+}
+
+/// Compiles a source of this tree. Returns the path of the program.
+pub fn compile(compiler: &str, source: &str, flags: &[&str], scratch: &Scratch) -> String {
+    let (program, mut command) = (scratch.path("program"), Command::new(compiler));
+    command.args(["-g", "-Iffi/c/include", source]).args(flags).arg(library());
+    succeed(
+        command.args(["-lm", "-lpthread", "-ldl", "-o"]).arg(&program).current_dir(in_tree("")),
+    );
+    program.to_str().unwrap().to_owned()
+}
+
+/// Calls a function. Returns the id of the call, and its answer.
+fn call(dev: &Dev, function: &str, input: &str) -> (String, String) {
+    let path = format!("/v1/functions/{function}/invoke");
+    let reply = block_on(post(dev.engines[0], &path, &[], input)).unwrap();
+    (reply.header("halfmoon-instance").unwrap().to_owned(), text(&reply.body))
+}
+
+fn until_lines_have(dev: &Dev, id: &str, wanted: &str) {
+    block_on(until(wanted, async || run(dev, &["logs", id]).contains(wanted)));
+}
+
+/// Calls a function of [`MISTAKES`]. Its error and its lines must have the place. Returns the id.
+fn assert_named(dev: &Dev, function: &str, in_error: &str, in_lines: &str) -> String {
+    let source = fs::read_to_string(in_tree(MISTAKES)).unwrap();
+    let line = source.lines().position(|line| line.contains(&format!("/* {function} */"))).unwrap();
+    let place = format!("mistakes.c:{}", line + 1);
+
+    let (id, error) = call(dev, function, "input");
+    assert!(error.contains(in_error) && error.contains(&place), "{function}, {place}: {error}");
+    until_lines_have(dev, &id, &place);
+    until_lines_have(dev, &id, in_lines);
+    id
+}
+
+#[test]
+fn a_crash_has_its_signal_and_its_place_and_what_is_printed_has_its_call() {
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1"]);
+    dev.deploy(&compile("cc", MISTAKES, &["-w"], &scratch));
+
+    // The first words of a worker, directly after other calls and without a line break.
+    let calls = ["", "", "", "", "one", "two", ""].map(|words| call(&dev, "speak", words).0);
+    until_lines_have(&dev, &calls[4], "said one\n");
+    until_lines_have(&dev, &calls[5], "said two\n");
+
+    let id = assert_named(&dev, "null", "SIGSEGV", "an invalid access to memory, at 0x0");
+    until_lines_have(&dev, &id, "last words");
+    for (function, signal, in_lines) in [
+        ("callback", "SIGSEGV", "#0 in callback"),
+        ("asserts", "SIGABRT", "len > 1000"),
+        ("recurses", "SIGSEGV", "a stack overflow"),
+        ("heap", "SIGABRT", "malloc"),
+        ("pointer", "SIGSEGV", "in hm_transaction"),
+    ] {
+        assert_named(&dev, function, signal, in_lines);
+    }
+}
+
+#[test]
+fn address_sanitizer_sees_state_buffers_that_are_freed_or_overrun() {
+    if !has_programs("AddressSanitizer", &["gcc", "clang", "llvm-symbolizer"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1"]);
+    for compiler in ["gcc", "clang"] {
+        dev.deploy(&compile(compiler, MISTAKES, &["-w", "-fsanitize=address"], &scratch));
+        assert_eq!(call(&dev, "fill", "").1, "b");
+        assert_named(&dev, "freed", "heap-use-after-free", "freed by thread");
+        for function in ["past_value", "past_input", "past_draft"] {
+            assert_named(&dev, function, "heap-buffer-overflow", "allocated by thread");
+        }
+    }
+}
+
+#[test]
+fn the_header_for_cpp_passes_its_test_with_both_compilers_and_refuses_mistakes() {
+    if !has_programs("the header for C++", &["g++", "clang++"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    for compiler in ["g++", "clang++"] {
+        let flags = [
+            &STRICT[..],
+            &["-std=c++17", "-fsanitize=address,undefined", "-fno-sanitize-recover=all"],
+        ];
+        succeed(&mut Command::new(compile(
+            compiler,
+            "ffi/c/tests/wrapper.cpp",
+            &flags.concat(),
+            &scratch,
+        )));
+
+        for (statement, why) in [
+            ("(void)ctx.write(\"t\", \"k\", \"v\")", ""),
+            ("ctx.write(\"t\", \"k\", \"v\")", "nodiscard"),
+            ("ctx.read(\"t\", \"k\")", "nodiscard"),
+            ("(*ctx.read(\"t\", \"k\")).text()", "deleted"),
+            ("halfmoon::Bytes::of(std::string())", "only plain structs"),
+        ] {
+            let source = scratch.path("mistake.cpp");
+            let code =
+                format!("#include <halfmoon.hpp>\nvoid f(halfmoon::Ctx &ctx) {{ {statement}; }}\n");
+            fs::write(&source, code).unwrap();
+            let mut command = Command::new(compiler);
+            command.args(STRICT).args(["-std=c++17", "-fsyntax-only", "-fno-exceptions", "-I"]);
+            let output = command.arg(in_tree("ffi/c/include")).arg(source).output().unwrap();
+            let errors = text(&output.stderr);
+            assert!(
+                output.status.success() == why.is_empty() && errors.contains(why),
+                "{statement}: {errors}"
+            );
+        }
+    }
+}
+
+/// Makes a project with `halfmoon new`, builds it without a warning, and runs its test.
+fn make_project(project: &Path, language: &str, variables: &[(&str, &str)], options: &[&str]) {
+    assert!(halfmoon(&["new", language, project.to_str().unwrap()]).status.success());
+    // So cargo takes the packages that it has already.
+    fs::copy(in_tree("Cargo.lock"), project.join("halfmoon-sdk/ffi/c/Cargo.lock")).unwrap();
+    let run = |program: &str, arguments: &[&str]| {
+        let mut command = Command::new(program);
+        command
+            .envs([("CFLAGS", "-Werror"), ("CXXFLAGS", "-Werror")])
+            .envs(variables.iter().copied());
+        succeed(command.args(arguments).current_dir(project));
+    };
+    run("cmake", &[&["-B", "build"], options].concat());
+    run("cmake", &["--build", "build"]);
+    run("ctest", &["--test-dir", "build", "--output-on-failure", "--no-tests=error"]);
+}
+
+/// Lays out the files of `halfmoon-dev` below a prefix.
+fn install(prefix: &Path) {
+    let for_cmake = prefix.join("lib/cmake/Halfmoon");
+    fs::create_dir_all(&for_cmake).unwrap();
+    symlink(library(), prefix.join("lib/libhalfmoon_c.a")).unwrap();
+    symlink(in_tree("ffi/c/include"), prefix.join("include")).unwrap();
+    for name in ["HalfmoonConfig.cmake", "HalfmoonConfigVersion.cmake"] {
+        let file = fs::read_to_string(in_tree("deploy/package").join(name)).unwrap();
+        fs::write(for_cmake.join(name), file.replace("@VERSION@", env!("CARGO_PKG_VERSION")))
+            .unwrap();
+    }
+}
+
+#[test]
+fn new_projects_build_with_the_installed_library_and_dev_deploys_each_change() {
+    if !has_programs("projects in C and C++", &["cmake", "make", "g++", "clang++"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    install(&scratch.path("usr"));
+    let prefix = format!("-DCMAKE_PREFIX_PATH={}", scratch.path("usr").display());
+    for (c, cpp) in [("gcc", "g++"), ("clang", "clang++")] {
+        for language in ["--c", "--cpp"] {
+            let project = scratch.path(&format!("my projects/{c}{language}"));
+            make_project(&project, language, &[("CC", c), ("CXX", cpp)], &[&prefix]);
+            assert!(!project.join("build/halfmoon-sdk").exists(), "cargo has run");
+        }
+    }
+
+    let project = scratch.path("my projects/gcc--cpp");
+    let dev =
+        Dev::start_with(&scratch.path("data"), &["--engines", "1", project.to_str().unwrap()]);
+    let until_count_is = |wanted: &str| {
+        let mut pages = 0..;
+        block_on(until(wanted, async || {
+            let page = format!("{wanted} {}", pages.next().unwrap());
+            let reply = post(dev.engines[0], "/v1/functions/count/invoke", &[], &page).await;
+            text(&reply.unwrap().body) == wanted
+        }));
+    };
+    until_count_is("1");
+
+    let source = fs::read_to_string(project.join("app.cpp")).unwrap();
+    fs::write(
+        project.join("app.cpp"),
+        source.replace("visits = 1;", "visits =\n#include \"first.h\"\n;"),
+    )
+    .unwrap();
+    dev.until_logged("is not deployed");
+    until_count_is("1");
+    fs::write(project.join("first.h"), "70").unwrap();
+    until_count_is("70");
+}
+
+#[test]
+fn a_new_project_builds_the_library_with_cargo_even_inside_a_workspace() {
+    if !has_programs("a project in C", &["cmake", "make"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    fs::write(scratch.path("Cargo.toml"), "[workspace]\n").unwrap();
+    // Optimizations would take minutes beside other tests.
+    let variables = [("CARGO_NET_OFFLINE", "true"), ("CARGO_PROFILE_RELEASE_OPT_LEVEL", "0")];
+    make_project(
+        &scratch.path("shop"),
+        "--c",
+        &variables,
+        &["-DCMAKE_DISABLE_FIND_PACKAGE_Halfmoon=ON"],
+    );
+}
