@@ -168,8 +168,8 @@ pub(crate) enum Sql {
 }
 
 impl Command {
-    /// Whether the command logs at the level `info` by default.
-    pub(crate) const fn logs_info_by_default(&self) -> bool {
+    /// Whether the command runs nodes. It then logs information by default, and never waits for its log.
+    pub(crate) const fn serves(&self) -> bool {
         matches!(self, Self::Run(_) | Self::Dev(_))
     }
 

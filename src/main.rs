@@ -23,22 +23,20 @@ fn main() -> ExitCode {
     }
 
     let result = config::parse().and_then(|(cli, origins)| {
-        let default_is_info = cli.command.logs_info_by_default();
         logging::start(
             cli.common.verbose,
-            default_is_info,
+            cli.command.serves(),
             cli.common.log.as_deref(),
             cli.command.node(),
         );
+        if cli.command.serves() {
+            logging::detach(cli.command.node())?;
+        }
         commands::run(cli, &origins).map_err(|error| origins.explain(error))
     });
-    match result {
-        Ok(code) => code,
-        Err(error) => {
-            complain(&error);
-            ExitCode::FAILURE
-        }
-    }
+    let code = result.inspect_err(complain).unwrap_or(ExitCode::FAILURE);
+    logging::flush();
+    code
 }
 
 /// Whether an engine has started this process to run its functions, or to list them.

@@ -6,6 +6,7 @@
 
 mod disk;
 mod files;
+mod guest;
 mod host;
 mod rdma;
 mod sandbox;
@@ -90,6 +91,7 @@ pub(crate) fn run(options: &Doctor) -> anyhow::Result<ExitCode> {
     findings.extend(rdma::congestion(&files, &devices));
     findings.extend(rdma::numa(&files, &devices));
     findings.extend(host::findings(&files, rdma::is_expected(&devices, transport)));
+    findings.extend(guest::findings(&files));
     findings.push(host::io_uring());
     let directory = existing_directory(Layout::new(options.data_dir.clone())?.root());
     findings.extend(disk::findings(&files, &directory));

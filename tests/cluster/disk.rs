@@ -17,7 +17,7 @@ use crate::waiting::{until, until_logs_are_equal};
 
 /// Makes a command that runs `halfmoon` in a mount namespace of its own, after the shell commands in
 /// `prepare`. The mounts end with the process. `None` if the system does not allow that.
-fn in_own_mounts(prepare: &str) -> Option<Command> {
+pub fn in_own_mounts(prepare: &str) -> Option<Command> {
     // The first options work for root. The second ones work for other users, by making them root in a user
     // namespace.
     for options in [&["--mount"][..], &["--mount", "--map-root-user"]] {
@@ -33,7 +33,7 @@ fn in_own_mounts(prepare: &str) -> Option<Command> {
     None
 }
 
-const NO_MOUNTS: &str =
+pub const NO_MOUNTS: &str =
     "no file system can be mounted here, neither as root nor in a user namespace";
 
 /// Adds one to a counter, and checks the new count.
@@ -43,7 +43,7 @@ fn count(dev: &Dev, expected: u64) {
 }
 
 /// Fills a file system to the last byte.
-fn fill(file: &Path) {
+pub fn fill(file: &Path) {
     let mut ballast = File::create(file).unwrap();
     let block = vec![1; 1 << 20];
     let error = loop {

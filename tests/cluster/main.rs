@@ -41,6 +41,7 @@ mod results;
 mod sandbox;
 mod secrets;
 mod settings;
+mod shortages;
 mod sleepers;
 mod snapshots;
 mod sql;

@@ -23,6 +23,6 @@ pub use local::in_process::InProcess;
 pub use local::layout::{self, EnginePorts, Layout};
 pub use local::partition;
 pub use local::supervisor::{self, Supervisor};
-pub use node::{notify, options, processor, roles, settings, stop};
+pub use node::{limits, notify, options, processor, roles, settings, stop};
 pub use polled::Polled;
 pub use telemetry::{lanes, logging};

@@ -14,7 +14,7 @@ pub fn print(line: &str) {
 /// Prints the error that ends a command.
 pub fn complain(error: &anyhow::Error) {
     let priority = if logging::is_journal() { logging::priority(Level::ERROR) } else { "" };
-    writeln!(std::io::stderr(), "{priority}halfmoon: {}", with_causes(error)).ok();
+    logging::write(format!("{priority}halfmoon: {}\n", with_causes(error)).into_bytes());
 }
 
 /// An error, followed by its causes. Some errors name their cause themselves, and it is not repeated then.

@@ -5,10 +5,18 @@
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use halfmoon_meta::{ClusterError, MetaStore, cluster, marks, nodes};
 use halfmoon_transport::Wake;
 use halfmoon_wire::{Incarnation, NodeId, Role};
+
+/// While look-ups find nothing new, each waits for this part of the time since the first one. So news comes
+/// at most a quarter later, and a node that stays away costs the store little.
+const PAUSE_PART: u32 = 4;
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// A question that comes this long after a pause has a new cause.
+const NEW_CAUSE_AFTER: Duration = Duration::from_millis(250);
 
 /// The known nodes that an engine talks to.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -60,14 +68,23 @@ impl MetaDirectory {
         let (questions, asked) = sync_channel(1);
         let (found, answers) = sync_channel(1);
         thread::Builder::new().name("directory".to_owned()).spawn(move || {
+            let (mut known, mut same_since, mut free_since) =
+                (None, Instant::now(), Instant::now());
             while let Ok(()) = asked.recv() {
-                match look_up(&*store) {
-                    Ok(addresses) => match found.send(addresses) {
-                        Ok(()) => wake.wake(),
-                        Err(_) => return,
-                    },
-                    Err(error) => error.log("the cluster's nodes cannot be looked up"),
+                let has_new_cause = free_since.elapsed() >= NEW_CAUSE_AFTER;
+                let addresses = look_up(&*store);
+                let addresses =
+                    addresses.map_err(|it| it.log("the cluster's nodes cannot be looked up")).ok();
+                if has_new_cause || addresses != known {
+                    (known, same_since) = (addresses.clone(), Instant::now());
                 }
+                match addresses.map(|addresses| found.send(addresses)) {
+                    Some(Ok(())) => wake.wake(),
+                    Some(Err(_)) => return,
+                    None => {}
+                }
+                thread::sleep((same_since.elapsed() / PAUSE_PART).min(PAUSE_MAX));
+                free_since = Instant::now();
             }
         })?;
 

@@ -191,7 +191,7 @@ async fn describe_executable(context: &Context, binary: Arc<[u8]>) -> Result<Vec
     let (reader, variables) = (Arc::clone(&context.manifest_reader), variables::of(&binary));
     let read = move || reader.read_manifest(&TemporaryBinary::write(path, &binary)?.0, variables);
     blocking(read).await?.map_err(|error| {
-        if matches!(error, ReadManifestError::Overloaded(_)) {
+        if error.is_of_machine() {
             return Problem::unavailable(error.to_string());
         }
         Problem::bad_request(format!("the binary does not describe itself: {error}")).hint(HINT)
@@ -217,11 +217,14 @@ async fn describe_bundle(
     let reader = Arc::clone(&context.manifest_reader);
     let read = move || Ok((reader.read_manifest_of_bundle(&runnable, variables)?, unpacked));
     blocking(read).await?.map_err(|error| match error {
-        ReadManifestError::Overloaded(_) => Problem::unavailable(error.to_string()),
+        _ if error.is_of_machine() => Problem::unavailable(error.to_string()),
         ReadManifestError::Failed { status, stderr } => {
             Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}"))
         }
-        ReadManifestError::Start(_) | ReadManifestError::Timeout(_) => {
+        ReadManifestError::Start(_)
+        | ReadManifestError::Timeout(_)
+        | ReadManifestError::Overloaded(_)
+        | ReadManifestError::NoThread(_) => {
             Problem::bad_request(format!("the bundle does not start: {error}"))
         }
     })

@@ -71,6 +71,11 @@ pub use sites::{AllowedHosts, OtherSite};
 
 /// The most threads of the gateway.
 const THREADS_MAX: usize = 2;
+/// The most threads for work that blocks. They are kept, because the host may refuse new ones.
+const BLOCKING_THREADS_MAX: usize = 64;
+/// How many connections may wait until they are accepted. The clients of an engine that stops come all at
+/// once.
+const BACKLOG: i32 = 4096;
 /// The most connections at once to the address for administration. They do not count towards the limit of the
 /// other address, so clients cannot keep administrators out.
 const ADMIN_CONNECTIONS_MAX: usize = 256;
@@ -159,9 +164,13 @@ impl Gateway {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(thread_count())
             .thread_name("gateway")
+            .max_blocking_threads(BLOCKING_THREADS_MAX)
+            .thread_keep_alive(Duration::MAX)
             .enable_all()
             .build()
             .map_err(|source| GatewayError::Io { address: wanted.http, source })?;
+        // If the host refuses a further thread later, work that blocks waits for this one.
+        drop(runtime.spawn_blocking(|| ()));
         let (stop, stopped) = watch::channel(false);
         let (engine_state, state_receiver) = watch::channel(EngineState::Running);
         let serve = |address: SocketAddr, route_set: RouteSet, limits: Limits| {
@@ -239,6 +248,7 @@ fn listen(
 ) -> Result<(TcpListener, SocketAddr), GatewayError> {
     let bound = runtime.block_on(async {
         let listener = TcpListener::bind(address).await?;
+        rustix::net::listen(&listener, BACKLOG)?;
         let actual_address = listener.local_addr()?;
         Ok((listener, actual_address))
     });

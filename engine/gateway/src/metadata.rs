@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use halfmoon_meta::{MetaStore, health};
+use halfmoon_meta::{MetaStore, health, notes};
 
 /// The store is asked at most this often, because each look writes to it.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -41,7 +41,8 @@ impl Metadata {
             let this = Arc::clone(self);
             tokio::task::spawn_blocking(move || {
                 // The status names a store that does not answer anyway, because no other engine is found.
-                let problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
+                let mut problems = health::problems(&*this.store, this.cluster).unwrap_or_default();
+                problems.extend(notes::problems_of_hosts(&*this.store).unwrap_or_default());
                 this.last().problems = problems;
                 drop(looking);
             });

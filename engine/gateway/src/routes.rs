@@ -229,7 +229,13 @@ async fn openapi() -> Response {
     (version, [(CONTENT_TYPE, "application/json")], OPENAPI).into_response()
 }
 
+/// An engine is not ready if its main thread has had no turn for this long.
+const STILL_AFTER: std::time::Duration = std::time::Duration::from_secs(3);
+
 async fn readiness(State(context): State<Arc<Context>>) -> Response {
+    if context.commands.silent_for(std::time::Instant::now()) >= STILL_AFTER {
+        return Problem::unavailable("the engine's main thread stands still").into_response();
+    }
     if context.commands.is_ready() {
         return answer::document(StatusCode::OK, &Health { status: "ready".to_owned() });
     }

@@ -107,7 +107,7 @@ pub enum AcquireError {
     /// The processes of the function's binary end before they are ready.
     #[error("its binary does not start: {0}")]
     DoesNotStart(String),
-    /// The function's binary cannot be fetched now.
+    /// The function's binary cannot be fetched now, or it is not known yet why it does not start.
     #[error("{0}")]
     NoBinary(String),
     /// This engine's machine cannot store or start the binary. Another machine may.
@@ -228,6 +228,9 @@ impl TreeNotes {
 /// The worker is lost, and the attempt with it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WorkerLost {
+    /// The function has not begun, because the host has refused its worker a thread.
+    #[error("the host refuses a further thread; raise its limit of tasks")]
+    NoThread,
     /// The worker's process is gone.
     #[error("the worker died: {0}")]
     Died(String),

@@ -52,6 +52,8 @@ pub struct Config {
     pub pool: PoolConfig,
     /// Memory that one worker may take, in MiB; 0 means no limit.
     pub worker_memory_mib: u32,
+    /// Whether workers poll for a while before they sleep.
+    pub workers_poll: bool,
     /// The memory for values that were fetched from storage nodes, in bytes.
     pub cache_bytes: usize,
     /// The memory for the bodies, inputs, journals and unsent answers of calls, in bytes.
@@ -108,6 +110,7 @@ impl Config {
             forward: None,
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
+            workers_poll: true,
             cache_bytes: 32 << 20,
             call_memory_bytes: 512 << 20,
             sandbox: halfmoon_sandbox::Options::default(),

@@ -5,6 +5,7 @@
 
 mod bell;
 mod error;
+mod neighbours;
 mod pause;
 mod publication;
 mod start;
@@ -29,11 +30,16 @@ use crate::status::{self, Constants, Network};
 use crate::successor::{SuccessorWatch, is_number_taken};
 use bell::WatchedBell;
 pub use error::RunError;
+use neighbours::Neighbours;
 use pause::PauseWatch;
 use publication::Publication;
 
 /// The longest sleep. An idle engine notices a request to stop after this time at the latest.
+const IDLE_SLEEP_MAX: Duration = Duration::from_millis(200);
+/// The longest sleep while calls run. Their workers are watched in each turn.
 const SLEEP_MAX: Duration = Duration::from_millis(20);
+/// If more than this lies between two turns, the engine has stood still.
+const STANDSTILL_FROM: Duration = Duration::from_millis(500);
 /// The longest sleep while a message waits for room on the way to a worker. The worker does not ring the
 /// doorbell when there is room again.
 const SLEEP_FOR_ROOM_MAX: Duration = Duration::from_micros(500);
@@ -119,6 +125,9 @@ struct Node {
     publication: Publication,
     /// Finds out whether another process has this engine's number.
     successor: SuccessorWatch,
+    neighbours: Neighbours,
+    /// When the last turn has begun, on the engine's clock.
+    last_turn: Duration,
     /// Set while the cluster is paused.
     pause: Option<PauseWatch>,
     /// Whether this process has had an earlier incarnation.
@@ -220,7 +229,12 @@ impl Node {
     /// Runs one turn: takes the requests of workers and clients, lets the tasks run, sends, and then waits.
     fn run_turn(&mut self) -> Result<(), RunError> {
         let (began, now) = (Instant::now(), self.began.elapsed());
+        let gap = now - std::mem::replace(&mut self.last_turn, now);
+        if gap >= STANDSTILL_FROM {
+            self.engine.note_standstill(nanos(gap));
+        }
         self.workers.handle_reports(now);
+        self.neighbours.exchange(&self.workers, self.config.pool.processors);
 
         let may_have_commands = self.carry_out_commands(began);
 
@@ -270,7 +284,13 @@ impl Node {
 
     /// How long this thread may sleep if nothing wakes it.
     fn longest_sleep(&self, pace: Pace, waits_for_room: bool) -> Duration {
-        let sleep_max = if waits_for_room { SLEEP_FOR_ROOM_MAX } else { SLEEP_MAX };
+        let is_idle =
+            self.phase == Phase::Serving && self.commands.is_ready() && self.workers.is_idle();
+        let sleep_max = match (waits_for_room, is_idle) {
+            (true, _) => SLEEP_FOR_ROOM_MAX,
+            (false, false) => SLEEP_MAX,
+            (false, true) => IDLE_SLEEP_MAX,
+        };
         match pace.wake_at_ns {
             Some(wake_at_ns) => {
                 let until_then = Duration::from_nanos(wake_at_ns);

@@ -105,6 +105,8 @@ pub(crate) struct Base {
     /// Says whether the engine has recently applied the log up to its tail.
     pub(crate) lease: TailLease,
     horizons: Rc<Horizons>,
+    /// For how long the engine itself has stood still so far, in ns.
+    pub(crate) stood_still_ns: Cell<u64>,
     /// Whether the engine begins no more roots, because it is about to end.
     pub(crate) stopping: Cell<bool>,
 
@@ -192,6 +194,7 @@ impl Base {
             caught_up: Cell::new(false),
             lease: TailLease::default(),
             horizons: Rc::default(),
+            stood_still_ns: Cell::new(0),
             stopping: Cell::new(false),
             cache: Cache::new(parts.cache_bytes),
             memory: parts.memory,

@@ -153,6 +153,12 @@ impl Engine {
         self.calls.pause();
     }
 
+    /// Notes that this engine has stood still for so many ns, as in a migration of its machine. That time
+    /// counts against no function.
+    pub fn note_standstill(&self, ns: u64) {
+        self.base.stood_still_ns.update(|before_ns| before_ns + ns);
+    }
+
     /// Ends the pause.
     pub fn end_pause(&self) {
         self.calls.end_pause();

@@ -145,6 +145,12 @@ impl Binaries {
     /// Writes to a file that has no name. Nothing is flushed, because the log may be on the same disk.
     /// Blocks.
     pub fn check_disk(&self) -> Result<(), StoreError> {
+        let mount = rustix::fs::statvfs(&self.scratch).map(|disk| disk.f_flag);
+        if mount.is_ok_and(|flags| flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC)) {
+            return Err(io_error(&self.scratch)(io::Error::other(
+                "its disk is mounted with noexec",
+            )));
+        }
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let file = rustix::fs::open(&self.scratch, flags, Mode::WUSR);
         match file.and_then(|file| rustix::io::write(file, &[1; 4096])) {

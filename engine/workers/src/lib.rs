@@ -15,6 +15,7 @@
 #![forbid(unsafe_code)]
 
 pub mod binaries;
+pub mod blame;
 pub mod bundles;
 pub mod descendants;
 pub mod lines;

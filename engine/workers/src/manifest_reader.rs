@@ -63,6 +63,9 @@ pub enum ReadManifestError {
     /// The machine did not let the binary get far enough.
     #[error("this machine is overloaded: the binary has waited {0:?} for processors or disks")]
     Overloaded(Duration),
+    /// The machine has refused a thread that reads what the binary prints.
+    #[error("this engine gets no further thread: {0}")]
+    NoThread(io::Error),
     /// The binary ended with an error.
     #[error("it ended with {status} when asked to describe itself{}", after_colon(stderr))]
     Failed {
@@ -71,6 +74,15 @@ pub enum ReadManifestError {
         /// The beginning of its error output.
         stderr: String,
     },
+}
+
+impl ReadManifestError {
+    /// Whether the error says nothing about the binary.
+    #[must_use]
+    pub fn is_of_machine(&self) -> bool {
+        matches!(self, Self::Overloaded(_) | Self::NoThread(_))
+            || matches!(self, Self::Start(error) if error.kind() == io::ErrorKind::WouldBlock)
+    }
 }
 
 /// The error output with a colon in front, or nothing if it is empty.
@@ -140,21 +152,22 @@ fn environment(variables: Variables) -> Vec<(OsString, OsString)> {
 fn collect(
     process: &Process,
     output: OwnedFd,
-    errors: JoinHandle<Vec<u8>>,
+    errors: io::Result<JoinHandle<Vec<u8>>>,
     within: Duration,
 ) -> Result<Vec<u8>, ReadManifestError> {
     // A manifest that is cut here is still too long, and is refused later.
     let output = read_on_thread(output, PRINTED_MAX_BYTES as u64);
 
-    let ended = wait_for_end(process, within);
+    let readers =
+        output.and_then(|output| Ok([output, errors?])).map_err(ReadManifestError::NoThread);
+
+    let ended = readers.and_then(|readers| wait_for_end(process, within).map(|()| readers));
     // Processes that the binary has started would keep its pipes open.
     process.kill();
     descendants::kill_group(process.pid());
     let status = process.wait().map_err(ReadManifestError::Start)?;
-    ended?;
 
-    let output = output.join().unwrap_or_default();
-    let errors = errors.join().unwrap_or_default();
+    let [output, errors] = ended?.map(|reader| reader.join().unwrap_or_default());
     if !status.success() {
         let stderr = String::from_utf8_lossy(&errors).trim().to_owned();
         return Err(ReadManifestError::Failed { status, stderr });
@@ -183,8 +196,8 @@ fn wait_for_end(process: &Process, within: Duration) -> Result<(), ReadManifestE
 }
 
 /// Reads a pipe to its end, and keeps the first `limit` bytes.
-fn read_on_thread(pipe: OwnedFd, limit: u64) -> JoinHandle<Vec<u8>> {
-    std::thread::spawn(move || {
+fn read_on_thread(pipe: OwnedFd, limit: u64) -> io::Result<JoinHandle<Vec<u8>>> {
+    std::thread::Builder::new().spawn(move || {
         let (mut bytes, mut pipe) = (Vec::new(), File::from(pipe));
         // If reading fails, what was read before still counts.
         pipe.by_ref().take(limit).read_to_end(&mut bytes).ok();
@@ -194,8 +207,8 @@ fn read_on_thread(pipe: OwnedFd, limit: u64) -> JoinHandle<Vec<u8>> {
 }
 
 /// Reads a pipe to its end, and keeps the last [`TRACEBACK_MAX_BYTES`].
-fn read_end_on_thread(pipe: OwnedFd) -> JoinHandle<Vec<u8>> {
-    std::thread::spawn(move || {
+fn read_end_on_thread(pipe: OwnedFd) -> io::Result<JoinHandle<Vec<u8>>> {
+    std::thread::Builder::new().spawn(move || {
         let (mut bytes, pipe) = (Vec::new(), File::from(pipe));
         while (&pipe).take(TRACEBACK_MAX_BYTES as u64).read_to_end(&mut bytes).is_ok_and(|n| n > 0)
         {

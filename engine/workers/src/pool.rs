@@ -21,7 +21,8 @@
 //!   keep coming. For that, while it waits, one worker of its root function gets no further invocations until
 //!   that worker is idle.
 //! - P8. An interpreter uses one processor. So the invocations of a bundle are spread over a worker for each
-//!   processor. None of them waits for the start of a worker while it could share another one.
+//!   processor. None of them waits for the start of a worker while it could share another one. The same holds
+//!   for the async functions of any binary, for some time after they have filled their thread.
 //! - P9. Of one bundle, only one worker for each processor starts at a time. More would slow each other down.
 //! - P10. A function *spoils* a worker if that has to end because of it, as after a time limit. The others
 //!   there may run for long. So until that worker is gone, the function's trees share workers only with each
@@ -123,6 +124,8 @@ pub struct Pool {
     running: RunningCounts,
     /// The workers that are spoiled, with the root functions that have done it (P10).
     spoiled: BTreeSet<(WorkerId, FunctionName)>,
+    /// The binaries whose async functions are spread, each with the time until which they are (P8).
+    full_until: BTreeMap<Version, Duration>,
     actions: VecDeque<Action>,
     last_worker: u64,
     now: Duration,
@@ -163,10 +166,17 @@ impl Pool {
             queues: Queues::new(config.queue_max),
             running: RunningCounts::default(),
             spoiled: BTreeSet::new(),
+            full_until: BTreeMap::new(),
             actions: VecDeque::new(),
             last_worker: 0,
             now: Duration::ZERO,
         }
+    }
+
+    /// Sets the number of processors, which falls if other engines use them, too.
+    pub fn use_processors(&mut self, processors: usize) {
+        let PoolConfig { workers_min, processors, .. } = PoolConfig::for_cores(processors);
+        self.config = PoolConfig { workers_min, processors, ..self.config };
     }
 
     /// Sets the time since some fixed moment, and stops workers that have been idle for too long. The time
@@ -394,7 +404,7 @@ impl Pool {
     }
 
     /// Starts a worker, if there may be another one. If not, an idle worker has to end first.
-    fn spawn(&mut self, version: Version, function: &FunctionName) {
+    pub fn spawn(&mut self, version: Version, namespace: &str) {
         if self.workers.len() >= self.config.workers_max {
             self.make_room();
         }
@@ -405,7 +415,7 @@ impl Pool {
 
         self.last_worker += 1;
         let id = WorkerId(self.last_worker);
-        let namespace = function.namespace().to_owned();
+        let namespace = namespace.to_owned();
         self.workers.insert(id, Worker { version, namespace, state: WorkerState::Starting });
         self.actions.push_back(Action::Spawn(id, version));
     }

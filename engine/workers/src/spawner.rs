@@ -22,7 +22,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use halfmoon_channel::{EngineSide, Inheritance};
+use halfmoon_channel::{EngineSide, Inheritance, SPIN_ENV};
 use halfmoon_registry::manifest::Version;
 use halfmoon_sandbox::Sandbox;
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
@@ -42,12 +42,12 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 /// Gives the threads of a Rust program 8 MiB of stack, unless it chooses a size. Older SDKs do not choose one
 /// for async functions, which would get a quarter of the stack of other functions.
 const STACK_VARIABLE: (&str, &str) = ("RUST_MIN_STACK", "8388608");
-/// A build with AddressSanitizer looks for leaks at its end. That needs ptrace, which the sandbox refuses, and
-/// so the program would fail.
+/// A build with AddressSanitizer looks for leaks at its end. That needs ptrace, which the sandbox refuses,
+/// and so the program would fail.
 pub(crate) const LEAKS_VARIABLE: (&str, &str) = ("LSAN_OPTIONS", "detect_leaks=0");
 /// Variables that workers get from the engine's own environment.
 const INHERITED_VARIABLES: [&str; 6] =
-    ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", "HALFMOON_SPIN"];
+    ["PATH", "LANG", "TZ", "RUST_LOG", "RUST_BACKTRACE", SPIN_ENV];
 
 /// Starts and ends the processes of workers. No call blocks. [`Spawner::poll`] reports the results.
 pub trait Spawner {
@@ -110,6 +110,15 @@ pub enum Event {
     DiskChecked(Result<(), StoreError>),
 }
 
+/// What each worker may take of its machine.
+#[derive(Clone, Copy, Debug)]
+pub struct Rations {
+    /// A worker that takes more memory with its descendants is killed; 0 means no limit.
+    pub memory_mib: u32,
+    /// Whether it may poll for messages before it sleeps.
+    pub may_poll: bool,
+}
+
 /// The handle to the spawner thread.
 pub struct ThreadedSpawner {
     orders: Sender<Order>,
@@ -140,8 +149,7 @@ struct SpawnerThread {
     binaries: Binaries,
     sandbox: Arc<Sandbox>,
     marker: WorkerMarker,
-    /// Memory that one worker may take with its descendants, in MiB; 0 means no limit.
-    memory_mib: u32,
+    rations: Rations,
     children: BTreeMap<WorkerId, Child>,
     census: Census,
     /// The orders to look for descendants. They wait for the next update of the census.
@@ -151,13 +159,12 @@ struct SpawnerThread {
 }
 
 impl ThreadedSpawner {
-    /// Starts the thread, which calls `wake` after each event. A worker that takes more than `memory_mib` of
-    /// memory is killed; 0 means no limit.
+    /// Starts the thread, which calls `wake` after each event.
     pub fn start(
         binaries: Binaries,
         sandbox: Arc<Sandbox>,
         marker: WorkerMarker,
-        memory_mib: u32,
+        rations: Rations,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Self> {
         let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
@@ -173,7 +180,7 @@ impl ThreadedSpawner {
             binaries,
             sandbox,
             marker,
-            memory_mib,
+            rations,
             children: BTreeMap::new(),
             census: Census::new(),
             searches: Vec::new(),
@@ -353,7 +360,8 @@ impl SpawnerThread {
             .map(|(name, value)| (name.into(), value.into()))
             .into();
         for name in INHERITED_VARIABLES {
-            if let Some(value) = std::env::var_os(name) {
+            let usual = (name == SPIN_ENV && !self.rations.may_poll).then(|| "0".into());
+            if let Some(value) = std::env::var_os(name).or(usual) {
                 environment.push((name.into(), value));
             }
         }
@@ -437,9 +445,9 @@ impl SpawnerThread {
 
         let mut events = Vec::new();
         for (id, child) in &mut self.children {
-            if self.memory_mib > 0
+            if self.rations.memory_mib > 0
                 && let Some(excess) =
-                    self.census.excess_of(*id, child.pid(), self.memory_mib.into())
+                    self.census.excess_of(*id, child.pid(), self.rations.memory_mib.into())
             {
                 child.kill_for(excess);
             }

@@ -29,6 +29,7 @@ mod views;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -40,13 +41,16 @@ use halfmoon_host::metrics::Metrics;
 use halfmoon_host::operation::Message;
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
+use halfmoon_wire::FunctionName;
 use tokio::sync::oneshot;
 
+use crate::blame::{Blame, Starts, Verdict};
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
 use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
+use held_up::AsyncThread;
 use machine::DiskChecks;
 use process::WorkerProcess;
 use start::SlowStarts;
@@ -75,6 +79,7 @@ pub struct WorkerStatus {
 /// A request for a worker, for an invocation that waits.
 struct PendingRequest {
     version: Version,
+    function: FunctionName,
     is_root: bool,
     answer: oneshot::Sender<Result<WorkerId, AcquireError>>,
 }
@@ -107,6 +112,7 @@ pub struct Workers {
     start_errors: RefCell<BTreeMap<Version, AcquireError>>,
     /// For each binary, how often its start or its fetch has taken too long.
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
+    blame: RefCell<Blame>,
     disk_checks: RefCell<DiskChecks>,
     /// Binaries with a function that seems to have failed because it could not use a file. The operator is
     /// warned once for each binary.
@@ -157,6 +163,7 @@ impl Workers {
             missing_binaries: RefCell::default(),
             start_errors: RefCell::default(),
             slow_starts: RefCell::default(),
+            blame: RefCell::default(),
             disk_checks: RefCell::default(),
             missed_files: RefCell::default(),
             abandoned: RefCell::default(),
@@ -240,11 +247,18 @@ impl Workers {
             let was_greeted = process.channel.is_greeted();
             process.begin_turn(now);
             process.watch_async_thread();
+            if matches!(process.async_thread, AsyncThread::Kept { .. }) {
+                self.pool.borrow_mut().note_full_thread(process.version);
+            }
+            process.notify_those_without_thread();
             let result = self
                 .take_messages(*id, process)
                 .and_then(|()| process.send_delayed_answers(&self.metrics));
             match result {
-                Ok(()) if !was_greeted && process.channel.is_greeted() => greeted.push(*id),
+                Ok(()) if !was_greeted && process.channel.is_greeted() => {
+                    self.blame.borrow_mut().note_start(process.version, true);
+                    greeted.push(*id);
+                }
                 Ok(()) => silent.extend(process.silent_for().map(|time| (*id, time))),
                 Err(error) => broken.push((*id, error)),
             }
@@ -308,9 +322,45 @@ impl Workers {
     /// Tells an invocation that no worker starts for it, and why.
     fn fail_request(&self, ticket: Ticket) {
         let request = self.requests.borrow_mut().remove(&ticket);
-        let Some(PendingRequest { version, answer, .. }) = request else { return };
-        let why = self.start_errors.borrow().get(&version).cloned();
-        answer.send(Err(why.unwrap_or_else(|| AcquireError::DoesNotStart(String::new())))).ok();
+        let Some(PendingRequest { version, function, answer, .. }) = request else { return };
+        let error = self.start_errors.borrow().get(&version).cloned();
+        let mut error = error.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()));
+        if let AcquireError::DoesNotStart(why) = &error {
+            let (id, now) = (RandomState::new().hash_one(ticket), self.now.get());
+            error = match self.blame.borrow_mut().judge(version, function.namespace(), id, now) {
+                Verdict::Program => error,
+                Verdict::Open => {
+                    AcquireError::NoBinary(format!("{error}; other engines are trying it"))
+                }
+                Verdict::Engine => AcquireError::Machine(format!(
+                    "{function} starts on another engine, but not here: {why}"
+                )),
+            };
+        }
+        answer.send(Err(error)).ok();
+    }
+
+    /// What this engine asks the others about the starts of programs, and answers them.
+    pub fn starts(&self) -> Starts {
+        self.blame.borrow().say(self.now.get())
+    }
+
+    /// Takes what all other engines ask and answer, and tries the programs that they ask about.
+    pub fn hear_of_starts(&self, others: &[Starts]) {
+        for question in self.blame.borrow_mut().hear(others) {
+            self.pool.borrow_mut().spawn(question.version, &question.namespace);
+        }
+    }
+
+    /// Sets the number of processors that the workers count on.
+    pub fn use_processors(&self, processors: usize) {
+        self.pool.borrow_mut().use_processors(processors);
+    }
+
+    /// Whether no invocation runs, or waits for a worker.
+    pub fn is_idle(&self) -> bool {
+        let pool = self.pool.borrow();
+        pool.running_count() + pool.waiting_count() == 0
     }
 
     fn update_metrics(&self) {

@@ -595,6 +595,23 @@ impl EngineSide {
         sleeps.load(std::sync::atomic::Ordering::Relaxed) != 0
     }
 
+    /// Whether the host has refused the worker a thread.
+    #[must_use]
+    pub fn lacks_any_thread(&self) -> bool {
+        self.slots_without_thread() != 0
+    }
+
+    /// Whether an invocation in this slot never begins, for that reason.
+    #[must_use]
+    pub fn lacks_thread(&self, slot: Slot) -> bool {
+        self.slots_without_thread() & (1 | 1 << slot.thread().unwrap_or(0)) != 0
+    }
+
+    fn slots_without_thread(&self) -> u64 {
+        self.mapping.words()[crate::layout::WITHOUT_THREAD]
+            .load(std::sync::atomic::Ordering::Acquire)
+    }
+
     /// Whether the worker has sent something that was not taken yet.
     #[must_use]
     pub fn has_request(&self) -> bool {

@@ -30,7 +30,7 @@ pub(crate) const ROOM_RETRY_PAUSE: Duration = Duration::from_micros(100);
 /// What all threads of a worker share.
 #[derive(Debug)]
 pub(crate) struct Hub {
-    mapping: Arc<Mapping>,
+    pub(crate) mapping: Arc<Mapping>,
     pub(crate) buffers: Arc<WorkerBuffers>,
     doorbell: OwnedFd,
     sending: Mutex<Sending>,

@@ -8,6 +8,7 @@
 //!          word 3: size of a ring
 //!          word 4: size of the arena
 //!          word 5: newest version of the messages that the engine knows
+//!          word 6: the worker's slots that have no thread, one bit each
 //! 512      seven words, each in its own cache line: four ring positions, three sleep words
 //! 1024     the sleep words of the worker's other threads, four words apart
 //! 4096     ring engine → worker
@@ -66,6 +67,10 @@ pub(crate) const WORD: usize = 8;
 const HEADER_BYTES: usize = 4096;
 const RING_WORDS: usize = RING_BYTES / WORD;
 const CACHE_LINE_WORDS: usize = 64 / WORD;
+/// The worker sets a bit of this word for each slot whose thread the host has refused. If that of the first
+/// slot is set, the worker cannot run anything, and ends. An engine of [`VIEWS_VERSION`] reads the word.
+pub(crate) const WITHOUT_THREAD: usize = 6;
+const _: () = assert!(THREADS_MAX <= u64::BITS);
 /// The first of the seven words that have a cache line each.
 const CONTROL_WORD: usize = 512 / WORD;
 

@@ -1,5 +1,5 @@
-//! Finds a program's manifest in what it has printed. Its `main` may print, too, and so may a harness of tests
-//! that it is part of.
+//! Finds a program's manifest in what it has printed. Its `main` may print, too, and so may a harness of
+//! tests that it is part of.
 
 use serde_json::{Deserializer, Value};
 

@@ -378,6 +378,15 @@ impl Sender {
         self.hub.supports_many.then(|| WorkerSide::new(self.for_slot(slot)))
     }
 
+    /// Tells the engine that the host has refused the thread with this number. Without the first one, the
+    /// worker has to end. Returns false if the engine is too old to learn that.
+    #[must_use]
+    pub fn lacks_thread(&self, number: u32) -> bool {
+        let word = &self.hub.mapping.words()[crate::layout::WITHOUT_THREAD];
+        word.fetch_or(1 << number, std::sync::atomic::Ordering::Release);
+        self.hub.knows_ranges
+    }
+
     /// Tells all threads of the worker that no more messages will come.
     pub fn close(&self) {
         self.hub.close();

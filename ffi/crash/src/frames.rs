@@ -104,7 +104,8 @@ pub(super) fn print_frames(crashed_at: usize) -> Option<String> {
     place
 }
 
-/// The functions that have the instruction before an address: those that were inlined, and then the outer one.
+/// The functions that have the instruction before an address: those that were inlined, and then the outer
+/// one.
 fn frames_before(address: usize) -> Vec<Frame> {
     let pointer = ptr::without_provenance_mut(address);
     let (file, name, offset) = loaded_from(pointer);

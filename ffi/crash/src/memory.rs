@@ -45,8 +45,8 @@ fn take(layout: Layout) -> *mut u8 {
     next.wrapping_add(next.addr().wrapping_neg() % layout.align())
 }
 
-// SAFETY: `take` gives each byte out once, as aligned as it is asked. A thread reports until the process ends,
-// and shares nothing meanwhile. So `System` gets back only what it has given.
+// SAFETY: `take` gives each byte out once, as aligned as it is asked. A thread reports until the process
+// ends, and shares nothing meanwhile. So `System` gets back only what it has given.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller promises the same.

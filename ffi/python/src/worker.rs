@@ -52,7 +52,8 @@ fn hold(runner: SharedRunner) -> PyResult<Held> {
 pub(crate) fn connect(app: &App) -> PyResult<Option<(Thread, Option<Tasks>)>> {
     let Some(side) = embed::connect_from_env(SDK).map_err(broken)? else { return Ok(None) };
     let (runner, tasks) = embed::open(&app.0, side);
-    Ok(Some((Thread::new(runner), tasks.map(Tasks::start).transpose()?)))
+    let tasks = tasks.map(Tasks::start).transpose().inspect_err(|_| _ = runner.lacks_thread())?;
+    Ok(Some((Thread::new(runner), tasks)))
 }
 
 impl Thread {
@@ -63,6 +64,11 @@ impl Thread {
 
 #[pymethods]
 impl Thread {
+    /// Tells the engine that this channel gets no thread. Returns false if the engine is too old for that.
+    fn lacks_thread(&self) -> PyResult<bool> {
+        Ok(hold(Arc::clone(&self.0))?.lacks_thread())
+    }
+
     /// Waits for the next attempt. Also returns the channels of the threads that Python has to start.
     fn next_attempt(&self, py: Python<'_>) -> PyResult<Option<(Attempt, Vec<Self>)>> {
         let mut held = hold(Arc::clone(&self.0))?;

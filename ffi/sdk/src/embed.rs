@@ -118,6 +118,13 @@ impl Runner {
         Self { ctx, writes: Writes::default(), threads: Arc::clone(threads) }
     }
 
+    /// Tells the engine that the host has refused the thread for this runner. For the first one, this says
+    /// that the worker cannot run anything. Returns false if the engine is too old to learn that.
+    #[must_use]
+    pub fn lacks_thread(&self) -> bool {
+        self.threads.lacks_thread(self.ctx.ops.link.slot().number())
+    }
+
     /// Blocks until this thread has an invocation. `None` if the engine wants this process to end.
     pub fn next_invocation(&mut self) -> Result<Option<Begun>, WorkerError> {
         Ok(self.ctx.ops.link.next_invocation()?.map(|invocation| self.begin(invocation)))

@@ -6,6 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
 pub(crate) use halfmoon_channel::STACK_BYTES;
+use halfmoon_channel::limits::THREADS_MAX;
 use halfmoon_channel::{
     ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
 };
@@ -110,7 +111,9 @@ fn report_error(app: &App, error: &ServeError) -> i32 {
 pub(crate) fn serve_on(app: &App, worker: WorkerSide) -> Result<(), ServeError> {
     #[cfg(feature = "async")]
     if let Some(tasks) = worker.tasks().filter(|_| app.has_tasks()) {
-        crate::tasks::start(app, tasks).map_err(ServeError::Thread)?;
+        crate::tasks::start(app, tasks)
+            .inspect_err(|_| _ = worker.lacks_thread(0))
+            .map_err(ServeError::Thread)?;
     }
 
     let threads = Threads::new(app, &worker);
@@ -143,16 +146,28 @@ impl Threads {
         numbers.map_while(|number| self.sender.thread(number)).collect()
     }
 
+    /// Tells the engine that the host has refused the thread with this number. No further one is started
+    /// then. Returns false if the engine is too old to learn that.
+    pub(crate) fn lacks_thread(&self, number: u32) -> bool {
+        let mut count = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        let never_started = std::mem::replace(&mut *count, THREADS_MAX)..THREADS_MAX;
+        never_started.chain([number]).all(|number| self.sender.lacks_thread(number))
+    }
+
     fn start_more(self: &Arc<Self>, slot: Slot) -> io::Result<()> {
         for side in self.sides_to_start(slot) {
-            let threads = Arc::clone(self);
+            let (threads, number) = (Arc::clone(self), side.slot().number());
             let serve = move || {
                 if let Err(error) = serve_thread(&threads, side) {
                     std::process::exit(report_error(&threads.app, &error));
                 }
             };
             let thread = std::thread::Builder::new().name("function".to_owned());
-            thread.stack_size(STACK_BYTES).spawn(serve)?;
+            if let Err(error) = thread.stack_size(STACK_BYTES).spawn(serve)
+                && !self.lacks_thread(number)
+            {
+                return Err(error);
+            }
         }
         Ok(())
     }

@@ -46,12 +46,16 @@ where
 /// Starts the thread that runs the program's async functions.
 pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
     // The runtime has a thread of its own, which waits for networks and timers, and wakes the functions.
-    let runtime = Builder::new_multi_thread()
+    // Tokio panics if it gets none, so one is tried first.
+    drop(std::thread::Builder::new().spawn(|| ())?.join());
+    let mut builder = Builder::new_multi_thread();
+    builder
         .worker_threads(1)
         .thread_name("async drivers")
         .thread_stack_size(STACK_BYTES)
-        .enable_all()
-        .build()?;
+        .enable_all();
+    let built = catch_unwind(AssertUnwindSafe(|| builder.build()));
+    let runtime = built.map_err(|panic| io::Error::other(panic_text(&*panic)))??;
     let app = app.clone();
     let serve = move || serve(app, tasks, &runtime);
     let thread = std::thread::Builder::new().name("async functions".to_owned());

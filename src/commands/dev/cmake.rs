@@ -42,7 +42,8 @@ struct File {
     is_system: bool,
 }
 
-/// Returns the executable of the project. CMake and the compiler print why there is none. Also after an error,
+/// Returns the executable of the project. CMake and the compiler print why there is none. Also after an
+/// error,
 /// `inputs` has the files in which it may be mended.
 pub(super) fn build(project: &Path, inputs: &mut Inputs) -> anyhow::Result<Vec<u8>> {
     let build = project.join("build");

@@ -36,6 +36,15 @@ pub(super) fn findings(files: &Files, directory: &Path) -> Vec<Finding> {
         findings.push(write_cache(mode));
     }
 
+    let mount = rustix::fs::statvfs(directory).map(|disk| disk.f_flag);
+    if mount.is_ok_and(|flags| flags.contains(rustix::fs::StatVfsMountFlags::NOEXEC)) {
+        let found = "the disk is mounted with noexec, so an engine cannot start functions from it";
+        findings.push(Finding::problem(
+            "noexec",
+            found,
+            "give engines a directory on another mount",
+        ));
+    }
     findings.push(direct_writes(directory));
     findings.push(flush(directory));
     findings

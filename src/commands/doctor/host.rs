@@ -80,7 +80,7 @@ fn kernel(release: &str) -> Finding {
 }
 
 /// Reads a soft limit from the text of `/proc/self/limits`. `u64::MAX` means "unlimited".
-fn limit(limits: &str, name: &str) -> Option<u64> {
+pub(super) fn limit(limits: &str, name: &str) -> Option<u64> {
     let rest = limits.lines().find_map(|line| line.strip_prefix(name))?;
     match rest.split_whitespace().next()? {
         "unlimited" => Some(u64::MAX),

@@ -24,10 +24,11 @@ use std::time::{Duration, Instant};
 use halfmoon_tls::Certificates;
 
 use crate::store::{ENTRIES_MAX, check_key, check_value};
-use crate::{CasError, Entry, Expected, MetaError, MetaStore, Revision};
+use crate::{CasError, Entry, Expected, MetaError, MetaStore, Revision, helpers};
 pub use address::printable_address;
 use address::{Address, without_user};
 use api::{Compare, KeyValue, Op, Range, RangeReply, Transaction, TransactionReply};
+pub use client::http_agent;
 use client::{Client, Unanswered, User};
 use members::Member;
 
@@ -75,6 +76,9 @@ impl fmt::Debug for Access {
         f.debug_struct("Access").finish_non_exhaustive()
     }
 }
+
+/// The path of a read.
+const READ: &str = "/v3/kv/range";
 
 /// How one endpoint has answered a read.
 type ReadOutcome = Result<RangeReply, Unanswered>;
@@ -199,26 +203,27 @@ impl EtcdStore {
         }
     }
 
-    /// Starts a thread that sends a read to one endpoint, and again after each temporary failure, as long as
+    /// Lets another thread send a read to one endpoint, and again after each temporary failure, as long as
     /// the caller holds the `range`. Each outcome goes to `answers`, with the endpoint's index.
     fn begin_read(&self, index: usize, range: Weak<Range>, answers: Sender<(usize, ReadOutcome)>) {
         let (client, endpoint) = (Arc::clone(&self.client), self.endpoints[index].clone());
-        let outcomes = answers.clone();
-        let thread = std::thread::Builder::new().name("etcd".into()).spawn(move || {
+        let (outcomes, own) = (answers.clone(), range.upgrade());
+        let begun = helpers::begin(Box::new(move || {
             // The thread has a copy of its own, so that it does not keep the others asking.
             while let Some(range) = range.upgrade().map(|range| Range::clone(&range)) {
-                let outcome: ReadOutcome =
-                    client.post(&endpoint, "/v3/kv/range", &range, REQUEST_MAX);
+                let outcome: ReadOutcome = client.post(&endpoint, READ, &range, REQUEST_MAX);
                 let is_temporary = outcome.as_ref().is_err_and(Unanswered::is_temporary);
                 if outcomes.send((index, outcome)).is_err() || !is_temporary {
                     return;
                 }
                 std::thread::sleep(PAUSE);
             }
-        });
+        }));
 
-        if let Err(error) = thread {
-            answers.send((index, Err(Unanswered::unsent(&self.endpoints[index], &error)))).ok();
+        // Without a thread, the endpoints are asked one after the other, and each only once.
+        if let (Err(_), Some(range)) = (begun, own) {
+            let outcome = self.client.post(&self.endpoints[index], READ, &*range, REQUEST_MAX);
+            answers.send((index, outcome.map_err(Unanswered::for_good))).ok();
         }
     }
 

@@ -21,10 +21,14 @@
 //! | [`nodes`] | `incarnation-floor` | a number that later incarnations of all nodes exceed |
 //! | [`nodes`] | `incarnations/<node>` | the last incarnation that was given out for the node |
 //! | [`nodes`] | `nodes/<role>-<node>` | [`NodeEntry`]: where the node listens |
-//! | [`recover`] | `reports/<cluster>/<node>`, `roll-call` | what a storage node has, and the request for that |
+//! | [`notes`] | `hosts/<role>-<node>`, `engines/engine-<node>` | what a node says about its host, and to
+//! other engines |
+//! | [`recover`] | `reports/<cluster>/<node>`, `roll-call` | what a storage node has, and the request for
+//! that |
 //! | [`recover`] | `recovered` | the cluster in whose place this one goes on |
 //! | [`restored`] | `restored` | the backup that the cluster comes from, and which storage nodes have it |
-//! | [`versions`] | `versions/<role>-<node>` | the release that the node runs, and the versions that it speaks |
+//! | [`versions`] | `versions/<role>-<node>` | the release that the node runs, and the versions that it
+//! speaks |
 
 #![forbid(unsafe_code)]
 
@@ -39,9 +43,11 @@ mod error;
 mod etcd;
 mod file;
 pub mod health;
+mod helpers;
 pub mod machine;
 pub mod marks;
 pub mod nodes;
+pub mod notes;
 pub mod pause;
 mod publisher;
 pub mod recover;
@@ -54,7 +60,7 @@ mod witness;
 
 pub use cluster::{Authentication, ClusterInfo, Durability, EpochHolder, MemberSet};
 pub use error::{CasError, ClusterError, MetaError};
-pub use etcd::{Access, EtcdStore, printable_address};
+pub use etcd::{Access, EtcdStore, http_agent, printable_address};
 pub use file::FileStore;
 pub use nodes::{NodeEntry, TransportKind};
 pub use publisher::Publisher;

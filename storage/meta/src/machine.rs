@@ -9,6 +9,26 @@ pub fn describe() -> String {
     from_files(processors, &read("/proc/cpuinfo"), &read("/proc/meminfo"), &kernel)
 }
 
+/// A text that all processes of this machine have in common, in any container, until it restarts.
+#[must_use]
+pub fn id() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
+/// A text that processes have in common if they share their processors, and any quota of their time.
+#[must_use]
+pub fn processors_id() -> String {
+    let read = |path| std::fs::read_to_string(path).unwrap_or_default();
+    let status = read("/proc/self/status");
+    let list = field(&status, "Cpus_allowed_list").unwrap_or_default();
+    let allowed = rustix::thread::sched_getaffinity(None).map_or(0, |set| set.count() as usize);
+    let has_quota = std::thread::available_parallelism().is_ok_and(|usable| usable.get() < allowed);
+    // Each container calls its own group `/`.
+    let namespace = std::fs::read_link("/proc/self/ns/cgroup").unwrap_or_default();
+    let group = format!("{} {}", namespace.display(), read("/proc/self/cgroup"));
+    format!("{} {list} {}", id(), if has_quota { &group } else { "" })
+}
+
 fn from_files(processors: usize, cpuinfo: &str, meminfo: &str, kernel: &str) -> String {
     let model = field(cpuinfo, "model name").map(|model| format!(" ({model})")).unwrap_or_default();
     let kib =

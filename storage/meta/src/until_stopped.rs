@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
-use crate::{CasError, Entry, Expected, MetaError, MetaStore, Revision};
+use crate::{CasError, Entry, Expected, MetaError, MetaStore, Revision, helpers};
 
 /// How long a process that is asked to end may still wait for the store, all calls together. A healthy store
 /// answers in milliseconds. All that is left to record is that the node has gone, and other nodes find that
@@ -19,7 +19,8 @@ const CHECK_EVERY: Duration = Duration::from_millis(10);
 /// Passes calls on to a store, and abandons them soon after the process was asked to end. Otherwise a store
 /// that does not answer would delay the end by seconds per call.
 ///
-/// Each call runs on a thread of its own, which is left behind if the call is abandoned.
+/// Each call runs on another thread, which is left behind if the call is abandoned. If the host refuses that
+/// thread, the caller makes the call itself.
 pub struct UntilStopped {
     store: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
@@ -41,8 +42,7 @@ impl UntilStopped {
             && CHECK_EVERY * self.timed_out_waits.load(Ordering::Relaxed) >= LAST_CALLS_MAX
     }
 
-    /// Makes a call to the store. `None` if the call was abandoned, or its thread ended without an answer or
-    /// did not start.
+    /// Makes a call to the store. `None` if the call was abandoned, or its thread ended without an answer.
     fn call<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn MetaStore) -> T + Send + 'static,
@@ -53,12 +53,9 @@ impl UntilStopped {
 
         let (sender, receiver) = mpsc::sync_channel(1);
         let store = Arc::clone(&self.store);
-        let thread = std::thread::Builder::new().name("metadata".into()).spawn(move || {
-            // The receiver is gone if the call was abandoned.
-            sender.send(call(&*store)).ok();
-        });
-        // If the thread did not start, the sender is gone, and the wait ends at once.
-        drop(thread);
+        // The receiver is gone if the call was abandoned.
+        let job = Box::new(move || drop(sender.send(call(&*store))));
+        helpers::begin(job).unwrap_or_else(|job| job());
 
         loop {
             match receiver.recv_timeout(CHECK_EVERY) {

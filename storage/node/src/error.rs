@@ -1,6 +1,7 @@
 //! The errors that stop a storage node. After a full disk or a loss of state, the node starts again by
 //! itself.
 
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -9,8 +10,10 @@ use halfmoon_meta::{ClusterError, MetaError};
 use halfmoon_reactor::ReactorError;
 use halfmoon_transport::ListenError;
 use halfmoon_wire::{NodeId, SeqNum};
+use rustix::fs::StatVfs;
+use rustix::io::Errno;
 
-use crate::limits::ROOM_LEAST_BYTES;
+use crate::limits::{INODES_LEAST, ROOM_LEAST_BYTES};
 
 /// Why a storage node does not start, or has stopped by itself. Unless the error says so, nothing
 /// acknowledged is lost.
@@ -325,6 +328,13 @@ impl NodeError {
         matches!(self, Self::StateDamaged { .. } | Self::StoreBehind { .. } | Self::FoldLost { .. })
     }
 
+    /// Whether the cause is that the host has refused a further file or thread.
+    pub(crate) fn is_refusal_of_host(&self) -> bool {
+        let causes = std::iter::successors(Some(self as &dyn Error), |error| (*error).source());
+        let mut numbers = causes.filter_map(|it| Errno::from_io_error(it.downcast_ref()?));
+        numbers.any(|number| matches!(number, Errno::MFILE | Errno::NFILE | Errno::AGAIN))
+    }
+
     /// Whether the cause is a full disk: the node's own, or that of a metadata store in a directory.
     pub(crate) fn is_disk_full(&self) -> bool {
         if let Self::Flush { source, .. }
@@ -365,6 +375,17 @@ pub(crate) fn is_store_full(error: &fjall::Error) -> bool {
 
 /// How many bytes the node can still write to the file system of `path`. `None` if the system does not say.
 pub(crate) fn room(path: &Path) -> Option<u64> {
-    let found = rustix::fs::statvfs(path).ok()?;
-    found.f_bavail.checked_mul(found.f_frsize)
+    room_of(&rustix::fs::statvfs(path).ok()?)
+}
+
+/// The same for a file system. Free bytes are of no use without inodes.
+#[must_use]
+pub fn room_of(disk: &StatVfs) -> Option<u64> {
+    if lacks_inodes(disk) { Some(0) } else { disk.f_bavail.checked_mul(disk.f_frsize) }
+}
+
+/// Whether a file system has too few free inodes for a node. Some have no limit.
+#[must_use]
+pub const fn lacks_inodes(disk: &StatVfs) -> bool {
+    disk.f_files > 0 && disk.f_favail < INODES_LEAST
 }

@@ -49,7 +49,7 @@ pub use admission::meet_store;
 pub use config::{Config, Durability, OnUnready, OnWait, RoleConfig, Unready, parts_of_machine};
 pub use copy::PageError;
 pub use disk::{Disk, DiskDone, ReactorDisk};
-pub use error::NodeError;
+pub use error::{NodeError, lacks_inodes, room_of};
 pub use forecast::Forecast;
 pub use halfmoon_fold::{Base, BaseValue, Partition};
 pub use host::{

@@ -81,6 +81,13 @@ pub const ROOM_RETRY_MIN: Duration = Duration::from_secs(1);
 pub const ROOM_RETRY_MAX: Duration = Duration::from_secs(10);
 /// How often a node checks how much room its disk has.
 pub const ROOM_CHECK_EVERY: Duration = Duration::from_millis(100);
+
+/// No disk loses more free bytes than these from one such check to the next. One with more is checked less
+/// often.
+pub const ROOM_PER_CHECK_MAX_BYTES: u64 = 1 << 30;
+
+/// The longest pause of a thread that looks for work on the disk, and has found none.
+pub const IDLE_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// A node's *margin* (`role/room.rs`) has at least this many bytes, unless its disk is small. That covers
 /// journals, and the writes that are under way when engines begin to refuse.
 pub const MARGIN_BASE_BYTES: u64 = 512 << 20;
@@ -116,6 +123,9 @@ pub const ROOM_FOR_DATABASE_SHARE: u64 = 4;
 /// If fewer bytes than this are free, a failure of the embedded database counts as a full disk. The threads
 /// of the database do not say why they failed. When they merge table files, they write files of this size.
 pub const ROOM_LEAST_BYTES: u64 = 64 << 20;
+
+/// A disk with fewer free inodes than this counts as full. A merge makes several files at once.
+pub const INODES_LEAST: u64 = 32;
 
 // Checks of the disk.
 

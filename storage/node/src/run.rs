@@ -61,6 +61,9 @@ pub fn run_with(
             tracing::debug!(node = %config.role.node, %error, "the node restarts");
             // Without this pause, a disk that keeps losing data would cause restarts in a busy loop.
             std::thread::sleep(RESTART_LEAST.saturating_sub(began.elapsed()));
+        } else if error.is_refusal_of_host() {
+            tracing::warn!(node = %config.role.node, %error, "the node waits, and tries again");
+            std::thread::sleep(RESTART_LEAST);
         } else if error.is_disk_full() {
             status.report_full_disk(&error);
             // If there is reserved room, the node tries again at once. The embedded database can use that

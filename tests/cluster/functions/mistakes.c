@@ -1,10 +1,15 @@
 /* Functions that make the usual mistakes of C. A comment at the end of a line names its mistake, so that the
  * test finds the line. */
 /* NOLINTBEGIN */
+#define _GNU_SOURCE
 #include <assert.h>
+#include <dlfcn.h>
+#include <errno.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <unistd.h>
 
 #include <halfmoon.h>
 
@@ -86,15 +91,33 @@ FUNCTION(fill) {
     return HM_OK;
 }
 
+FUNCTION(nap) { return usleep(200000); }
+
+#ifdef THREADS_MAX
+/* Plays a host that gives each process only so many threads. */
+int pthread_create(pthread_t *thread, const pthread_attr_t *options, void *(*run)(void *), void *user) {
+    static _Atomic int count = 1;
+    __typeof__(pthread_create) *create = dlsym(RTLD_NEXT, "pthread_create");
+    return count++ < THREADS_MAX ? create(thread, options, run, user) : EAGAIN;
+}
+#endif
+
 #define ADD(name) hm_app_function(app, #name, name, NULL, &once)
 
 int main(void) {
     printf("starting {\n");
+#ifdef NEEDS
+    if (access(NEEDS, R_OK) != 0) {
+        return 127;
+    }
+#endif
     const hm_options once = {.max_attempts = 1};
     hm_app *app = hm_app_new();
     hm_app_table(app, "t", HM_PROTOCOL_HALFMOON_READ, false, true);
     ADD(speak), ADD(null), ADD(callback), ADD(asserts), ADD(recurses), ADD(heap), ADD(pointer);
     ADD(freed), ADD(past_value), ADD(past_input), ADD(past_draft), ADD(fill);
+    hm_app_thread_safe(app, true);
+    ADD(nap);
     int status = hm_serve(app);
     printf("ended }\n");
     return status;

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use halfmoon_transport::polling::Poller;
+use rustix::io::Errno;
 
 use crate::op::{Done, Op};
 use crate::poll::Poll;
@@ -66,7 +67,7 @@ pub enum Backend {
 pub enum ReactorError {
     /// The kernel refuses an event descriptor, which every backend needs.
     #[error("the kernel refuses an event descriptor: {0}")]
-    Event(io::Error),
+    Event(#[source] io::Error),
     /// io_uring was demanded, and the kernel refuses it.
     #[error(
         "io_uring is refused ({0}); see `sysctl kernel.io_uring_disabled`, or allow the use of `poll`"
@@ -144,6 +145,15 @@ impl Reactor {
             }
             None => match Uring::new() {
                 Ok(ring) => Driver::Uring(Box::new(ring)),
+                // That passes, and is no reason to use `poll` for good.
+                Err(error)
+                    if matches!(
+                        Errno::from_io_error(&error),
+                        Some(Errno::MFILE | Errno::NFILE)
+                    ) =>
+                {
+                    return Err(ReactorError::Event(error));
+                }
                 Err(error) => {
                     tracing::warn!(%error, "io_uring is not available, so poll is used");
                     Driver::Poll(Poll::default())

@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use io_uring::types::{CancelBuilder, Fd, SubmitArgs, Timespec};
-use io_uring::{IoUring, Probe, cqueue, opcode, squeue};
+use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 
 use crate::op::{Done, Op, flushes};
 
@@ -34,6 +34,8 @@ pub(crate) struct Uring {
     running: Vec<Option<Running>>,
     /// The indexes of the free slots.
     free: Vec<usize>,
+    /// How many of the operations are for a disk.
+    disk_ops: usize,
     /// Completions that were taken from the kernel and not handled yet.
     ended: Vec<cqueue::Entry>,
 }
@@ -67,7 +69,7 @@ impl Uring {
             let why = format!("the kernel's io_uring has no {feature}; Linux has it from 5.11 on");
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
-        Ok(Self { ring, running: Vec::new(), free: Vec::new(), ended: Vec::new() })
+        Ok(Self { ring, running: Vec::new(), free: Vec::new(), disk_ops: 0, ended: Vec::new() })
     }
 
     /// The number of operations that the kernel is working on.
@@ -81,6 +83,7 @@ impl Uring {
             self.running.push(None);
             self.running.len() - 1
         });
+        self.disk_ops += usize::from(is_for_disk(&op));
         let running = self.running[index].insert(Running { user, token, op });
         let entry = entry(&mut running.op).user_data(index as u64);
 
@@ -110,7 +113,15 @@ impl Uring {
         let submitted = match wait {
             Some(wait) if has_no_completion => {
                 let timeout = Timespec::from(wait);
-                self.ring.submitter().submit_with_args(1, &args.timespec(&timeout))
+                let mut flags = EnterFlags::EXT_ARG | EnterFlags::GETEVENTS;
+                // Otherwise, an idle node would count as a processor that waits for a disk.
+                if self.disk_ops == 0 && self.ring.params().is_feature_no_iowait() {
+                    flags |= EnterFlags::NO_IOWAIT;
+                }
+                let (queued, args) = (self.ring.submission().len() as u32, args.timespec(&timeout));
+                // SAFETY: this is the call of `submit_with_args`, with one more flag. With `EXT_ARG`, the
+                // kernel reads `args` and its timeout, which both outlive the call.
+                unsafe { self.ring.submitter().enter(queued, 1, flags.bits(), Some(&args)) }
             }
             Some(_) | None => {
                 let queue = self.ring.submission();
@@ -177,12 +188,17 @@ impl Uring {
         let index = usize::try_from(entry.user_data()).ok()?;
         let Running { user, token, op } = self.running.get_mut(index).and_then(Option::take)?;
         self.free.push(index);
+        self.disk_ops -= usize::from(is_for_disk(&op));
         let result = match usize::try_from(entry.result()) {
             Ok(count) => Ok(count),
             Err(_) => Err(io::Error::from_raw_os_error(entry.result().wrapping_neg())),
         };
         Some((user, Done { token, op, result }))
     }
+}
+
+const fn is_for_disk(op: &Op) -> bool {
+    matches!(op, Op::Write { .. } | Op::Read { .. })
 }
 
 impl Drop for Uring {

@@ -15,6 +15,9 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 /// A lane is lost if the peer's machine has not acknowledged data for this long.
 const MAX_UNACKNOWLEDGED_TIME: Duration = Duration::from_secs(10);
 
+/// How many connections may wait until they are accepted. All nodes dial one that has restarted.
+const BACKLOG: i32 = 4096;
+
 /// Opens a listening socket that does not block. Returns it with its address, which has the actual port.
 pub(crate) fn listen(address: &str) -> Result<(Arc<OwnedFd>, String), ListenError> {
     let owned_address = || address.to_owned();
@@ -30,6 +33,7 @@ pub(crate) fn listen(address: &str) -> Result<(Arc<OwnedFd>, String), ListenErro
         }
     })?;
     listener.set_nonblocking(true).map_err(io_error)?;
+    rustix::net::listen(&listener, BACKLOG).map_err(|errno| io_error(errno.into()))?;
     let bound = listener.local_addr().map_err(io_error)?;
     Ok((Arc::new(OwnedFd::from(listener)), bound.to_string()))
 }
@@ -59,15 +63,19 @@ pub(crate) fn dial(address: &str) -> Result<(OwnedFd, Option<io::ErrorKind>), Di
 /// to accept the connection and to close it at once. Without that, the connection would stay in the queue,
 /// and the listener would be ready for ever.
 pub(crate) fn accept(listener: &OwnedFd, reserve: &mut Option<OwnedFd>) -> Option<OwnedFd> {
+    // Another thread may have taken its descriptor in that moment.
+    *reserve = reserve.take().or_else(open_reserve);
     loop {
         match rustix::net::accept_with(listener, SocketFlags::CLOEXEC) {
             Ok(socket) => return Some(socket),
             Err(Errno::AGAIN) => return None,
             Err(Errno::INTR | Errno::CONNABORTED) => {}
             Err(Errno::MFILE | Errno::NFILE) if reserve.take().is_some() => {
-                tracing::warn!("no descriptors are left (ulimit -n), a peer is refused");
-                drop(rustix::net::accept(listener));
+                let refused = rustix::net::accept(listener).map(drop);
                 *reserve = open_reserve();
+                // The lack of a descriptor is also reported if no connection waits.
+                refused.ok()?;
+                tracing::warn!("no descriptors are left (ulimit -n), a peer is refused");
             }
             Err(error) => {
                 tracing::warn!(%error, "a connection cannot be accepted");

@@ -44,6 +44,7 @@ const QUICK_CLUSTER_TESTS: &[&str] = &[
     "releases::a_call_that_waits",
     "repair::a_parked_call",
     "results::a_result_outlives",
+    "shortages::blocking_calls_wait",
     "sleepers::orders_survive",
     "tables::another_engine_goes_on",
     "trimmed::",

@@ -104,11 +104,20 @@ fn check_index(index: &str, files: &[TextFile]) -> Vec<Violation> {
         .collect()
 }
 
+/// The lines outside of blocks of code, with their indexes.
+fn lines_of_prose(file: &TextFile) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_code = false;
+    file.text.lines().map(str::trim).enumerate().filter(move |(_, line)| {
+        is_code ^= line.starts_with("```");
+        !is_code
+    })
+}
+
 /// Finds links to files that do not exist.
 fn check_links(file: &TextFile) -> Vec<Violation> {
     let folder = Path::new(&file.path).parent().unwrap_or(Path::new(""));
     let mut violations = Vec::new();
-    for (index, line) in file.text.lines().enumerate() {
+    for (index, line) in lines_of_prose(file) {
         for part in line.split("](").skip(1) {
             let target = part.split([')', '#']).next().unwrap_or_default();
             let is_url = target.contains("://") || target.starts_with("mailto:");
@@ -124,11 +133,8 @@ fn check_links(file: &TextFile) -> Vec<Violation> {
 /// Finds lines that end like a row of a table, but do not begin like one. Blocks of code are exempt.
 fn check_table_rows(file: &TextFile) -> Vec<Violation> {
     let mut violations = Vec::new();
-    let mut is_code = false;
-    for (index, line) in file.text.lines().map(str::trim).enumerate() {
-        if line.starts_with("```") {
-            is_code = !is_code;
-        } else if !is_code && line.ends_with('|') && !line.starts_with('|') {
+    for (index, line) in lines_of_prose(file) {
+        if line.ends_with('|') && !line.starts_with('|') {
             let message = "ends with `|` like a row of a table, but does not begin with one";
             violations.push(Violation::new(&file.path, index + 1, message));
         }

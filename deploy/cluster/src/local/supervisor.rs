@@ -18,6 +18,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use halfmoon_meta::{ClusterError, cluster, nodes};
 use halfmoon_wire::{NodeId, Role};
+use rustix::event::{PollFd, PollFlags, Timespec};
+use rustix::process::{Pid, PidfdFlags};
 
 use self::down::DownFile;
 pub use self::down::{DownNode, down_nodes};
@@ -32,8 +34,10 @@ use crate::node::{notify, roles};
 use crate::telemetry::lanes;
 use crate::{Cluster, LaneTraffic, private};
 
-/// How often the supervisor looks for children that have ended.
+/// How often the supervisor looks after its children while one of them is down or leaves.
 const CHECK_EVERY: Duration = Duration::from_millis(20);
+/// The same while all of them run. The end of a child is noticed at once.
+const IDLE_CHECK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 250_000_000 };
 /// The pause before a sequencer is restarted while there are others. One of them takes over, and on a small
 /// machine it needs the processors for that.
 const SEQUENCER_PAUSE: Duration = Duration::from_secs(1);
@@ -156,7 +160,7 @@ impl Supervisor {
                     watched.follow_members();
                     follow_at = Instant::now() + FOLLOW_EVERY;
                 }
-                std::thread::sleep(CHECK_EVERY);
+                watched.wait_for_news();
             }
         })?;
         Ok(Self { shared, watcher: Some(watcher) })
@@ -241,6 +245,19 @@ fn wait_or_kill(child: &mut Child, deadline: Instant) {
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, Nodes> {
         self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a child ends, but no longer than others may wait for the supervisor.
+    fn wait_for_news(&self) {
+        let watch = |node: &Node| {
+            let child = node.child.as_ref().filter(|_| node.leaves_by.is_none())?;
+            rustix::process::pidfd_open(Pid::from_child(child), PidfdFlags::empty()).ok()
+        };
+        let children: Option<Vec<_>> = self.lock().by_id.values().map(watch).collect();
+        let Some(children) = children else { return std::thread::sleep(CHECK_EVERY) };
+        let mut fds =
+            Vec::from_iter(children.iter().map(|child| PollFd::new(child, PollFlags::IN)));
+        rustix::event::poll(&mut fds, Some(&IDLE_CHECK_EVERY)).ok();
     }
 
     /// Restarts each node that has ended, once its pause is over. Returns `false` if the cluster is to stop.

@@ -1,6 +1,6 @@
 //! How much memory a node may use: that of its machine, or less in a container or a service with a limit.
 
-use std::path::{Path, PathBuf};
+use crate::node::limits::{self, Read};
 
 /// The memory that is assumed if a machine does not tell how much it has, in bytes.
 const ASSUMED_BYTES: u64 = 4 << 30;
@@ -18,54 +18,23 @@ pub(crate) fn for_calls_bytes() -> usize {
 
 /// The machine's memory in MiB, or the limit of this process's control group if that is lower.
 pub(crate) fn available_mib() -> u32 {
-    let bytes = available_bytes(&|path| std::fs::read_to_string(path).unwrap_or_default());
+    let bytes = available_bytes(&limits::read_file);
     u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
 }
 
-/// `read` returns the text of a file, which is empty if there is none.
-fn available_bytes(read: &dyn Fn(&Path) -> String) -> u64 {
+fn available_bytes(read: Read<'_>) -> u64 {
     let total_kib = read("/proc/meminfo".as_ref()).lines().find_map(|line| {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
 
-    let (groups, mounts) =
-        (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
-    let files = mounts.lines().filter_map(|mount| limit_files(mount, &groups)).flatten();
-    // A group without a limit has `max` or a huge number there.
-    let limits = files.filter_map(|file| read(&file).trim().parse().ok());
-    limits.fold(total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024), u64::min)
-}
-
-/// The files with the limits of this process's group and of the groups above it, as far as one mount shows
-/// them. `mount` is a line of `mountinfo`. `None` if the mount has no groups that limit memory.
-fn limit_files(mount: &str, groups: &str) -> Option<Vec<PathBuf>> {
-    let (place, file_system) = mount.split_once(" - ")?;
-    let has = |list: &str, name: &str| list.split(',').any(|item| item == name);
-    // The line of version 2 in `groups` names no controller.
-    let (controller, file) = match file_system.split(' ').collect::<Vec<_>>()[..] {
-        ["cgroup2", ..] => ("", "memory.max"),
-        ["cgroup", _, options] if has(options, "memory") => ("memory", "memory.limit_in_bytes"),
-        _ => return None,
-    };
-    let group = groups.lines().find_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(':')?;
-        has(controllers, controller).then_some(Path::new(group))
-    })?;
-
-    // In a container, the mount often begins at the container's own group.
-    let mut fields = place.split(' ').skip(3).map(unescape);
-    let (top_group, mount_point) = (fields.next()?, PathBuf::from(fields.next()?));
-    let below_top = group.strip_prefix(top_group).ok()?;
-    Some(below_top.ancestors().map(|group| mount_point.join(group).join(file)).collect())
-}
-
-/// A path of `mountinfo` as it really is. The names that systemd gives to groups may have backslashes.
-fn unescape(path: &str) -> String {
-    path.replace("\\040", " ").replace("\\134", "\\")
+    let limit = limits::lowest(read, "memory", &["memory.max", "memory.limit_in_bytes"]);
+    total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024).min(limit.unwrap_or(u64::MAX))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     const VERSION_1: &str = "31 25 0:27 / /c/cpu rw - cgroup cgroup rw,cpu\n\

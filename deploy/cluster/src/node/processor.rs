@@ -6,9 +6,19 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::str::FromStr;
+use std::sync::OnceLock;
 
 use anyhow::Context as _;
+use halfmoon_meta::notes::{self, Host};
+use halfmoon_meta::{MetaStore, machine};
 use halfmoon_reactor::pinning;
+
+/// The core to which this process's node is pinned.
+static CHOSEN_CORE: OnceLock<usize> = OnceLock::new();
+
+pub(crate) fn chosen_core() -> Option<usize> {
+    CHOSEN_CORE.get().copied()
+}
 
 /// The setting `processor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +51,22 @@ impl FromStr for Processor {
 
 impl Processor {
     /// Chooses the processor on which this thread is going to serve. `address` is that of the node.
-    pub(crate) fn choose(self, address: IpAddr) -> anyhow::Result<Option<Claim>> {
+    pub(crate) fn choose(
+        self,
+        address: IpAddr,
+        meta: &dyn MetaStore,
+    ) -> anyhow::Result<Option<Claim>> {
         let (processor, claim) = match self {
             Self::Number(processor) => (processor, Claim::of(processor)),
             Self::Auto => {
-                let Some(claim) = candidates(address).into_iter().find_map(Claim::of) else {
+                // Nodes in other containers do not see a claim, but note their cores. A note may be outdated.
+                let noted = notes::list::<Host>(meta).unwrap_or_default();
+                let mut candidates = candidates(address);
+                candidates.sort_by_cached_key(|processor| {
+                    let core = Some((machine::id(), core_of(*processor)));
+                    noted.iter().any(|(.., host)| host.core == core)
+                });
+                let Some(claim) = candidates.into_iter().find_map(Claim::of) else {
                     tracing::warn!("other nodes have all cores, so the main thread is not pinned");
                     return Ok(None);
                 };
@@ -63,6 +84,7 @@ impl Processor {
             tracing::warn!(processor, "another node is pinned to the same core");
         }
         tracing::info!(processor, "the main thread is pinned");
+        CHOSEN_CORE.get_or_init(|| core_of(processor));
         Ok(claim)
     }
 }
@@ -71,13 +93,17 @@ impl Claim {
     /// Claims a processor, unless its core is taken.
     #[must_use]
     pub fn of(processor: usize) -> Option<Self> {
-        let siblings =
-            format!("/sys/devices/system/cpu/cpu{processor}/topology/thread_siblings_list");
-        let core = read_list(Path::new(&siblings)).first().copied().unwrap_or(processor);
+        let core = core_of(processor);
         let name = SocketAddr::from_abstract_name(format!("halfmoon/core/{core}")).ok()?;
         let socket = UnixDatagram::bind_addr(&name).ok()?;
         Some(Self { processor, _socket: socket })
     }
+}
+
+/// A core has the number of its first processor.
+fn core_of(processor: usize) -> usize {
+    let siblings = format!("/sys/devices/system/cpu/cpu{processor}/topology/thread_siblings_list");
+    read_list(Path::new(&siblings)).first().copied().unwrap_or(processor)
 }
 
 /// The processors that this thread can get, with the best one for lanes at `address` first. If no adapter has
@@ -104,19 +130,18 @@ fn rank(mut processors: Vec<usize>, isolated: &[usize], adapter: Option<&Path>) 
     processors
 }
 
-/// Reads one of the kernel's lists of processors, such as `0-3,8`.
 fn read_list(file: &Path) -> Vec<usize> {
+    parse_list(&fs::read_to_string(file).unwrap_or_default())
+}
+
+/// Parses one of the kernel's lists of processors, such as `0-3,8`.
+#[must_use]
+pub fn parse_list(list: &str) -> Vec<usize> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         Some(first.parse::<usize>().ok()?..=last.parse().ok()?)
     };
-    fs::read_to_string(file)
-        .unwrap_or_default()
-        .trim()
-        .split(',')
-        .filter_map(range)
-        .flatten()
-        .collect()
+    list.trim().split(',').filter_map(range).flatten().collect()
 }
 
 #[cfg(test)]

@@ -95,7 +95,8 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     let address = options.forward.unwrap_or(own_address(options.role, &role_options));
     let address =
         options.advertise.filter(|_| address.ip().is_unspecified()).unwrap_or(address).ip();
-    let _claim = options.processor.map(|processor| processor.choose(address)).transpose()?;
+    let _claim =
+        options.processor.map(|processor| processor.choose(address, &*meta)).transpose()?;
     certificate::watch()?;
     if notify::is_wanted() || options.quiet_start || options.http.is_some() {
         tell_when_ready(options, Arc::clone(&meta), health, Arc::clone(&stop))?;
@@ -296,6 +297,13 @@ pub(crate) fn run_role(
         monitoring: options.settings.metrics_dir.as_deref(),
     };
     let _lanes = LanesFile::start(&owner, options.health.traffic())?;
+    let (directory, health) = (options.data_dir.clone(), Arc::clone(&options.health));
+    let _shortages = super::shortages::Watch::start(
+        (role.into(), options.node),
+        directory,
+        health,
+        Arc::clone(&meta),
+    )?;
 
     match role {
         RoleName::Sequencer => run_sequencer(&options, &resources, meta, stop),

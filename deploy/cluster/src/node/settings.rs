@@ -18,7 +18,7 @@ use halfmoon_wire::Versions;
 use halfmoon_wire::version::{PACKED_RESULTS, REPAIRS};
 use serde_json::{Value, json};
 
-use crate::node::memory;
+use crate::node::{limits, memory};
 use crate::paths::{self, Paths};
 pub use rdma::RdmaSettings;
 
@@ -63,8 +63,9 @@ pub struct NodeSettings {
         env = "HALFMOON_TRANSPORT")]
     pub transport: Transport,
 
-    /// How a node waits for work. A node that polls answers sooner, but uses more processor time.
-    #[arg(long, value_enum, ignore_case = true, default_value_t = PollingName::Adaptive,
+    /// How a node waits for work. A node that polls answers sooner, but uses more processor time [`sleeping`
+    /// under a quota of that time].
+    #[arg(long, value_enum, ignore_case = true, default_value_t = default_polling(),
         env = "HALFMOON_POLLING")]
     pub polling: PollingName,
 
@@ -338,6 +339,8 @@ impl NodeSettings {
         config.drain = Duration::from_secs(self.drain_s.into());
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
+        config.workers_poll =
+            self.polling != PollingName::Sleeping || !limits::has_processor_quota();
         // A large host has many engines, and one storage node.
         config.cache_bytes = ((self.state_cache_mib as usize) << 20) / 2;
         config.call_memory_bytes = memory::for_calls_bytes();
@@ -468,6 +471,10 @@ impl Transport {
             Self::Rdma => "rdma",
         }
     }
+}
+
+fn default_polling() -> PollingName {
+    if limits::has_processor_quota() { PollingName::Sleeping } else { PollingName::Adaptive }
 }
 
 /// How a node waits for work.

@@ -51,6 +51,7 @@ pub fn on_request(
             tracing::error!(
                 "this node did not stop in time after it was asked to, so it exits now"
             );
+            crate::logging::flush();
             std::process::exit(1);
         })?;
     }

@@ -1,15 +1,28 @@
 //! Log lines on standard error.
 
 mod database;
+mod queue;
 
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
+
+use self::queue::Queue;
+
+/// How long a process that ends waits for the reader of its last lines.
+const FLUSH_WITHIN: Duration = Duration::from_secs(2);
+/// A reader counts as stalled once it has held up the same lines for this long.
+const STALLED_AFTER: Duration = Duration::from_secs(5);
+
+/// Set if a thread of its own writes the lines.
+static QUEUE: OnceLock<Arc<Queue>> = OnceLock::new();
 
 /// The environment variable in which systemd names the stream that goes to its journal.
 const JOURNAL: &str = "JOURNAL_STREAM";
@@ -43,6 +56,51 @@ pub fn start(verbose: u8, info: bool, filter: Option<&str>, node: Option<String>
     let lines = if is_journal { lines.without_time().into() } else { lines.into() };
     tracing::dispatcher::set_global_default(lines).expect("logging starts only once");
     database::pass_on();
+}
+
+/// From now on, nothing waits for the reader of standard error. Lines that it does not take are dropped. Call
+/// [`flush`] before the process ends.
+pub fn detach(node: Option<String>) -> io::Result<()> {
+    let priority = if is_journal() { priority(Level::WARN) } else { "" };
+    let node = node.map_or_else(String::new, |node| format!("{node} "));
+    let about =
+        move |count| format!("{priority}{node}{count} log lines were dropped\n").into_bytes();
+    // The handle of `io::stderr` has a lock, for which other threads would wait.
+    let output = std::fs::File::from(io::stderr().as_fd().try_clone_to_owned()?);
+    QUEUE.set(Queue::start(output, about)?).ok();
+    std::panic::set_hook(Box::new(|panic| {
+        let thread = std::thread::current();
+        let (name, backtrace) =
+            (thread.name().unwrap_or("?"), std::backtrace::Backtrace::capture());
+        let has_frames = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
+        let frames = if has_frames { backtrace.to_string() } else { String::new() };
+        write(format!("thread '{name}' {panic}\n{frames}").into_bytes());
+        flush();
+    }));
+    Ok(())
+}
+
+/// Writes lines in one piece. If the reader is gone, or its disk is full, they are lost.
+pub(crate) fn write(lines: Vec<u8>) {
+    match QUEUE.get() {
+        Some(queue) => queue.push(lines),
+        None => drop(io::stderr().lock().write_all(&lines)),
+    }
+}
+
+/// Waits a little for the lines that are not written yet.
+pub fn flush() {
+    QUEUE.get().inspect(|queue| queue.flush(FLUSH_WITHIN));
+}
+
+/// How many lines were dropped.
+pub(crate) fn dropped_lines() -> u64 {
+    QUEUE.get().map_or(0, |queue| queue.dropped())
+}
+
+/// Whether the reader takes no lines.
+pub(crate) fn is_stalled() -> bool {
+    QUEUE.get().is_some_and(|queue| queue.writes_for() >= STALLED_AFTER)
 }
 
 /// Whether standard error goes to systemd's journal.
@@ -145,24 +203,21 @@ impl EventWriter<'_> {
 }
 
 impl Write for EventWriter<'_> {
-    /// Writes an event in one piece. If the reader of the log is gone, or the log's disk is full, the line is
-    /// lost and the node goes on.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        if IS_QUIET.load(Ordering::Relaxed) {
-            return Ok(event.len());
+        if !IS_QUIET.load(Ordering::Relaxed) {
+            write(self.with_prefix(event));
         }
-        io::stderr().lock().write_all(&self.with_prefix(event)).ok();
         Ok(event.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        io::stderr().flush()
+        Ok(())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use std::sync::Mutex;
 
     use super::*;
 

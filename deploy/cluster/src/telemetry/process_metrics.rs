@@ -58,6 +58,14 @@ impl ProcessMetrics {
             print(&mut text, name, "gauge", help, ends_s);
         }
 
+        let help = "Log lines that were dropped, because their reader did not take them.";
+        print(
+            &mut text,
+            "halfmoon_dropped_lines_total",
+            "counter",
+            help,
+            crate::logging::dropped_lines(),
+        );
         self.print_disk(&mut text);
         print_long_turns(&mut text);
         print_process(&mut text);

@@ -107,7 +107,7 @@ impl Collector {
             .http_status_as_error(false)
             .max_redirects(0)
             .proxy(None);
-        Self { agent: config.build().into(), settings, end, is_up: true }
+        Self { agent: halfmoon_meta::http_agent(config.build()), settings, end, is_up: true }
     }
 
     /// Waits for this long. Returns `false`, and does so at once, if the engine ends.

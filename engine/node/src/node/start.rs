@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
@@ -27,11 +27,12 @@ use halfmoon_wire::{Incarnation, Role};
 use halfmoon_workers::binaries::Binaries;
 use halfmoon_workers::descendants::WorkerMarker;
 use halfmoon_workers::manifest_reader::SandboxedManifestReader;
-use halfmoon_workers::spawner::{Spawner, ThreadedSpawner};
+use halfmoon_workers::spawner::{Rations, Spawner, ThreadedSpawner};
 use halfmoon_workers::workers::Workers;
 
 use super::bell::WatchedBell;
 use super::error::{RunError, system};
+use super::neighbours::Neighbours;
 use super::pause::PauseWatch;
 use super::publication::Publication;
 use super::{Lanes, Node, Phase, WORK_MAX, nanos};
@@ -137,7 +138,10 @@ impl Node {
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
 
+        let neighbours = Neighbours::start(Arc::clone(&config.meta), config.node, waker.clone())
+            .map_err(system("start a thread"))?;
         let commands = Commands::new(move || waker.wake());
+        commands.watch(Arc::clone(&config.traffic));
         let context = Context {
             commands: Arc::clone(&commands),
             lines: Arc::clone(&workers.lines),
@@ -175,6 +179,8 @@ impl Node {
             constants,
             publication,
             successor,
+            neighbours,
+            last_turn: Duration::ZERO,
             is_restarted: machine.last_trouble.is_some(),
             phase: Phase::Serving,
         })
@@ -236,7 +242,8 @@ fn start_spawner(
 ) -> Result<Box<ThreadedSpawner>, RunError> {
     let (binaries, sandbox, marker) = (binaries.clone(), Arc::clone(sandbox), marker.clone());
     let wake = move || waker.wake();
-    ThreadedSpawner::start(binaries, sandbox, marker, config.worker_memory_mib, wake)
+    let rations = Rations { memory_mib: config.worker_memory_mib, may_poll: config.workers_poll };
+    ThreadedSpawner::start(binaries, sandbox, marker, rations, wake)
         .map(Box::new)
         .map_err(system("start the thread that starts workers"))
 }

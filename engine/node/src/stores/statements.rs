@@ -53,6 +53,9 @@ struct Calls<'a> {
     export: Option<i64>,
 }
 
+/// The most ids of tables that one request skips because they are taken.
+const TAKEN_IDS_MAX: usize = 4096;
+
 /// After [`StoreError::Unavailable`], the connection may be in a transaction.
 pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answer, StoreError> {
     let Request { table, owner, action, exports_min, .. } = request;
@@ -74,6 +77,14 @@ pub(super) async fn carry_out(client: &Client, request: &Request) -> Result<Answ
                 describe(&error)
             ))
         })?;
+        found = calls.of_action(action).await;
+    }
+    // Logical replication does not copy the sequence of ids. Each try moves it on.
+    let is_taken = |error: &Error| error.code() == Some(&SqlState::UNIQUE_VIOLATION);
+    for _ in 0..TAKEN_IDS_MAX {
+        if !creates || !found.as_ref().is_err_and(is_taken) {
+            break;
+        }
         found = calls.of_action(action).await;
     }
 

@@ -225,6 +225,7 @@ impl From<WorkerLost> for AttemptLost {
     fn from(lost: WorkerLost) -> Self {
         match lost {
             WorkerLost::Shared { why, invocations } => Self::SharedWorker { why, invocations },
+            WorkerLost::NoThread => Self::Outage(lost.to_string()),
             WorkerLost::Died(_) | WorkerLost::Broke(_) => Self::Failed(lost.to_string()),
         }
     }

@@ -3,9 +3,11 @@
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use crossbeam_queue::ArrayQueue;
 use halfmoon_host::budget::Charge;
+use halfmoon_transport::TrafficGauge;
 
 use super::{Command, Invoked};
 
@@ -27,6 +29,8 @@ pub struct Commands {
     caught_up: AtomicBool,
     /// Why the engine's thread takes no more commands.
     closed: OnceLock<&'static str>,
+    /// What the engine's thread updates in its turns.
+    gauge: OnceLock<Arc<TrafficGauge>>,
 }
 
 impl Commands {
@@ -38,6 +42,7 @@ impl Commands {
             ready: AtomicBool::new(false),
             caught_up: AtomicBool::new(false),
             closed: OnceLock::new(),
+            gauge: OnceLock::new(),
         })
     }
 
@@ -95,6 +100,17 @@ impl Commands {
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.ready.load(Ordering::Acquire)
+    }
+
+    /// Takes the progress of the engine's thread from this gauge.
+    pub fn watch(&self, gauge: Arc<TrafficGauge>) {
+        self.gauge.set(gauge).ok();
+    }
+
+    /// For how long the engine's thread has had no turn.
+    #[must_use]
+    pub fn silent_for(&self, now: Instant) -> Duration {
+        self.gauge.get().and_then(|gauge| gauge.silent_for(now)).unwrap_or_default()
     }
 
     /// Notes whether functions can be run.

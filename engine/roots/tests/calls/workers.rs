@@ -60,6 +60,28 @@ fn a_bundle_has_a_minute_for_its_first_start() {
 }
 
 #[test]
+fn the_time_in_which_the_engine_stands_still_counts_against_no_function() {
+    const STILL_NS: u64 = 12_000_000_000;
+    let gate = Gate::default();
+    let mut engine = TestEngine::new(hanging(&gate));
+    let outcome = engine.invoke(unkeyed("f", b""));
+    engine.until_at_gate(&gate, 1);
+
+    engine.world.now_ns += STILL_NS;
+    engine.inner.note_standstill(STILL_NS);
+    engine.rounds(10);
+    gate.open();
+    assert!(returned(&engine.answer(outcome)).is_some());
+    assert_eq!(engine.counted(|m| &m.attempts_total), 1);
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    let test = the_time_in_which_the_engine_stands_still_counts_against_no_function;
+    halfmoon_wire::broken::assert_found(&[("OwnPauseCounts", test)]);
+}
+
+#[test]
 fn a_root_that_hangs_without_an_effect_is_given_up_after_its_last_attempt() {
     let gate = Gate::default();
     let mut engine = TestEngine::new(hanging(&gate));

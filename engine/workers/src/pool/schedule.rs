@@ -71,7 +71,7 @@ impl Pool {
             let place = match placement {
                 Placement::Busy(id) => {
                     self.assign(&key, ticket, id);
-                    if key.interpreted {
+                    if self.spreads(&key, version) {
                         self.spawn_ahead(&key, version);
                     }
                     continue;
@@ -123,7 +123,7 @@ impl Pool {
         for (version, function, interpreted) in missing {
             match interpreted {
                 true => self.spawn_in_turn(version, &function),
-                false => self.spawn(version, &function),
+                false => self.spawn(version, function.namespace()),
             }
         }
     }
@@ -185,9 +185,11 @@ impl Pool {
         };
         let open = self.open_workers.get(&version);
         let first = open.and_then(|open| open.iter().find(has_room)).copied();
-        if let Some(id) =
-            if key.interpreted { first.and_then(|_| self.least_busy(key, version)) } else { first }
-        {
+        if let Some(id) = if self.spreads(key, version) {
+            first.and_then(|_| self.least_busy(key, version))
+        } else {
+            first
+        } {
             return Some(Placement::Busy(id));
         }
 

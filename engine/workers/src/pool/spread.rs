@@ -1,5 +1,8 @@
 //! Rules P8 and P9, for functions whose worker uses only one processor.
 
+use std::time::Duration;
+
+use halfmoon_channel::RunsAs;
 use halfmoon_host::DEPTH_MAX;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::FunctionName;
@@ -7,7 +10,22 @@ use halfmoon_wire::FunctionName;
 use super::queues::QueueKey;
 use super::{Pool, Worker, WorkerId, WorkerState};
 
+/// For how long async functions are spread after a thread of theirs was full.
+const SPREAD_FOR: Duration = Duration::from_secs(5);
+
 impl Pool {
+    /// Notes that the async functions of a binary leave their thread no rest.
+    pub fn note_full_thread(&mut self, version: Version) {
+        self.full_until.retain(|_, until| *until > self.now);
+        self.full_until.insert(version, self.now + SPREAD_FOR);
+    }
+
+    /// Whether P8 holds for an invocation.
+    pub(super) fn spreads(&self, key: &QueueKey, version: Version) -> bool {
+        let is_full = || self.full_until.get(&version).is_some_and(|until| *until > self.now);
+        key.interpreted || key.runs_as == RunsAs::Task && is_full()
+    }
+
     /// The workers that run a function or will, in any state but `Stopping`.
     fn workers_for(
         &self,
@@ -54,7 +72,7 @@ impl Pool {
     pub(super) fn spawn_in_turn(&mut self, version: Version, function: &FunctionName) {
         let is_starting = |it: &&Worker| it.version == version && it.state == WorkerState::Starting;
         if self.workers.values().filter(is_starting).count() < self.config.processors {
-            self.spawn(version, function);
+            self.spawn(version, function.namespace());
         }
     }
 }

@@ -520,3 +520,24 @@ fn workers_of_a_bundle_start_one_for_each_processor_at_a_time() {
     pool.ready(second);
     assert_eq!(settle(&mut pool).len(), 6);
 }
+
+#[test]
+fn async_functions_are_spread_only_for_some_time_after_their_thread_was_full() {
+    let (mut pool, mut tickets) = (Pool::new(LARGER), (0..).map(Ticket));
+    let request = sharing_root("a", RunsAs::Task);
+    let mut workers_of_next = |pool: &mut Pool| {
+        let mut workers = BTreeSet::new();
+        for ticket in tickets.by_ref().take(20) {
+            pool.request(ticket, request.clone()).unwrap();
+            workers.extend(settle(pool).into_iter().map(|(_, id)| id));
+        }
+        workers
+    };
+
+    let first = workers_of_next(&mut pool);
+    assert_eq!(first.len(), 1);
+    pool.note_full_thread(request.version);
+    assert_eq!(workers_of_next(&mut pool).len(), 2);
+    pool.tick(Duration::from_secs(6));
+    assert_eq!(workers_of_next(&mut pool), first);
+}

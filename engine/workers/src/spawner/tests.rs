@@ -39,8 +39,14 @@ impl Fixture {
         let wake = move || {
             wake.send(()).ok();
         };
-        let spawner =
-            ThreadedSpawner::start(binaries.clone(), sandbox, marker, MEMORY_MIB, wake).unwrap();
+        let spawner = ThreadedSpawner::start(
+            binaries.clone(),
+            sandbox,
+            marker,
+            Rations { memory_mib: MEMORY_MIB, may_poll: true },
+            wake,
+        )
+        .unwrap();
         Self { spawner, binaries, wakes, directory }
     }
 

@@ -84,6 +84,7 @@ impl Workers {
         request: WorkerRequest,
     ) -> Result<AcquiredWorker, AcquireError> {
         let WorkerRequest { version, runs_as, depth, .. } = request;
+        let function = request.function.clone();
         let is_root = depth == 0;
         match self.admission.get() {
             Admission::All => {}
@@ -99,7 +100,7 @@ impl Workers {
         }
 
         let (answer, answered) = oneshot::channel();
-        let pending = PendingRequest { version, is_root, answer };
+        let pending = PendingRequest { version, function, is_root, answer };
         self.requests.borrow_mut().insert(ticket, pending);
 
         let mut withdrawal = WithdrawOnDrop { workers: self, ticket: Some(ticket) };
@@ -189,6 +190,9 @@ impl AcquiredWorker {
         };
 
         let slot = self.slot.get()?;
+        if process.channel.lacks_thread(slot) {
+            return Some(Err(WorkerLost::NoThread));
+        }
         // If the worker has answered already, its message is taken now, without waiting for the next turn.
         if process.invocations.get(&slot).is_some_and(|invocation| invocation.messages.is_empty())
             && let Err(error) = self.workers.take_messages(self.id, process)
@@ -279,7 +283,9 @@ impl Worker for AcquiredWorker {
             // The worker died before it got this invocation, so the invocation is not to blame. `usize::MAX`
             // lets it share its next worker with any number of others.
             WorkerLost::Died(why) => WorkerLost::Shared { why, invocations: usize::MAX },
-            lost @ (WorkerLost::Shared { .. } | WorkerLost::Broke(_)) => lost,
+            lost @ (WorkerLost::Shared { .. } | WorkerLost::Broke(_) | WorkerLost::NoThread) => {
+                lost
+            }
         })
     }
 

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use halfmoon_channel::SendError;
+use halfmoon_channel::{SendError, Slot};
 use halfmoon_host::metrics::count;
 use halfmoon_host::{AcquireError, WorkerLost};
 use halfmoon_wire::broken;
@@ -74,6 +74,11 @@ impl Workers {
 
     /// Reports a process that has ended though the engine still needed it.
     fn report_death(&self, process: &WorkerProcess, why: &str) {
+        if process.channel.lacks_thread(Slot::FIRST) {
+            let error = AcquireError::Machine(WorkerLost::NoThread.to_string());
+            self.start_errors.borrow_mut().insert(process.version, error);
+            return;
+        }
         count(&self.metrics.workers_died_total);
         let running = process.first_invocation().map(|first| first.function.to_string());
         let invocations = process.invocations.len();
@@ -90,8 +95,13 @@ impl Workers {
     pub(super) fn remove(&self, id: WorkerId, why: String) {
         if let Some(process) = self.processes.borrow_mut().remove(&id) {
             self.withdrawn_regions.borrow_mut().extend(process.region);
+            if !process.channel.is_greeted() {
+                self.blame.borrow_mut().note_start(process.version, false);
+            }
             if !process.is_killed {
-                self.tell_sessions(id, &process, WorkerLost::Died(why));
+                let has_thread = !process.channel.lacks_thread(Slot::FIRST);
+                let why = if has_thread { WorkerLost::Died(why) } else { WorkerLost::NoThread };
+                self.tell_sessions(id, &process, why);
             }
         }
         self.pool.borrow_mut().exited(id);

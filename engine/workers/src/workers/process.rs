@@ -335,6 +335,15 @@ impl WorkerProcess {
         Ok(())
     }
 
+    /// Wakes the sessions of invocations that will never begin, because the host has refused their thread.
+    pub(super) fn notify_those_without_thread(&self) {
+        if self.channel.lacks_any_thread() {
+            let without =
+                self.invocations.iter().filter(|(slot, _)| self.channel.lacks_thread(**slot));
+            without.for_each(|(_, invocation)| invocation.notify.notify());
+        }
+    }
+
     pub(super) fn first_invocation(&self) -> Option<&Arc<Author>> {
         self.invocations.values().next().map(|invocation| &invocation.instance)
     }

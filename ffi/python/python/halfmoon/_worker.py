@@ -32,7 +32,11 @@ class Worker:
         """Serves until the engine asks this process to end."""
         threading.stack_size(STACK_BYTES)
         if tasks is not None:
-            _start("async functions", lambda: asyncio.run(EventLoop(self, tasks).serve()))
+            try:
+                _start("async functions", lambda: asyncio.run(EventLoop(self, tasks).serve()))
+            except RuntimeError:
+                first.lacks_thread()
+                raise
         _exit_after(lambda: self.serve_thread(first))
 
     def serve_thread(self, channel: _native.Thread) -> None:
@@ -52,7 +56,12 @@ class Worker:
             loop.close()
 
     def _start_thread(self, channel: _native.Thread) -> None:
-        _start("function", lambda: self.serve_thread(channel))
+        try:
+            _start("function", lambda: self.serve_thread(channel))
+        except RuntimeError:
+            # The host refuses the thread. The engine lets the calls for it wait.
+            if not channel.lacks_thread():
+                raise
 
     async def _run_to_end(self, attempt: Attempt) -> None:
         await attempt.finish(await self.run(attempt))

@@ -9,6 +9,8 @@ use halfmoon_tls::{Certificates, LoadedCertificates, PrivateKeyDer};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig, TlsProvider};
+use ureq::unversioned::resolver::{DefaultResolver, ResolvedSocketAddrs, Resolver};
+use ureq::unversioned::transport::{DefaultConnector, NextTimeout, time};
 
 use crate::{CasError, MetaError};
 
@@ -18,6 +20,13 @@ const ANSWER_MAX_BYTES: u64 = 32 << 20;
 
 /// An error shows at most this many characters of etcd's answer.
 const REASON_MAX_CHARS: usize = 200;
+
+/// A connection that was idle for longer is not used again. A node reads more often. If a change were sent on
+/// a connection that is gone, its outcome would be unknown for no reason.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// The most connections that are kept to each member.
+const IDLE_CONNECTIONS_MAX: usize = 4;
 
 /// A request that got no usable answer.
 #[derive(Debug)]
@@ -34,9 +43,14 @@ pub(super) struct Unanswered {
 
 impl Unanswered {
     /// A request that this process could not send, and does not try again.
-    pub(super) fn unsent(endpoint: &str, error: &dyn std::error::Error) -> Self {
+    fn unsent(endpoint: &str, error: &dyn std::error::Error) -> Self {
         let (endpoint, why) = (endpoint.to_owned(), error.to_string());
         Self { endpoint, why, sent: false, is_temporary: false, wants_user: false }
+    }
+
+    /// The same, if the request is not tried again.
+    pub(super) fn for_good(self) -> Self {
+        Self { is_temporary: false, ..self }
     }
 
     pub(super) const fn was_sent(&self) -> bool {
@@ -103,7 +117,7 @@ pub(super) struct Client {
 impl Client {
     /// A client that uses TLS if it has certificates.
     pub(super) fn new(certificates: Option<Certificates>, user: Option<User>) -> Self {
-        let agent = Agent::new(certificates.as_ref().map(Certificates::current));
+        let agent = Agent::new(certificates.as_ref().map(Certificates::current), user.is_some());
         Self { certificates, agent: Mutex::new(agent), user, token: Mutex::default() }
     }
 
@@ -112,7 +126,7 @@ impl Client {
         let current = self.certificates.as_ref().map(Certificates::current);
         let mut agent = self.agent.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().map(Arc::as_ptr) != agent.loaded.as_ref().map(Arc::as_ptr) {
-            *agent = Agent::new(current);
+            *agent = Agent::new(current, self.user.is_some());
         }
         agent.http.clone()
     }
@@ -196,19 +210,45 @@ impl Client {
 }
 
 impl Agent {
-    /// Creates an agent. It keeps no connections, because requests are rare. If a request were sent on a
-    /// connection that the other end has just closed, its outcome would be unknown for no reason.
-    fn new(loaded: Option<Arc<LoadedCertificates>>) -> Self {
-        let config = ureq::Agent::config_builder()
+    fn new(loaded: Option<Arc<LoadedCertificates>>, has_user: bool) -> Self {
+        let mut config = ureq::Agent::config_builder()
             .http_status_as_error(false)
-            .max_idle_connections(0)
+            .max_idle_connections(8 * IDLE_CONNECTIONS_MAX)
+            .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
+            .max_idle_age(IDLE_MAX)
             .max_redirects(0)
             .proxy(None);
-        let http = match &loaded {
-            Some(loaded) => config.tls_config(tls(loaded)).build().into(),
-            None => config.build().into(),
-        };
-        Self { loaded, http }
+        // With this header, an etcd that checks certificates logs a warning for each request. Without it,
+        // that etcd takes the name in its own certificate for the user.
+        if !has_user {
+            config = config.accept("");
+        }
+        if let Some(loaded) = &loaded {
+            config = config.tls_config(tls(loaded));
+        }
+        Self { loaded, http: http_agent(config.build()) }
+    }
+}
+
+/// An HTTP client that starts no thread. That of `ureq` starts one for each request, to limit the time for a
+/// name, and panics if the host refuses it. The system's resolver has limits of its own.
+#[must_use]
+pub fn http_agent(config: ureq::config::Config) -> ureq::Agent {
+    ureq::Agent::with_parts(config, DefaultConnector::default(), OnOwnThread)
+}
+
+#[derive(Debug)]
+struct OnOwnThread;
+
+impl Resolver for OnOwnThread {
+    fn resolve(
+        &self,
+        uri: &ureq::http::Uri,
+        config: &ureq::config::Config,
+        timeout: NextTimeout,
+    ) -> Result<ResolvedSocketAddrs, ureq::Error> {
+        let unlimited = NextTimeout { after: time::Duration::NotHappening, ..timeout };
+        DefaultResolver::default().resolve(uri, config, unlimited)
     }
 }
 

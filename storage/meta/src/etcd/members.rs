@@ -36,13 +36,12 @@ pub(super) fn find_down(
         let (client, endpoint, range) = (Arc::clone(client), endpoint.clone(), range.clone());
         let (own, done) = (Arc::clone(member), done.clone());
         let ask = move || {
-            let reply =
-                client.post::<_, RangeReply>(&endpoint, "/v3/kv/range", &range, ANSWER_WITHIN);
+            let reply = client.post::<_, RangeReply>(&endpoint, super::READ, &range, ANSWER_WITHIN);
             own.is_down.store(reply.is_err(), Ordering::Release);
             own.is_asked.store(false, Ordering::Release);
             drop(done);
         };
-        if std::thread::Builder::new().name("etcd".into()).spawn(ask).is_err() {
+        if crate::helpers::begin(Box::new(ask)).is_err() {
             member.is_asked.store(false, Ordering::Release);
         }
     }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use super::HelperWork;
 use crate::NodeError;
 use crate::host::DiskRoom;
-use crate::limits::ROOM_CHECK_EVERY;
+use crate::limits::{IDLE_LOOK_EVERY, ROOM_CHECK_EVERY, ROOM_PER_CHECK_MAX_BYTES};
 use crate::reserve::Reserve;
 use crate::segment_dir::SegmentDir;
 
@@ -26,8 +26,11 @@ impl RoomGauge {
 
         let ((alive, ended), shared, name) = (channel(), last.clone(), "storage-room");
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
-            while ended.recv_timeout(ROOM_CHECK_EVERY) == Err(RecvTimeoutError::Timeout) {
+            let mut pause = ROOM_CHECK_EVERY;
+            while ended.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
                 let found = measure(&path, &reserve, &dirs);
+                let checks = found.map_or(0, |found| found.free_bytes / ROOM_PER_CHECK_MAX_BYTES);
+                pause = ROOM_CHECK_EVERY.mul_f64(checks.max(1) as f64).min(IDLE_LOOK_EVERY);
                 *shared.lock().unwrap_or_else(PoisonError::into_inner) = found;
             }
         });
@@ -47,7 +50,7 @@ fn measure(path: &Path, reserve: &Reserve, dirs: &[SegmentDir; 2]) -> Option<Dis
     let found = rustix::fs::statvfs(path).ok().filter(|found| found.f_blocks > 0)?;
     Some(DiskRoom {
         total_bytes: found.f_blocks.checked_mul(found.f_frsize)?,
-        free_bytes: found.f_bavail.checked_mul(found.f_frsize)?,
+        free_bytes: crate::room_of(&found)?,
         held_bytes: reserved + pools.iter().map(|(_, further)| further).sum::<u64>(),
         pooled_bytes: pools.map(|(next, _)| next),
     })

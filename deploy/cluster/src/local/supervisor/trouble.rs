@@ -83,7 +83,10 @@ pub(super) fn pause(failed_starts: u32) -> Duration {
 
 /// The free bytes in the file system of a directory, or 0 if they cannot be read.
 pub(super) fn free_bytes(directory: &Path) -> u64 {
-    rustix::fs::statvfs(directory).map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize))
+    rustix::fs::statvfs(directory)
+        .ok()
+        .and_then(|disk| halfmoon_storage::room_of(&disk))
+        .unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -185,14 +185,19 @@ impl Watch {
     }
 
     /// Waits for a session until its deadline. Returns `None` if the deadline passes first. The time in which
-    /// its tree waits to reserve objects does not count, so the deadline moves on by that time.
+    /// its tree waits to reserve objects does not count, so the deadline moves on by that time. Nor does the
+    /// time in which the engine stands still.
     pub(super) async fn wait_for<T>(
         &self,
         base: &Base,
         tree: &Tree,
         mut session: impl Future<Output = T> + Unpin,
     ) -> Option<T> {
-        let reserving_before_ns = tree.reservation_waits_ns(base.now_ns());
+        let uncounted_ns = |now_ns| {
+            let still_ns = if broken!(OwnPauseCounts) { 0 } else { base.stood_still_ns.get() };
+            tree.reservation_waits_ns(now_ns) + still_ns
+        };
+        let uncounted_before_ns = uncounted_ns(base.now_ns());
         let (mut check_ns, mut held_up_before) = (self.deadline_ns.get(), tree.notes.held_up().0);
         loop {
             let mut check = base.executor.sleep_until(check_ns);
@@ -212,8 +217,8 @@ impl Watch {
                 held_up_before = tree.notes.held_up().0;
             }
             let look_ns = self.look_for_cancel(base, now_ns);
-            let reserving_ns = tree.reservation_waits_ns(now_ns) - reserving_before_ns;
-            let moved_deadline_ns = self.deadline_ns.get() + reserving_ns;
+            let moved_deadline_ns =
+                self.deadline_ns.get() + uncounted_ns(now_ns) - uncounted_before_ns;
             if moved_deadline_ns <= now_ns {
                 return None;
             }

@@ -20,9 +20,10 @@ use super::merge::pause_after;
 use super::results::Cutoff;
 use super::room::rewritten_bytes;
 use super::unfinished::Unfinished;
+use super::writeback::Writes;
 use crate::error::{is_store_full, room};
 use crate::limits::{
-    ROOM_LOG_AFTER, ROOM_RETRY_MIN, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
+    ROOM_LEAST_BYTES, ROOM_LOG_AFTER, ROOM_RETRY_MIN, STORE_MERGE_PAUSE, STORE_MERGED_MAX_BYTES,
     STORE_SHORT_GARBAGE_SHARE, STORE_UNMERGED_MAX,
 };
 use crate::stagger::Stagger;
@@ -52,6 +53,8 @@ struct Merges {
     /// The version of the files at the last [`Step::Small`]. If they still have it, no such step is due.
     small_step_at: Option<u64>,
     unfinished: Arc<Unfinished>,
+    /// The free bytes with which a cleaning that has lacked room begins again.
+    cleans_again_from: Option<u64>,
     /// When a step has failed last.
     failed_at: Option<Instant>,
 }
@@ -121,10 +124,12 @@ pub(super) fn run(embedded: &Embedded, requests: &Receiver<()>, stagger: Stagger
 
 fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> fjall::Result<()> {
     let (mut is_requested, mut earliest, mut cleaning_since) = (false, Instant::now(), None);
-    let mut was_short = false;
+    let (mut was_short, mut writes) = (false, Writes::default());
     loop {
         let is_idle = both.iter().all(|merges| merges.under_way.is_empty());
-        match requests.recv_timeout(if is_idle { LOOK_EVERY } else { CHECK_EVERY }) {
+        let is_due = is_requested || cleaning_since.is_some();
+        let pause = if is_due { LOOK_EVERY } else { writes.pause(&both[0].embedded, LOOK_EVERY) };
+        match requests.recv_timeout(if is_idle { pause } else { CHECK_EVERY }) {
             Ok(()) => is_requested = true,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -135,12 +140,17 @@ fn serve(both: &mut [Merges; 2], requests: &Receiver<()>, stagger: Stagger) -> f
         if !std::mem::replace(&mut was_short, is_short) && is_short {
             (is_requested, earliest) = (true, Instant::now());
         }
+        let room = room(&both[0].embedded.path).unwrap_or(u64::MAX);
+        if both.iter_mut().any(|it| it.cleans_again_from.take_if(|bytes| room >= *bytes).is_some())
+        {
+            (is_requested, earliest) = (true, Instant::now());
+        }
         if is_requested && cleaning_since.is_none() && Instant::now() >= earliest {
             (is_requested, cleaning_since) = (false, Some(Instant::now()));
             both.iter_mut().try_for_each(Merges::begin_cleaning)?;
         }
         for merges in &mut *both {
-            merges.go_on(room(&merges.embedded.path).unwrap_or(u64::MAX))?;
+            merges.go_on(room)?;
         }
         let is_clean = both.iter().all(|merges| merges.cleaning.is_none());
         if let Some(since) = cleaning_since.take_if(|_| is_clean) {
@@ -161,6 +171,7 @@ impl Merges {
             cleaning: None,
             small_step_at: None,
             unfinished: Unfinished::new(keyspace),
+            cleans_again_from: None,
             failed_at: None,
         }
     }
@@ -273,6 +284,8 @@ impl Merges {
         tracing::warn!(store = %self.embedded.path.display(), error,
             "deleted values still take room on the disk");
         self.cleaning = None;
+        let room = room(&self.embedded.path).unwrap_or(u64::MAX);
+        self.cleans_again_from = room.max(ROOM_LEAST_BYTES).checked_mul(2);
     }
 
     fn begin(
@@ -296,7 +309,13 @@ impl Merges {
 
         let unfinished = self.unfinished.clone();
         let merge = move || unfinished.watch(floor, || make(step, &embedded, &keyspace));
-        let thread = std::thread::Builder::new().name("store-merge".to_owned()).spawn(merge)?;
+        let Ok(thread) = std::thread::Builder::new().name("store-merge".to_owned()).spawn(merge)
+        else {
+            // The host refuses the thread, so the step waits.
+            self.embedded.room.claimed.fetch_sub(claimed_bytes, Ordering::Relaxed);
+            (self.small_step_at, self.failed_at) = (None, Some(Instant::now()));
+            return Ok(());
+        };
         self.under_way.push(Merge { step: counts_as, claimed_bytes, cleaning, thread });
         Ok(())
     }

@@ -22,7 +22,7 @@ use super::hidden::{self, LsmError};
 use super::results::{Cutoff, ShortResults};
 use super::size::SizeGauge;
 use super::unfinished;
-use crate::limits::STORE_WATCH_EVERY;
+use crate::limits::{IDLE_LOOK_EVERY, STORE_WATCH_EVERY};
 
 /// How often the thread looks whether the database has begun to write files.
 const LOOK_EVERY: Duration = Duration::from_millis(30);
@@ -128,6 +128,30 @@ impl CompactionFilter for BrakedMerge {
     }
 }
 
+/// Notices whether a database is written to. Files and merges follow only from writes.
+#[derive(Default)]
+pub(super) struct Writes {
+    buffered_bytes: u64,
+    last_seen: Option<Instant>,
+}
+
+impl Writes {
+    /// The pause before a thread looks for work again: `usual` after writes, and longer as time passes.
+    pub(super) fn pause(&mut self, embedded: &Embedded, usual: Duration) -> Duration {
+        /// An idle cluster writes less than this between two looks.
+        const NOTABLE_BYTES: u64 = 16 * 1024;
+        const PAUSE_PART: u32 = 8;
+        let buffered_bytes = hidden::buffered_bytes(&embedded.database);
+        if std::mem::replace(&mut self.buffered_bytes, buffered_bytes).abs_diff(buffered_bytes)
+            >= NOTABLE_BYTES
+        {
+            self.last_seen = None;
+        }
+        (self.last_seen.get_or_insert_with(Instant::now).elapsed() / PAUSE_PART)
+            .clamp(usual, IDLE_LOOK_EVERY)
+    }
+}
+
 /// Runs until the sender of `new_files` is dropped. A message says that the database begins a file.
 ///
 /// The thread also measures the size of the database, because it never waits for a merge.
@@ -135,11 +159,11 @@ pub(super) fn run(embedded: &Embedded, new_files: &Receiver<()>, size: &SizeGaug
     let mut measured = Instant::now();
     let keyspaces = [&embedded.cells, &embedded.values];
     let mut sent: BTreeMap<PathBuf, Sent> = BTreeMap::new();
-    let mut last_seen: Option<Instant> = None;
+    let (mut last_seen, mut writes) = (None::<Instant>, Writes::default());
     loop {
         // A merge often begins a moment after a file has ended.
         let is_busy = last_seen.is_some_and(|seen| seen.elapsed() < LOOK_EVERY);
-        let pause = if is_busy { STEP } else { LOOK_EVERY };
+        let pause = if is_busy { STEP } else { writes.pause(embedded, LOOK_EVERY) };
         if new_files.recv_timeout(pause) == Err(RecvTimeoutError::Disconnected) {
             return;
         }
