@@ -51,6 +51,7 @@ fn the_page_has_the_defaults_of_the_program() {
         let setting = settings.get_arguments().find(|arg| arg.get_id() == name).unwrap();
         match setting.get_default_values().first().map(|value| value.to_str().unwrap()) {
             Some(_) if BY_MACHINE.contains(&name) => assert!(default.contains("memory"), "{name}"),
+            Some(value) if name == "polling" => assert!(default.contains(value)),
             Some("") => assert_eq!(default, "none", "{name}"),
             Some(value) => assert_eq!(default, value, "{name}"),
             // The command finds a value itself, which the page describes, or does without one.

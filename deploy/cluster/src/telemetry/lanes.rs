@@ -344,7 +344,9 @@ mod tests {
         let written = measured(Duration::ZERO, 20, &[]);
         assert!(written.is_outdated(&measured(CHECK_EVERY, 20, &[lane])));
         assert!(!written.is_outdated(&measured(CHECK_EVERY, 30, &[])));
-        assert!(written.is_outdated(&measured(WRITE_COUNTS_EVERY, 30, &[])));
+        assert!(written.is_outdated(&measured(WRITE_COUNTS_EVERY, 1 << 20, &[])));
+        assert!(!written.is_outdated(&measured(WRITE_COUNTS_EVERY, 30, &[])));
+        assert!(written.is_outdated(&measured(WRITE_IDLE_EVERY.0, 30, &[])));
         assert!(!written.is_outdated(&measured(WRITE_COUNTS_EVERY, 20, &[])));
     }
 
