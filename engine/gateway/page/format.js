@@ -78,9 +78,9 @@ export function preview(text) {
  * @param {Uint8Array} bytes
  */
 export function textOrHex(bytes) {
-  const isControl = (/** @type {number} */ byte) => byte === 127 || (byte < 32 && ![9, 10, 13].includes(byte));
+  const hasControl = bytes.some((byte) => byte === 127 || (byte < 32 && ![9, 10, 13].includes(byte)));
   try {
-    if (!bytes.some(isControl)) return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+    if (!hasControl) return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
   } catch {
     // The bytes are not UTF-8.
   }

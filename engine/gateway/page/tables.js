@@ -65,7 +65,11 @@ export async function objects(parameters) {
   const ofBase64 = (/** @type {string} */ digits) => code(preview(textOrHex(fromBase64(digits))));
   const rows = table(page.objects, page.next ? "This page is empty." : "There is no such object.", [
     ["Key", (of) => (typeof of.key === "string" ? keyLink(of.key) : ofBase64(of.key_base64 ?? "")), "long"],
-    ["Value", (of) => (of.base64 ? ofBase64(of.base64) : code(preview(data(of.value, of.text, null)))), "long"],
+    [
+      "Value",
+      (of) => (of.base64 ? ofBase64(of.base64) : code(preview(data(of.value, of.text, null)))),
+      "long",
+    ],
   ]);
   const next = page.next && link(address("table", { name, ...place, after: page.next }), "Next page");
   const ownName = element("input", { type: "hidden", name: "name", value: name });

@@ -3,7 +3,7 @@
 
 #include "halfmoon.h"
 
-#define HOUR_MS (3600 * 1000)
+#define HOUR_MS (3600ULL * 1000)
 
 static int32_t echo(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
     (void)user;

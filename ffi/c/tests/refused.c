@@ -8,7 +8,7 @@
 static int32_t write_one(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
     (void)user;
     char table[65];
-    snprintf(table, sizeof table, "%.*s", (int)input_len, (const char *)input);
+    (void)snprintf(table, sizeof table, "%.*s", (int)input_len, (const char *)input);
     return hm_write(ctx, table, (const uint8_t *)"k", 1, (const uint8_t *)"v", 1);
 }
 

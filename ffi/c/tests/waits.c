@@ -3,7 +3,7 @@
 
 #include "halfmoon.h"
 
-#define DAY_MS (24 * 3600 * 1000)
+#define DAY_MS (24ULL * 3600 * 1000)
 
 /* Resolves the promise "p" with the input. */
 static int32_t pay(hm_ctx *ctx, const uint8_t *input, size_t input_len, void *user) {
