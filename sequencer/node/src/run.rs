@@ -23,7 +23,7 @@ use crate::role::Role;
 
 /// The longest sleep between two turns. If no message arrives, this is how late the sequencer notices a stop,
 /// the end of a lease, or a due safe point.
-const SLEEP_MAX: Duration = Duration::from_millis(40);
+const SLEEP_MAX: Duration = Duration::from_millis(50);
 
 /// How long an engine's lease lasts, in ms, if nothing else is configured.
 pub const LEASE_MS_DEFAULT: u32 = 2000;

@@ -9,9 +9,9 @@ use halfmoon_wire::{Message, NodeId, Role as WireRole, SeqNum};
 use super::{Core, Stage};
 use crate::host::Now;
 
-/// The time between two heartbeats to a standby, in ns. The interval is far shorter than the time after which
-/// a standby takes over. An idle main thread wakes up this often anyway.
-const HEARTBEAT_NS: u64 = 20_000_000;
+/// The shortest and the longest time between two heartbeats to a standby, in ns. It gets twice as many as a
+/// storage node, far more than keep it from taking over.
+const HEARTBEAT_NS: (u64, u64) = (20_000_000, 50_000_000);
 
 /// A [`Message::Confirm`] with this token is a probe that storage nodes of every release answer. Requests for
 /// the tail have higher tokens.
@@ -95,9 +95,9 @@ impl Core {
         }
 
         let is_probe_due = heartbeats.next_probe_ns <= now.mono_ns;
+        let suspect_ns = u64::from(self.options.suspect_ms) * 1_000_000;
+        let every_ns = (suspect_ns / u64::from(MESSAGES_PER_TIMEOUT)).max(HEARTBEAT_NS.0);
         if is_probe_due {
-            let suspect_ns = u64::from(self.options.suspect_ms) * 1_000_000;
-            let every_ns = (suspect_ns / u64::from(MESSAGES_PER_TIMEOUT)).max(HEARTBEAT_NS);
             heartbeats.note_probe(now.mono_ns.saturating_add(every_ns));
         }
         let are_standbys_due =
@@ -118,7 +118,8 @@ impl Core {
             } else if peer.role == WireRole::Sequencer && are_standbys_due && !heartbeats.gives_way
             {
                 peer.outbox.push(&heartbeat);
-                heartbeats.next_to_standbys_ns = Some(now.mono_ns.saturating_add(HEARTBEAT_NS));
+                let pause_ns = (every_ns / 2).clamp(HEARTBEAT_NS.0, HEARTBEAT_NS.1);
+                heartbeats.next_to_standbys_ns = Some(now.mono_ns.saturating_add(pause_ns));
             }
         }
         if is_probe_due {
