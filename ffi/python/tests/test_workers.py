@@ -4,6 +4,7 @@ import asyncio
 import functools
 import os
 from collections import defaultdict
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -74,9 +75,11 @@ def test_y9_each_thread_keeps_its_state(cluster: Cluster) -> None:
     assert all(calls == list(range(calls[0], calls[0] + len(calls))) for calls in seen.values())
 
 
-@pytest.mark.usefixtures("client")
-def test_y10_calls_are_spread_over_processes(cluster: Cluster) -> None:
-    until(lambda: len({it[0] for it in together(cluster, "count_in_thread", 4)}) >= min(PROCESSORS, 2))
+def test_y10_calls_are_spread_over_processes(tmp_path: Path) -> None:
+    # Several engines would divide the processors.
+    with Cluster(tmp_path / "data", "--engines=1") as cluster:
+        cluster.deploy(APPS / "workers.py", "workers")
+        until(lambda: len({it[0] for it in together(cluster, "count_in_thread", 4)}) >= min(PROCESSORS, 2))
 
 
 @pytest.mark.usefixtures("client")

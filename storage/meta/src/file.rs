@@ -18,6 +18,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, flock};
@@ -50,6 +51,8 @@ const UNSETTLED: u8 = b'!';
 #[derive(Debug)]
 pub struct FileStore {
     directory: PathBuf,
+    /// The bytes that were read last, and what they mean. Most reads find them unchanged.
+    last: Mutex<Option<(Vec<u8>, Arc<State>)>>,
 }
 
 impl FileStore {
@@ -73,7 +76,7 @@ impl FileStore {
             sync_directory(parent)?;
         }
 
-        let store = Self { directory: absolute };
+        let store = Self { directory: absolute, last: Mutex::default() };
         let lock = store.lock(FlockOperation::NonBlockingLockExclusive)?;
         match store.load() {
             Ok(_) => {}
@@ -141,15 +144,20 @@ impl FileStore {
     }
 
     /// Reads the state, which may not be durable yet. The caller holds the lock.
-    fn load(&self) -> Result<State, MetaError> {
+    fn load(&self) -> Result<Arc<State>, MetaError> {
         let path = self.path(STATE);
         let bytes = fs::read(&path).map_err(self.io_error("read", STATE))?;
-        format::decode(&bytes)
-            .map_err(|why| MetaError::Corrupt { place: path.display().to_string(), why })
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((_, state)) = last.as_ref().filter(|(known, _)| *known == bytes) {
+            return Ok(Arc::clone(state));
+        }
+        let state = format::decode(&bytes)
+            .map_err(|why| MetaError::Corrupt { place: path.display().to_string(), why })?;
+        Ok(Arc::clone(&last.insert((bytes, Arc::new(state))).1))
     }
 
     /// Reads the state once it is durable, so that no loss of power can undo it.
-    fn load_durable(&self) -> Result<State, MetaError> {
+    fn load_durable(&self) -> Result<Arc<State>, MetaError> {
         let lock = self.lock(FlockOperation::NonBlockingLockShared)?;
         self.settle(&lock)?;
         self.load()
@@ -196,7 +204,7 @@ impl FileStore {
         check_key(key)?;
         let lock = self.lock(FlockOperation::NonBlockingLockExclusive)?;
         self.settle(&lock)?;
-        let mut state = self.load()?;
+        let mut state = Arc::unwrap_or_clone(self.load()?);
 
         let current = state.entries.get(key);
         if !expected.matches(current.map(|entry| entry.revision)) {
@@ -220,12 +228,13 @@ impl FileStore {
 impl MetaStore for FileStore {
     fn get(&self, key: &str) -> Result<Option<Entry>, MetaError> {
         check_key(key)?;
-        Ok(self.load_durable()?.entries.remove(key))
+        Ok(self.load_durable()?.entries.get(key).cloned())
     }
 
     fn list(&self, prefix: &str) -> Result<Vec<(String, Entry)>, MetaError> {
-        let entries = self.load_durable()?.entries;
-        Ok(entries.into_iter().filter(|(key, _)| key.starts_with(prefix)).collect())
+        let state = self.load_durable()?;
+        let found = state.entries.iter().filter(|(key, _)| key.starts_with(prefix));
+        Ok(found.map(|(key, entry)| (key.clone(), entry.clone())).collect())
     }
 
     fn compare_and_set(
