@@ -49,8 +49,11 @@ pub(crate) unsafe fn bytes<'a>(pointer: *const u8, len: usize) -> Option<&'a [u8
 
 /// Like [`text`], for a text that may be null.
 pub(crate) unsafe fn text_or_null<'a>(pointer: *const c_char) -> Option<Option<&'a str>> {
+    if pointer.is_null() {
+        return Some(None);
+    }
     // SAFETY: the caller promises the same.
-    if pointer.is_null() { Some(None) } else { unsafe { text(pointer) }.map(Some) }
+    unsafe { text(pointer) }.map(Some)
 }
 
 /// Parses `count` keys, as [`bytes`] parses one.

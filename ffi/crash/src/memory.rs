@@ -49,13 +49,19 @@ fn take(layout: Layout) -> *mut u8 {
 // ends, and shares nothing meanwhile. So `System` gets back only what it has given.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if IS_REPORTING.get() {
+            return take(layout);
+        }
         // SAFETY: the caller promises the same.
-        if IS_REPORTING.get() { take(layout) } else { unsafe { System.alloc(layout) } }
+        unsafe { System.alloc(layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if IS_REPORTING.get() {
+            return take(layout);
+        }
         // SAFETY: the caller promises the same.
-        if IS_REPORTING.get() { take(layout) } else { unsafe { System.alloc_zeroed(layout) } }
+        unsafe { System.alloc_zeroed(layout) }
     }
 
     unsafe fn dealloc(&self, old: *mut u8, layout: Layout) {

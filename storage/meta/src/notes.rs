@@ -98,7 +98,7 @@ pub fn problems_of_hosts(store: &dyn MetaStore) -> Result<Vec<String>, ClusterEr
     let (hosts, mut problems) = (list::<Host>(store)?, Vec::new());
     let name = |(role, node, _): &(Role, NodeId, Host)| match role {
         Role::Storage => format!("storage node {node}"),
-        other => format!("{} {node}", other.name()),
+        Role::Sequencer | Role::Engine | Role::Observer => format!("{} {node}", role.name()),
     };
     for (index, host @ (.., Host { troubles, core })) in hosts.iter().enumerate() {
         problems.extend(troubles.iter().map(|trouble| format!("{} {trouble}", name(host))));

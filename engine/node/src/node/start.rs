@@ -138,10 +138,7 @@ impl Node {
             stores: stores::parts(cluster.id(), &config.sandbox, waker.clone()),
         });
 
-        let neighbours = Neighbours::start(Arc::clone(&config.meta), config.node, waker.clone())
-            .map_err(system("start a thread"))?;
-        let commands = Commands::new(move || waker.wake());
-        commands.watch(Arc::clone(&config.traffic));
+        let commands = make_commands(&config, waker);
         let context = Context {
             commands: Arc::clone(&commands),
             lines: Arc::clone(&workers.lines),
@@ -159,32 +156,41 @@ impl Node {
         let gateway = Gateway::start(addresses(&config), context)?;
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
-        let publication = Publication::new(Arc::clone(&config.meta), entry, config.versions);
         let constants = constants(&config, cluster.durability, &reactor.borrow(), &machine.sandbox);
-        let bell = WatchedBell::new(doorbell, &workers, &reactor)?;
         let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
             .map_err(system("start a thread"))?;
 
         Ok(Self {
+            publication: Publication::new(Arc::clone(&config.meta), entry, config.versions),
+            bell: WatchedBell::new(doorbell, &workers, &reactor)?,
+            neighbours: start_neighbours(&config, &reactor)?,
             began: set_up(&engine, machine),
             pause: pause_if_restored_so(&config, &engine)?,
             config,
             reactor,
-            bell,
             driver,
             engine,
             workers,
             commands,
             gateway: Some(gateway),
             constants,
-            publication,
             successor,
-            neighbours,
             last_turn: Duration::ZERO,
             is_restarted: machine.last_trouble.is_some(),
             phase: Phase::Serving,
         })
     }
+}
+
+fn make_commands(config: &Config, waker: impl Wake) -> Arc<Commands> {
+    let commands = Commands::new(move || waker.wake());
+    commands.watch(Arc::clone(&config.traffic));
+    commands
+}
+
+fn start_neighbours(config: &Config, reactor: &SharedReactor) -> Result<Neighbours, RunError> {
+    Neighbours::start(Arc::clone(&config.meta), config.node, reactor.borrow().waker())
+        .map_err(system("start a thread"))
 }
 
 const fn addresses(config: &Config) -> Addresses {

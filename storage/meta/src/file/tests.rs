@@ -48,7 +48,7 @@ fn if_a_writer_dies_after_the_rename_the_next_reader_makes_the_new_state_durable
 
     // The writer renames the new file, and does not settle the rename.
     let lock = store.lock(FlockOperation::NonBlockingLockExclusive).unwrap();
-    let mut state = store.load().unwrap();
+    let mut state = State::clone(&store.load().unwrap());
     state.revision += 1;
     let value = b"two".to_vec();
     let next = Entry { value, revision: Revision(state.revision) };
