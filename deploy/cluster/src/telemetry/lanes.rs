@@ -28,8 +28,6 @@ const CHECK_EVERY: Duration = Duration::from_millis(200);
 /// How often the file is written if only the byte counts have changed, as they always have on a busy node.
 /// Each write of the file briefly delays the flushes of the log.
 const WRITE_COUNTS_EVERY: Duration = Duration::from_secs(1);
-/// The same if there were only heartbeats: fewer bytes than these.
-const WRITE_IDLE_EVERY: (Duration, u64) = (Duration::from_secs(10), 256 * 1024);
 
 /// The node whose traffic is written, and where to.
 pub struct LanesOwner<'a> {
@@ -72,10 +70,7 @@ struct Measured {
 impl Measured {
     /// Whether a file with this measurement has to be rewritten, given the new measurement `now`.
     fn is_outdated(&self, now: &Self) -> bool {
-        let bytes = |it: &Self| it.traffic.tcp.bytes + it.traffic.rdma.bytes;
-        let is_idle = bytes(now).abs_diff(bytes(self)) < WRITE_IDLE_EVERY.1;
-        let every = if is_idle { WRITE_IDLE_EVERY.0 } else { WRITE_COUNTS_EVERY };
-        let is_due = now.at.saturating_duration_since(self.at) >= every;
+        let is_due = now.at.saturating_duration_since(self.at) >= WRITE_COUNTS_EVERY;
         self.lanes != now.lanes || (is_due && self.traffic != now.traffic)
     }
 }
@@ -344,9 +339,7 @@ mod tests {
         let written = measured(Duration::ZERO, 20, &[]);
         assert!(written.is_outdated(&measured(CHECK_EVERY, 20, &[lane])));
         assert!(!written.is_outdated(&measured(CHECK_EVERY, 30, &[])));
-        assert!(written.is_outdated(&measured(WRITE_COUNTS_EVERY, 1 << 20, &[])));
-        assert!(!written.is_outdated(&measured(WRITE_COUNTS_EVERY, 30, &[])));
-        assert!(written.is_outdated(&measured(WRITE_IDLE_EVERY.0, 30, &[])));
+        assert!(written.is_outdated(&measured(WRITE_COUNTS_EVERY, 30, &[])));
         assert!(!written.is_outdated(&measured(WRITE_COUNTS_EVERY, 20, &[])));
     }
 
