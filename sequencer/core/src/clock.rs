@@ -12,6 +12,8 @@
 //!   member has kept of earlier epochs. If all have restarted, it waits a little for agreement, then takes
 //!   the earliest of their clocks. Without agreement, it never begins before the last record.
 //! - T5. A new cluster has no record to go by. So it waits longer for a member that may settle the time.
+//!   Then it takes the latest clock: it has no key that could expire, and a later step forward would
+//!   shorten the keys that have begun meanwhile.
 
 use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
 use halfmoon_wire::{NodeId, broken};
@@ -179,12 +181,15 @@ impl LogClock {
         self.kept_ns(now.mono_ns).is_some() || now.mono_ns - since_ns >= wait_ns
     }
 
-    /// The time of the opening record, after a record with the timestamp `last_ns` (T4).
+    /// The time of the opening record, after a record with the timestamp `last_ns` (T4). That is 0 in a new
+    /// cluster (T5).
     pub fn open(&mut self, now: Now, last_ns: u64) -> u64 {
         let mono_ns = now.mono_ns;
         let clocks = self.readings(now).into_iter().map(|reading| reading.earliest_ns(mono_ns));
-        let earliest_ns = self.kept_ns(mono_ns).or(clocks.min()).unwrap_or(0).max(last_ns);
-        let wall_ns = if broken!(OpensByOwnClock) { now.wall_ns } else { earliest_ns };
+        let is_new = last_ns == 0 && !broken!(NewClusterBeginsEarly);
+        let clock_ns = if is_new { clocks.max() } else { clocks.min() };
+        let safest_ns = self.kept_ns(mono_ns).or(clock_ns).unwrap_or(0).max(last_ns);
+        let wall_ns = if broken!(OpensByOwnClock) { now.wall_ns } else { safest_ns };
         self.set_to.get_or_insert(Now { mono_ns, wall_ns }).run_on_to(mono_ns)
     }
 

@@ -15,7 +15,7 @@ use halfmoon_rdma::{Wire, wire};
 use halfmoon_reactor::{Backend, Options, Reactor, SharedReactor};
 use halfmoon_transport::metrics::note_turn;
 use halfmoon_transport::{Endpoint, EndpointOptions, TrafficGauge};
-use halfmoon_wire::{Hello, Role as RoleKind};
+use halfmoon_wire::{Hello, Role as RoleKind, broken};
 
 use crate::admission::{self, Admitted};
 use crate::disk::ReactorDisk;
@@ -242,6 +242,9 @@ fn start(
         reactor.borrow_mut().wait(SLEEP_MAX)?;
     }
 
+    if broken!(FailedStartTakesMark) {
+        Keeper::begin(meta, &admission, &history, role.holdings().progress)?;
+    }
     // A start that cannot listen must leave the mark alone. Peers are only accepted in the next turn.
     let address = config.published(role.endpoint_mut().listen(&config.listen)?)?;
 

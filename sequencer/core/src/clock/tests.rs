@@ -201,6 +201,17 @@ fn a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member() {
 }
 
 #[test]
+fn a_late_member_shortens_no_key_of_a_new_cluster() {
+    for error_ns in [-2 * DAY, 2 * DAY] {
+        let mut cluster = Cluster::new(&[error_ns, 0, 0], error_ns);
+        assert_eq!(cluster.read(&[0, 1], 0, 0), Agreement::Missing);
+        let begun_ns = cluster.clock.open(cluster.now(), 0);
+        assert_eq!(cluster.read_all(), Agreement::Found);
+        assert!(cluster.clock.time_ns(cluster.mono_ns) <= Some(begun_ns));
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     let model = the_log_stays_within_a_second_of_the_true_time_while_most_members_have_it;
     let kept = without_agreement_an_epoch_goes_on_from_the_time_that_the_members_have_kept;
@@ -215,5 +226,6 @@ fn each_planted_bug_is_found() {
             "NewClusterGuessesTime",
             a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member,
         ),
+        ("NewClusterBeginsEarly", a_late_member_shortens_no_key_of_a_new_cluster),
     ]);
 }

@@ -65,6 +65,25 @@ fn a_node_that_has_lost_its_disk_does_not_serve() {
 }
 
 #[test]
+fn a_start_that_cannot_listen_leaves_the_mark_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let meta = found_cluster(dir.path());
+    serve_once(config(dir.path(), &meta, "127.0.0.1:0")).unwrap();
+    let marks = meta.list("marks/").unwrap();
+    assert_eq!(marks.len(), 1);
+
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    serve_once(config(dir.path(), &meta, &taken.local_addr().unwrap().to_string())).unwrap_err();
+    assert_eq!(meta.list("marks/").unwrap(), marks);
+}
+
+#[test]
+fn a_failed_start_that_takes_the_mark_is_found() {
+    let test = a_start_that_cannot_listen_leaves_the_mark_alone;
+    halfmoon_wire::broken::assert_found(&[("FailedStartTakesMark", test)]);
+}
+
+#[test]
 fn a_replaced_node_serves_until_the_new_member_has_copied_the_state() {
     let dir = tempfile::tempdir().unwrap();
     let meta = found_cluster(dir.path());
