@@ -69,7 +69,9 @@ pub(crate) fn faults() -> anyhow::Result<PathBuf> {
 
 /// Builds the programs with the profile `checks`. Returns their folder.
 pub fn released() -> anyhow::Result<PathBuf> {
-    optimized(&["--bins", "--example=relay", "--example=orders", "--example=large_values"])
+    let examples =
+        ["--example=relay", "--example=orders", "--example=large_values", "--example=update"];
+    optimized(&[&["--bins"], &examples[..]].concat())
 }
 
 /// Builds the simulator with the profile `checks`, and returns its path. `options` are arguments of cargo.

@@ -1,4 +1,4 @@
-//! A cluster of one build on this machine, for `cargo xtask compare`.
+//! A cluster of one build on this machine, for `cargo xtask compare` and `cost`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,11 +10,13 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::run::{must_run, target};
 
-const UP_WITHIN: Duration = Duration::from_secs(60);
+const UP_WITHIN: Duration = Duration::from_secs(300);
 
 /// A cluster is stopped and deleted when this is dropped.
 pub(crate) struct Cluster {
     program: PathBuf,
+    /// The words of a command that runs the cluster, if there is one.
+    wrapper: Vec<String>,
     folder: PathBuf,
     process: Option<Child>,
 }
@@ -22,9 +24,21 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts a new cluster, and deploys these functions.
     pub(crate) fn new(name: &str, program: &Path, functions: &Path) -> anyhow::Result<Self> {
+        Self::wrapped(name, program, functions, &[])
+    }
+
+    /// Like [`Self::new`], but another command runs the cluster, such as valgrind.
+    pub(crate) fn wrapped(
+        name: &str,
+        program: &Path,
+        functions: &Path,
+        wrapper: &[&str],
+    ) -> anyhow::Result<Self> {
         let folder = target().join(format!("cluster-{}-{name}", std::process::id()));
         fs::create_dir_all(&folder)?;
-        let mut cluster = Self { program: std::path::absolute(program)?, folder, process: None };
+        let (program, wrapper) =
+            (std::path::absolute(program)?, wrapper.iter().map(|it| (*it).to_owned()));
+        let mut cluster = Self { program, wrapper: wrapper.collect(), folder, process: None };
         cluster.start()?;
         must_run(cluster.command(&["deploy"]).arg(functions))?;
         Ok(cluster)
@@ -33,6 +47,11 @@ impl Cluster {
     pub(crate) fn start(&mut self) -> anyhow::Result<()> {
         let output = File::create(self.folder.join("log"))?;
         let mut dev = self.command(&["dev", "--port=0", "--engines=1"]);
+        if let Some((first, rest)) = self.wrapper.split_first() {
+            let inner = std::mem::replace(&mut dev, Command::new(first));
+            dev.args(rest).arg(inner.get_program()).args(inner.get_args());
+            dev.envs(inner.get_envs().filter_map(|(name, value)| Some((name, value?))));
+        }
         let process = dev.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output).spawn();
         self.process =
             Some(process.with_context(|| format!("cannot run {}", self.program.display()))?);
@@ -64,6 +83,13 @@ impl Cluster {
     /// The process that has started the nodes; 0 while the cluster is stopped.
     pub(crate) fn process(&self) -> u32 {
         self.process.as_ref().map_or(0, Child::id)
+    }
+
+    /// The host and the port at which the engine takes calls.
+    pub(crate) fn engine_address(&self) -> anyhow::Result<String> {
+        let said = fs::read_to_string(self.folder.join("log"))?;
+        let address = said.lines().find_map(|line| line.strip_prefix("  engine 0: http://"));
+        Ok(address.context("the cluster has not named its engine")?.to_owned())
     }
 
     pub(crate) fn meta(&self) -> PathBuf {

@@ -1,9 +1,11 @@
 //! `cargo xtask cost`: counts instructions, and compares them with the counts that are recorded in the
 //! repository. Unlike times, instruction counts do not depend on how busy a machine is.
 
+mod processes;
+
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
@@ -28,6 +30,9 @@ const LEFT_OUT: [&str; 2] = ["stand_in", "::sweep"];
 const REPETITIONS: [u64; 2] = [1000, 3000];
 /// How far a count may be from the recorded one, in percent.
 const MAY_DIFFER_PERCENT: f64 = 3.0;
+/// How far a count of whole processes may be above the recorded one, in percent. It depends on how many
+/// messages arrive together. So it falls on a busy machine, and a lower one passes.
+const PROCESSES_MAY_RISE_PERCENT: u64 = 15;
 /// The file with the counts.
 const FILE: &str = "bench/cost/counts.json";
 
@@ -39,18 +44,29 @@ pub(crate) struct Arguments {
     /// Write the counts down instead of comparing them
     #[arg(long)]
     write: bool,
+    /// Only print the counts of whole processes, for this build of `halfmoon`
+    #[arg(long, value_name = "FILE", conflicts_with = "write")]
+    program: Option<PathBuf>,
 }
 
 /// Counts the instructions. Records the counts with `--write`, and otherwise compares them with the recorded
 /// ones.
 pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
+    if let Some(program) = &arguments.program {
+        for (name, count) in count_processes(Some(program))? {
+            println!("{name}: {count}");
+        }
+        return Ok(Tally::default());
+    }
     if !arguments.write {
-        return run();
+        let mut tally = run()?;
+        tally.add(run_processes()?);
+        return Ok(tally);
     }
 
     let mut recorded = recorded()?;
     let counts = count()?.into_iter().map(|(name, count)| (name.to_owned(), count));
-    recorded.insert(machine()?, counts.collect());
+    recorded.insert(machine()?, counts.chain(count_processes(None)?).collect());
     std::fs::write(root().join(FILE), serde_json::to_string_pretty(&recorded)? + "\n")?;
     Ok(Tally::default())
 }
@@ -66,8 +82,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         for (name, instructions) in counts {
             println!("cost of {name}: {instructions} instructions");
         }
-        let why = format!("none are recorded for {machine}; run `cargo xtask cost --write`");
-        return Ok(Tally::skip("the comparison of costs", why));
+        return Ok(Tally::skip("the comparison of costs", none_recorded(&machine)));
     };
 
     let mut tally = Tally::default();
@@ -85,6 +100,39 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         tally.add(Tally::of(&format!("cost of {name}"), is_same));
     }
     Ok(tally)
+}
+
+/// Compares the counts of whole processes with the recorded ones. The cluster needs its share of the processors.
+pub(crate) fn run_processes() -> anyhow::Result<Tally> {
+    const NAME: &str = "cost of processes";
+    if let Some(missing) = ["valgrind", "strace"].into_iter().find(|program| !has(program)) {
+        return Ok(Tally::skip(NAME, format!("{missing} is not here")));
+    }
+    let machine = machine()?;
+    let Some(known) = recorded()?.remove(&machine) else {
+        return Ok(Tally::skip(NAME, none_recorded(&machine)));
+    };
+
+    let mut tally = Tally::default();
+    for (name, count) in count_processes(None)? {
+        let before = *known.get(&name).with_context(|| format!("{FILE} lacks {name}"))?;
+        let most = before + (before * PROCESSES_MAY_RISE_PERCENT).div_ceil(100);
+        println!("{name}: {count}, and {before} are recorded");
+        let why = format!("more than {most}: mend it, or run `cargo xtask cost --write`");
+        tally.add(Tally::judged(&name, if count <= most { Ok(()) } else { Err(why) }));
+    }
+    Ok(tally)
+}
+
+fn none_recorded(machine: &str) -> String {
+    format!("none are recorded for {machine}; run `cargo xtask cost --write`")
+}
+
+/// The counts of whole processes of a program, or of the one that the checks build.
+fn count_processes(program: Option<&Path>) -> anyhow::Result<Vec<(String, u64)>> {
+    let built = build::released()?;
+    let (own, functions) = (built.join("halfmoon"), built.join("examples/update"));
+    processes::count(program.unwrap_or(&own), &functions, &built.join("halfmoon-cost"))
 }
 
 fn recorded() -> anyhow::Result<Recorded> {

@@ -48,6 +48,7 @@ const FIRST: &[Pair] = &[
 const SLOW: &[Pair] = &[[
     &[
         Stage(AllTests, "the optimized build", || build::program().map(|_| Tally::default())),
+        Stage(Ci, "cost of processes", cost::run_processes),
         Stage(AllTests, "slow tests", test::slow),
     ],
     &[],

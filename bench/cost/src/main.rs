@@ -2,6 +2,8 @@
 //!
 //! `cargo xtask cost` counts the instructions of this program twice, once with few repetitions and once with
 //! many. The difference is the cost of the extra repetitions alone, without the program's startup.
+//!
+//! `halfmoon-cost without-io-uring COMMAND…` starts a whole cluster for such a count.
 
 #![forbid(unsafe_code)]
 
@@ -10,6 +12,7 @@ mod call;
 mod cluster;
 mod message;
 mod rdma;
+mod without_io_uring;
 
 use anyhow::Context as _;
 
@@ -21,6 +24,9 @@ const USAGE: &str =
 fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
     let operation = arguments.next().context(USAGE)?;
+    if operation == "without-io-uring" {
+        return without_io_uring::run(arguments);
+    }
     let times: u64 = arguments.next().context(USAGE)?.parse().context(USAGE)?;
 
     match operation.as_str() {

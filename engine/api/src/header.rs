@@ -36,5 +36,7 @@ pub const IN_REPLY_TO: &str = "halfmoon-in-reply-to";
 #[doc(hidden)]
 #[must_use]
 pub fn in_reply_to(id: &[u8], status: u16, len: u64) -> Vec<u8> {
-    [id, format!("; status={status}; length={len}").as_bytes()].concat()
+    let (mut status_text, mut len_text) = (itoa::Buffer::new(), itoa::Buffer::new());
+    let (status, len) = (status_text.format(status).as_bytes(), len_text.format(len).as_bytes());
+    [id, b"; status=", status, b"; length=", len].concat()
 }

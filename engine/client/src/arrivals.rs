@@ -14,6 +14,7 @@ pub(crate) struct Arrivals(VecDeque<(SeqNum, u64)>);
 
 impl Arrivals {
     /// Notes that the records before `next` are here now.
+    #[inline]
     pub(crate) fn note(&mut self, next: SeqNum, now_ns: u64) {
         match self.0.back() {
             Some((last, _)) if *last == next => return,

@@ -223,10 +223,12 @@ impl Core {
         })
     }
 
+    #[inline]
     pub(crate) fn applied(&self) -> SeqNum {
         self.view.borrow().applied()
     }
 
+    #[inline]
     pub(crate) fn epoch(&self) -> Epoch {
         self.view.borrow().epoch()
     }
@@ -276,7 +278,8 @@ impl Core {
         if let Some((to, value)) = value {
             outbox.items.push_back(Item::Write { to, value });
         }
-        let mut bytes = Vec::new();
+        // Most requests are no longer than this.
+        let mut bytes = Vec::with_capacity(128);
         message(token, &mut bytes);
         outbox.items.push_back(Item::Message(bytes));
 
@@ -373,6 +376,7 @@ impl Core {
     }
 
     /// Whether any task waits for the sequencer.
+    #[inline]
     pub(crate) fn needs_sequencer(&self) -> bool {
         self.tail_questions.get() > 0 || self.submissions.borrow().unanswered() > 0
     }

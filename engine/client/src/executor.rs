@@ -4,14 +4,15 @@ mod alarms;
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
 use crossbeam_queue::ArrayQueue;
+use pin_project_lite::pin_project;
 use thiserror::Error;
 
 pub(crate) use alarms::{AlarmId, Alarms};
@@ -60,6 +61,15 @@ pub struct Sleep {
     executor: Executor,
     at_ns: u64,
     alarm: Option<AlarmId>,
+}
+
+pin_project! {
+    /// The future of [`Executor::timeout_at`]. An `async fn` would take twice the room of `future`, and copy it.
+    struct Timeout<F> {
+        sleep: Sleep,
+        #[pin]
+        future: F,
+    }
 }
 
 struct Shared {
@@ -199,6 +209,9 @@ impl Executor {
     /// many polls, or when its time limit is reached. Returns whether more tasks are ready.
     pub fn run_ready(&self, now_ns: u64) -> bool {
         self.set_now(now_ns);
+        if !self.has_ready() {
+            return false;
+        }
         // Without a time limit, `clock_ns` is always 0, so it never ends the run.
         let clock_ns = || self.0.run_limit.borrow().as_ref().map_or(0, |limit| (limit.clock_ns)());
         let run_ns = self.0.run_limit.borrow().as_ref().map_or(u64::MAX, |limit| limit.run_ns);
@@ -207,15 +220,16 @@ impl Executor {
         for _ in 0..POLLS_PER_RUN {
             let Some(index) = self.0.ready.0.pop() else { return false };
             self.poll_task(index);
-            if clock_ns().saturating_sub(began_ns) >= run_ns {
+            if !self.has_ready() || clock_ns().saturating_sub(began_ns) >= run_ns {
                 break;
             }
         }
 
-        !self.0.ready.0.is_empty()
+        self.has_ready()
     }
 
     /// Whether a task waits to be polled.
+    #[inline]
     #[must_use]
     pub fn has_ready(&self) -> bool {
         !self.0.ready.0.is_empty()
@@ -234,6 +248,7 @@ impl Executor {
     }
 
     /// Sets the time, and wakes the tasks that slept until then. Time does not go back.
+    #[inline]
     pub fn set_now(&self, now_ns: u64) {
         let now_ns = now_ns.max(self.now_ns());
         self.0.now_ns.set(now_ns);
@@ -256,14 +271,12 @@ impl Executor {
     ///
     /// # Errors
     /// [`Elapsed`] when the time is up.
-    pub async fn timeout_at<F: Future>(&self, at_ns: u64, future: F) -> Result<F::Output, Elapsed> {
-        let mut future = pin!(future);
-        let mut sleep = self.sleep_until(at_ns);
-        poll_fn(|context| match future.as_mut().poll(context) {
-            Poll::Ready(output) => Poll::Ready(Ok(output)),
-            Poll::Pending => Pin::new(&mut sleep).poll(context).map(|()| Err(Elapsed)),
-        })
-        .await
+    pub fn timeout_at<F: Future>(
+        &self,
+        at_ns: u64,
+        future: F,
+    ) -> impl Future<Output = Result<F::Output, Elapsed>> + use<F> {
+        Timeout { future, sleep: self.sleep_until(at_ns) }
     }
 
     /// When the next timer is due, in ns.
@@ -403,6 +416,18 @@ impl Future for Sleep {
             None => this.alarm = Some(timers.set(this.at_ns, context.waker().clone())),
         }
         Poll::Pending
+    }
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.future.poll(context) {
+            Poll::Ready(output) => Poll::Ready(Ok(output)),
+            Poll::Pending => Pin::new(this.sleep).poll(context).map(|()| Err(Elapsed)),
+        }
     }
 }
 

@@ -188,10 +188,14 @@ fn ended_invocation(ended: Ended, cursor: SeqNum, appends: &Appends) -> Response
     let headers = response.headers_mut();
     headers.insert(CURSOR, HeaderValue::from(cursor.0));
     headers.insert(APPENDS, HeaderValue::from(appends.total()));
-    let by_kind = format!(
-        "init={},steps={},fences={},finish={}",
-        appends.init, appends.steps, appends.fences, appends.finish
-    );
+    let Appends { init, steps, fences, finish } = *appends;
+    let mut by_kind = String::with_capacity(64);
+    for (kind, count) in
+        [("init=", init), (",steps=", steps), (",fences=", fences), (",finish=", finish)]
+    {
+        by_kind.push_str(kind);
+        by_kind.push_str(itoa::Buffer::new().format(count));
+    }
     set_header(headers, APPENDS_BY_KIND, &by_kind);
     response
 }

@@ -5,7 +5,7 @@
 
 use std::net::IpAddr;
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::Request;
@@ -26,6 +26,12 @@ use super::invoke::{self, CallRequest};
 use super::room::Room;
 use super::routes::{self, RouteSet};
 use super::{Context, answer, secure};
+
+/// The paths of calls: what comes before and after the function's name, and what the client waits for.
+static CALL_PATHS: LazyLock<[((&str, &str), Wait); 2]> = LazyLock::new(|| {
+    let around_name = |path: &'static str| path.split_once("{name}").expect("it names a function");
+    [(around_name(path::INVOKE), Wait::Result), (around_name(path::START), Wait::Accepted)]
+});
 
 /// Answers the requests to one address.
 #[derive(Clone)]
@@ -124,14 +130,12 @@ impl Calls {
 /// What a request calls, and what it waits for. `None` if it is no call, or if the name in its path is wrong
 /// or has escapes.
 fn plain_call(request: &Request) -> Option<(FunctionName, Wait)> {
-    let name_in = |pattern: &str| {
-        let (before, rest) = pattern.split_once('{')?;
-        let (_, after) = rest.split_once('}')?;
+    let name_in = |(before, after): (&str, &str)| {
         let name = request.uri().path().strip_prefix(before)?.strip_suffix(after)?;
         FunctionName::parse(name, DEFAULT_NAMESPACE).ok()
     };
 
-    let mut paths = [(path::INVOKE, Wait::Result), (path::START, Wait::Accepted)].into_iter();
     let is_post = request.method() == Method::POST;
-    is_post.then(|| paths.find_map(|(pattern, wait)| Some((name_in(pattern)?, wait))))?
+    is_post
+        .then(|| CALL_PATHS.iter().find_map(|(around, wait)| Some((name_in(*around)?, *wait))))?
 }

@@ -1,5 +1,6 @@
 //! Reads the headers of a request. Clients write them in various forms: with and without quotes, for example.
 
+use std::borrow::Cow;
 use std::fmt::Display;
 
 use axum::http::header::CONTENT_TYPE;
@@ -27,8 +28,8 @@ pub(super) fn trace_of(headers: &HeaderMap) -> Caller {
 pub(super) struct Key {
     /// The key without quotes. Clients may send the same key as `k1` or as `"k1"`.
     pub(super) text: Vec<u8>,
-    /// The key as it was sent.
-    sent: Vec<u8>,
+    /// The key as it was sent, if that had quotes.
+    sent_quoted: Option<Vec<u8>>,
 }
 
 impl Key {
@@ -43,20 +44,18 @@ impl Key {
         name: &HeaderName,
     ) -> Result<Option<Self>, Problem> {
         let Some(sent) = value(headers, name)? else { return Ok(None) };
-        let text = check_key(name, unquote(sent).unwrap_or_else(|| sent.to_vec()))?;
-        Ok(Some(Self { text, sent: sent.to_vec() }))
+        let unquoted = unquote(sent);
+        let sent_quoted = unquoted.is_some().then(|| sent.to_vec());
+        let text = check_key(name, unquoted.unwrap_or_else(|| sent.to_vec()))?;
+        Ok(Some(Self { text, sent_quoted }))
     }
 
     /// The forms of the key under which the log may have the call: as it was sent, without quotes, and with
     /// quotes. The log may have quoted keys, because older versions of Halfmoon did not remove the quotes.
-    pub(super) fn forms(&self) -> Vec<Vec<u8>> {
-        let mut forms = vec![self.sent.clone()];
-        for form in [self.text.clone(), quote(&self.text)] {
-            if !forms.contains(&form) {
-                forms.push(form);
-            }
-        }
-        forms
+    pub(super) fn forms(&self) -> impl Iterator<Item = Cow<'_, [u8]>> {
+        let sent = self.sent_quoted.as_deref();
+        let quoted = Some(quote(&self.text)).filter(|quoted| Some(&quoted[..]) != sent);
+        sent.into_iter().chain([&self.text[..]]).map(Cow::Borrowed).chain(quoted.map(Cow::Owned))
     }
 }
 
@@ -128,7 +127,8 @@ pub(super) fn declares_json(headers: &HeaderMap) -> bool {
 
 /// Puts a text between quotes, as [`unquote`] reads it.
 fn quote(text: &[u8]) -> Vec<u8> {
-    let mut quoted = vec![b'"'];
+    let mut quoted = Vec::with_capacity(text.len() + 2);
+    quoted.push(b'"');
     for byte in text {
         if matches!(byte, b'"' | b'\\') {
             quoted.push(b'\\');

@@ -23,7 +23,7 @@ pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 pub(super) async fn read(request: Request, share: Share<'_>) -> Result<ReceivedBody, Problem> {
     let declares_json = headers::declares_json(request.headers());
     let encoding = request.headers().get(CONTENT_ENCODING).cloned();
-    let mut body = receive(request, share).await?;
+    let mut body = receive_at_most(request, share, INPUT_MAX_BYTES).await.map_err(with_advice)?;
     if !declares_json {
         return Ok(body);
     }
@@ -71,15 +71,14 @@ fn json_problem(text: &[u8]) -> Option<Problem> {
     Some(problem.hint("convert text to UTF-8; send other bytes as application/octet-stream"))
 }
 
-async fn receive(request: Request, share: Share<'_>) -> Result<ReceivedBody, Problem> {
-    receive_at_most(request, share, INPUT_MAX_BYTES).await.map_err(|problem| {
-        let is_too_large = *problem.code() == ErrorCode::TooLarge;
-        if is_too_large {
-            problem.hint("write large data to a table and pass its key")
-        } else {
-            problem
-        }
-    })
+/// Says what to do about an input that is too large.
+fn with_advice(problem: Problem) -> Problem {
+    let is_too_large = *problem.code() == ErrorCode::TooLarge;
+    if is_too_large {
+        problem.hint("write large data to a table and pass its key")
+    } else {
+        problem
+    }
 }
 
 /// Reads a body of at most `max_bytes`, as it is.

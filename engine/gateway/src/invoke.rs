@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use axum::Extension;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, Request, State};
-use axum::http::HeaderName;
+use axum::http::{HeaderMap, HeaderName};
 use axum::response::{IntoResponse, Response};
 use halfmoon_api::header;
 use halfmoon_host::budget::Charge;
@@ -14,6 +14,7 @@ use halfmoon_host::metrics::count;
 use halfmoon_registry::calendar::parse_time;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked, Wait};
+use halfmoon_roots::trace;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -31,10 +32,6 @@ const DEADLINE_MAX: Duration = Duration::from_secs(600);
 /// How long the main thread may take to make a call sure to run. It gives up a second earlier.
 const KEPT_WITHIN: Duration = Duration::from_secs(3);
 
-const DEADLINE_MS: HeaderName = HeaderName::from_static(header::DEADLINE_MS);
-const START_AT: HeaderName = HeaderName::from_static(header::START_AT);
-const CONSISTENCY: HeaderName = HeaderName::from_static(header::CONSISTENCY);
-const TIMING: HeaderName = HeaderName::from_static(header::TIMING);
 const SERVER_TIMING: HeaderName = HeaderName::from_static(header::SERVER_TIMING);
 
 /// Runs a function, and answers with its result.
@@ -69,6 +66,46 @@ pub(super) struct CallRequest<'a> {
     pub(super) request: Request,
     pub(super) caller: &'a Caller,
     pub(super) wait: Wait,
+}
+
+/// What the headers of a request say about its call, apart from the key.
+struct Options {
+    time_limit: Duration,
+    cursor: SeqNum,
+    consistency: Consistency,
+    start_at_ns: Option<u64>,
+    trace: trace::Caller,
+    wants_timing: bool,
+}
+
+impl Options {
+    /// Goes through the headers that are there. Most requests have none of these.
+    fn of(all: &HeaderMap) -> Result<Self, Problem> {
+        let mut options = Self {
+            time_limit: DEADLINE_DEFAULT,
+            cursor: SeqNum::ZERO,
+            consistency: Consistency::Sequential,
+            start_at_ns: None,
+            trace: trace::Caller::Silent,
+            wants_timing: false,
+        };
+        for name in all.keys() {
+            let word = || headers::word(all, name).map(Option::unwrap_or_default);
+            let number = || headers::number(all, name).map(Option::unwrap_or_default);
+            match name.as_str() {
+                header::DEADLINE_MS => {
+                    options.time_limit = Duration::from_millis(number()?).min(DEADLINE_MAX);
+                }
+                header::CURSOR => options.cursor = SeqNum(number()?),
+                header::CONSISTENCY => options.consistency = parse_consistency(&word()?)?,
+                header::START_AT => options.start_at_ns = Some(parse_start(&word()?)?),
+                header::TRACEPARENT => options.trace = headers::trace_of(all),
+                header::TIMING => options.wants_timing = headers::flag(all, name)?,
+                _ => {}
+            }
+        }
+        Ok(options)
+    }
 }
 
 /// A request that was parsed.
@@ -195,21 +232,8 @@ async fn parse(
     caller.check_namespace(function.namespace())?;
 
     let headers = request.headers();
-    let time_limit = match headers::number(headers, &DEADLINE_MS)? {
-        Some(ms) => Duration::from_millis(ms).min(DEADLINE_MAX),
-        None => DEADLINE_DEFAULT,
-    };
-    let cursor = SeqNum(headers::number(headers, &answer::CURSOR)?.unwrap_or(0));
-    let consistency = match headers::word(headers, &CONSISTENCY)? {
-        None => Consistency::Sequential,
-        Some(word) => parse_consistency(&word)?,
-    };
-    let start_at_ns = headers::word(headers, &START_AT)?.map(|time| parse_time(&time)).transpose();
-    let start_at_ns = start_at_ns.map_err(|why| {
-        Problem::bad_request(format!("{START_AT}: {why}"))
-            .hint("such as 2027-01-31T09:00:00+01:00, or with Z for UTC")
-    })?;
-    let (trace, wants_timing) = (headers::trace_of(headers), headers::flag(headers, &TIMING)?);
+    let Options { time_limit, cursor, consistency, start_at_ns, trace, wants_timing } =
+        Options::of(headers)?;
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
     let key = Key::of(headers)?;
@@ -253,14 +277,21 @@ fn ids_of(function: &FunctionName, key: &Key) -> (InstanceId, Vec<InstanceId>) {
     let full_name = function.with_namespace();
     let id_of = |key: &[u8]| halfmoon_protocol::ids::root(&full_name, key);
     let id = id_of(&key.text);
-    (id, key.forms().iter().map(|form| if *form == key.text { id } else { id_of(form) }).collect())
+    (id, key.forms().map(|form| if form == key.text { id } else { id_of(&form) }).collect())
+}
+
+fn parse_start(time: &str) -> Result<u64, Problem> {
+    parse_time(time).map_err(|why| {
+        Problem::bad_request(format!("{}: {why}", header::START_AT))
+            .hint("such as 2027-01-31T09:00:00+01:00, or with Z for UTC")
+    })
 }
 
 fn parse_consistency(word: &str) -> Result<Consistency, Problem> {
     match word.to_ascii_lowercase().as_str() {
         "sequential" => Ok(Consistency::Sequential),
         "linearizable" => Ok(Consistency::Linearizable),
-        _ => Err(Problem::bad_request(format!("{CONSISTENCY}: {word:?} is not known"))
+        _ => Err(Problem::bad_request(format!("{}: {word:?} is not known", header::CONSISTENCY))
             .hint("linearizable, or sequential (the default)")),
     }
 }

@@ -2,11 +2,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
-use std::pin::pin;
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 pub use futures_util::future::Either;
-use futures_util::future::select;
+use pin_project_lite::pin_project;
 
 /// A flag that one task waits for. The task *takes* the flag, which clears it.
 #[derive(Default)]
@@ -29,7 +29,10 @@ impl Notify {
         if self.set.take() {
             return Poll::Ready(());
         }
-        *self.waker.borrow_mut() = Some(context.waker().clone());
+        let mut waker = self.waker.borrow_mut();
+        if !waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
+            *waker = Some(context.waker().clone());
+        }
         Poll::Pending
     }
 
@@ -54,19 +57,39 @@ pub async fn give_way() {
 }
 
 /// Waits until one of two futures is ready, and drops the other one. If both are ready, `a` wins.
-pub async fn first_of<A, B>(
-    a: impl Future<Output = A>,
-    b: impl Future<Output = B>,
-) -> Either<A, B> {
-    match select(pin!(a), pin!(b)).await {
-        Either::Left((a, _)) => Either::Left(a),
-        Either::Right((b, _)) => Either::Right(b),
+pub fn first_of<A: Future, B: Future>(
+    a: A,
+    b: B,
+) -> impl Future<Output = Either<A::Output, B::Output>> {
+    FirstOf { a, b }
+}
+
+pin_project! {
+    /// The future of [`first_of`]. An `async fn` would take twice the room of both futures, and copy them.
+    struct FirstOf<A, B> {
+        #[pin]
+        b: B,
+        #[pin]
+        a: A,
+    }
+}
+
+impl<A: Future, B: Future> Future for FirstOf<A, B> {
+    type Output = Either<A::Output, B::Output>;
+
+    #[inline]
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.a.poll(context) {
+            Poll::Ready(a) => Poll::Ready(Either::Left(a)),
+            Poll::Pending => this.b.poll(context).map(Either::Right),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::pin::Pin;
+    use std::pin::pin;
 
     use super::*;
 

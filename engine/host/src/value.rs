@@ -230,7 +230,7 @@ impl ops::Value for Value {
     }
 
     fn to_vec(&self) -> Vec<u8> {
-        self.bytes().into()
+        if let Self::Bytes(bytes) = self { bytes.to_vec() } else { self.bytes().into() }
     }
 
     fn checksum(&self) -> u32 {

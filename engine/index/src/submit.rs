@@ -401,6 +401,7 @@ impl Submissions {
     }
 
     /// The next answer to deliver.
+    #[inline]
     pub fn poll_answer(&mut self) -> Option<Answer> {
         self.answers.pop_front()
     }

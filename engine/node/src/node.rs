@@ -22,7 +22,7 @@ use halfmoon_reactor::SharedReactor;
 use halfmoon_roots::command::{Command, Commands};
 use halfmoon_roots::{Engine, carry_out};
 use halfmoon_transport::metrics::note_turn;
-use halfmoon_transport::{ExposeError, Memory, RegionId, Traffic, Transport as _};
+use halfmoon_transport::{ExposeError, Memory, RegionId, Transport as _};
 use halfmoon_workers::workers::{Expose, Workers};
 
 use crate::config::Config;
@@ -43,6 +43,8 @@ const STANDSTILL_FROM: Duration = Duration::from_millis(500);
 /// The longest sleep while a message waits for room on the way to a worker. The worker does not ring the
 /// doorbell when there is room again.
 const SLEEP_FOR_ROOM_MAX: Duration = Duration::from_micros(500);
+/// The least time between two rounds of the work that is not due in each turn.
+const CHORES_EVERY: Duration = Duration::from_millis(50);
 /// The most commands of the gateway that are taken in one turn.
 const COMMANDS_PER_TURN_MAX: usize = 256;
 /// The longest time that one turn spends on commands before the network is served. The same limit holds for
@@ -128,6 +130,8 @@ struct Node {
     neighbours: Neighbours,
     /// When the last turn has begun, on the engine's clock.
     last_turn: Duration,
+    /// When chores are due next, on the same clock.
+    next_chores: Duration,
     /// Set while the cluster is paused.
     pause: Option<PauseWatch>,
     /// Whether this process has had an earlier incarnation.
@@ -228,14 +232,13 @@ impl Node {
 
     /// Runs one turn: takes the requests of workers and clients, lets the tasks run, sends, and then waits.
     fn run_turn(&mut self) -> Result<(), RunError> {
-        let (began, now) = (Instant::now(), self.began.elapsed());
+        let began = Instant::now();
+        let now = began - self.began;
         let gap = now - std::mem::replace(&mut self.last_turn, now);
         if gap >= STANDSTILL_FROM {
             self.engine.note_standstill(nanos(gap));
         }
         self.workers.handle_reports(now);
-        self.neighbours.exchange(&self.workers, self.config.pool.processors);
-
         let may_have_commands = self.carry_out_commands(began);
 
         self.engine.before_turn();
@@ -259,31 +262,51 @@ impl Node {
 
         // Functions wait for their answers, and nothing waits for metrics. So the answers go first.
         let waits_for_room = self.workers.flush();
-        let traffic = self.driver.endpoint_mut().transport().traffic();
-        self.workers
-            .limit_locked_arenas((traffic.rdma.lanes > 0).then_some(LOCKED_ARENAS_MAX_BYTES));
-        self.update_metrics(traffic);
+        let is_chore_due = now >= self.next_chores;
+        if is_chore_due {
+            self.next_chores = now + CHORES_EVERY;
+            self.do_chores(began);
+        }
+        // So whoever has waited for the end of all calls reads exact figures.
+        if is_chore_due || self.workers.is_idle() {
+            self.update_metrics();
+        }
 
+        let ended = self.began.elapsed();
+        note_turn(ended - now);
         let is_busy = pace.busy || may_have_commands || self.engine.executor().has_ready();
-        let sleep = if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room) };
-        note_turn(began.elapsed());
+        let sleep =
+            if is_busy { Duration::ZERO } else { self.longest_sleep(pace, waits_for_room, ended) };
         self.reactor.borrow_mut().wait(sleep)?;
         self.workers.awake();
-        self.bell.reset(&self.reactor);
+        self.bell.watch_again(&self.reactor);
         Ok(())
+    }
+
+    /// Does the work that is not due in each turn.
+    #[cold]
+    fn do_chores(&mut self, now: Instant) {
+        self.neighbours.exchange(&self.workers, self.config.pool.processors);
+        let traffic = self.driver.endpoint_mut().transport().traffic();
+        self.config.traffic.update_if_due(now, || traffic, self.driver.lanes());
+        self.workers
+            .limit_locked_arenas((traffic.rdma.lanes > 0).then_some(LOCKED_ARENAS_MAX_BYTES));
     }
 
     /// Carries out the commands of a turn that has begun at this time. Returns whether some may be left.
     fn carry_out_commands(&mut self, began: Instant) -> bool {
-        for _ in (0..COMMANDS_PER_TURN_MAX).take_while(|_| began.elapsed() < WORK_MAX) {
+        for _ in 0..COMMANDS_PER_TURN_MAX {
             let Some(command) = self.commands.pop() else { return false };
             self.carry_out(command);
+            if began.elapsed() >= WORK_MAX {
+                break;
+            }
         }
         true
     }
 
     /// How long this thread may sleep if nothing wakes it.
-    fn longest_sleep(&self, pace: Pace, waits_for_room: bool) -> Duration {
+    fn longest_sleep(&self, pace: Pace, waits_for_room: bool, now: Duration) -> Duration {
         let is_idle =
             self.phase == Phase::Serving && self.commands.is_ready() && self.workers.is_idle();
         let sleep_max = match (waits_for_room, is_idle) {
@@ -292,18 +315,14 @@ impl Node {
             (false, true) => IDLE_SLEEP_MAX,
         };
         match pace.wake_at_ns {
-            Some(wake_at_ns) => {
-                let until_then = Duration::from_nanos(wake_at_ns);
-                until_then.saturating_sub(self.began.elapsed()).min(sleep_max)
-            }
+            Some(at_ns) => Duration::from_nanos(at_ns).saturating_sub(now).min(sleep_max),
             None => sleep_max,
         }
     }
 
-    fn update_metrics(&self, traffic: Traffic) {
-        let metrics = self.engine.metrics();
-        self.config.traffic.update_if_due(Instant::now(), || traffic, self.driver.lanes());
-
+    fn update_metrics(&mut self) {
+        let (metrics, traffic) =
+            (self.engine.metrics(), self.driver.endpoint_mut().transport().traffic());
         metrics.ready.store(u64::from(self.commands.is_ready()), Ordering::Relaxed);
         let unfinished = self.engine.unfinished() as u64;
         metrics.roots_unfinished.store(unfinished, Ordering::Relaxed);

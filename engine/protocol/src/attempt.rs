@@ -395,7 +395,7 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<Option<O::Value>, O> {
         let object = self.object(table, key)?;
         if self.transaction.is_some() {
-            return transaction::read(self, &object).await;
+            return transaction::read(self, object).await;
         }
 
         if !table.is_in_log() {

@@ -24,10 +24,9 @@ pub(crate) async fn append<O: Ops>(
 ) -> ProtocolResult<Option<SeqNum>, O> {
     let mut tags = Vec::new();
     add_tags_of(&body, &mut tags);
-    let payload =
-        Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body }.encode();
+    let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
 
-    match ops.append(Append { tags, conditions, horizon, payload }).await.map_err(Stop::Ops)? {
+    match ops.append(Append::of(&entry, tags, conditions, horizon)).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(seq) => Ok(Some(seq)),
         AppendOutcome::Conflict { .. } => Ok(None),
         AppendOutcome::Gap { .. } | AppendOutcome::RootGone => Err(Stop::RootGone),

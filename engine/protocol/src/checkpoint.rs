@@ -453,16 +453,13 @@ impl<O: Ops> Attempt<O> {
         let woken = self.first_began.map(|declared_at| Woken { declared_at, writes: Vec::new() });
         let body = Body::Checkpoint { began: self.began, resume_seq, history: kept, woken };
         let entry = Entry { instance: root, run, init: Some(init), question: None, body };
-        let append = Append {
-            tags: vec![tag::step(root), tag::init(run), tag::intent()],
-            conditions: vec![
-                Condition::Length { tag: tag::step(root), length: self.log.next },
-                Condition::Length { tag: tag::cancel(root), length: 0 },
-                Condition::Length { tag: tag::init(run_before), length: 1 },
-            ],
-            horizon,
-            payload: entry.encode(),
-        };
+        let tags = vec![tag::step(root), tag::init(run), tag::intent()];
+        let conditions = vec![
+            Condition::Length { tag: tag::step(root), length: self.log.next },
+            Condition::Length { tag: tag::cancel(root), length: 0 },
+            Condition::Length { tag: tag::init(run_before), length: 1 },
+        ];
+        let append = Append::of(&entry, tags, conditions, horizon);
 
         Ok(Draft { run, lineage, append })
     }

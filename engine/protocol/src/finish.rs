@@ -331,7 +331,6 @@ impl<O: Ops> Attempt<O> {
         if repeats_init {
             entry.init = Some(Box::pin(self.init_for_run(identity.run, identity.horizon)).await?);
         }
-        let payload = entry.encode();
-        Ok((Append { tags, conditions, horizon: identity.horizon, payload }, marks_line))
+        Ok((Append::of(&entry, tags, conditions, identity.horizon), marks_line))
     }
 }

@@ -14,6 +14,8 @@ use crate::payload::{Body, Entry, Init, Seed};
 
 /// The purpose of the id of a run.
 const RUN: &str = "halfmoon run";
+/// The purpose of the id of a root with a key.
+const ROOT: &str = "halfmoon root";
 
 /// Hashes the parts of an id. Ids for different purposes differ, even if they have the same parts.
 struct Hasher {
@@ -49,14 +51,15 @@ impl Hasher {
     }
 
     fn hash(&self) -> [u8; 32] {
-        // Every call needs the id of its run, so that purpose is hashed only once.
+        // Most calls need these two ids, so their purposes are hashed only once.
         static OF_RUN: LazyLock<ContextKey> = LazyLock::new(|| hash_derive_key_context(RUN));
-        match self.purpose {
-            RUN => {
-                blake3::Hasher::new_from_context_key(&OF_RUN).update(&self.parts).finalize().into()
-            }
-            other => blake3::derive_key(other, &self.parts),
-        }
+        static OF_ROOT: LazyLock<ContextKey> = LazyLock::new(|| hash_derive_key_context(ROOT));
+        let context = match self.purpose {
+            RUN => *OF_RUN,
+            ROOT => *OF_ROOT,
+            other => hash_derive_key_context(other),
+        };
+        blake3::Hasher::new_from_context_key(&context).update(&self.parts).finalize().into()
     }
 
     fn id(&self) -> u128 {
@@ -67,7 +70,7 @@ impl Hasher {
 /// The id of a root with a client's idempotency key.
 #[must_use]
 pub fn root(function: &str, key: &[u8]) -> InstanceId {
-    InstanceId(Hasher::new("halfmoon root").bytes(function.as_bytes()).bytes(key).id())
+    InstanceId(Hasher::new(ROOT).bytes(function.as_bytes()).bytes(key).id())
 }
 
 /// The run of a root that starts at `cursor`. `fingerprint` is the input's fingerprint.

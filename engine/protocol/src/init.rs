@@ -168,8 +168,8 @@ impl<O: Ops> Attempt<O> {
         ];
         conditions.extend(self.conditions_of_entry());
 
-        let payload = Entry { init: Some(init), ..self.entry(Body::Init) }.encode();
-        Ok(Append { tags, conditions, horizon: self.identity.horizon, payload })
+        let entry = Entry { init: Some(init), ..self.entry(Body::Init) };
+        Ok(Append::of(&entry, tags, conditions, self.identity.horizon))
     }
 
     /// The Init with which this root begins. A large input is durable when this returns. If the root has

@@ -67,11 +67,11 @@ impl<O: Ops> Attempt<O> {
             let value = match found {
                 Some(value) if broken!(ReadManyForgotten) => value,
                 Some(value) => {
-                    transaction::note_read(self, &object)?; // G1
+                    transaction::note_read(self, object.clone())?; // G1
                     self.note_read(object, cursor);
                     value
                 }
-                None if self.transaction.is_some() => transaction::read(self, &object).await?,
+                None if self.transaction.is_some() => transaction::read(self, object).await?,
                 None => halfmoon_read::read(self, object, cursor).await?,
             };
             values.push(external::from_log(table, value));

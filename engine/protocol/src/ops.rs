@@ -7,7 +7,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use halfmoon_wire::patch::Patch;
-use halfmoon_wire::payload::Stored;
+use halfmoon_wire::payload::{Entry, Kind, Stored};
 use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
 use crate::reservations::Reservation;
@@ -59,6 +59,20 @@ pub struct Append {
     pub horizon: SeqNum,
     /// The payload (see [`crate::payload`]).
     pub payload: Vec<u8>,
+    /// The kind of the payload, if it is an [`Entry`].
+    pub kind: Option<Kind>,
+}
+
+impl Append {
+    /// A request to append an entry.
+    pub(crate) fn of(
+        entry: &Entry,
+        tags: Vec<Tag>,
+        conditions: Vec<Condition>,
+        horizon: SeqNum,
+    ) -> Self {
+        Self { tags, conditions, horizon, payload: entry.encode(), kind: Some(entry.body.kind()) }
+    }
 }
 
 /// A committed record that was found by one of its tags.

@@ -80,7 +80,7 @@ impl<O: Ops> Attempt<O> {
             Some(Stored::Inline(_)) | None => return Ok(None),
         };
         if !broken!(RangeIsNoRead) {
-            transaction::note_read(self, object)?; // P2
+            transaction::note_read(self, object.clone())?; // P2
         }
         if !broken!(RangeNotInHistory) {
             self.note_read(object.clone(), cursor); // P6

@@ -219,7 +219,7 @@ pub async fn start<O: Ops>(ops: O, start: Start<O::Value>) -> ProtocolResult<Sta
         attempt.ensure_init().await?;
     }
 
-    Ok(Started::Run(Box::new(attempt)))
+    Ok(Started::Run(attempt))
 }
 
 /// Moves the last checkpoint of a root to the end of the log, if no step follows the checkpoint. More of the
@@ -398,8 +398,7 @@ pub async fn cancel<O: Ops>(
         if tries < CANCEL_TRIES_MAX {
             conditions.push(Condition::NothingAfter { tag: tag::step(root), after: applied });
         }
-        let (tags, payload) = (vec![own_tag], entry.encode());
-        let append = Append { tags, conditions, horizon: SeqNum::MAX, payload };
+        let append = Append::of(&entry, vec![own_tag], conditions, SeqNum::MAX);
 
         match ops.append(append).await.map_err(Stop::Ops)? {
             // A conflict means that the root is cancelled already.
@@ -439,12 +438,7 @@ pub async fn choose_version<O: Ops>(
         question: None,
         body: Body::Resume { current, starts },
     };
-    let append = Append {
-        tags: vec![tag::resume(root)],
-        conditions: Vec::new(),
-        horizon: SeqNum::MAX,
-        payload: entry.encode(),
-    };
+    let append = Append::of(&entry, vec![tag::resume(root)], Vec::new(), SeqNum::MAX);
 
     match ops.append(append).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(seq) => Ok(seq),
@@ -495,7 +489,7 @@ fn attempt_of_new_run<O: Ops>(
     cursor: SeqNum,
     seed: Option<Seed>,
     request: Request<O::Value>,
-) -> Attempt<O> {
+) -> Box<Attempt<O>> {
     let fingerprint = request.input.fingerprint;
     let run = ids::run(root, cursor, &request.function, &request.version, fingerprint, seed);
     let identity = Identity {
@@ -517,7 +511,8 @@ fn attempt_of_new_run<O: Ops>(
         queuing: request.queuing,
     };
 
-    let mut attempt = Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 });
+    let mut attempt =
+        Box::new(Attempt::new(ops, identity, request.input, Point { cursor, counter: 0 }));
     attempt.keyed = request.keyed;
     attempt.keeps_result = request.keyed;
     if request.keyed && request.mode != Mode::Unlogged && !broken!(PastNotAsked) {
@@ -533,7 +528,7 @@ async fn attempt_of_logged_run<O: Ops>(
     root: InstanceId,
     last: LastInit,
     last_step: &StreamRecord,
-) -> ProtocolResult<Attempt<O>, O> {
+) -> ProtocolResult<Box<Attempt<O>>, O> {
     let LastInit::Shown(shown) = last else { return Err(Stop::RootGone) };
     let ShownInit { seq, place, run, init, checkpoint } = *shown;
     let cursor = init.cursor.unwrap_or(seq);
@@ -541,7 +536,7 @@ async fn attempt_of_logged_run<O: Ops>(
     let value = step_log::load(&ops, &object, &init.input).await?;
     let (input, keeps_result) = (Input { value, fingerprint: init.fingerprint }, init.keeps_result);
     let identity = Identity::of_root(init, run, cursor);
-    let mut attempt = Attempt::new(ops, identity, input, Point { cursor, counter: 0 });
+    let mut attempt = Box::new(Attempt::new(ops, identity, input, Point { cursor, counter: 0 }));
     attempt.keeps_result = keeps_result;
 
     if let Some(checkpoint) = checkpoint {

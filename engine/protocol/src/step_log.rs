@@ -103,11 +103,12 @@ impl<O: Ops> Attempt<O> {
         Ok(Some(Step { seq, body: entry.body, by_other_attempt: true }))
     }
 
-    /// The next step with its position in the log, if it is known.
+    /// The next step with its position in the log, if it is known. Mostly none is, and the box keeps that
+    /// answer small.
     ///
     /// An Init may stand among the steps as a record of its own. Such a record is not a step: this function
     /// notes the Init, and goes on to the next record.
-    pub(crate) async fn peek(&mut self) -> ProtocolResult<Option<(SeqNum, Entry)>, O> {
+    pub(crate) async fn peek(&mut self) -> ProtocolResult<Option<(SeqNum, Box<Entry>)>, O> {
         let instance = self.identity.instance;
         while self.log.has_next() {
             let Some(record) = self.log.in_memory(self.log.next) else {
@@ -143,7 +144,7 @@ impl<O: Ops> Attempt<O> {
             if let Body::Suspend { .. } = entry.body {
                 return Err(Stop::Asleep);
             }
-            return Ok(Some((seq, entry)));
+            return Ok(Some((seq, Box::new(entry))));
         }
         Ok(None)
     }
@@ -215,8 +216,7 @@ impl<O: Ops> Attempt<O> {
         }
         add_tags_of(&entry.body, &mut tags);
 
-        let horizon = self.identity.horizon;
-        let append = Append { tags, conditions, horizon, payload: entry.encode() };
+        let append = Append::of(&entry, tags, conditions, self.identity.horizon);
         let (has_init, body) = (entry.init.is_some(), entry.body);
 
         match self.ops.append(append).await.map_err(Stop::Ops)? {

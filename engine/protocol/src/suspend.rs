@@ -129,12 +129,9 @@ impl<O: Ops> Attempt<O> {
             return Ok(());
         };
         let image = wait::image(self.identity.root).tag();
-        let append = Append {
-            tags: vec![tag::rivals(self.identity.run)],
-            conditions: vec![Condition::NothingAfter { tag: image, after: init }],
-            horizon: self.identity.horizon,
-            payload: self.entry(Body::Rival).encode(),
-        };
+        let tags = vec![tag::rivals(self.identity.run)];
+        let conditions = vec![Condition::NothingAfter { tag: image, after: init }];
+        let append = Append::of(&self.entry(Body::Rival), tags, conditions, self.identity.horizon);
 
         match self.ops.append(append).await.map_err(Stop::Ops)? {
             AppendOutcome::Appended(_) => Ok(()),
@@ -339,7 +336,7 @@ pub(crate) async fn wake_deleting<O: Ops>(
     tags.extend([tag::step(entry.instance), tag::init(entry.run), tag::intent()]);
     tags.extend(tags_of(entry.body.listed_writes()));
 
-    let append = Append { tags, conditions, horizon: seen_at, payload: entry.encode() };
+    let append = Append::of(&entry, tags, conditions, seen_at);
     match ops.append(append).await.map_err(Stop::Ops)? {
         AppendOutcome::Appended(_) => Ok(Woke::Yes),
         AppendOutcome::Conflict { condition: 0, .. } => Ok(Woke::Lost),

@@ -75,6 +75,7 @@ pub async fn change<O: Ops>(ops: &O, upto: SeqNum, change: &Transition) -> Proto
         conditions: vec![Condition::NothingAfter { tag: tag::registry(), after: upto }],
         horizon: SeqNum::MAX,
         payload: change.encode(),
+        kind: None,
     };
 
     let outcome = ops.append(append).await.map_err(Stop::Ops)?;
@@ -265,12 +266,8 @@ async fn import<O: Ops>(
     let body = Body::Import { object: object.clone(), value };
     let entry = Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
     let nothing_after = |tag: &Tag| Condition::NothingAfter { tag: *tag, after: upto };
-    let append = Append {
-        tags: vec![object.tag()],
-        conditions: unchanged.iter().map(nothing_after).collect(),
-        horizon: upto,
-        payload: entry.encode(),
-    };
+    let conditions = unchanged.iter().map(nothing_after).collect();
+    let append = Append::of(&entry, vec![object.tag()], conditions, upto);
 
     let outcome = ops.append(append).await.map_err(Stop::Ops)?;
     Ok(matches!(outcome, AppendOutcome::Appended(_)))

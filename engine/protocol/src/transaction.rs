@@ -103,9 +103,9 @@ pub(crate) struct Run {
 }
 
 impl<V> Frame<V> {
-    /// The tags of all objects that were read or written.
-    fn objects(&self) -> BTreeSet<Tag> {
-        self.reads.iter().chain(self.writes.keys()).map(Object::tag).collect()
+    /// The tags of all objects that were read or written. A tag may come twice.
+    fn objects(&self) -> impl Iterator<Item = Tag> {
+        self.reads.iter().chain(self.writes.keys()).map(Object::tag)
     }
 }
 
@@ -197,17 +197,19 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
 /// position.
 pub(crate) async fn read<O: Ops>(
     attempt: &mut Attempt<O>,
-    object: &Object,
+    object: Object,
 ) -> ProtocolResult<Option<O::Value>, O> {
     let Some(open) = &attempt.transaction else { return Err(Refused::NoTransaction.into()) };
-    if let Some(written) = open.frame.writes.get(object) {
+    if let Some(written) = open.frame.writes.get(&object) {
         return match written {
             Some(Buffered::Held(value)) => Ok(Some(value.clone())),
             Some(Buffered::Stored(_)) if broken!(StoredWriteUnseen) => Ok(None),
-            Some(Buffered::Stored(id)) => attempt.load(object, &Stored::Large(*id)).await.map(Some),
+            Some(Buffered::Stored(id)) => {
+                attempt.load(&object, &Stored::Large(*id)).await.map(Some)
+            }
             Some(Buffered::Patched(patched)) => {
                 let stored = Stored::Patched(Box::new(patched.clone()));
-                attempt.load(object, &stored).await.map(Some)
+                attempt.load(&object, &stored).await.map(Some)
             }
             None => Ok(None),
         };
@@ -223,12 +225,12 @@ pub(crate) async fn read<O: Ops>(
 }
 
 /// If a transaction is under way, makes its commit depend on this object.
-pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: &Object) -> Result<(), Refused> {
+pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: Object) -> Result<(), Refused> {
     let Some(Open { frame, .. }) = &mut attempt.transaction else { return Ok(()) };
-    if frame.reads.len() == TXN_READS_MAX && !frame.reads.contains(object) {
+    if frame.reads.len() == TXN_READS_MAX && !frame.reads.contains(&object) {
         return Err(Refused::TransactionTooLarge);
     }
-    frame.reads.insert(object.clone());
+    frame.reads.insert(object);
     Ok(())
 }
 
@@ -363,7 +365,7 @@ async fn commit<O: Ops>(
             Logged::ConditionFailed(winner) => {
                 if let Some(reservation) = &mut attempt.reservation {
                     reservation.lose();
-                    reservation.reserve(frame.objects()).await;
+                    reservation.reserve(frame.objects().collect()).await;
                 }
                 let cursor = attempt.ops.applied().max(winner);
                 return Ok(run_again(attempt, run, cursor));
@@ -379,11 +381,10 @@ async fn loses_to_reservation<O: Ops>(
     frame: &Frame<O::Value>,
 ) -> ProtocolResult<bool, O> {
     let Some(reservation) = &mut attempt.reservation else { return Ok(false) };
-    let objects = frame.objects();
-    if !objects.iter().any(|object| reservation.is_contended(*object)) {
+    if !frame.objects().any(|object| reservation.is_contended(object)) {
         return Ok(false);
     }
-    reservation.reserve(objects).await;
+    reservation.reserve(frame.objects().collect()).await;
     has_changed(attempt, frame, attempt.ops.applied()).await
 }
 

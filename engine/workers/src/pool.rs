@@ -117,7 +117,7 @@ pub struct Pool {
     /// Idle workers, the most recently used last.
     idle_workers: BTreeMap<Version, Vec<WorkerId>>,
     /// Busy workers that may take further invocations.
-    open_workers: BTreeMap<Version, BTreeSet<WorkerId>>,
+    open_workers: BTreeSet<(Version, WorkerId)>,
     /// Busy workers, by the function of the root.
     worker_shares: Shares,
     queues: Queues,
@@ -129,6 +129,8 @@ pub struct Pool {
     actions: VecDeque<Action>,
     last_worker: u64,
     now: Duration,
+    /// No worker has to be stopped before this time.
+    first_overdue: Duration,
 }
 
 /// How many invocations run.
@@ -161,7 +163,7 @@ impl Pool {
             config: PoolConfig { workers_max, ..config },
             workers: BTreeMap::new(),
             idle_workers: BTreeMap::new(),
-            open_workers: BTreeMap::new(),
+            open_workers: BTreeSet::new(),
             worker_shares: Shares::new(workers_max - DEPTH_MAX),
             queues: Queues::new(config.queue_max),
             running: RunningCounts::default(),
@@ -170,6 +172,7 @@ impl Pool {
             actions: VecDeque::new(),
             last_worker: 0,
             now: Duration::ZERO,
+            first_overdue: Duration::MAX,
         }
     }
 
@@ -177,19 +180,31 @@ impl Pool {
     pub fn use_processors(&mut self, processors: usize) {
         let PoolConfig { workers_min, processors, .. } = PoolConfig::for_cores(processors);
         self.config = PoolConfig { workers_min, processors, ..self.config };
+        self.first_overdue = self.now;
     }
 
     /// Sets the time since some fixed moment, and stops workers that have been idle for too long. The time
     /// never goes back.
     pub fn tick(&mut self, now: Duration) {
         self.now = now.max(self.now);
+        if self.now >= self.first_overdue {
+            self.stop_overdue();
+        }
+    }
+
+    #[cold]
+    fn stop_overdue(&mut self) {
         let mut idle = self.idle_since();
         idle.sort_unstable();
         let surplus = idle.len().saturating_sub(self.config.workers_min);
+        self.first_overdue = Duration::MAX;
         for (since, id) in idle.into_iter().take(surplus) {
-            if self.now.saturating_sub(since) >= self.config.idle_for {
-                self.stop(id);
+            let overdue = since.saturating_add(self.config.idle_for);
+            if self.now < overdue {
+                self.first_overdue = overdue;
+                return;
             }
+            self.stop(id);
         }
     }
 
@@ -236,7 +251,11 @@ impl Pool {
             invocations_max,
             is_deferred,
         };
-        self.queues.add(key, ticket, Waiting { version, concurrency, place });
+        let waiting = Waiting { version, concurrency, place };
+        if self.queues.is_empty() && self.start_at_once(&key, ticket, &waiting) {
+            return Ok(());
+        }
+        self.queues.add(key, ticket, waiting);
         self.schedule();
         Ok(())
     }
@@ -327,7 +346,7 @@ impl Pool {
             self.workers.get_mut(&id)
         {
             close(&mut assigned.capacity);
-            remove_open(&mut self.open_workers, *version, id);
+            self.open_workers.remove(&(*version, id));
         }
     }
 
@@ -337,7 +356,7 @@ impl Pool {
         self.spoiled.retain(|(spoiled, _)| *spoiled != id);
         match state {
             WorkerState::Busy(assigned) => {
-                remove_open(&mut self.open_workers, version, id);
+                self.open_workers.remove(&(version, id));
                 self.worker_shares.give_back(&assigned.root, assigned.place);
                 for function in assigned.functions() {
                     self.running.remove(function, 1);
@@ -448,11 +467,14 @@ impl Pool {
             WorkerState::Starting => {}
             WorkerState::Busy(assigned) => {
                 self.worker_shares.give_back(&assigned.root, assigned.place);
-                remove_open(&mut self.open_workers, version, id);
+                self.open_workers.remove(&(version, id));
             }
         }
         worker.state = WorkerState::Idle { since: self.now };
         self.idle_workers.entry(version).or_default().push(id);
+        if self.workers.len() > self.config.workers_min {
+            self.first_overdue = self.now;
+        }
     }
 
     fn remove_idle(&mut self, version: Version, id: WorkerId) {
@@ -461,15 +483,6 @@ impl Pool {
             if idle.is_empty() {
                 self.idle_workers.remove(&version);
             }
-        }
-    }
-}
-
-fn remove_open(open: &mut BTreeMap<Version, BTreeSet<WorkerId>>, version: Version, id: WorkerId) {
-    if let Some(workers) = open.get_mut(&version) {
-        workers.remove(&id);
-        if workers.is_empty() {
-            open.remove(&version);
         }
     }
 }

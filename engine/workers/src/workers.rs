@@ -84,6 +84,14 @@ struct PendingRequest {
     answer: oneshot::Sender<Result<WorkerId, AcquireError>>,
 }
 
+/// What a look at a worker has found that needs an action.
+enum Finding {
+    Greeted,
+    /// The worker has not said hello in this time.
+    Silent(Duration),
+    Broken(SendError),
+}
+
 /// Which invocations get workers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Admission {
@@ -216,6 +224,7 @@ impl Workers {
     }
 
     /// Handles what the spawner reports.
+    #[cold]
     fn handle_event(&self, event: Event) {
         match event {
             Event::Started { id, pid } => self.note_started(id, pid),
@@ -236,7 +245,7 @@ impl Workers {
     fn handle_messages(&self, now: Duration) {
         // The loop borrows the workers. So it only notes which ones need an action, and the actions come
         // after the loop.
-        let (mut greeted, mut silent, mut broken) = (Vec::new(), Vec::new(), Vec::new());
+        let mut findings = Vec::new();
         for (id, process) in self.processes.borrow_mut().iter_mut() {
             // A hello may come before the spawner's report. But until then, nobody can read the worker's
             // pipes, so it would be unknown when a line was printed.
@@ -257,34 +266,41 @@ impl Workers {
             match result {
                 Ok(()) if !was_greeted && process.channel.is_greeted() => {
                     self.blame.borrow_mut().note_start(process.version, true);
-                    greeted.push(*id);
+                    findings.push((*id, Finding::Greeted));
                 }
-                Ok(()) => silent.extend(process.silent_for().map(|time| (*id, time))),
-                Err(error) => broken.push((*id, error)),
+                Ok(()) => {
+                    if let Some(time) = process.silent_for() {
+                        findings.push((*id, Finding::Silent(time)));
+                    }
+                }
+                Err(error) => findings.push((*id, Finding::Broken(error))),
             }
         }
 
-        for id in greeted {
-            self.pool.borrow_mut().ready(id);
+        if !findings.is_empty() {
+            self.act_on(findings);
         }
-        for (id, time) in silent {
-            self.kill_silent(id, time);
-        }
-        for (id, error) in broken {
-            self.kill_broken(id, &error);
+    }
+
+    #[cold]
+    fn act_on(&self, findings: Vec<(WorkerId, Finding)>) {
+        for (id, finding) in findings {
+            match finding {
+                Finding::Greeted => self.pool.borrow_mut().ready(id),
+                Finding::Silent(time) => self.kill_silent(id, time),
+                Finding::Broken(error) => self.kill_broken(id, &error),
+            }
         }
     }
 
     /// Takes messages of one worker.
+    #[inline]
     fn take_messages(&self, id: WorkerId, process: &mut WorkerProcess) -> Result<(), SendError> {
         if !process.channel.has_request() {
             return Ok(());
         }
-        let mut ended_abandoned = Vec::new();
-        let result = process.take_messages(&mut self.inbox.borrow_mut(), &mut ended_abandoned);
-        let ended_here = ended_abandoned.into_iter().map(|ticket| (id, ticket));
-        self.ended_abandoned.borrow_mut().extend(ended_here);
-        result
+        let note_end = |ticket| self.ended_abandoned.borrow_mut().push((id, ticket));
+        process.take_messages(&mut self.inbox.borrow_mut(), note_end)
     }
 
     /// Carries out what the pool has decided. Returns binaries that must be fetched.
@@ -380,19 +396,19 @@ impl Workers {
     /// Sends the queued messages to the workers. Call this at the end of each turn. Returns whether a message
     /// still waits for room in its channel. If so, the main thread must call this again soon.
     pub fn flush(&self) -> bool {
-        let (mut waits, mut broken) = (false, Vec::new());
+        let (mut waits, mut findings) = (false, Vec::new());
         for (id, process) in self.processes.borrow_mut().iter_mut() {
             if process.is_killed {
                 continue;
             }
             match process.channel.flush() {
                 Ok(is_sent) => waits |= !is_sent || !process.delayed_answers.is_empty(),
-                Err(error) => broken.push((*id, error)),
+                Err(error) => findings.push((*id, Finding::Broken(error.into()))),
             }
         }
 
-        for (id, error) in broken {
-            self.kill_broken(id, &error);
+        if !findings.is_empty() {
+            self.act_on(findings);
         }
         waits
     }

@@ -141,10 +141,10 @@ impl Consumer {
             return Err(RingError::Entry { word });
         }
 
-        let message = &mut into[..len];
-        for (chunk, position) in message.chunks_mut(WORD).zip(end.position + 1..) {
-            let bytes = end.word(position).load(Ordering::Relaxed).to_le_bytes();
-            chunk.copy_from_slice(&bytes[..chunk.len()]);
+        const { assert!(ENTRY_MAX_BYTES.is_multiple_of(WORD), "the last word fits as a whole") };
+        let words = &mut into.as_chunks_mut::<WORD>().0[..len.div_ceil(WORD)];
+        for (word, position) in words.iter_mut().zip(end.position + 1..) {
+            *word = end.word(position).load(Ordering::Relaxed).to_le_bytes();
         }
 
         end.position += entry_words;

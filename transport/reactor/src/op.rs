@@ -21,6 +21,13 @@ pub enum Op {
     Readable(Arc<OwnedFd>),
     /// Completes when the descriptor can be written (or has failed).
     Writable(Arc<OwnedFd>),
+    /// Completes when a non-blocking eventfd was written to, and resets it. It may also complete without that.
+    Event {
+        /// The eventfd.
+        event: Arc<OwnedFd>,
+        /// A buffer for its counter.
+        counter: Box<[u8; 8]>,
+    },
     /// Receives into `buffer[from..]`. The operation waits for at least one byte. A result of 0 means that
     /// the peer is gone.
     Recv {
@@ -99,10 +106,16 @@ pub struct Done {
 }
 
 impl Op {
+    /// A new [`Op::Event`].
+    #[must_use]
+    pub fn event(event: Arc<OwnedFd>) -> Self {
+        Self::Event { event, counter: Box::default() }
+    }
+
     /// Whether the offset and the length are within the buffer or memory. Otherwise the operation is refused.
     pub(crate) fn is_sound(&self) -> bool {
         match self {
-            Self::Readable(_) | Self::Writable(_) => true,
+            Self::Readable(_) | Self::Writable(_) | Self::Event { .. } => true,
             Self::Recv { buffer, from, .. } => *from < buffer.len(),
             Self::Send { buffer, from, .. } => *from <= buffer.len(),
             Self::RecvMemory { memory, offset, len, .. }

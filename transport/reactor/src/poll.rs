@@ -1,28 +1,28 @@
 //! The backend without io_uring. It waits for sockets with `poll`, and then uses plain system calls.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_transport::memory;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{RecvFlags, SendFlags};
+use smallvec::SmallVec;
 
 use crate::op::{Done, Op, flushes};
 
 /// At most this many bytes are moved between a socket and memory at once.
 const COPY_BYTES: usize = 256 * 1024;
+/// So many descriptors are polled without an allocation.
+const INLINE_DESCRIPTORS: usize = 32;
 
 /// Operations that wait for a descriptor, and operations that have ended.
 #[derive(Default)]
 pub(crate) struct Poll {
-    /// The waiting operations, numbered in the order in which they were started.
-    waiting: BTreeMap<u64, Waiting>,
-    /// The number that was given to the last waiting operation.
-    last_number: u64,
+    /// The waiting operations, in the order in which they were started.
+    waiting: Vec<Waiting>,
+    /// The indexes of those whose descriptors are ready, in ascending order.
+    ready: Vec<usize>,
     /// The operations that have ended, each with its user.
     ended: Vec<(u32, Done)>,
 }
@@ -49,13 +49,11 @@ impl Poll {
             }
             Op::Readable(_)
             | Op::Writable(_)
+            | Op::Event { .. }
             | Op::Recv { .. }
             | Op::RecvMemory { .. }
             | Op::Send { .. }
-            | Op::SendMemory { .. } => {
-                self.last_number += 1;
-                self.waiting.insert(self.last_number, Waiting { user, token, op });
-            }
+            | Op::SendMemory { .. } => self.waiting.push(Waiting { user, token, op }),
         }
     }
 
@@ -63,45 +61,44 @@ impl Poll {
     /// operation can go on, for at most this long.
     pub(crate) fn enter(&mut self, wait: Option<Duration>) -> io::Result<()> {
         let wait = if self.ended.is_empty() { wait.unwrap_or_default() } else { Duration::ZERO };
-        for number in self.wait_for_descriptors(wait)? {
-            let Some(mut waiting) = self.waiting.remove(&number) else { continue };
-            match carry_out_on_socket(&mut waiting.op) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.waiting.insert(number, waiting);
-                }
+        self.wait_for_descriptors(wait)?;
+
+        let mut removed = 0;
+        for index in &self.ready {
+            match carry_out_on_socket(&mut self.waiting[index - removed].op) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
-                    let Waiting { user, token, op } = waiting;
+                    let Waiting { user, token, op } = self.waiting.remove(index - removed);
                     self.ended.push((user, Done { token, op, result }));
+                    removed += 1;
                 }
             }
         }
         Ok(())
     }
 
-    /// Waits until a descriptor is ready, for at most this long. Returns the numbers of all operations whose
-    /// descriptors are ready.
-    fn wait_for_descriptors(&self, at_most: Duration) -> io::Result<Vec<u64>> {
+    /// Waits until a descriptor is ready, for at most this long. Notes all that are.
+    fn wait_for_descriptors(&mut self, at_most: Duration) -> io::Result<()> {
         let timeout = Timespec::try_from(at_most).map_err(|_| io::ErrorKind::InvalidInput)?;
-        let mut numbers = Vec::with_capacity(self.waiting.len());
-        let mut descriptors = Vec::with_capacity(self.waiting.len());
-        for (number, waiting) in &self.waiting {
-            let Some((descriptor, events)) = waits_for(&waiting.op) else { continue };
-            numbers.push(*number);
-            descriptors.push(PollFd::new(descriptor, events));
-        }
+        let mut descriptors = SmallVec::<[PollFd<'_>; INLINE_DESCRIPTORS]>::new();
+        descriptors.extend(self.waiting.iter().map(|waiting| waits_for(&waiting.op)));
 
-        match poll(&mut descriptors, Some(&timeout)) {
-            Ok(_) | Err(rustix::io::Errno::INTR) => {}
+        let count = match poll(&mut descriptors, Some(&timeout)) {
+            Ok(count) => count,
+            Err(rustix::io::Errno::INTR) => 0,
             Err(error) => return Err(error.into()),
-        }
-
-        let mut ready = Vec::new();
-        for (number, descriptor) in numbers.into_iter().zip(&descriptors) {
+        };
+        self.ready.clear();
+        for (index, descriptor) in descriptors.iter().enumerate().rev() {
+            if self.ready.len() == count {
+                break;
+            }
             if !descriptor.revents().is_empty() {
-                ready.push(number);
+                self.ready.push(index);
             }
         }
-        Ok(ready)
+        self.ready.reverse();
+        Ok(())
     }
 
     /// Takes the operations that have ended.
@@ -112,16 +109,17 @@ impl Poll {
     }
 }
 
-/// The descriptor that an operation waits for, and the event. `None` for operations on files.
-fn waits_for(op: &Op) -> Option<(&Arc<OwnedFd>, PollFlags)> {
+/// The descriptor that an operation waits for, and the event.
+fn waits_for(op: &Op) -> PollFd<'_> {
     match op {
-        Op::Readable(fd) | Op::Recv { socket: fd, .. } | Op::RecvMemory { socket: fd, .. } => {
-            Some((fd, PollFlags::IN))
-        }
+        Op::Readable(fd)
+        | Op::Event { event: fd, .. }
+        | Op::Recv { socket: fd, .. }
+        | Op::RecvMemory { socket: fd, .. } => PollFd::new(fd, PollFlags::IN),
         Op::Writable(fd) | Op::Send { socket: fd, .. } | Op::SendMemory { socket: fd, .. } => {
-            Some((fd, PollFlags::OUT))
+            PollFd::new(fd, PollFlags::OUT)
         }
-        Op::Write { .. } | Op::Read { .. } => None,
+        Op::Write { .. } | Op::Read { .. } => unreachable!("operations on files never wait"),
     }
 }
 
@@ -151,6 +149,7 @@ fn carry_out_on_socket(op: &mut Op) -> io::Result<usize> {
             let flags = SendFlags::NOSIGNAL | SendFlags::DONTWAIT;
             Ok(rustix::net::send(&*socket, &bytes, flags)?)
         }
+        Op::Event { event, counter } => Ok(rustix::io::read(&*event, &mut counter[..])?),
         Op::Readable(_) | Op::Writable(_) | Op::Write { .. } | Op::Read { .. } => Ok(0),
     }
 }
@@ -179,6 +178,7 @@ fn carry_out_on_file(op: &mut Op) -> io::Result<usize> {
         }
         Op::Readable(_)
         | Op::Writable(_)
+        | Op::Event { .. }
         | Op::Recv { .. }
         | Op::RecvMemory { .. }
         | Op::Send { .. }

@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use halfmoon_transport::polling::Poller;
@@ -172,7 +173,7 @@ impl Reactor {
             poller: Poller::default(),
             watched: Vec::new(),
         };
-        reactor.watch_waker();
+        reactor.start_for(WAKER_USER, 0, Op::event(Arc::clone(reactor.waker.event())));
         Ok(reactor)
     }
 
@@ -222,6 +223,7 @@ impl Reactor {
     }
 
     /// The next completion of a user.
+    #[inline]
     pub fn take(&mut self, user: UserId) -> Option<Done> {
         let done = self.queues[user.0 as usize].pop_front()?;
         self.untaken -= 1;
@@ -343,10 +345,10 @@ impl Reactor {
     /// one, for at most this long.
     fn enter(&mut self, wait: Option<Duration>) -> Result<(), ReactorError> {
         let (queues, untaken, writes) = (&mut self.queues, &mut self.untaken, &mut self.writes);
-        let mut was_woken = false;
+        let mut wait_for_waker = None;
         let take = |user: u32, done: Done| {
             if user == WAKER_USER {
-                was_woken = true;
+                wait_for_waker = Some(done.op);
             } else {
                 *writes -= usize::from(matches!(done.op, Op::Write { .. }));
                 queues[user as usize].push_back(done);
@@ -365,17 +367,10 @@ impl Reactor {
             }
         }
 
-        if was_woken {
-            self.waker.reset_event();
-            self.watch_waker();
+        if let Some(op) = wait_for_waker {
+            self.start_for(WAKER_USER, 0, op);
         }
         Ok(())
-    }
-
-    /// Starts the operation that ends when the waker is called during a sleep.
-    fn watch_waker(&mut self) {
-        let event = self.waker.event().clone();
-        self.start_for(WAKER_USER, 0, Op::Readable(event));
     }
 }
 

@@ -38,6 +38,16 @@ pub(crate) struct Uring {
     disk_ops: usize,
     /// Completions that were taken from the kernel and not handled yet.
     ended: Vec<cqueue::Entry>,
+    events: Events,
+}
+
+/// How the ring waits for an eventfd.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Events {
+    /// It reads the counter, which resets it.
+    Read,
+    /// Older kernels let such a read fail at once. There, it polls, and a system call resets the counter.
+    Polled,
 }
 
 struct Running {
@@ -69,7 +79,8 @@ impl Uring {
             let why = format!("the kernel's io_uring has no {feature}; Linux has it from 5.11 on");
             return Err(io::Error::new(io::ErrorKind::Unsupported, why));
         }
-        Ok(Self { ring, running: Vec::new(), free: Vec::new(), disk_ops: 0, ended: Vec::new() })
+        let (running, free, ended) = (Vec::new(), Vec::new(), Vec::new());
+        Ok(Self { ring, running, free, disk_ops: 0, ended, events: Events::Read })
     }
 
     /// The number of operations that the kernel is working on.
@@ -85,14 +96,14 @@ impl Uring {
         });
         self.disk_ops += usize::from(is_for_disk(&op));
         let running = self.running[index].insert(Running { user, token, op });
-        let entry = entry(&mut running.op).user_data(index as u64);
+        let entry = entry(&mut running.op, self.events).user_data(index as u64);
 
         loop {
             // SAFETY: the entry's buffers belong to the operation that was just put into `running`.
             // The operation stays there until `finish` takes its completion. `drop` waits for the
-            // completion, or leaks the operation. The buffers are on the heap, behind a `Vec` or an
-            // `Arc`, so they do not move when `running` grows. The operation also keeps its files
-            // and sockets open.
+            // completion, or leaks the operation. The buffers are on the heap, behind a `Vec`, a
+            // `Box` or an `Arc`, so they do not move when `running` grows. The operation also keeps
+            // its files and sockets open.
             if unsafe { self.ring.submission().push(&entry) }.is_ok() {
                 return;
             }
@@ -186,9 +197,18 @@ impl Uring {
     /// Takes the operation that a completion is for out of `running`. `None` for a cancellation.
     fn finish(&mut self, entry: &cqueue::Entry) -> Option<(u32, Done)> {
         let index = usize::try_from(entry.user_data()).ok()?;
-        let Running { user, token, op } = self.running.get_mut(index).and_then(Option::take)?;
+        let Running { user, token, mut op } = self.running.get_mut(index).and_then(Option::take)?;
         self.free.push(index);
         self.disk_ops -= usize::from(is_for_disk(&op));
+        if let Op::Event { event, counter } = &mut op {
+            if entry.result() == -libc::EAGAIN {
+                self.events = Events::Polled;
+            }
+            if self.events == Events::Polled {
+                rustix::io::read(&*event, &mut counter[..]).ok();
+            }
+        }
+
         let result = match usize::try_from(entry.result()) {
             Ok(count) => Ok(count),
             Err(_) => Err(io::Error::from_raw_os_error(entry.result().wrapping_neg())),
@@ -249,13 +269,19 @@ fn missing_feature(ring: &IoUring) -> Option<&'static str> {
 }
 
 /// The entry of the submission queue for an operation. It points into the operation's memory.
-fn entry(op: &mut Op) -> squeue::Entry {
+fn entry(op: &mut Op, events: Events) -> squeue::Entry {
     // The kernel moves at most this much in one operation. Callers go on with the rest.
     let limited = |len: usize| u32::try_from(len.min(1 << 30)).unwrap_or(1 << 30);
 
     match op {
         Op::Readable(fd) => opcode::PollAdd::new(raw(fd), libc::POLLIN as u32).build(),
         Op::Writable(fd) => opcode::PollAdd::new(raw(fd), libc::POLLOUT as u32).build(),
+        Op::Event { event, counter } => match events {
+            Events::Read => {
+                opcode::Read::new(raw(event), counter.as_mut_ptr(), limited(counter.len())).build()
+            }
+            Events::Polled => opcode::PollAdd::new(raw(event), libc::POLLIN as u32).build(),
+        },
         Op::Recv { socket, buffer, from } => {
             let bytes = &mut buffer[*from..];
             opcode::Recv::new(raw(socket), bytes.as_mut_ptr(), limited(bytes.len())).build()
@@ -310,7 +336,27 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::sync::Arc;
 
+    use rustix::event::{EventfdFlags, eventfd};
+
     use super::*;
+
+    #[test]
+    fn an_event_ends_one_wait_in_both_ways_of_waiting() {
+        for events in [Events::Read, Events::Polled] {
+            let Ok(mut ring) = Uring::new() else { return };
+            ring.events = events;
+            let event = Arc::new(eventfd(0, EventfdFlags::NONBLOCK).unwrap());
+            for _ in 0..3 {
+                rustix::io::write(&event, &1u64.to_ne_bytes()).unwrap();
+                ring.start(0, 0, Op::event(Arc::clone(&event)));
+                while ring.in_flight() > 0 {
+                    ring.enter(Some(DRAIN_MAX)).unwrap();
+                    ring.reap(|_user, done| assert!(done.result.is_ok()));
+                }
+                assert_eq!(rustix::io::read(&event, &mut [0; 8]), Err(rustix::io::Errno::AGAIN));
+            }
+        }
+    }
 
     #[test]
     fn operations_can_be_cancelled_one_by_one() {

@@ -73,12 +73,6 @@ impl Waker {
     pub(crate) fn end_sleep(&self) {
         self.shared.asleep.store(false, Ordering::SeqCst);
     }
-
-    /// Makes the event unreadable again.
-    pub(crate) fn reset_event(&self) {
-        let mut count = [0; 8];
-        rustix::io::read(&self.shared.event, &mut count).ok();
-    }
 }
 
 impl Wake for Waker {

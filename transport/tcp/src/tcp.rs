@@ -167,7 +167,7 @@ impl Tcp {
                 self.handle_sent(lane, Segment::Memory { memory, offset, len }, done.result);
             }
             Op::Readable(listener) => self.accept(listener),
-            Op::Write { .. } | Op::Read { .. } => {}
+            Op::Event { .. } | Op::Write { .. } | Op::Read { .. } => {}
         }
     }
 

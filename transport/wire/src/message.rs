@@ -674,7 +674,7 @@ impl<'a> Message<'a> {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         // Most messages are no longer than this.
-        let mut bytes = Vec::with_capacity(64);
+        let mut bytes = Vec::with_capacity(128);
         self.encode(&mut bytes);
         bytes
     }

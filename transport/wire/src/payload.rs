@@ -161,37 +161,44 @@ pub enum Kind {
 /// The kind of the record with this payload. `None`: the payload does not parse.
 #[must_use]
 pub fn kind(payload: &[u8]) -> Option<Kind> {
-    let (.., body) = skim(payload).ok()?;
-    Some(match body {
-        Body::Init | Body::Checkpoint { .. } => Kind::Init,
-        Body::Fence | Body::Marker { .. } => Kind::Fence,
-        Body::Finish { .. } => Kind::Finish,
-        Body::Cancel | Body::Ask => Kind::Cancel,
-        Body::Rival => Kind::Rival,
-        Body::Resume { .. } => Kind::Resume,
-        Body::Write { .. }
-        | Body::Batch { .. }
-        | Body::Import { .. }
-        | Body::Read { .. }
-        | Body::WriteIntent { .. }
-        | Body::WriteDone { .. }
-        | Body::Commit { .. }
-        | Body::TooManyConflicts { .. }
-        | Body::SideEffect { .. }
-        | Body::Try { .. }
-        | Body::GivenUp(_)
-        | Body::Select { .. }
-        | Body::Detached(_)
-        | Body::KeyTaken { .. }
-        | Body::Start { .. }
-        | Body::Page { .. }
-        | Body::CallIntent { .. }
-        | Body::CallDone { .. }
-        | Body::Waited(_)
-        | Body::Suspend { .. }
-        | Body::Change { .. }
-        | Body::Begin => Kind::Step,
-    })
+    skim(payload).ok().map(|(.., body)| body.kind())
+}
+
+impl Body {
+    /// The kind of a record with this body.
+    #[must_use]
+    pub const fn kind(&self) -> Kind {
+        match self {
+            Self::Init | Self::Checkpoint { .. } => Kind::Init,
+            Self::Fence | Self::Marker { .. } => Kind::Fence,
+            Self::Finish { .. } => Kind::Finish,
+            Self::Cancel | Self::Ask => Kind::Cancel,
+            Self::Rival => Kind::Rival,
+            Self::Resume { .. } => Kind::Resume,
+            Self::Write { .. }
+            | Self::Batch { .. }
+            | Self::Import { .. }
+            | Self::Read { .. }
+            | Self::WriteIntent { .. }
+            | Self::WriteDone { .. }
+            | Self::Commit { .. }
+            | Self::TooManyConflicts { .. }
+            | Self::SideEffect { .. }
+            | Self::Try { .. }
+            | Self::GivenUp(_)
+            | Self::Select { .. }
+            | Self::Detached(_)
+            | Self::KeyTaken { .. }
+            | Self::Start { .. }
+            | Self::Page { .. }
+            | Self::CallIntent { .. }
+            | Self::CallDone { .. }
+            | Self::Waited(_)
+            | Self::Suspend { .. }
+            | Self::Change { .. }
+            | Self::Begin => Kind::Step,
+        }
+    }
 }
 
 /// An object: a key of a table.

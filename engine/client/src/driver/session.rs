@@ -202,9 +202,11 @@ impl<D: Directory> Session<D> {
             progress
         };
 
-        self.notify_observers(before);
-        self.answer_appends();
         let applied = core.applied();
+        if applied > before {
+            self.notify_observers(before);
+        }
+        self.answer_appends();
         if applied > before {
             core.counts.applied.set(core.counts.applied.get() + (applied.0 - before.0));
             core.applied_alarms.borrow_mut().fire(applied.0);
@@ -222,14 +224,14 @@ impl<D: Directory> Session<D> {
     }
 
     /// Passes new records on to the engines that follow this one. Returns whether there were any.
+    #[inline]
     pub(super) fn forward<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) -> bool {
-        self.followers.forward(&self.core.view.borrow(), endpoint)
+        self.followers.are_any() && self.followers.forward(&self.core.view.borrow(), endpoint)
     }
 
     /// Sends what waits: appends in order, then the messages to each peer.
     pub(super) fn send<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
-        let nodes = std::mem::take(&mut self.core.outboxes.borrow_mut().to_close);
-        for node in nodes {
+        for node in self.core.outboxes.borrow_mut().to_close.drain(..) {
             if let Some(lane) = self.storage_lane(node) {
                 endpoint.close(lane);
             }
@@ -248,6 +250,9 @@ impl<D: Directory> Session<D> {
         }
 
         let mut outboxes = self.core.outboxes.borrow_mut();
+        if outboxes.members.iter().all(|member| member.outbox.items.is_empty()) {
+            return;
+        }
         for storage in &self.storage {
             if let Some(lane) = storage.link.lane_up()
                 && let Some(member) = outboxes.member(storage.node)
@@ -276,7 +281,7 @@ impl<D: Directory> Session<D> {
             core.submissions.borrow().next_retry_ns().filter(|_| may_append),
         ];
         let dials = self.storage.iter().map(|storage| storage.link.retry_at_ns());
-        times.into_iter().chain(dials).flatten().min()
+        earliest(times.into_iter().chain(dials))
     }
 
     /// Shows the records after `before` to the observers.
@@ -406,6 +411,13 @@ impl<D: Directory> Session<D> {
         let storage = self.storage.iter().find(|storage| storage.node == node)?;
         storage.link.lane()
     }
+}
+
+/// The earliest of some times, in ns. `u64::MAX` is never reached, so it counts as none.
+#[inline]
+fn earliest(times: impl Iterator<Item = Option<u64>>) -> Option<u64> {
+    let at_ns = times.fold(u64::MAX, |least, at_ns| least.min(at_ns.unwrap_or(u64::MAX)));
+    (at_ns < u64::MAX).then_some(at_ns)
 }
 
 /// Sends the items of an outbox in order, until the lane is full.

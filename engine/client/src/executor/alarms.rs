@@ -52,7 +52,14 @@ impl Alarms {
     }
 
     /// Wakes all tasks that wait for `reached` or less.
+    #[inline]
     pub(crate) fn fire(&mut self, reached: u64) {
+        if self.heap.peek().is_some_and(|Reverse((at, _))| *at <= reached) {
+            self.fire_due(reached);
+        }
+    }
+
+    fn fire_due(&mut self, reached: u64) {
         while let Some(Reverse((at, id))) = self.heap.peek().copied()
             && at <= reached
         {

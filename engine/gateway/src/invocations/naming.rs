@@ -100,10 +100,11 @@ pub(crate) async fn by_key(
     let Query(KeyQuery { key }) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
     let value = HeaderValue::from_bytes(key.as_bytes())
         .map_err(|_| Problem::bad_request("key: no idempotency key has control characters"))?;
-    let forms = Key::of(&HeaderMap::from_iter([(IDEMPOTENCY_KEY, value)]))?.map(|key| key.forms());
+    let sent = Key::of(&HeaderMap::from_iter([(IDEMPOTENCY_KEY, value)]))?;
+    let forms: Vec<_> = sent.iter().flat_map(Key::forms).collect();
 
     let full_name = function.with_namespace();
-    for form in forms.unwrap_or_default() {
+    for form in forms {
         let id = halfmoon_protocol::ids::root(&full_name, &form).to_string();
         match try_show(&context, &id, ShowQuery::default(), &requester).await {
             Ok(response) if response.status() == ErrorCode::UnknownInvocation.status() => {}

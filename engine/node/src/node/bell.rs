@@ -3,7 +3,7 @@
 //! reactor watches.
 
 use std::cell::RefCell;
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::AsFd as _;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
@@ -15,8 +15,6 @@ use super::error::{RunError, system};
 
 /// The workers' doorbell, watched by the reactor.
 pub(super) struct WatchedBell {
-    doorbell: Doorbell,
-    watched_fd: Arc<OwnedFd>,
     user: UserId,
 }
 
@@ -35,7 +33,7 @@ impl Watch for WatchedChannels {
 
 impl WatchedBell {
     pub(super) fn new(
-        doorbell: Doorbell,
+        doorbell: &Doorbell,
         workers: &Rc<Workers>,
         reactor: &SharedReactor,
     ) -> Result<Self, RunError> {
@@ -45,21 +43,15 @@ impl WatchedBell {
         let watched_fd = doorbell.as_fd().try_clone_to_owned();
         let watched_fd = Arc::new(watched_fd.map_err(system("watch the workers' doorbell"))?);
         let user = reactor.borrow_mut().register();
-        let bell = Self { doorbell, watched_fd, user };
-        bell.watch(reactor);
-        Ok(bell)
+        reactor.borrow_mut().start(user, 0, Op::event(watched_fd));
+        Ok(Self { user })
     }
 
-    fn watch(&self, reactor: &SharedReactor) {
-        reactor.borrow_mut().start(self.user, 0, Op::Readable(Arc::clone(&self.watched_fd)));
-    }
-
-    /// If the bell has rung, resets it, and watches for the next ring.
-    pub(super) fn reset(&self, reactor: &SharedReactor) {
-        let has_rung = reactor.borrow_mut().take(self.user).is_some();
-        if has_rung {
-            self.doorbell.drain();
-            self.watch(reactor);
+    /// If the bell has rung, watches for the next ring.
+    pub(super) fn watch_again(&self, reactor: &SharedReactor) {
+        let mut reactor = reactor.borrow_mut();
+        if let Some(rung) = reactor.take(self.user) {
+            reactor.start(self.user, 0, rung.op);
         }
     }
 }

@@ -27,7 +27,7 @@ use halfmoon_wire::{Incarnation, Role};
 use halfmoon_workers::binaries::Binaries;
 use halfmoon_workers::descendants::WorkerMarker;
 use halfmoon_workers::manifest_reader::SandboxedManifestReader;
-use halfmoon_workers::spawner::{Rations, Spawner, ThreadedSpawner};
+use halfmoon_workers::spawner::{Rations, ThreadedSpawner};
 use halfmoon_workers::workers::Workers;
 
 use super::bell::WatchedBell;
@@ -113,8 +113,7 @@ impl Node {
         let (scratch, memory) = (Scratch::memory(), Budget::new(config.call_memory_bytes));
 
         let doorbell = Doorbell::new().map_err(system("make the workers' doorbell"))?;
-        let spawner = start_spawner(&config, machine, waker.clone())?;
-        let workers = make_workers(&config, spawner, &doorbell, &metrics);
+        let workers = make_workers(&config, machine, waker.clone(), &doorbell, &metrics)?;
 
         let engine = Engine::new(Parts {
             me: Owner { engine: config.node, incarnation },
@@ -162,7 +161,7 @@ impl Node {
 
         Ok(Self {
             publication: Publication::new(Arc::clone(&config.meta), entry, config.versions),
-            bell: WatchedBell::new(doorbell, &workers, &reactor)?,
+            bell: WatchedBell::new(&doorbell, &workers, &reactor)?,
             neighbours: start_neighbours(&config, &reactor)?,
             began: set_up(&engine, machine),
             pause: pause_if_restored_so(&config, &engine)?,
@@ -176,6 +175,7 @@ impl Node {
             constants,
             successor,
             last_turn: Duration::ZERO,
+            next_chores: Duration::ZERO,
             is_restarted: machine.last_trouble.is_some(),
             phase: Phase::Serving,
         })
@@ -231,13 +231,15 @@ fn make_lanes(
 
 fn make_workers(
     config: &Config,
-    spawner: Box<dyn Spawner>,
+    machine: &Machine,
+    waker: impl Wake,
     doorbell: &Doorbell,
     metrics: &Arc<Metrics>,
-) -> Rc<Workers> {
+) -> Result<Rc<Workers>, RunError> {
+    let spawner = start_spawner(config, machine, waker)?;
     let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(metrics));
     workers.limit_views(config.cache_bytes);
-    workers
+    Ok(workers)
 }
 
 /// Starts the thread that looks after worker processes.

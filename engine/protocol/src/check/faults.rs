@@ -31,7 +31,9 @@ fn step(stage: &Stage, strand: usize) -> bool {
 
 /// Appends a record that no strand has made.
 fn plant(stage: &Stage, tag: halfmoon_wire::Tag, payload: Vec<u8>) {
-    let append = Append { tags: vec![tag], conditions: vec![], horizon: SeqNum::ZERO, payload };
+    let kind = crate::payload::kind(&payload);
+    let append =
+        Append { tags: vec![tag], conditions: vec![], horizon: SeqNum::ZERO, payload, kind };
     stage.0.borrow_mut().world.append(&append);
 }
 
@@ -121,7 +123,8 @@ fn with_functions(stage: &Stage, mut scenario: Scenario, functions: &[&[Op]]) ->
     for record in &stage.0.borrow().world.log {
         let tags = record.tags.iter().map(|(tag, _)| *tag).collect();
         let (horizon, payload) = (record.horizon, record.payload.to_vec());
-        let append = Append { tags, conditions: vec![], horizon, payload };
+        let kind = crate::payload::kind(&payload);
+        let append = Append { tags, conditions: vec![], horizon, payload, kind };
         other.0.borrow_mut().world.append(&append);
     }
     other

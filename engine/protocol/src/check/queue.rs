@@ -172,11 +172,9 @@ impl Engine<'_> {
     /// Appends a record that only has a tag.
     async fn append(&self, tag: Tag) -> Done<()> {
         let body = Body::Change { writes: Vec::new() };
-        let payload =
-            Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body }
-                .encode();
-        let append =
-            Append { tags: vec![tag], conditions: Vec::new(), horizon: SeqNum::MAX, payload };
+        let entry =
+            Entry { instance: InstanceId(0), run: RunId(0), init: None, question: None, body };
+        let append = Append::of(&entry, vec![tag], Vec::new(), SeqNum::MAX);
         self.mock.append(append).await.map(drop).map_err(Stop::Ops)
     }
 

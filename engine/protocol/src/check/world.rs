@@ -235,6 +235,7 @@ impl World {
         }
 
         self.fingerprints = self.after_append(append);
+        assert_eq!(append.kind, payload::kind(&append.payload), "an append knows its kind");
         self.count(&append.payload);
         let tags: Vec<_> = append.tags.iter().map(|tag| (*tag, self.length(*tag))).collect();
         for tag in &append.tags {

@@ -51,6 +51,9 @@ impl Horizon {
     }
 
     pub(crate) fn set(&self, horizon: SeqNum) {
+        if horizon == self.at.get() {
+            return;
+        }
         // The new horizon is added first, so that there is always one for the root.
         self.all.add(horizon);
         self.all.remove(self.at.replace(horizon));

@@ -27,7 +27,7 @@ use halfmoon_protocol::ops::{
     Append, AppendOutcome, Base as ProtocolBase, Cell as ProtocolCell, Object, StreamRecord,
     Written,
 };
-use halfmoon_protocol::payload::{self, Kind};
+use halfmoon_protocol::payload::Kind;
 use halfmoon_protocol::reservations::FairReservation;
 use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{
@@ -298,11 +298,10 @@ impl EngineOps {
             payload: &append.payload,
         };
 
-        let kind = payload::kind(&append.payload);
         let pending =
             Pending { append: send(&self.base.log, &request), _under_way: self.begin_operation() };
         let sent = Sent::new(Rc::clone(&self.tree), pending);
-        let (ops, conditions) = (self.clone(), append.conditions);
+        let (ops, Append { conditions, kind, .. }) = (self.clone(), append);
         async move { ops.append_outcome(sent.await, &conditions, kind).await }
     }
 }
@@ -536,18 +535,8 @@ impl Ops for EngineOps {
         }
 
         // All questions are on their way before the first answer is awaited.
-        let mut others = Vec::new();
-        for id in self.tree.known_ids.iter().filter(|id| **id != root) {
-            others.push(self.ask_for_kept(*id));
-        }
-        KeptResult::Asked(Box::pin(async move {
-            let mut kept = own.await?;
-            for other in others {
-                let of_other = other.await?;
-                kept = kept.or(of_other);
-            }
-            Ok(kept)
-        }))
+        let others = self.tree.known_ids.iter().filter(|id| **id != root);
+        others.fold(own, |kept, id| kept.or(self.ask_for_kept(*id)))
     }
 
     fn reservation(&self, steps: Tag) -> FairReservation<EngineReservationIo> {

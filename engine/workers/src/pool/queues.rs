@@ -103,7 +103,7 @@ impl Queues {
         self.queues.entry(key).or_default().insert(ticket, waiting);
     }
 
-    /// Removes an invocation that has got a worker.
+    /// Notes that an invocation has got a worker, and removes it if it has waited.
     pub(super) fn remove_served(&mut self, key: &QueueKey, ticket: Ticket) {
         self.remove(key, ticket);
         self.served_count += 1;
@@ -143,6 +143,8 @@ impl Queues {
     /// Forgets when a function was last served, if none of its invocations wait.
     pub(super) fn forget_gone_functions(&mut self) {
         let Self { last_served, shares, .. } = self;
-        last_served.retain(|root, _| shares.of(root) > 0);
+        if !last_served.is_empty() {
+            last_served.retain(|root, _| shares.of(root) > 0);
+        }
     }
 }

@@ -8,8 +8,8 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::FunctionName;
 
 use super::assignments::{Assignments, Capacity};
-use super::queues::{Queue, QueueKey};
-use super::{Action, Pool, Ticket, Worker, WorkerId, WorkerState, remove_open};
+use super::queues::{Queue, QueueKey, Waiting};
+use super::{Action, Pool, Ticket, Worker, WorkerId, WorkerState};
 
 /// The workers that have yet to start, for invocations that are entitled to a worker now.
 #[derive(Default)]
@@ -68,14 +68,11 @@ impl Pool {
         let mut missing = Vec::new();
         let mut plan = Plan::default();
         while let Some((key, Candidate { ticket, version, placement })) = self.next(&plan) {
+            if self.start(&key, ticket, version, &placement) {
+                continue;
+            }
             let place = match placement {
-                Placement::Busy(id) => {
-                    self.assign(&key, ticket, id);
-                    if self.spreads(&key, version) {
-                        self.spawn_ahead(&key, version);
-                    }
-                    continue;
-                }
+                Placement::Busy(_) => unreachable!("a busy worker with room takes an invocation"),
                 Placement::Planned(index) => {
                     self.promise(&mut plan, index, key);
                     continue;
@@ -84,12 +81,6 @@ impl Pool {
             };
 
             self.worker_shares.take(&key.root, place);
-            if let Some(id) = self.take_idle(version, &key.function) {
-                self.use_idle(id, &key, place);
-                self.assign(&key, ticket, id);
-                continue;
-            }
-
             let fits =
                 |id| self.workers[id].version == version && self.workers[id].may_run(&key.function);
             match starting.iter().position(fits) {
@@ -126,6 +117,37 @@ impl Pool {
                 false => self.spawn(version, function.namespace()),
             }
         }
+    }
+
+    /// Gives a worker to an invocation that no other one is ahead of. Returns `false` if it has to wait.
+    pub(super) fn start_at_once(
+        &mut self,
+        key: &QueueKey,
+        ticket: Ticket,
+        waiting: &Waiting,
+    ) -> bool {
+        let placement = self.find_placement(&Plan::default(), key, waiting);
+        placement.is_some_and(|placement| self.start(key, ticket, waiting.version, &placement))
+    }
+
+    /// Gives an invocation to its worker. Returns `false` if that has yet to start.
+    fn start(&mut self, key: &QueueKey, ticket: Ticket, version: Version, at: &Placement) -> bool {
+        match *at {
+            Placement::Busy(id) => {
+                self.assign(key, ticket, id);
+                if self.spreads(key, version) {
+                    self.spawn_ahead(key, version);
+                }
+            }
+            Placement::Own(place) => {
+                let Some(id) = self.take_idle(version, &key.function) else { return false };
+                self.worker_shares.take(&key.root, place);
+                self.use_idle(id, key, place);
+                self.assign(key, ticket, id);
+            }
+            Placement::Planned(_) => return false,
+        }
+        true
     }
 
     /// The workers that are already starting.
@@ -166,25 +188,26 @@ impl Pool {
         // were promised a worker are skipped.
         let skipped = if key.invocations_max == 1 { promised } else { 0 };
         let (ticket, waiting) = queue.iter().nth(skipped)?;
-
-        let is_limited = waiting.concurrency > 0 && !key.recursive;
-        if is_limited && self.running.of(&key.function) >= waiting.concurrency as usize {
-            return None;
-        }
-        let placement = self.find_placement(plan, key, waiting.version)?;
+        let placement = self.find_placement(plan, key, waiting)?;
         Some(Candidate { ticket: *ticket, version: waiting.version, placement })
     }
 
     /// Finds a worker for an invocation, if it may have one now.
-    fn find_placement(&self, plan: &Plan, key: &QueueKey, version: Version) -> Option<Placement> {
-        let has_room = |id: &&WorkerId| match self.workers.get(id) {
+    fn find_placement(&self, plan: &Plan, key: &QueueKey, waiting: &Waiting) -> Option<Placement> {
+        let Waiting { version, concurrency, .. } = *waiting;
+        let is_limited = concurrency > 0 && !key.recursive;
+        if is_limited && self.running.of(&key.function) >= concurrency as usize {
+            return None;
+        }
+
+        let has_room = |id: &WorkerId| match self.workers.get(id) {
             Some(worker @ Worker { state: WorkerState::Busy(assigned), .. }) => {
                 self.fits(&assigned.capacity, key) && worker.may_run(&key.function)
             }
             Some(_) | None => false,
         };
-        let open = self.open_workers.get(&version);
-        let first = open.and_then(|open| open.iter().find(has_room)).copied();
+        let open = self.open_workers.range((version, WorkerId(0))..);
+        let first = open.take_while(|(of, _)| *of == version).map(|(_, id)| *id).find(has_room);
         if let Some(id) = if self.spreads(key, version) {
             first.and_then(|_| self.least_busy(key, version))
         } else {
@@ -229,7 +252,7 @@ impl Pool {
         if let Some(worker) = self.workers.get_mut(&id) {
             let assignments = Assignments::new(key.root.clone(), place, capacity);
             worker.state = WorkerState::Busy(Box::new(assignments));
-            self.open_workers.entry(worker.version).or_default().insert(id);
+            self.open_workers.insert((worker.version, id));
         }
     }
 
@@ -241,7 +264,7 @@ impl Pool {
         {
             assigned.add(ticket, key);
             if !assigned.capacity.is_shared() {
-                remove_open(&mut self.open_workers, *version, id);
+                self.open_workers.remove(&(*version, id));
             }
         }
 

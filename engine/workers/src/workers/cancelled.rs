@@ -58,9 +58,13 @@ impl Workers {
     /// Kills the workers in which a cancelled root goes on, and those that are doomed. Call this in each
     /// turn.
     pub(super) fn stop_cancelled(&self, now: Duration) {
-        if now < self.search_cancelled_at.get() {
-            return;
+        if now >= self.search_cancelled_at.get() {
+            self.search_cancelled(now);
         }
+    }
+
+    #[cold]
+    fn search_cancelled(&self, now: Duration) {
         self.search_cancelled_at.set(now + SEARCH_EVERY);
 
         let mut to_kill = Vec::new();

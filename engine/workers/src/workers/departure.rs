@@ -172,6 +172,7 @@ impl Workers {
         in_slot.is_some_and(|found| found.is_abandoned && found.ticket == place.ticket)
     }
 
+    #[cold]
     fn end_overdue(&self, InvocationPlace { worker, slot, ticket }: InvocationPlace) {
         let is_async = slot.thread().is_none();
         if is_async {

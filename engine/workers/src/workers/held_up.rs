@@ -30,7 +30,7 @@ pub(super) enum AsyncThread {
 impl WorkerProcess {
     /// Looks at the thread of async functions. Call this in each turn.
     pub(super) fn watch_async_thread(&mut self) {
-        let is_shared = self.async_invocations().nth(1).is_some();
+        let is_shared = self.invocations.len() > 1 && self.async_invocations().nth(1).is_some();
         if !is_shared || self.channel.does_async_thread_sleep() {
             self.async_thread = AsyncThread::Free;
             return;

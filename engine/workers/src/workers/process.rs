@@ -192,12 +192,13 @@ impl WorkerProcess {
         self.hello_was_due_in.filter(|_| !self.channel.is_greeted())
     }
 
-    /// Takes messages for the sessions of this worker. Abandoned invocations that have ended are added to
-    /// `ended_abandoned`.
+    /// Takes messages for the sessions of this worker. Abandoned invocations that have ended are passed to
+    /// `note_end`.
+    #[inline(never)]
     pub(super) fn take_messages(
         &mut self,
         inbox: &mut Inbox,
-        ended_abandoned: &mut Vec<Ticket>,
+        mut note_end: impl FnMut(Ticket),
     ) -> Result<(), SendError> {
         while self.messages_taken_this_turn < MESSAGES_PER_TURN {
             let Some((slot, request)) = self.channel.poll(inbox)? else { break };
@@ -223,7 +224,7 @@ impl WorkerProcess {
                 self.refuse(slot, &message)?;
                 if matches!(message.message, Message::Finish(_)) {
                     self.remove(slot)?;
-                    ended_abandoned.push(ticket);
+                    note_end(ticket);
                 }
                 continue;
             }
@@ -366,6 +367,7 @@ impl WorkerProcess {
 }
 
 /// Logs a line of a function.
+#[cold]
 fn log(level: Level, author: &Author, text: &str, label: &Label) {
     let (function, instance) = (author.function.to_string(), author.id.to_string());
     let level = match level {
@@ -412,7 +414,7 @@ mod tests {
             Label::default(),
             Duration::ZERO,
         );
-        process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+        process.take_messages(&mut Inbox::default(), drop).unwrap();
 
         let input = Data::Inline(b"");
         let invoke = Invoke { function: "f", instance: 1, attempt: 1, time_limit_ms: 0, input };
@@ -446,7 +448,7 @@ mod tests {
         for is_abandoned in [false, true] {
             let (mut process, mut worker) = running();
             let asked = [Ask::TxnBegin, Ask::TxnCommit].map(|it| worker.ask(&it).unwrap());
-            process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+            process.take_messages(&mut Inbox::default(), drop).unwrap();
             let answer = |process: &mut WorkerProcess, id, outcome| {
                 process.invocations.get_mut(&Slot::FIRST).unwrap().messages.pop_front();
                 process.reply(Slot::FIRST, id, &outcome).unwrap();
@@ -470,7 +472,7 @@ mod tests {
     fn any_other_answer_is_sent_at_once() {
         let (mut process, worker) = running();
         let id = worker.ask(&Ask::TxnBegin).unwrap();
-        process.take_messages(&mut Inbox::default(), &mut Vec::new()).unwrap();
+        process.take_messages(&mut Inbox::default(), drop).unwrap();
         process.invocations.get_mut(&Slot::FIRST).unwrap().messages.pop_front();
         process.reply(Slot::FIRST, id, &Outcome::Done).unwrap();
         assert_eq!(process.channel.unanswered(), 0);

@@ -38,6 +38,10 @@ impl Followers {
         has_room
     }
 
+    pub(super) const fn are_any(&self) -> bool {
+        !self.engines.is_empty()
+    }
+
     pub(super) fn remove(&mut self, lane: LaneId) {
         self.engines.retain(|follower| follower.lane != lane);
     }

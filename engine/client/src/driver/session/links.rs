@@ -127,6 +127,7 @@ impl Link {
     }
 
     /// Dials the peer. Without an address, this counts as a failure.
+    #[cold]
     pub(super) fn dial<T: Transport>(
         &mut self,
         core: &Core,
@@ -151,6 +152,7 @@ impl StorageLink {
     }
 
     /// The watermark that the node has written since the last call, with its epoch.
+    #[inline]
     pub(super) fn new_watermark(&mut self) -> Option<(Epoch, SeqNum)> {
         let place = self.watermarks.as_mut()?;
         let watermark = u64::from_le(place.memory.words().first()?.load(Ordering::Acquire));
@@ -173,6 +175,7 @@ impl<D: Directory> Session<D> {
     }
 
     /// Stores the addresses that the directory has found, and updates the links.
+    #[cold]
     pub(super) fn learn<T: Transport>(&mut self, addresses: Addresses, endpoint: &mut Endpoint<T>) {
         self.core.lane_version.set(self.core.lane_version.get().max(addresses.version));
         self.learn_sequencers(&addresses.sequencers, endpoint);
@@ -297,6 +300,7 @@ impl<D: Directory> Session<D> {
     }
 
     /// Handles a new lane. The peer's hello shows whether it is the node that was dialled.
+    #[cold]
     pub(super) fn up(&mut self, lane: LaneId, hello: &[u8], dialled: bool) {
         if !dialled {
             return self.follower_up(lane, hello);
@@ -334,6 +338,7 @@ impl<D: Directory> Session<D> {
     }
 
     /// Handles the end of a lane.
+    #[cold]
     pub(super) fn down(&mut self, lane: LaneId, reason: &DownReason) {
         self.followers.remove(lane);
         if self.source.is_on(lane) {

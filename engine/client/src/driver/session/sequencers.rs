@@ -8,8 +8,8 @@
 use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::NodeId;
 
-use super::Session;
 use super::links::Link;
+use super::{Session, earliest};
 use crate::core::{Core, SequencerLane};
 use crate::directory::Directory;
 use crate::requests::Peer;
@@ -61,10 +61,11 @@ impl Sequencers {
     }
 
     /// The next time at which there is something to do, even if nothing comes from the network.
+    #[inline]
     pub(super) fn wake_at_ns(&self) -> Option<u64> {
         let ask = self.active.is_none().then_some(self.ask_at_ns);
         let dials = self.links.iter().map(|sequencer| sequencer.link.retry_at_ns());
-        dials.chain([ask]).flatten().min()
+        earliest(dials.chain([ask]))
     }
 
     fn find(&mut self, lane: LaneId) -> Option<&mut SequencerLink> {

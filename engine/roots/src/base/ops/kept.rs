@@ -44,6 +44,16 @@ impl KeptResult {
             }
         }
     }
+
+    /// What is kept according to this answer, or else according to another one. Both have to arrive.
+    pub(super) fn or(self, other: Self) -> Self {
+        match self {
+            Self::Known(Ok(None)) => other,
+            Self::Known(_) | Self::Asked(_) => {
+                Self::Asked(Box::pin(async move { Ok(self.await?.or(other.await?)) }))
+            }
+        }
+    }
 }
 
 impl Future for KeptResult {

@@ -76,7 +76,8 @@ pub(super) fn report_loads(base: &Rc<Base>, switches: &Switches) {
     let task = async move {
         if !loads.is_empty() {
             let (tags, payload) = (vec![tag::loads()], loads::encode(&loads));
-            let append = Append { tags, conditions: Vec::new(), horizon: SeqNum::MAX, payload };
+            let append =
+                Append { tags, conditions: Vec::new(), horizon: SeqNum::MAX, payload, kind: None };
             ops.append(append).await?;
         }
         if let Some((object, rank)) = probe {
