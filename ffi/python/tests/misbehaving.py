@@ -46,6 +46,8 @@ class Server:
         # The connections before this one get no answers.
         self._answers_from = float("inf") if kind == "hanging" else 0
         self._together = threading.Barrier(AT_ONCE)
+        # A call with the input "held" is answered once this is set.
+        self.lets_go = threading.Event()
         if kind == "silent":
             _drop_packets(self._socket)
         if kind != "refusing":
@@ -57,6 +59,7 @@ class Server:
 
     def __exit__(self, *exception: object) -> None:
         self._together.abort()
+        self.lets_go.set()
         for each in [self._socket, *self._connections]:
             with each, contextlib.suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
@@ -112,6 +115,8 @@ class Server:
         self.calls.append((request.body, number))
         if "together" in request.body:
             self._together.wait()
+        elif "held" in request.body:
+            self.lets_go.wait()
         elif self._trouble == "answers late":
             time.sleep(LATE_S)
         head = f"200 OK\r\nhalfmoon-instance: {CASES['call']}\r\nhalfmoon-cursor: 9"

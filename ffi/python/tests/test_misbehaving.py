@@ -255,10 +255,11 @@ call("parent")
 def test_the_answer_to_a_cancelled_task_does_not_meet_the_next_call() -> None:
     async def calls(server: Server) -> None:
         async with hm.AsyncClient(server.address) as client:
-            waiting = asyncio.create_task(client.call("f", "together"))
+            waiting = asyncio.create_task(client.call("f", "held"))
             await asyncio.to_thread(conftest.until, lambda: server.calls)
             waiting.cancel()
             await asyncio.wait([waiting])
+            server.lets_go.set()
             assert await client.call("f", "next") == "next"
 
     with Server() as server:
