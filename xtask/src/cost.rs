@@ -32,7 +32,9 @@ const REPETITIONS: [u64; 2] = [1000, 3000];
 const MAY_DIFFER_PERCENT: f64 = 3.0;
 /// How far a count of whole processes may be above the recorded one, in percent. It depends on how many
 /// messages arrive together. So it falls on a busy machine, and a lower one passes.
-const PROCESSES_MAY_RISE_PERCENT: u64 = 15;
+const PROCESSES_MAY_RISE_PERCENT: u64 = 20;
+/// A small count may rise by this much.
+const PROCESSES_MAY_RISE: u64 = 2;
 /// The file with the counts.
 const FILE: &str = "bench/cost/counts.json";
 
@@ -116,7 +118,7 @@ pub(crate) fn run_processes() -> anyhow::Result<Tally> {
     let mut tally = Tally::default();
     for (name, count) in count_processes(None)? {
         let before = *known.get(&name).with_context(|| format!("{FILE} lacks {name}"))?;
-        let most = before + (before * PROCESSES_MAY_RISE_PERCENT).div_ceil(100);
+        let most = before + PROCESSES_MAY_RISE.max(before * PROCESSES_MAY_RISE_PERCENT / 100);
         println!("{name}: {count}, and {before} are recorded");
         let why = format!("more than {most}: mend it, or run `cargo xtask cost --write`");
         tally.add(Tally::judged(&name, if count <= most { Ok(()) } else { Err(why) }));

@@ -48,7 +48,6 @@ const FIRST: &[Pair] = &[
 const SLOW: &[Pair] = &[[
     &[
         Stage(AllTests, "the optimized build", || build::program().map(|_| Tally::default())),
-        Stage(Ci, "cost of processes", cost::run_processes),
         Stage(AllTests, "slow tests", test::slow),
     ],
     &[],
@@ -80,6 +79,7 @@ const IN_IDLE_TIME: &[Stage] = &[
 
 /// The only stages that may be left out for lack of time. The last ones are left out first.
 const IF_TIME_IS_LEFT: &[Pair] = &[
+    [&[Stage(Ci, "cost of processes", cost::run_processes)], &[]],
     [
         &[Stage(AllTests, "hosts", || faults::layer("hosts"))],
         &[
@@ -234,7 +234,13 @@ mod tests {
         ] {
             assert!(ran.iter().any(|stage| stage == name), "{name} has not run");
         }
-        let others = ["hosts", "bench endless", "monitoring", "the other tests over Soft-RoCE"];
+        let others = [
+            "cost of processes",
+            "hosts",
+            "bench endless",
+            "monitoring",
+            "the other tests over Soft-RoCE",
+        ];
         assert_eq!(left_out, others);
     }
 

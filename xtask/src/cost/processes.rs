@@ -1,13 +1,13 @@
 //! Counts what whole processes do for a lone keyed update: instructions, allocations and system calls.
 //!
-//! A cluster gets one call after the other, and is then left idle. Its work in that pause is periodic, and is
-//! subtracted for each thread.
+//! Only the threads count that a call passes through: the main threads, the gateway's, and those of the worker.
+//! The others work by the clock. A cluster gets one call after the other, and is then left idle. Its work in
+//! that pause is periodic, too, and is subtracted.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -21,8 +21,6 @@ const COUNTED_CALLS: u64 = 400;
 const OBJECTS: u64 = 100;
 /// How long the cluster is left idle.
 const IDLE_FOR: Duration = Duration::from_secs(4);
-/// A thread counts only if calls raise its work by at least this factor. Of others, only noise would be left.
-const RAISED_BY_MIN: f64 = 1.5;
 /// The functions that allocate: those of mimalloc in nodes, and those of the C library in a worker.
 const ALLOCATORS: [&str; 4] = ["mi_malloc_aligned", "mi_zalloc_aligned", "malloc", "calloc"];
 /// No thread polls, and no node that valgrind slows down is taken for dead.
@@ -33,12 +31,11 @@ const SETTINGS: [&str; 5] = [
     "HALFMOON_SUSPECT_MS=10000",
     "HALFMOON_SANDBOX=off",
 ];
+/// The most threads of a process that valgrind runs.
+const THREADS_MAX: u32 = 500;
 const ROLES: [&str; 4] = ["engine", "worker", "sequencer", "storage"];
 
-/// The work of each thread of one process, by some name of the thread.
-type Threads = BTreeMap<String, Work>;
-
-/// What a thread has done.
+/// What a process has done.
 #[derive(Clone, Copy, Default, PartialEq, Debug)]
 struct Work {
     /// Instructions or system calls.
@@ -120,31 +117,30 @@ fn count_instructions(
 
     let mut counts = Vec::new();
     for (index, (role, pid)) in processes.iter().enumerate() {
-        let busy = (read_dump(folder, *pid, 2)?, ended[index] - began[index]);
-        let idle = (read_dump(folder, *pid, 3)?, rested[index] - ended[index]);
-        counts.push((role.clone(), for_one_call(&busy, &idle)));
+        let busy = (read_dump(folder, role, *pid, 2)?, ended[index] - began[index]);
+        let idle = (read_dump(folder, role, *pid, 3)?, rested[index] - ended[index]);
+        counts.push((role.clone(), for_one_call(busy, idle)));
     }
     Ok(counts)
 }
 
-/// Reads the profiles of all threads in one dump of a process.
-fn read_dump(folder: &Path, pid: u32, number: u32) -> anyhow::Result<Threads> {
-    let (prefix, mut threads) = (format!("{pid}.{number}-"), Threads::new());
-    for entry in fs::read_dir(folder)? {
-        let path: PathBuf = entry?.path();
-        if let Some(thread) = path.file_name().and_then(|it| it.to_str()?.strip_prefix(&prefix)) {
-            threads.insert(thread.to_owned(), work_in(&fs::read_to_string(&path)?));
+/// Reads one dump of a process. Each thread has a profile of its own.
+fn read_dump(folder: &Path, role: &str, pid: u32, number: u32) -> anyhow::Result<Work> {
+    let path = |thread: u32| folder.join(format!("{pid}.{number}-{thread:02}"));
+    let mut profiles = fs::read_to_string(path(1)).context("callgrind has written no profile")?;
+    for profile in (2..=THREADS_MAX).filter_map(|thread| fs::read_to_string(path(thread)).ok()) {
+        if role == "worker" || profile.contains("halfmoon_gateway::connection") {
+            profiles.push_str(&profile);
         }
     }
-    ensure!(!threads.is_empty(), "callgrind has written no profile of process {pid}");
-    Ok(threads)
+    Ok(work_in(&profiles))
 }
 
-/// The work in a profile of callgrind.
-fn work_in(profile: &str) -> Work {
+/// The work in profiles of callgrind.
+fn work_in(profiles: &str) -> Work {
     let first_number = |text: &str| text.split(' ').next()?.parse().ok();
     let (mut work, mut callee) = (Work::default(), "");
-    for line in profile.lines() {
+    for line in profiles.lines() {
         if let Some(name) = line.strip_prefix("cfn=") {
             callee = name;
         } else if let Some(calls) = line.strip_prefix("calls=")
@@ -152,7 +148,7 @@ fn work_in(profile: &str) -> Work {
         {
             work.allocations += first_number(calls).unwrap_or(0.0);
         } else if let Some(total) = line.strip_prefix("totals: ") {
-            work.amount = first_number(total).unwrap_or(0.0);
+            work.amount += first_number(total).unwrap_or(0.0);
         }
     }
     work
@@ -180,16 +176,20 @@ fn count_system_calls(
 
     let (trace, mut counts) = (fs::read_to_string(output)?, Vec::new());
     for (role, pid) in processes_below(cluster.process())? {
-        let threads = threads_of(pid)?;
+        let mut threads = threads_of(pid)?;
+        threads.retain(|thread| {
+            let name = fs::read_to_string(format!("/proc/{pid}/task/{thread}/comm"));
+            role == "worker" || *thread == pid.to_string() || name.is_ok_and(|it| it == "gateway\n")
+        });
         let within = |from, to| (system_calls_in(&trace, &threads, from..to), to - from);
-        counts.push((role, for_one_call(&within(began, ended), &within(ended, rested))));
+        counts.push((role, for_one_call(within(began, ended), within(ended, rested))));
     }
     Ok(counts)
 }
 
 /// The system calls that these threads have begun at these times since 1970.
-fn system_calls_in(trace: &str, threads: &[String], times: std::ops::Range<Duration>) -> Threads {
-    let mut counts = Threads::new();
+fn system_calls_in(trace: &str, threads: &[String], times: std::ops::Range<Duration>) -> Work {
+    let mut work = Work::default();
     for line in trace.lines() {
         let mut words = line.split_whitespace();
         if let (Some(thread), Some(time), Some(call)) = (words.next(), words.next(), words.next())
@@ -197,27 +197,20 @@ fn system_calls_in(trace: &str, threads: &[String], times: std::ops::Range<Durat
             && threads.iter().any(|known| known == thread)
             && time.parse().is_ok_and(|time| times.contains(&Duration::from_secs_f64(time)))
         {
-            counts.entry(thread.to_owned()).or_default().amount += 1.0;
+            work.amount += 1.0;
         }
     }
-    counts
+    work
 }
 
 /// The work of a process for one call, from that in a time with calls and in a time without.
-fn for_one_call(
-    (busy, busy_for): &(Threads, Duration),
-    (idle, idle_for): &(Threads, Duration),
-) -> Work {
-    let (scale, mut sum) = (busy_for.div_duration_f64(*idle_for), Work::default());
-    for (thread, work) in busy {
-        let periodic = idle.get(thread).copied().unwrap_or_default();
-        if work.amount >= RAISED_BY_MIN * scale * periodic.amount {
-            sum.amount += (work.amount - scale * periodic.amount) / COUNTED_CALLS as f64;
-            sum.allocations +=
-                (work.allocations - scale * periodic.allocations) / COUNTED_CALLS as f64;
-        }
+fn for_one_call((busy, busy_for): (Work, Duration), (idle, idle_for): (Work, Duration)) -> Work {
+    let scale = busy_for.div_duration_f64(idle_for);
+    let of_one = |busy: f64, idle: f64| (busy - scale * idle) / COUNTED_CALLS as f64;
+    Work {
+        amount: of_one(busy.amount, idle.amount),
+        allocations: of_one(busy.allocations, idle.allocations),
     }
-    sum
 }
 
 /// The role and the id of each process that a process has started, and of those that they have started.
@@ -289,13 +282,9 @@ mod tests {
 
     #[test]
     fn periodic_work_is_left_out() {
-        let threads = |amounts: [f64; 2]| -> Threads {
-            let work = |amount| Work { amount, allocations: amount / 10.0 };
-            ["main", "chores"].map(str::to_owned).into_iter().zip(amounts.map(work)).collect()
-        };
-        let busy = (threads([40_600.0, 1100.0]), Duration::from_secs(2));
-        let idle = (threads([300.0, 500.0]), Duration::from_secs(1));
-        assert_eq!(for_one_call(&busy, &idle), Work { amount: 100.0, allocations: 10.0 });
+        let busy = (Work { amount: 40_600.0, allocations: 4060.0 }, Duration::from_secs(2));
+        let idle = (Work { amount: 300.0, allocations: 30.0 }, Duration::from_secs(1));
+        assert_eq!(for_one_call(busy, idle), Work { amount: 100.0, allocations: 10.0 });
     }
 
     #[test]
@@ -310,7 +299,7 @@ mod tests {
         let trace = "7  9.5 read(0x3) = 0\n7  10.1 futex(0x1 <unfinished ...>\n8  10.2 write(0x4) = 0\n\
                      7  10.3 <... futex resumed>) = 0\n7  10.4 --- SIGCHLD {si_pid=9} ---\n";
         let times = Duration::from_secs(10)..Duration::from_secs(11);
-        let counts = system_calls_in(trace, &["7".to_owned()], times);
-        assert_eq!(Vec::from_iter(counts.into_values()), [Work { amount: 1.0, allocations: 0.0 }]);
+        let work = system_calls_in(trace, &["7".to_owned()], times);
+        assert_eq!(work, Work { amount: 1.0, allocations: 0.0 });
     }
 }
