@@ -104,7 +104,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-/// Compares the counts of whole processes with the recorded ones. The cluster needs its share of the processors.
+/// Compares the counts of whole processes with the recorded ones. The cluster must not be starved.
 pub(crate) fn run_processes() -> anyhow::Result<Tally> {
     const NAME: &str = "cost of processes";
     if let Some(missing) = ["valgrind", "strace"].into_iter().find(|program| !has(program)) {

@@ -64,7 +64,7 @@ pub struct Sleep {
 }
 
 pin_project! {
-    /// The future of [`Executor::timeout_at`]. An `async fn` would take twice the room of `future`, and copy it.
+    /// The future of [`Executor::timeout_at`]. An `async fn` would copy `future`, and hold it twice.
     struct Timeout<F> {
         sleep: Sleep,
         #[pin]

@@ -21,7 +21,7 @@ pub enum Op {
     Readable(Arc<OwnedFd>),
     /// Completes when the descriptor can be written (or has failed).
     Writable(Arc<OwnedFd>),
-    /// Completes when a non-blocking eventfd was written to, and resets it. It may also complete without that.
+    /// Completes when a non-blocking eventfd was written to, and resets it. It may complete early.
     Event {
         /// The eventfd.
         event: Arc<OwnedFd>,

@@ -1,6 +1,6 @@
 //! Counts what whole processes do for a lone keyed update: instructions, allocations and system calls.
 //!
-//! Only the threads count that a call passes through: the main threads, the gateway's, and those of the worker.
+//! Only the threads count that a call passes through: the main threads, the gateway's, and the worker's.
 //! The others work by the clock. A cluster gets one call after the other, and is then left idle. Its work in
 //! that pause is periodic, too, and is subtracted.
 
