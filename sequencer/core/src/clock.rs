@@ -181,12 +181,11 @@ impl LogClock {
         self.kept_ns(now.mono_ns).is_some() || now.mono_ns - since_ns >= wait_ns
     }
 
-    /// The time of the opening record, after a record with the timestamp `last_ns` (T4). That is 0 in a new
-    /// cluster (T5).
-    pub fn open(&mut self, now: Now, last_ns: u64) -> u64 {
+    /// The time of the opening record, after a record with the timestamp `last_ns` (T4, T5).
+    pub fn open(&mut self, now: Now, is_log_empty: bool, last_ns: u64) -> u64 {
         let mono_ns = now.mono_ns;
         let clocks = self.readings(now).into_iter().map(|reading| reading.earliest_ns(mono_ns));
-        let is_new = last_ns == 0 && !broken!(NewClusterBeginsEarly);
+        let is_new = is_log_empty && !broken!(NewClusterBeginsEarly);
         let clock_ns = if is_new { clocks.max() } else { clocks.min() };
         let safest_ns = self.kept_ns(mono_ns).or(clock_ns).unwrap_or(0).max(last_ns);
         let wall_ns = if broken!(OpensByOwnClock) { now.wall_ns } else { safest_ns };

@@ -63,7 +63,9 @@ impl Cluster {
     /// Opens the epoch a day after the last record, if it may. Returns the error of its time.
     fn open(&mut self) -> Option<i64> {
         let now = self.now();
-        self.clock.may_open(now, false).then(|| self.clock.open(now, BEGIN_NS - DAY as u64))?;
+        self.clock
+            .may_open(now, false)
+            .then(|| self.clock.open(now, false, BEGIN_NS - DAY as u64))?;
         self.error_ns()
     }
 }
@@ -205,7 +207,7 @@ fn a_late_member_shortens_no_key_of_a_new_cluster() {
     for error_ns in [-2 * DAY, 2 * DAY] {
         let mut cluster = Cluster::new(&[error_ns, 0, 0], error_ns);
         assert_eq!(cluster.read(&[0, 1], 0, 0), Agreement::Missing);
-        let begun_ns = cluster.clock.open(cluster.now(), 0);
+        let begun_ns = cluster.clock.open(cluster.now(), true, 0);
         assert_eq!(cluster.read_all(), Agreement::Found);
         assert!(cluster.clock.time_ns(cluster.mono_ns) <= Some(begun_ns));
     }

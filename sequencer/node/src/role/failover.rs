@@ -91,11 +91,12 @@ impl Core {
         self.read_log(now);
         let is_too_early = self.opens_at_ns(now).is_none_or(|at_ns| at_ns > now.mono_ns);
         let Stage::Recovering(recovery) = &mut self.stage else { return };
-        if is_too_early || !self.clocks.log.may_open(now, recovery.epoch_count() == Some(0)) {
+        let (clock, is_log_empty) = (&mut self.clocks.log, recovery.epoch_count() == Some(0));
+        if is_too_early || !clock.may_open(now, is_log_empty) {
             return;
         }
 
-        if let Some(recovered) = recovery.open(|last_ns| self.clocks.log.open(now, last_ns)) {
+        if let Some(recovered) = recovery.open(|last_ns| clock.open(now, is_log_empty, last_ns)) {
             (self.pending_read, self.opens_at_ns) = (None, None);
             self.open(now, recovered);
         }
