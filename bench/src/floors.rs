@@ -58,16 +58,22 @@ pub fn floors(
     };
 
     let delays = halfmoon_tcp::floor::one_way_delays(MEASUREMENTS, interval, options, sockets)?;
-    let flushes = halfmoon_reactor::floor::durable_writes(
-        directory,
-        WRITERS,
-        MEASUREMENTS,
-        interval,
-        options,
-    )?;
+    let flushes = flushes(directory, MEASUREMENTS, interval, settings)?;
+    Ok(Floors { d_us: median_us(delays), f_us: median_us(flushes) })
+}
+
+/// The times of so many bare flushes, each until a quorum of the writers has finished.
+pub(crate) fn flushes(
+    directory: &Path,
+    count: usize,
+    interval: Duration,
+    settings: &NodeSettings,
+) -> std::io::Result<Vec<Duration>> {
+    let options = Options { polling: settings.polling.polling(), ..Options::default() };
+    let all =
+        halfmoon_reactor::floor::durable_writes(directory, WRITERS, count, interval, options)?;
     // Each measurement has the times of all writers, the fastest first.
-    let of_second_writer = flushes.into_iter().filter_map(|times| times.get(1).copied()).collect();
-    Ok(Floors { d_us: median_us(delays), f_us: median_us(of_second_writer) })
+    Ok(all.into_iter().filter_map(|times| times.get(1).copied()).collect())
 }
 
 fn median_us(samples: Vec<Duration>) -> f64 {

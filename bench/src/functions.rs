@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::apps::work::{Deployed, VALUE_COUNT, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::{Protocol, fresh_seed};
-use crate::load::{Calls, closed_loop};
+use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution};
@@ -216,6 +216,11 @@ impl Caller {
             self.call(u64::from(round) << 48 | u64::from(client) << 32 | number)
         };
         closed_loop(clients, lasting, call).await
+    }
+
+    /// Starts calls on a schedule.
+    pub(crate) async fn load_on(self, schedule: Schedule, round: u32) -> Calls {
+        open_loop(schedule, move |number| self.call(u64::from(round) << 48 | number)).await
     }
 
     fn call(&self, call_id: u64) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {

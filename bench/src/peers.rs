@@ -5,12 +5,12 @@
 mod by_hand;
 mod command;
 pub(crate) mod connection;
+mod figures;
 mod quiet;
 mod ranges;
 mod restate;
 pub(crate) mod server;
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,20 +24,19 @@ use tokio::runtime::Runtime;
 use tokio::sync::Mutex;
 
 use crate::apps::work::{BOOK_BYTES, Deployed, Values};
-use crate::benchmark::{Figures, Name};
+use crate::benchmark::Name;
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
-use crate::floors::floors;
+use crate::floors::{floors, flushes};
 use crate::functions::{Caller, Keys, Work};
-use crate::load::{Calls, closed_loop};
+use crate::load::{Arrivals, Calls, Schedule, closed_loop};
 use crate::log_client::LogClient;
 use crate::random::random_from;
-use crate::report::page::{Table, digits};
-use crate::report::plot::{Axis, Bar, Bars, Line, Plot, Point, Width};
-use crate::rounds::{self, COLUMNS, Interval, Repeats, Rounds, remarks};
+use crate::rounds::{self, Repeats, Rounds};
 pub use command::Arguments;
 pub(crate) use command::{results, run};
 use connection::Connection;
+pub use figures::Measured;
 use server::Server;
 
 /// The names of the benchmark.
@@ -45,8 +44,12 @@ pub const NAME: Name = Name { command: "peers", title: "Compared with other syst
 /// The name of this system in the figures.
 const HALFMOON: &str = "Halfmoon";
 /// An extra load of many small records. Only Halfmoon gets it.
-const SMALL_RECORDS: Kind =
-    Kind { work: Request::Append { bytes: 256 }, clients: 128, system: HALFMOON };
+const SMALL_RECORDS: Kind = Kind {
+    work: Request::Append { bytes: 256 },
+    clients: 128,
+    offered_per_s: None,
+    system: HALFMOON,
+};
 
 /// The kinds of calls. Each call has an idempotency key, so both systems keep its result durably.
 const WORK: [Work; 5] = [
@@ -76,6 +79,10 @@ const RANGE: Work =
 
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
+/// The most calls that are under way at once on a schedule. `PostgreSQL` has a process for each.
+const SCHEDULED_CLIENTS: u32 = 64;
+/// The number of bare flushes in each round.
+const BARE_FLUSHES: usize = 2000;
 
 /// Options of the benchmark.
 #[derive(Clone, Debug, clap::Args)]
@@ -101,6 +108,10 @@ pub struct Options {
     #[arg(long, value_delimiter = ',', default_values_t = [100, 2200, 16_384],
         value_parser = clap::value_parser!(u32).range(1..=1 << 20))]
     pub value_bytes: Vec<u32>,
+
+    /// Also start this many keyed updates a second, at random times; may be given several times.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    pub rate: Vec<u32>,
 
     /// How often and for how long loads are measured.
     #[command(flatten)]
@@ -136,36 +147,17 @@ pub enum Subject {
     Ranges,
 }
 
-/// The results: one for each kind of work, each number of clients and each system.
-#[derive(Debug, Default, Serialize)]
-pub struct Measured {
-    /// All loads.
-    pub loads: Vec<Load>,
-    /// The least time that an append can take on this machine, in ms. See [`crate::floors`].
-    pub floor_ms: Option<f64>,
-    /// Systems that were not measured, and why.
-    pub missing: Vec<String>,
-    /// The language of Restate's handlers, if it was measured.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub restate_handlers: Option<&'static str>,
-    /// Whether a load may have begun while another system was still at work.
-    #[serde(skip)]
-    was_busy: bool,
-    #[serde(skip)]
-    latencies: Vec<Interval>,
-}
-
-/// The results for one load.
-type Load = rounds::Load<Kind>;
-
-/// How a load differs from the others. Each client sends its next request when it has the answer to the last
-/// one.
+/// How a load differs from the others.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Kind {
     /// What each request does.
     work: Request,
     /// The number of clients at once.
     clients: u32,
+    /// The requests that start in a second. `None`: each client sends its next request when it has the answer
+    /// to the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offered_per_s: Option<u32>,
     /// The name of the system.
     system: &'static str,
 }
@@ -239,19 +231,39 @@ impl Options {
         (has_peer || self.peer.is_empty()) && self.only.is_none_or(|only| only == subject)
     }
 
-    /// Lists the loads: one for each request, each number of clients and each system. Halfmoon comes before
-    /// the other systems.
+    /// Lists the loads: one for each request, each number of clients or rate, and each system. Halfmoon
+    /// comes before the other systems.
     fn loads(&self, requests: &[Request], servers: &Servers) -> Vec<Kind> {
         let mut loads = Vec::new();
         for work in requests.iter().copied() {
-            for clients in self.clients.iter().copied() {
-                loads.push(Kind { work, clients, system: HALFMOON });
+            let rates = self.rate.iter().filter(|_| matches!(work, Request::Update { .. }));
+            let in_turn = self.clients.iter().map(|clients| (*clients, None));
+            let scheduled = rates.map(|rate| (SCHEDULED_CLIENTS, Some(*rate)));
+            for (clients, offered_per_s) in in_turn.chain(scheduled) {
+                let own = Kind { work, clients, offered_per_s, system: HALFMOON };
+                loads.push(own);
                 for servers in servers.running.chunk_by(|one, next| one.peer == next.peer) {
-                    loads.push(Kind { work, clients, system: servers[0].peer.name() });
+                    loads.push(Kind { system: servers[0].peer.name(), ..own });
                 }
             }
         }
         loads
+    }
+}
+
+impl Kind {
+    /// The schedule of one round, if the load has one.
+    fn schedule(self, lasting: Duration) -> Option<Schedule> {
+        let even = Schedule::round(lasting, self.offered_per_s?.into());
+        Some(Schedule { arrivals: Arrivals::Poisson, in_flight_max: self.clients as usize, ..even })
+    }
+
+    /// How many requests there are, in words.
+    fn amount(self) -> String {
+        match self.offered_per_s {
+            Some(rate) => format!("{rate} a second"),
+            None => format!("{} at once", self.clients),
+        }
     }
 }
 
@@ -283,21 +295,16 @@ pub fn appends(
 ) -> anyhow::Result<Measured> {
     let runtime = runtime()?;
     std::fs::create_dir_all(directory)?;
-    let floors_before = floors(directory, Duration::ZERO, settings)?;
     let servers = Servers::start(options, Subject::Records, &runtime, directory, say)?;
 
     let mut loads = options.loads(&[Request::Append { bytes: options.size }], &servers);
     loads.push(SMALL_RECORDS);
-    let mut measured = measure(options, settings, loads, servers, &runtime, say, |load, round| {
+    measure(options, (settings, directory), loads, servers, &runtime, say, |load, round| {
         let Request::Append { bytes } = load.work else {
             anyhow::bail!("the benchmark of appends cannot call functions")
         };
         log.peak(load.clients as usize, bytes as usize, round.lasting)
-    })?;
-
-    let floors = floors_before.between(floors(directory, Duration::ZERO, settings)?);
-    measured.floor_ms = Some(floors.append_us() / 1e3);
-    Ok(measured)
+    })
 }
 
 /// Measures calls of functions. The other arguments mean the same as for [`appends`].
@@ -325,25 +332,19 @@ pub fn calls(
     };
     let loads = options.loads(&requests, &servers);
 
-    let floors_before = floors(directory, Duration::ZERO, settings)?;
-    let mut measured = measure(options, settings, loads, servers, &runtime, say, |load, round| {
+    measure(options, (settings, directory), loads, servers, &runtime, say, |load, round| {
         let (work, bytes) = match load.work {
             Request::Call(work) => (work, 0),
             Request::Update { bytes } => (SIZED_UPDATE, bytes),
             Request::Range => (RANGE, 0),
             Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
-        let calls = Caller::new(&deployed, work, Keys::With, bytes.into()).load(
-            load.clients,
-            round.lasting,
-            round.number,
-        );
-        Ok(runtime.block_on(calls))
-    })?;
-
-    let floors = floors_before.between(floors(directory, Duration::ZERO, settings)?);
-    measured.floor_ms = Some(floors.append_us() / 1e3);
-    Ok(measured)
+        let caller = Caller::new(&deployed, work, Keys::With, bytes.into());
+        Ok(match load.schedule(round.lasting) {
+            Some(schedule) => runtime.block_on(caller.load_on(schedule, round.number)),
+            None => runtime.block_on(caller.load(load.clients, round.lasting, round.number)),
+        })
+    })
 }
 
 fn runtime() -> anyhow::Result<Runtime> {
@@ -399,10 +400,11 @@ impl Servers {
     }
 }
 
-/// Measures all loads in turn, in several rounds. `load_halfmoon` runs a load on Halfmoon.
+/// Measures all loads in turn, in several rounds, and the floors of the disk that has `directory`.
+/// `load_halfmoon` runs a load on Halfmoon.
 fn measure(
     options: &Options,
-    settings: &NodeSettings,
+    (settings, directory): (&NodeSettings, &Path),
     loads: Vec<Kind>,
     servers: Servers,
     runtime: &Runtime,
@@ -412,18 +414,21 @@ fn measure(
     let Servers { running, missing } = servers;
     let mut all = Vec::new();
     for kind in loads {
-        let Kind { work, clients, system } = kind;
-        all.push(Rounds::new(kind, format!("{system}, {}, {clients} at once", work.name())));
+        let name = format!("{}, {}, {}", kind.system, kind.work.name(), kind.amount());
+        all.push(Rounds::new(kind, name));
     }
+    let floors_before = floors(directory, Duration::ZERO, settings)?;
+    let mut bare_flushes = Rounds::new((), "bare flush".to_owned());
 
     let (keep, mut was_busy) = (Duration::from_secs(settings.keep_results_s.into()), false);
     for number in 0..=options.repeats.rounds {
         let lasting = if number == 0 { WARM_UP } else { options.repeats.lasting() };
         let round = Round { number, lasting };
+        let mut wait_for_quiet = || {
+            was_busy = was_busy || number > 0 && !running.is_empty() && !quiet::wait();
+        };
         for rounds in &mut all {
-            if number > 0 && !running.is_empty() && !was_busy {
-                was_busy = !quiet::wait();
-            }
+            wait_for_quiet();
             let load = rounds.kind;
             let calls = match running.iter().find(|server| server.peer.name() == load.system) {
                 None => load_halfmoon(load, round)?,
@@ -436,6 +441,8 @@ fn measure(
             }
         }
         if number > 0 {
+            wait_for_quiet();
+            bare_flushes.add(flush_in_turn(directory, settings)?);
             say(format!("round {number} of {}", options.repeats.rounds));
         }
     }
@@ -443,7 +450,19 @@ fn measure(
     let rounds::Measured { loads, latencies } = rounds::Measured::new(&all);
     let has_restate = running.iter().any(|server| server.peer == Peer::Restate);
     let restate_handlers = has_restate.then(restate::language);
-    Ok(Measured { loads, floor_ms: None, missing, restate_handlers, was_busy, latencies })
+    let floors = floors_before.between(floors(directory, Duration::ZERO, settings)?);
+    let (floor_ms, bare_flush) = (Some(floors.append_us() / 1e3), Some(bare_flushes.overall()));
+    Ok(Measured { loads, floor_ms, bare_flush, missing, restate_handlers, was_busy, latencies })
+}
+
+/// Makes one bare flush after the other, as a load.
+fn flush_in_turn(directory: &Path, settings: &NodeSettings) -> anyhow::Result<Calls> {
+    let mut calls = Calls::new();
+    for time in flushes(directory, BARE_FLUSHES, Duration::ZERO, settings)? {
+        calls.note(time, Ok(()));
+        calls.elapsed += time;
+    }
+    Ok(calls)
 }
 
 /// Runs a load on another system. Each client has a connection of its own.
@@ -455,9 +474,9 @@ async fn load_other(
 ) -> anyhow::Result<Calls> {
     match load.work {
         Request::Update { bytes } => {
-            return by_hand::load(server, bytes, load.clients, lasting, keep).await;
+            return by_hand::load(server, bytes, (load, lasting), keep).await;
         }
-        Request::Range => return ranges::load(server, load.clients, lasting, keep).await,
+        Request::Range => return ranges::load(server, load, lasting, keep).await,
         Request::Append { .. } | Request::Call(_) => {}
     }
 
@@ -482,242 +501,4 @@ async fn load_other(
         }
     };
     Ok(closed_loop(load.clients, lasting, request).await)
-}
-
-impl Measured {
-    /// Adds the results for another subject.
-    #[must_use]
-    pub fn and(mut self, other: Self) -> Self {
-        self.loads.extend(other.loads);
-        self.floor_ms = self.floor_ms.or(other.floor_ms);
-        self.missing.retain(|line| !other.missing.contains(line));
-        self.missing.extend(other.missing);
-        self.restate_handlers = self.restate_handlers.or(other.restate_handlers);
-        self.was_busy |= other.was_busy;
-        self.latencies.extend(other.latencies);
-        self
-    }
-
-    /// The floor of a load with one client: the least time in ms that the appends of a request can take on
-    /// this machine.
-    fn floor_of(&self, load: Kind) -> Option<f64> {
-        let appends = match load.work {
-            Request::Append { .. } | Request::Update { .. } | Request::Range => 1,
-            Request::Call(work) => work.appends,
-        };
-        self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
-    }
-
-    /// Groups the loads that are compared with each other. The loads in a group differ only in the system.
-    fn compared(&self) -> impl Iterator<Item = &[Load]> {
-        self.loads.chunk_by(|one, next| {
-            one.kind.clients == next.kind.clients && one.kind.work.name() == next.kind.work.name()
-        })
-    }
-
-    /// Plots one load on all systems: latencies if there is one client, and rates otherwise.
-    fn plot(&self, loads: &[Load]) -> String {
-        let Kind { work, clients, .. } = loads[0].kind;
-        let mut bars = Vec::new();
-        for load @ Load { kind, .. } in loads {
-            let (value, range) = figure_of(load);
-            let is_highlighted = kind.system == HALFMOON;
-            bars.push(Bar { name: kind.system.to_owned(), value, range, is_highlighted });
-        }
-        if let Some(floor_ms) = self.floor_of(loads[0].kind) {
-            let range = [floor_ms; 2];
-            bars.push(Bar {
-                name: "floor".to_owned(),
-                value: floor_ms,
-                range,
-                is_highlighted: false,
-            });
-        }
-
-        let title = match clients {
-            1 => format!("{}, one at a time, in ms", work.name()),
-            _ => format!("{}, {clients} at once, per second", work.name()),
-        };
-        Bars { title: &title, bars, extends_to: 0.0 }.svg()
-    }
-
-    /// Plots the keyed updates of this many clients over their size.
-    fn plot_sizes(&self, clients: u32) -> String {
-        let mut lines = Vec::new();
-        for system in [HALFMOON, Peer::Postgres.name()] {
-            let point = |load: &Load| {
-                let Request::Update { bytes } = load.kind.work else { return None };
-                let (y, range) = figure_of(load);
-                let is_wanted = (load.kind.system, load.kind.clients) == (system, clients);
-                is_wanted.then_some(Point { x: bytes.into(), y, range })
-            };
-            let points: Vec<_> = self.loads.iter().filter_map(point).collect();
-            lines.extend((!points.is_empty()).then(|| Line::new(system, points)));
-        }
-
-        let title = &format!("Keyed updates, {clients} at once");
-        let y = Axis {
-            name: if clients == 1 { "median, ms" } else { "per second" },
-            ..Axis::default()
-        };
-        Plot { title, x: Axis::logarithmic("bytes of the value"), y, lines, width: Width::Half }
-            .svg()
-    }
-
-    fn updates(&self) -> impl Iterator<Item = Kind> {
-        self.loads
-            .iter()
-            .map(|load| load.kind)
-            .filter(|kind| matches!(kind.work, Request::Update { .. }))
-    }
-}
-
-/// The latency of a load with one client, or else its rate, each with its range.
-const fn figure_of(Load { kind, overall }: &Load) -> (f64, [f64; 2]) {
-    match kind.clients {
-        1 => (overall.p50_ms, overall.p50_range_ms),
-        _ => (overall.rate_per_s, overall.rate_range_per_s),
-    }
-}
-
-/// Compares Halfmoon with the best other system: by latency if there is one client, and by rate otherwise.
-fn compare_with_best(loads: &[Load]) -> Option<String> {
-    let (own, others) = loads.split_first()?;
-    let (work, clients) = (own.kind.work.name(), own.kind.clients);
-    let own = &own.overall;
-
-    let by_rate =
-        |one: &&Load, other: &&Load| one.overall.rate_per_s.total_cmp(&other.overall.rate_per_s);
-    let Some(best) = others.iter().max_by(by_rate) else {
-        return Some(format!("{work}, {clients} at once: {} a second.", digits(own.rate_per_s)));
-    };
-    let (system, best) = (best.kind.system, &best.overall);
-
-    let (figures, times_as_fast) = if clients == 1 {
-        let (own_ms, best_ms) = (digits(own.p50_ms), digits(best.p50_ms));
-        let figures = format!("one at a time: Halfmoon {own_ms} ms, {system} {best_ms} ms");
-        (figures, best.p50_ms / own.p50_ms)
-    } else {
-        let (own_rate, best_rate) = (digits(own.rate_per_s), digits(best.rate_per_s));
-        let figures =
-            format!("{clients} at once, per second: Halfmoon {own_rate}, {system} {best_rate}");
-        (figures, own.rate_per_s / best.rate_per_s)
-    };
-
-    let verdict = if times_as_fast < 1.0 {
-        format!("{system} is {} times as fast", digits(1.0 / times_as_fast))
-    } else {
-        format!("Halfmoon is {} times as fast", digits(times_as_fast))
-    };
-    Some(format!("{work}, {figures}. {verdict}."))
-}
-
-impl Figures for Measured {
-    fn table(&self) -> Table {
-        let row = |load: &Load| {
-            let Kind { work, clients, system } = load.kind;
-            let keys = [work.name(), clients.to_string(), system.to_owned()];
-            keys.into_iter().chain(load.overall.cells()).collect()
-        };
-        let rows = self.loads.iter().map(row).collect();
-        Table::new(&["work", "clients", "system"], &COLUMNS, rows)
-            .with_rounds(self.loads.iter().map(|load| &load.overall))
-    }
-
-    fn plots(&self) -> String {
-        let mut plots = String::new();
-        for loads in self.compared() {
-            // There is nothing to compare if only Halfmoon got the load.
-            if loads.len() > 1 && !matches!(loads[0].kind.work, Request::Update { .. }) {
-                plots += &self.plot(loads);
-            }
-        }
-        for clients in self.updates().map(|kind| kind.clients).collect::<BTreeSet<_>>() {
-            plots += &self.plot_sizes(clients);
-        }
-        plots
-    }
-
-    fn summary(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.compared().filter_map(compare_with_best).collect();
-        if let Some(floor_ms) = self.floor_ms {
-            lines.push(format!(
-                "Halfmoon keeps three copies of each record, and a system without standbys one. The floor \
-                 is the least that an append with three copies can take here: three delays and one flush, \
-                 {} ms.",
-                digits(floor_ms)
-            ));
-        }
-
-        for Load { kind, overall } in &self.loads {
-            if kind.system == HALFMOON
-                && matches!(kind.work, Request::Call(_))
-                && let Some(floor_ms) = self.floor_of(*kind)
-            {
-                lines.push(format!(
-                    "{}, one at a time, takes {} times the floor of its appends, {} ms.",
-                    kind.work.name(),
-                    digits(overall.p50_ms / floor_ms),
-                    digits(floor_ms)
-                ));
-            }
-        }
-
-        lines.extend(self.restate_handlers.map(|language| {
-            format!(
-                "Each call has an idempotency key. Halfmoon's functions are async Rust, and Restate's \
-                 handlers run in {language}."
-            )
-        }));
-        let has_standbys = self.updates().any(|kind| kind.system != HALFMOON);
-        lines.extend(has_standbys.then(|| by_hand::METHOD.to_owned()));
-        let has_ranges = self.loads.iter().any(|load| matches!(load.kind.work, Request::Range));
-        lines.extend(has_ranges.then(|| ranges::METHOD.to_owned()));
-        lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
-        lines.extend(self.missing.iter().cloned());
-        lines.extend(remarks(self.loads.iter().map(|load| &load.overall)));
-        lines
-    }
-
-    fn latencies(&self) -> &[Interval] {
-        &self.latencies
-    }
-
-    fn failed(&self) -> u64 {
-        self.loads.iter().map(|load| load.overall.failed).sum()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::rounds::Overall;
-
-    fn load(work: Request, clients: u32, p50_ms: f64) -> Load {
-        let overall = Overall {
-            rate_per_s: 1.0,
-            rate_range_per_s: [1.0; 2],
-            p50_ms,
-            p50_range_ms: [p50_ms; 2],
-            p99_ms: p50_ms,
-            calls: 1,
-            ..Overall::default()
-        };
-        Load { kind: Kind { work, clients, system: HALFMOON }, overall }
-    }
-
-    #[test]
-    fn the_floor_of_a_call_is_that_of_its_appends() {
-        let [_, update, ten_steps, ..] = WORK.map(Request::Call);
-        let loads = vec![
-            load(Request::Append { bytes: 1024 }, 1, 0.4),
-            load(update, 1, 0.7),
-            load(ten_steps, 1, 5.0),
-            load(ten_steps, 64, 9.0),
-        ];
-        let measured = Measured { loads, floor_ms: Some(0.25), ..Measured::default() };
-        let floors: Vec<_> =
-            measured.loads.iter().map(|load| measured.floor_of(load.kind)).collect();
-        assert_eq!(floors, [Some(0.25), Some(0.25), Some(2.75), None]);
-    }
 }

@@ -304,3 +304,30 @@ fn the_benchmark_compares_a_step_with_its_parts_and_the_protocols_on_an_external
         text(&output.stdout).contains("With 50 % reads, the better of Halfmoon's two protocols")
     );
 }
+
+#[test]
+fn the_benchmark_compares_updates_on_a_schedule() {
+    let Some(_) = server::installed("initdb", "postgresql") else { return };
+    let directory = tempfile::tempdir().unwrap();
+    fs::set_permissions(directory.path(), Permissions::from_mode(0o755)).unwrap();
+    let mut bench = Command::new(*HALFMOON);
+    bench.args([
+        "bench",
+        "peers",
+        "--only=updates",
+        "--value-bytes=100",
+        "--clients=1",
+        "--rate=20",
+    ]);
+    bench.args(["--rounds=1", "--seconds=1", "--json"]).current_dir(directory.path());
+    let output = bench.output().unwrap();
+    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
+
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let figures = &report["benchmarks"][0]["figures"];
+    let loads = figures["loads"].as_array().unwrap().iter();
+    let scheduled =
+        loads.filter(|it| it["offered_per_s"] == 20 && it["calls"].as_u64() >= Some(20));
+    assert_eq!(Vec::from_iter(scheduled.map(|it| &it["system"])), ["Halfmoon", "PostgreSQL"]);
+    assert_eq!(figures["bare_flush"]["calls"], 2000);
+}

@@ -7,17 +7,20 @@
 
 use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use anyhow::Context as _;
+use halfmoon_api::http::Stopwatch;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls};
 
+use super::Kind;
 use super::connection::Address;
 use super::server::Server;
 use crate::apps::work::VALUE_COUNT;
 use crate::demo::fresh_seed;
-use crate::load::{Calls, closed_loop};
+use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::random::random_from;
 
 /// What the report says of this comparison.
@@ -67,12 +70,11 @@ pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec
     tokio::time::timeout(STANDBYS_WITHIN, both_count).await?
 }
 
-/// Runs clients that each make one update after the other. Their keys are kept for `keep`.
+/// Runs a load of updates. Their keys are kept for `keep`.
 pub(super) async fn load(
     primary: &Server,
     bytes: u32,
-    clients: u32,
-    lasting: Duration,
+    load: (Kind, Duration),
     keep: Duration,
 ) -> anyhow::Result<Calls> {
     let update = format!(
@@ -82,7 +84,7 @@ pub(super) async fn load(
         bytes % 32
     );
     let key = |seed| [1 + random_from(seed) % VALUE_COUNT];
-    keyed_load(primary, &update, key, (clients, lasting), keep).await
+    keyed_load(primary, &update, key, load, keep).await
 }
 
 /// Runs clients that each note a key as `call`, and send `statement` with it. That has to change one row.
@@ -90,7 +92,7 @@ pub(super) async fn keyed_load<const PARAMETERS: usize>(
     primary: &Server,
     statement: &str,
     parameters_of_seed: fn(u64) -> [u64; PARAMETERS],
-    (clients, lasting): (u32, Duration),
+    (load, lasting): (Kind, Duration),
     keep: Duration,
 ) -> anyhow::Result<Calls> {
     let update = format!(
@@ -98,7 +100,7 @@ pub(super) async fn keyed_load<const PARAMETERS: usize>(
          {statement}"
     );
     let mut connections = Vec::new();
-    for _ in 0..clients {
+    for _ in 0..load.clients {
         let client = connect(primary).await?;
         connections.push((client.prepare(&update).await?, client));
     }
@@ -116,14 +118,42 @@ pub(super) async fn keyed_load<const PARAMETERS: usize>(
             Ok(())
         }
     };
+    let requests = async {
+        match load.schedule(lasting) {
+            Some(schedule) => on_schedule(schedule, load.clients, request).await,
+            None => closed_loop(load.clients, lasting, request).await,
+        }
+    };
     let mut janitor = Janitor::new(primary, keep).await?;
     let calls = tokio::select! {
-        calls = closed_loop(clients, lasting, request) => calls,
+        calls = requests => calls,
         Err(error) = janitor.run() => return Err(error),
     };
     let had_to_delete = lasting > keep + DELETED_WITHIN;
     anyhow::ensure!(janitor.deleted > 0 || !had_to_delete, "no expired key was deleted");
     Ok(calls)
+}
+
+/// Gives each request to the client that has become free last. Its process has the warmest caches.
+async fn on_schedule<R: Future<Output = anyhow::Result<()>> + Send + 'static>(
+    schedule: Schedule,
+    clients: u32,
+    request: impl Fn(u32, u64) -> R + Clone + Send + Sync + 'static,
+) -> Calls {
+    let free = Arc::new(Mutex::new(Vec::from_iter(0..clients)));
+    let call = move |number| {
+        let (free, request) = (Arc::clone(&free), request.clone());
+        async move {
+            let free = || free.lock().unwrap_or_else(PoisonError::into_inner);
+            Stopwatch::until_started().await;
+            let client =
+                free().pop().context("more requests are under way than there are clients")?;
+            let result = request(client, number).await;
+            free().push(client);
+            result
+        }
+    };
+    open_loop(schedule, call).await
 }
 
 /// Deletes expired keys.

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 
 use super::connection::Socket;
 use super::server::Server;
-use super::{Peer, by_hand};
+use super::{Kind, Peer, by_hand};
 use crate::apps::work::{BOOK_BYTES, BOOKS, noise, word_in_book};
 use crate::demo::fresh_seed;
 use crate::load::{Calls, closed_loop};
@@ -44,7 +44,7 @@ pub(super) async fn start(peer: Peer, directory: &Path) -> anyhow::Result<Vec<Se
 /// Runs clients that each make one change after the other.
 pub(super) async fn load(
     server: &Server,
-    clients: u32,
+    load: Kind,
     lasting: Duration,
     keep: Duration,
 ) -> anyhow::Result<Calls> {
@@ -53,11 +53,11 @@ pub(super) async fn load(
         let put = "select lo_put(object, $2, int8send($2))
                    from (select object from books where key = $1 for update) as book, call";
         let word = |seed| word_in_book(seed).into();
-        return by_hand::keyed_load::<2>(server, put, word, (clients, lasting), keep).await;
+        return by_hand::keyed_load::<2>(server, put, word, (load, lasting), keep).await;
     }
 
     let mut sockets = Vec::new();
-    for _ in 0..clients {
+    for _ in 0..load.clients {
         sockets.push(Mutex::new(Socket::connect(&server.address).await?));
     }
     let (sockets, seed) = (Arc::new(sockets), fresh_seed());
@@ -72,5 +72,5 @@ pub(super) async fn load(
                 .await
         }
     };
-    Ok(closed_loop(clients, lasting, request).await)
+    Ok(closed_loop(load.clients, lasting, request).await)
 }

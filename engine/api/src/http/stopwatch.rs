@@ -41,6 +41,14 @@ impl Stopwatch {
         }
     }
 
+    /// Waits until the stopwatch of this task is started, if it has one. This is for the requests of other
+    /// clients than ours.
+    pub async fn until_started() {
+        let timing = Timing::default();
+        timing.begin_request();
+        std::future::poll_fn(|context| timing.poll_start(context)).await;
+    }
+
     /// Runs `work`, which sends requests from this task. Also returns when the last byte of the last answer
     /// was read. Without an answer, that is the end of the work.
     pub async fn time<T>(self, work: impl Future<Output = T>) -> (T, Instant) {
