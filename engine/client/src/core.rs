@@ -61,8 +61,8 @@ pub(crate) struct Core {
     pub(crate) requests: RefCell<Requests>,
     pub(crate) outboxes: RefCell<Outboxes>,
     pub(crate) observers: RefCell<Vec<Observer>>,
-    /// The least horizon of the engine's unfinished roots; `None` if there are none.
-    pub(crate) least_horizon: Cell<Option<SeqNum>>,
+    /// Finds the least horizon of the engine's unfinished roots; `None` if there are none.
+    pub(crate) least_horizon: RefCell<Box<dyn Fn() -> Option<SeqNum>>>,
     /// Why the client has ended, if it has.
     pub(crate) ended: Cell<Option<Ended>>,
     /// The known sequencers, as [`Log::sequencers`](crate::Log::sequencers) shows them.
@@ -207,7 +207,7 @@ impl Core {
             requests: RefCell::default(),
             outboxes: RefCell::default(),
             observers: RefCell::default(),
-            least_horizon: Cell::new(None),
+            least_horizon: RefCell::new(Box::new(|| None)),
             ended: Cell::new(None),
             sequencers: RefCell::default(),
             missing_forwarder: RefCell::default(),

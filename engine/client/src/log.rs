@@ -319,14 +319,14 @@ impl Log {
         self.0.submissions.borrow().unanswered()
     }
 
-    /// Sets the least horizon of the engine's unfinished roots, or `None` if it has none. The engine reports
-    /// it to the sequencer as its safe point.
+    /// Says how to find the least horizon of the engine's unfinished roots, which is `None` if it has none.
+    /// The engine reports it to the sequencer as its safe point.
     ///
     /// A report also names the applied position. With that, the engine promises that its safe point covers
     /// all roots that it has inherited up to this position. So an observer that is shown an Evict record must
-    /// call this function before it returns.
-    pub fn set_least_horizon(&self, least_horizon: Option<SeqNum>) {
-        self.0.least_horizon.set(least_horizon);
+    /// note these roots before it returns.
+    pub fn set_least_horizon(&self, find: impl Fn() -> Option<SeqNum> + 'static) {
+        *self.0.least_horizon.borrow_mut() = Box::new(find);
     }
 
     /// Shows every record to `observer`, in order, from the next one applied on. This happens before any task

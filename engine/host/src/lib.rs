@@ -8,6 +8,7 @@
 #![forbid(unsafe_code)]
 
 pub mod budget;
+pub mod counts;
 pub mod ids;
 pub mod metrics;
 pub mod operation;

@@ -11,11 +11,13 @@
 //!   that all invocations with a place wait for callees. The deepest of these callees still gets a place,
 //!   because the callees above it have taken fewer than d.
 
-use std::collections::BTreeMap;
+use std::borrow::Borrow;
+use std::cmp::Ordering;
 
 use halfmoon_wire::FunctionName;
 
 use crate::DEPTH_MAX;
+use crate::counts::Counts;
 
 /// The number of free places, multiplied by this factor, limits the places of one function. A higher factor
 /// would leave less to others. A lower one would leave places idle when a function is alone.
@@ -42,8 +44,36 @@ pub struct Shares {
     taken: usize,
     /// Places set aside that are taken.
     aside: usize,
-    functions: BTreeMap<FunctionName, usize>,
-    namespaces: BTreeMap<String, usize>,
+    functions: Counts<FunctionName>,
+    namespaces: Counts<NamespaceOf>,
+}
+
+/// The namespace of a function, as a key. It shares the text of the function's name.
+#[derive(Debug, Eq)]
+struct NamespaceOf(FunctionName);
+
+impl Borrow<str> for NamespaceOf {
+    fn borrow(&self) -> &str {
+        self.0.namespace()
+    }
+}
+
+impl Ord for NamespaceOf {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.0.namespace().cmp(other.0.namespace())
+    }
+}
+
+impl PartialOrd for NamespaceOf {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for NamespaceOf {
+    fn eq(&self, other: &Self) -> bool {
+        self.cmp(other).is_eq()
+    }
 }
 
 /// Rule S1, for a function that has `own` of the places that are `taken`.
@@ -67,8 +97,7 @@ impl Shares {
     /// Makes this many places to share, and those that are set aside.
     #[must_use]
     pub const fn new(places: usize) -> Self {
-        let functions = BTreeMap::new();
-        Self { places, taken: 0, aside: 0, functions, namespaces: BTreeMap::new() }
+        Self { places, taken: 0, aside: 0, functions: Counts::new(), namespaces: Counts::new() }
     }
 
     /// Finds a place for an invocation, if it may have one now. `depth` is the invocation's depth in its tree
@@ -87,18 +116,8 @@ impl Shares {
             Place::Shared => self.taken += 1,
             Place::Aside => self.aside += 1,
         }
-
-        // `get_mut` comes first, so that the name is only cloned for a new entry.
-        if let Some(count) = self.functions.get_mut(function) {
-            *count += 1;
-        } else {
-            self.functions.insert(function.clone(), 1);
-        }
-        if let Some(count) = self.namespaces.get_mut(function.namespace()) {
-            *count += 1;
-        } else {
-            self.namespaces.insert(function.namespace().to_owned(), 1);
-        }
+        self.functions.add(function.clone(), 1);
+        self.namespaces.add(NamespaceOf(function.clone()), 1);
     }
 
     /// Gives back a place that was taken.
@@ -107,19 +126,8 @@ impl Shares {
             Place::Shared => self.taken -= 1,
             Place::Aside => self.aside -= 1,
         }
-
-        if let Some(count) = self.functions.get_mut(function) {
-            *count -= 1;
-            if *count == 0 {
-                self.functions.remove(function);
-            }
-        }
-        if let Some(count) = self.namespaces.get_mut(function.namespace()) {
-            *count -= 1;
-            if *count == 0 {
-                self.namespaces.remove(function.namespace());
-            }
-        }
+        self.functions.remove(function, 1);
+        self.namespaces.remove(function.namespace(), 1);
     }
 
     /// The number of places that are taken, those set aside included.
@@ -131,12 +139,12 @@ impl Shares {
     /// The number of places that a function has.
     #[must_use]
     pub fn of(&self, function: &FunctionName) -> usize {
-        self.functions.get(function).copied().unwrap_or(0)
+        self.functions.of(function)
     }
 
     /// The number of places that all functions in the namespace of this one have.
     #[must_use]
     pub fn of_namespace(&self, function: &FunctionName) -> usize {
-        self.namespaces.get(function.namespace()).copied().unwrap_or(0)
+        self.namespaces.of(function.namespace())
     }
 }

@@ -67,6 +67,7 @@ pub fn first_of<A: Future, B: Future>(
 pin_project! {
     /// The future of [`first_of`]. An `async fn` would take twice the room of both futures, and copy them.
     struct FirstOf<A, B> {
+        // Fields are dropped in this order. So `b` ends first, as a later argument of a function does.
         #[pin]
         b: B,
         #[pin]

@@ -293,13 +293,14 @@ impl TagIndex {
     }
 
     /// Forgets up to `max` droppable entries, the oldest first.
-    #[inline]
+    #[inline(always)]
     fn forget(&mut self, max: usize) {
         if self.entries.front().is_some_and(|(seq, _)| *seq <= self.droppable) {
             self.forget_droppable(max);
         }
     }
 
+    #[inline(never)]
     fn forget_droppable(&mut self, max: usize) {
         for _ in 0..max {
             let Some((seq, tag)) = self.entries.front().copied() else { return };

@@ -420,6 +420,7 @@ impl View {
 
     /// Drops the oldest applied records from memory if the cache is over its limit. Once a record is both
     /// dropped and trimmed, the index may forget it.
+    #[inline]
     pub fn trim_cache(&mut self) {
         self.store.drop_oldest(self.limits.cache_bytes, self.applied());
         let dropped = self.store.first().prev();

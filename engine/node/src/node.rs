@@ -241,7 +241,6 @@ impl Node {
         self.workers.handle_reports(now);
         let may_have_commands = self.carry_out_commands(began);
 
-        self.engine.before_turn();
         let now_ns = nanos(now);
         let pace = self.driver.turn(now_ns);
         self.engine.after_turn();

@@ -8,7 +8,11 @@ pub const SUGGESTIONS_MAX: usize = 3;
 /// The full name of a table, as it appears in tags, records and the state store.
 #[must_use]
 pub fn table(namespace: &str, table: &str) -> String {
-    [namespace, "/", table].concat()
+    let mut name = String::with_capacity(namespace.len() + 1 + table.len());
+    name.push_str(namespace);
+    name.push('/');
+    name.push_str(table);
+    name
 }
 
 /// The known names that are similar to `wanted`, the most similar first. A name is similar if at most a third

@@ -322,9 +322,4 @@ impl Base {
     pub(crate) fn fullness(&self) -> Fullness {
         Fullness::of(self.log.places())
     }
-
-    /// Puts the [least horizon](Self::least_horizon) into the engine's next reports to the sequencer.
-    pub(crate) fn report_least_horizon(&self) {
-        self.log.set_least_horizon(self.least_horizon());
-    }
 }

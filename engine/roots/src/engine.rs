@@ -208,14 +208,9 @@ impl Engine {
         self.base.least_horizon()
     }
 
-    /// Prepares the engine's report to the sequencer. Call this in each turn, before the turn of the log's
-    /// client (`halfmoon_client::Driver`).
-    pub fn before_turn(&self) {
-        self.base.report_least_horizon();
-    }
-
     /// Takes up roots that newly applied records have given to this engine. Call this in each turn, after the
-    /// turn of the log's client.
+    /// turn of the log's client (`halfmoon_client::Driver`).
+    #[inline]
     pub fn after_turn(&self) {
         if self.is_caught_up() && !self.is_draining() {
             self.calls.take_up_roots();
@@ -237,6 +232,8 @@ impl Engine {
                 engine.apply(record);
             }
         });
+        let base = Rc::downgrade(&self.base);
+        self.base.log.set_least_horizon(move || base.upgrade()?.least_horizon());
     }
 
     /// Notes what an applied record says. This comes before any task learns of the record.
@@ -278,11 +275,10 @@ impl Engine {
 
         self.switches.evicted(&evict);
         self.base.meter.forget(evict.engine);
-        self.calls.apply_evict(evict, record.seq());
 
         // This must come before the engine reports that it has applied this record. After that report, the
         // sequencer ignores the safe point of the evicted engine. From then on, only the safe point of this
         // engine keeps what the inherited roots need.
-        self.base.report_least_horizon();
+        self.calls.apply_evict(evict, record.seq());
     }
 }

@@ -97,7 +97,6 @@ impl TestEngine {
 
     /// Runs one turn of the engine and of its cluster.
     pub fn round(&mut self) {
-        self.inner.before_turn();
         self.world.round();
         self.inner.after_turn();
     }

@@ -38,10 +38,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use halfmoon_channel::RunsAs;
+use halfmoon_host::counts::Counts;
 use halfmoon_host::shares::Shares;
 use halfmoon_host::{DEPTH_MAX, Refused, WorkerRequest};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{FunctionName, broken};
+use litemap::LiteMap;
 
 use assignments::{Assigned, Assignments, Capacity};
 use queues::{QueueKey, Queues, Waiting};
@@ -113,7 +115,7 @@ enum WorkerState {
 #[derive(Debug)]
 pub struct Pool {
     config: PoolConfig,
-    workers: BTreeMap<WorkerId, Worker>,
+    workers: LiteMap<WorkerId, Worker>,
     /// Idle workers, the most recently used last.
     idle_workers: BTreeMap<Version, Vec<WorkerId>>,
     /// Busy workers that may take further invocations.
@@ -136,7 +138,7 @@ pub struct Pool {
 /// How many invocations run.
 #[derive(Default, Debug)]
 struct RunningCounts {
-    by_function: BTreeMap<FunctionName, usize>,
+    by_function: Counts<FunctionName>,
     total: usize,
 }
 
@@ -161,7 +163,7 @@ impl Pool {
         let workers_max = config.workers_max.max(DEPTH_MAX + 1);
         Self {
             config: PoolConfig { workers_max, ..config },
-            workers: BTreeMap::new(),
+            workers: LiteMap::new(),
             idle_workers: BTreeMap::new(),
             open_workers: BTreeSet::new(),
             worker_shares: Shares::new(workers_max - DEPTH_MAX),
@@ -381,6 +383,7 @@ impl Pool {
     }
 
     /// The next action. Actions must be carried out in their order.
+    #[inline]
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -489,22 +492,17 @@ impl Pool {
 
 impl RunningCounts {
     fn of(&self, function: &FunctionName) -> usize {
-        self.by_function.get(function).copied().unwrap_or(0)
+        self.by_function.of(function)
     }
 
     fn add(&mut self, function: &FunctionName, count: usize) {
-        *self.by_function.entry(function.clone()).or_default() += count;
+        self.by_function.add(function.clone(), count);
         self.total += count;
     }
 
     fn remove(&mut self, function: &FunctionName, count: usize) {
-        if let Some(running) = self.by_function.get_mut(function) {
-            *running -= count;
-            self.total -= count;
-            if *running == 0 {
-                self.by_function.remove(function);
-            }
-        }
+        self.by_function.remove(function, count);
+        self.total -= count;
     }
 }
 

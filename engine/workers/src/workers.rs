@@ -42,6 +42,7 @@ use halfmoon_host::operation::Message;
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{ExposeError, Memory, RegionId};
 use halfmoon_wire::FunctionName;
+use litemap::LiteMap;
 use tokio::sync::oneshot;
 
 use crate::blame::{Blame, Starts, Verdict};
@@ -104,7 +105,7 @@ enum Admission {
 /// All workers of an engine.
 pub struct Workers {
     pool: RefCell<Pool>,
-    processes: RefCell<BTreeMap<WorkerId, WorkerProcess>>,
+    processes: RefCell<LiteMap<WorkerId, WorkerProcess>>,
     requests: RefCell<BTreeMap<Ticket, PendingRequest>>,
     /// Workers that were assigned to an invocation which has not taken them yet.
     assigned: RefCell<BTreeMap<Ticket, WorkerId>>,
@@ -208,19 +209,35 @@ impl Workers {
     pub fn handle_reports(&self, now: Duration) {
         self.now.set(now);
         self.pool.borrow_mut().tick(now);
-        for ExitedProcess { id, why } in self.exited_with_messages.take() {
-            self.remove(id, why);
+        if !self.exited_with_messages.borrow().is_empty() {
+            self.remove_exited();
         }
         while let Some(event) = self.spawner.poll() {
             self.handle_event(event);
         }
 
         self.handle_messages(now);
+        if !self.abandoned.borrow().is_empty() || !self.ended_abandoned.borrow().is_empty() {
+            self.tend_abandoned(now);
+        }
+        self.stop_cancelled(now);
+    }
+
+    /// Removes the processes that were kept for their last messages.
+    #[cold]
+    fn remove_exited(&self) {
+        for ExitedProcess { id, why } in self.exited_with_messages.take() {
+            self.remove(id, why);
+        }
+    }
+
+    /// Frees the places of abandoned invocations that have ended, or had to.
+    #[cold]
+    fn tend_abandoned(&self, now: Duration) {
         for (id, ticket) in self.ended_abandoned.take() {
             self.note_left(id, ticket);
         }
         self.end_overdue_invocations(now);
-        self.stop_cancelled(now);
     }
 
     /// Handles what the spawner reports.
@@ -374,6 +391,7 @@ impl Workers {
     }
 
     /// Whether no invocation runs, or waits for a worker.
+    #[inline]
     pub fn is_idle(&self) -> bool {
         let pool = self.pool.borrow();
         pool.running_count() + pool.waiting_count() == 0
@@ -414,12 +432,14 @@ impl Workers {
     }
 
     /// Whether a worker has sent something that was not taken yet.
+    #[inline]
     pub fn has_message(&self) -> bool {
         let processes = self.processes.borrow();
         processes.values().any(|process| !process.is_killed && process.channel.has_request())
     }
 
     /// Call this before the main thread sleeps. Returns false if a worker has sent something meanwhile.
+    #[inline]
     pub fn prepare_sleep(&self) -> bool {
         let processes = self.processes.borrow();
         let is_quiet =
@@ -431,6 +451,7 @@ impl Workers {
     }
 
     /// Call this after the main thread has slept.
+    #[inline]
     pub fn awake(&self) {
         self.processes.borrow().values().for_each(|process| process.channel.awake());
     }

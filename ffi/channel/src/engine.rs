@@ -284,6 +284,7 @@ impl EngineSide {
     /// `Release` is handled here, and not returned.
     ///
     /// After an error the channel cannot be used any more: kill the worker.
+    #[inline]
     pub fn poll<'a>(
         &mut self,
         inbox: &'a mut Inbox,
@@ -471,7 +472,12 @@ impl EngineSide {
     ///
     /// Returns `false` if something still waits for room. Then call this again soon, because the worker does
     /// not ring when there is room again.
+    #[inline]
     pub fn flush(&mut self) -> Result<bool, ChannelError> {
+        if self.backlog.is_empty() && self.to_wake.is_empty() { Ok(true) } else { self.send_rest() }
+    }
+
+    fn send_rest(&mut self) -> Result<bool, ChannelError> {
         while let Some((slot, message)) = self.backlog.front() {
             match self.to_worker.push(message) {
                 Ok(()) => {}
@@ -577,6 +583,7 @@ impl EngineSide {
 impl EngineSide {
     /// Call this before the engine sleeps. From then on, the worker rings the doorbell. If this returns
     /// `false`, a message has already arrived: do not sleep.
+    #[inline]
     #[must_use]
     pub fn prepare_sleep(&self) -> bool {
         let sleeps = self.mapping.sleep_flag(ENGINE_SLEEPS);
@@ -584,6 +591,7 @@ impl EngineSide {
     }
 
     /// Call this after the engine has slept. From then on, the worker does not ring any more.
+    #[inline]
     pub fn awake(&self) {
         self.mapping.sleep_flag(ENGINE_SLEEPS).store(0, std::sync::atomic::Ordering::Relaxed);
     }
@@ -596,23 +604,27 @@ impl EngineSide {
     }
 
     /// Whether the host has refused the worker a thread.
+    #[inline]
     #[must_use]
     pub fn lacks_any_thread(&self) -> bool {
         self.slots_without_thread() != 0
     }
 
     /// Whether an invocation in this slot never begins, for that reason.
+    #[inline]
     #[must_use]
     pub fn lacks_thread(&self, slot: Slot) -> bool {
         self.slots_without_thread() & (1 | 1 << slot.thread().unwrap_or(0)) != 0
     }
 
+    #[inline]
     fn slots_without_thread(&self) -> u64 {
         self.mapping.words()[crate::layout::WITHOUT_THREAD]
             .load(std::sync::atomic::Ordering::Acquire)
     }
 
     /// Whether the worker has sent something that was not taken yet.
+    #[inline]
     #[must_use]
     pub fn has_request(&self) -> bool {
         !self.from_worker.is_empty()

@@ -260,10 +260,6 @@ impl EngineHost {
     /// Runs one turn of a process. Returns the time of the next one. `None`: the process ends.
     fn turn_of(&self, Running { process, driver, functions }: &mut Running) -> Option<u64> {
         let now = self.env.now();
-        if let Some(engine) = functions {
-            engine.before_turn();
-        }
-
         let pace = driver.turn(self.clock.local_time(now));
         if let Some(engine) = functions {
             engine.after_turn();

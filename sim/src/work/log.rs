@@ -53,7 +53,6 @@ pub(super) struct Horizons {
 pub(super) struct Horizon {
     horizons: Horizons,
     seq: SeqNum,
-    process: EngineProcess,
 }
 
 /// Counts a client as long as it runs.
@@ -209,13 +208,9 @@ impl Horizons {
     pub(super) fn hold(&self, process: &EngineProcess) -> Horizon {
         let seq = process.log.applied();
         *self.held.borrow_mut().entry(seq).or_default() += 1;
-        self.update_safe_point(process);
-        Horizon { horizons: self.clone(), seq, process: process.clone() }
-    }
-
-    /// Tells the engine the least position that an operation holds.
-    fn update_safe_point(&self, process: &EngineProcess) {
-        process.log.set_least_horizon(self.held.borrow().keys().next().copied());
+        let held = Rc::clone(&self.held);
+        process.log.set_least_horizon(move || held.borrow().keys().next().copied());
+        Horizon { horizons: self.clone(), seq }
     }
 }
 
@@ -234,8 +229,6 @@ impl Drop for Horizon {
                 horizons.remove(&self.seq);
             }
         }
-        drop(horizons);
-        self.horizons.update_safe_point(&self.process);
     }
 }
 

@@ -2,6 +2,11 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 
+/// The library has a quick way for up to this many bytes. Its other way begins with a long preparation.
+const PIECE_BYTES: usize = 256;
+/// From this many bytes on, that preparation pays.
+const LONG_BYTES: usize = 4 * PIECE_BYTES;
+
 /// Computes the CRC32C of bytes that come in several parts.
 #[derive(Debug)]
 pub struct Crc32c(Digest);
@@ -17,7 +22,10 @@ impl Crc32c {
     /// Adds the next part.
     #[inline]
     pub fn add(&mut self, part: &[u8]) -> &mut Self {
-        self.0.update(part);
+        match part.len() {
+            ..LONG_BYTES => part.chunks(PIECE_BYTES).for_each(|piece| self.0.update(piece)),
+            LONG_BYTES.. => self.0.update(part),
+        }
         self
     }
 
@@ -33,7 +41,10 @@ impl Crc32c {
 /// Computes the CRC32C of `bytes`.
 #[must_use]
 pub fn crc32c(bytes: &[u8]) -> u32 {
-    crc_fast::crc32_iscsi(bytes)
+    match bytes.len() {
+        ..=PIECE_BYTES => crc_fast::crc32_iscsi(bytes),
+        _ => Crc32c::default().add(bytes).value(),
+    }
 }
 
 #[cfg(test)]

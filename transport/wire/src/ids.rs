@@ -16,6 +16,13 @@ macro_rules! number {
     };
 }
 
+/// Writes all 32 digits of an id. Each answer has one, and `{:032x}` takes three times as long.
+fn write_hex(id: u128, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    let digit = |number: u8| b"0123456789abcdef"[usize::from(number)];
+    let pairs = id.to_be_bytes().map(|byte| [digit(byte >> 4), digit(byte & 15)]);
+    f.write_str(str::from_utf8(pairs.as_flattened()).map_err(|_| fmt::Error)?)
+}
+
 macro_rules! id128 {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -30,7 +37,7 @@ macro_rules! id128 {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, "{:032x}", self.0)
+                write_hex(self.0, f)
             }
         }
 

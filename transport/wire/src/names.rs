@@ -61,6 +61,7 @@ impl FunctionName {
     }
 
     /// The namespace.
+    #[inline]
     #[must_use]
     pub fn namespace(&self) -> &str {
         self.name_at.checked_sub(1).map_or(DEFAULT_NAMESPACE, |dot| &self.text[..dot])
@@ -83,16 +84,10 @@ impl Deref for FunctionName {
 
 /// Sorts by the namespace first.
 impl Ord for FunctionName {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         // Most look-ups are made with a clone of the name that they find.
-        if Arc::ptr_eq(&self.text, &other.text) {
-            return Ordering::Equal;
-        }
-        let by_namespace = match (self.name_at, other.name_at) {
-            (0, 0) => Ordering::Equal,
-            _ => self.namespace().cmp(other.namespace()),
-        };
-        by_namespace.then_with(|| self.text.cmp(&other.text))
+        if Arc::ptr_eq(&self.text, &other.text) { Ordering::Equal } else { self.cmp_texts(other) }
     }
 }
 
@@ -103,6 +98,14 @@ impl PartialOrd for FunctionName {
 }
 
 impl FunctionName {
+    fn cmp_texts(&self, other: &Self) -> Ordering {
+        let by_namespace = match (self.name_at, other.name_at) {
+            (0, 0) => Ordering::Equal,
+            _ => self.namespace().cmp(other.namespace()),
+        };
+        by_namespace.then_with(|| self.text.cmp(&other.text))
+    }
+
     /// The name with its namespace, even if that is the default one. Ids follow from this and a key.
     #[must_use]
     pub fn with_namespace(&self) -> String {

@@ -224,7 +224,7 @@ impl<D: Directory> Session<D> {
     }
 
     /// Passes new records on to the engines that follow this one. Returns whether there were any.
-    #[inline]
+    #[inline(always)]
     pub(super) fn forward<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) -> bool {
         self.followers.are_any() && self.followers.forward(&self.core.view.borrow(), endpoint)
     }
@@ -360,7 +360,8 @@ impl<D: Directory> Session<D> {
         times.next_ns = now_ns.saturating_add(times.every_ns);
         times.next_bytes = applied_bytes + REPORT_AFTER_BYTES;
         let applied = self.core.applied();
-        let least_horizon = self.core.least_horizon.get().filter(|_| !broken!(RootsNotReported));
+        let least_horizon =
+            self.core.least_horizon.borrow()().filter(|_| !broken!(RootsNotReported));
         let least_horizon = least_horizon.map_or(applied, |horizon| horizon.min(applied));
         let answered = self.core.submissions.borrow().answered();
         let report = Message::Report { applied, least_horizon, answered };
@@ -421,7 +422,14 @@ fn earliest(times: impl Iterator<Item = Option<u64>>) -> Option<u64> {
 }
 
 /// Sends the items of an outbox in order, until the lane is full.
+#[inline]
 fn send_outbox<T: Transport>(endpoint: &mut Endpoint<T>, lane: LaneId, outbox: &mut Outbox) {
+    if !outbox.items.is_empty() {
+        send_items(endpoint, lane, outbox);
+    }
+}
+
+fn send_items<T: Transport>(endpoint: &mut Endpoint<T>, lane: LaneId, outbox: &mut Outbox) {
     while let Some(item) = outbox.items.front() {
         let sent = match item {
             Item::Message(bytes) => endpoint.send(lane, &[bytes]),

@@ -215,11 +215,11 @@ fn reports_name_the_applied_position_and_the_least_horizon() {
     let mut world = World::new();
     world.ready();
     world.driver.log().post(&request(&[], &[])).unwrap();
-    world.driver.log().set_least_horizon(Some(SeqNum(1)));
+    world.driver.log().set_least_horizon(|| Some(SeqNum(1)));
     let report = Report { applied: 2, least_horizon: 1, answered: 1 };
     world.until("a report", |world| world.sequencer().reports.last() == Some(&report));
 
-    world.driver.log().set_least_horizon(None);
+    world.driver.log().set_least_horizon(|| None);
     let report = Report { least_horizon: 2, ..report };
     world.until("another report", |world| world.sequencer().reports.last() == Some(&report));
 }

@@ -1,6 +1,6 @@
 //! The horizons of the roots on an engine, and of all its other work: the positions from which on they need
-//! the log. The engine needs the lowest horizon in each turn of its event loop. So the horizons are kept
-//! sorted, which saves a scan of all roots.
+//! the log. The engine needs the lowest horizon for each of its reports. So the horizons are kept sorted,
+//! which saves a scan of all roots.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -415,7 +415,6 @@ impl TestEngine {
     fn round(&mut self) {
         let Self { world, inner, workers, arenas, .. } = self;
         workers.handle_reports(Duration::from_nanos(world.now_ns));
-        inner.before_turn();
         world.round();
         inner.after_turn();
         for version in workers.carry_out(&mut ExposeAndNote { world, arenas }) {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use halfmoon_channel::RunsAs;
 use halfmoon_channel::limits::{TASKS_MAX, THREADS_MAX};
+use halfmoon_host::counts::Counts;
 use halfmoon_host::shares::{Place, Shares};
 use halfmoon_wire::FunctionName;
 
@@ -37,7 +38,7 @@ pub(super) struct Assignments {
     pub(super) root: FunctionName,
     invocations: BTreeMap<Ticket, Assigned>,
     /// The number of invocations in this worker, by the function of their root.
-    roots: BTreeMap<FunctionName, usize>,
+    roots: Counts<FunctionName>,
 }
 
 /// An invocation that is assigned to a worker.
@@ -113,13 +114,13 @@ impl Capacity {
 
 impl Assignments {
     pub(super) const fn new(root: FunctionName, place: Place, capacity: Capacity) -> Self {
-        Self { capacity, place, root, invocations: BTreeMap::new(), roots: BTreeMap::new() }
+        Self { capacity, place, root, invocations: BTreeMap::new(), roots: Counts::new() }
     }
 
     pub(super) fn add(&mut self, ticket: Ticket, key: &QueueKey) {
         let QueueKey { function, root, runs_as, .. } = key.clone();
         self.capacity.add(key, 1);
-        *self.roots.entry(root.clone()).or_default() += 1;
+        self.roots.add(root.clone(), 1);
         self.invocations.insert(ticket, Assigned { function, root, runs_as });
     }
 
@@ -132,15 +133,10 @@ impl Assignments {
     ) -> Option<Assigned> {
         let removed = self.invocations.remove(&ticket)?;
         *self.capacity.count_of(removed.runs_as) -= 1;
-        if let Some(count) = self.roots.get_mut(&removed.root) {
-            *count -= 1;
-            if *count == 0 {
-                self.roots.remove(&removed.root);
-            }
-        }
+        self.roots.remove(&removed.root, 1);
 
-        if let Some((other_root, _)) = self.roots.first_key_value()
-            && !self.roots.contains_key(&self.root)
+        if let Some(other_root) = self.roots.first()
+            && self.roots.of(&self.root) == 0
         {
             worker_shares.give_back(&self.root, self.place);
             worker_shares.take(other_root, self.place);

@@ -37,6 +37,7 @@ struct Candidate {
 }
 
 /// Where an invocation runs.
+#[derive(Clone, Copy)]
 enum Placement {
     /// The invocation runs beside others in this worker.
     Busy(WorkerId),
@@ -44,6 +45,17 @@ enum Placement {
     Planned(usize),
     /// The invocation gets the first place in a worker that runs nothing yet.
     Own(Place),
+}
+
+/// What has become of an invocation that may have a worker.
+#[derive(PartialEq, Eq)]
+enum Start {
+    /// It has its worker.
+    Done,
+    /// It waits for the worker with this index in the plan.
+    InPlanned(usize),
+    /// It waits for a worker that is not planned yet.
+    InNew(Place),
 }
 
 impl Plan {
@@ -68,16 +80,13 @@ impl Pool {
         let mut missing = Vec::new();
         let mut plan = Plan::default();
         while let Some((key, Candidate { ticket, version, placement })) = self.next(&plan) {
-            if self.start(&key, ticket, version, &placement) {
-                continue;
-            }
-            let place = match placement {
-                Placement::Busy(_) => unreachable!("a busy worker with room takes an invocation"),
-                Placement::Planned(index) => {
+            let place = match self.start(&key, ticket, version, placement) {
+                Start::Done => continue,
+                Start::InPlanned(index) => {
                     self.promise(&mut plan, index, key);
                     continue;
                 }
-                Placement::Own(place) => place,
+                Start::InNew(place) => place,
             };
 
             self.worker_shares.take(&key.root, place);
@@ -127,12 +136,12 @@ impl Pool {
         waiting: &Waiting,
     ) -> bool {
         let placement = self.find_placement(&Plan::default(), key, waiting);
-        placement.is_some_and(|placement| self.start(key, ticket, waiting.version, &placement))
+        placement.is_some_and(|at| self.start(key, ticket, waiting.version, at) == Start::Done)
     }
 
-    /// Gives an invocation to its worker. Returns `false` if that has yet to start.
-    fn start(&mut self, key: &QueueKey, ticket: Ticket, version: Version, at: &Placement) -> bool {
-        match *at {
+    /// Gives an invocation to its worker, unless that has yet to start.
+    fn start(&mut self, key: &QueueKey, ticket: Ticket, version: Version, at: Placement) -> Start {
+        match at {
             Placement::Busy(id) => {
                 self.assign(key, ticket, id);
                 if self.spreads(key, version) {
@@ -140,14 +149,16 @@ impl Pool {
                 }
             }
             Placement::Own(place) => {
-                let Some(id) = self.take_idle(version, &key.function) else { return false };
+                let Some(id) = self.take_idle(version, &key.function) else {
+                    return Start::InNew(place);
+                };
                 self.worker_shares.take(&key.root, place);
                 self.use_idle(id, key, place);
                 self.assign(key, ticket, id);
             }
-            Placement::Planned(_) => return false,
+            Placement::Planned(index) => return Start::InPlanned(index),
         }
-        true
+        Start::Done
     }
 
     /// The workers that are already starting.

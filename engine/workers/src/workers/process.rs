@@ -17,6 +17,7 @@ use halfmoon_host::sync::Notify;
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::RegionId;
 use halfmoon_wire::broken;
+use smallvec::SmallVec;
 
 use super::cancelled::Unfinished;
 use super::held_up::AsyncThread;
@@ -94,7 +95,7 @@ pub(super) struct RunningInvocation {
     /// Messages that the session has not taken yet.
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
-    unanswered: Vec<u64>,
+    unanswered: SmallVec<[u64; 4]>,
     /// An operation that is done, and whose answer leaves with that to the commit behind it.
     done_before_commit: Option<u64>,
     /// Wakes the session.
@@ -116,7 +117,7 @@ pub(super) enum AfterAbandon {
 }
 
 impl RunningInvocation {
-    pub(super) const fn new(
+    pub(super) fn new(
         ticket: Ticket,
         instance: Arc<Author>,
         notify: Rc<Notify>,
@@ -132,7 +133,7 @@ impl RunningInvocation {
             has_result: false,
             is_sending: false,
             messages: VecDeque::new(),
-            unanswered: Vec::new(),
+            unanswered: SmallVec::new(),
             done_before_commit: None,
             notify,
             lacks_room: false,
