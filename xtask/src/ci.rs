@@ -15,6 +15,8 @@ const ENDLESS_MINUTES: &str = "3";
 /// After this time, only the stages begin that always run. So a slow machine ends within 90 minutes, too.
 const OPTIONAL_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
 
+const CLIPPY_OPTIONS: [&str; 4] = ["--all-targets", "--", "-D", "warnings"];
+
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
@@ -58,18 +60,23 @@ pub(crate) fn format() -> anyhow::Result<Tally> {
 }
 
 pub(crate) fn clippy() -> anyhow::Result<Tally> {
-    lint("clippy", &["--all-targets", "--", "-D", "warnings"])
+    lint("clippy", &CLIPPY_OPTIONS)
+}
+
+/// Packages and wheels ship this feature. Its driver takes minutes to check.
+pub(crate) fn clippy_with_mongodb() -> anyhow::Result<Tally> {
+    lint("clippy", &[&[mongodb::FEATURE], &CLIPPY_OPTIONS[..]].concat())
 }
 
 pub(crate) fn documentation() -> anyhow::Result<Tally> {
-    lint("doc", &["--no-deps"])
+    lint("doc", &["--no-deps", mongodb::FEATURE])
 }
 
-/// Runs a command of cargo that must have no warning, on all that packages and wheels ship. Its messages are
-/// part of the result, so that they are not lost among those of the tests.
+/// Runs a command of cargo that must have no warning. Its messages are part of the result, so that they are
+/// not lost among those of the tests.
 fn lint(name: &str, options: &[&str]) -> anyhow::Result<Tally> {
     let mut command = cargo();
-    command.args([name, "--workspace", "--quiet", mongodb::FEATURE]).args(options);
+    command.args([name, "--workspace", "--quiet"]).args(options);
     // Cargo locks its folder, and the builds of the tests must not wait for this one.
     command.env("CARGO_TARGET_DIR", run::target().join("lints")).env("RUSTDOCFLAGS", "-Dwarnings");
     run::announce(&command);

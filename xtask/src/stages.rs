@@ -80,6 +80,7 @@ const IN_IDLE_TIME: &[Stage] = &[
 /// The only stages that may be left out for lack of time. The last ones are left out first.
 const IF_TIME_IS_LEFT: &[Pair] = &[
     [&[Stage(Ci, "cost of processes", cost::run_processes)], &[]],
+    [&[Stage(AllTests, "the longest tests", test::longest)], &[]],
     [
         &[Stage(AllTests, "hosts", || faults::layer("hosts"))],
         &[
@@ -94,6 +95,7 @@ const LAST: &[Pair] = &[
     [
         &[
             Stage(CiAll, "sim --mutants", || Ok(Tally::of("sim --mutants", sim::mutants()?))),
+            Stage(CiAll, "clippy with MongoDB", ci::clippy_with_mongodb),
             Stage(CiAll, "rustdoc", ci::documentation),
             Stage(CiAll, "the site", site::check),
         ],
@@ -236,6 +238,7 @@ mod tests {
         }
         let others = [
             "cost of processes",
+            "the longest tests",
             "hosts",
             "bench endless",
             "monitoring",

@@ -70,11 +70,19 @@ pub(crate) fn quick() -> anyhow::Result<Tally> {
     )
 }
 
-/// Runs those that [`quick`] leaves out. Clusters are several times faster with the optimized program.
+/// Runs those that [`quick`] leaves out, but for the [`longest`]. Clusters are several times faster with the
+/// optimized program.
 pub(crate) fn slow() -> anyhow::Result<Tally> {
+    let (names, skipped) = (slow::names()?, slow::LONGEST_TESTS.iter());
+    let filters = names.iter().map(String::as_str).chain(skipped.flat_map(|name| ["--skip", name]));
+    cargo_tests(&Arguments::default(), filters, Some(&build::program()?))
+}
+
+/// Runs the slow tests that take longest.
+pub(crate) fn longest() -> anyhow::Result<Tally> {
     cargo_tests(
         &Arguments::default(),
-        slow::names()?.iter().map(String::as_str),
+        slow::LONGEST_TESTS.iter().copied(),
         Some(&build::program()?),
     )
 }

@@ -1,4 +1,4 @@
-//! Which tests are too slow for `cargo xtask test`.
+//! Which tests are too slow for `cargo xtask test`, and which of them take longest.
 
 use crate::run::{Output, cargo, tee};
 
@@ -51,6 +51,23 @@ const QUICK_CLUSTER_TESTS: &[&str] = &[
     "unruly::a_worker_that_crashes",
     "verify::a_member_that_has_not_copied",
     "webhooks::each_real_event",
+];
+
+/// A slow test is among the longest if its name has one of these parts. Each takes a minute or more on two
+/// busy processors, so `cargo xtask ci` runs them only if time is left.
+pub(super) const LONGEST_TESTS: &[&str] = &[
+    "a_backup_of_the_fifth_release_is_restored_with_its_large_values",
+    "a_new_project_builds_the_library_with_cargo",
+    "a_seed_runs_the_same_way_twice",
+    "checkpoints_change_no_result_in_any_interleaving",
+    "new_projects_build_with_the_installed_library",
+    "plans_have_every_size",
+    "shortages::of_",
+    "so_does_a_book_in_cpp",
+    "tables_that_change_to_halfmoon_",
+    "the_benchmark_compares",
+    "the_demo_runs_under_each_protocol",
+    "the_header_for_cpp_passes_its_test",
 ];
 
 /// Parts of names that select all slow tests, and no others.
