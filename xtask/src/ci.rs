@@ -6,14 +6,16 @@ use std::time::{Duration, Instant};
 use clap::builder::PossibleValuesParser;
 
 use crate::run::{self, Tally, cargo, succeeds};
-use crate::stages::{self, Selection, Suite};
+use crate::stages::{self, Deadlines, Selection, Suite};
 use crate::{build, mongodb, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
 
-/// After this time, only the stages begin that always run. So a slow machine ends within 90 minutes, too.
+/// After this time, the stages that only run if time is left do not begin.
 const OPTIONAL_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
+/// After this time, no stage begins. So a slow machine ends within 90 minutes, too.
+const STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(75 * 60);
 
 const CLIPPY_OPTIONS: [&str; 4] = ["--all-targets", "--", "-D", "warnings"];
 
@@ -41,8 +43,12 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
         Selection { names: arguments.only.clone(), ..Selection::of(first..=Suite::CiAll) }
     } else {
         let spent = Duration::from_secs(arguments.after_test.unwrap_or(0));
-        let deadline = Instant::now() + OPTIONAL_STAGES_BEGIN_WITHIN.saturating_sub(spent);
-        Selection { deadline: Some(deadline), ..Selection::of(first..=Suite::Ci) }
+        let [optional, last] = [OPTIONAL_STAGES_BEGIN_WITHIN, STAGES_BEGIN_WITHIN]
+            .map(|within| Instant::now() + within.saturating_sub(spent));
+        Selection {
+            deadlines: Some(Deadlines { optional, last }),
+            ..Selection::of(first..=Suite::Ci)
+        }
     };
     let tally = selection.run()?;
 

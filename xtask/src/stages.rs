@@ -53,7 +53,7 @@ const SLOW: &[Pair] = &[[
     &[],
 ]];
 
-/// The long stages that run however late it is.
+/// The long stages that come before those of [`IF_TIME_IS_LEFT`].
 const LONG: &[Pair] = &[
     [
         &[Stage(AllTests, "tests of Python", || python::test(&build::program()?))],
@@ -68,16 +68,16 @@ const LONG: &[Pair] = &[
 /// These only compute. They get the processors whenever [`SLOW`] and [`LONG`] wait.
 const IN_IDLE_TIME: &[Stage] = &[
     Stage(Ci, "build and lints of Python", python::lint),
+    Stage(Ci, "sim", sim::short),
+    Stage(Ci, "cost", cost::run),
     Stage(Ci, "clippy", ci::clippy),
     Stage(Ci, "ansible-lint", hosts::lint),
     Stage(Ci, "eslint and tsc", page::lint),
     Stage(Ci, "clang-tidy", c::lint),
     Stage(Ci, "bindings", bindings::check),
-    Stage(Ci, "sim", sim::short),
-    Stage(Ci, "cost", cost::run),
 ];
 
-/// The only stages that may be left out for lack of time. The last ones are left out first.
+/// The first stages to be left out for lack of time, from the last one on.
 const IF_TIME_IS_LEFT: &[Pair] = &[
     [&[Stage(Ci, "cost of processes", cost::run_processes)], &[]],
     [&[Stage(AllTests, "the longest tests", test::longest)], &[]],
@@ -122,14 +122,22 @@ pub(crate) struct Selection {
     pub(crate) suites: RangeInclusive<Suite>,
     /// Only the stages with these names, unless there is none.
     pub(crate) names: Vec<String>,
-    /// No stage of [`IF_TIME_IS_LEFT`] begins after this time.
-    pub(crate) deadline: Option<Instant>,
+    pub(crate) deadlines: Option<Deadlines>,
+}
+
+/// The times after which stages do not begin any more.
+#[derive(Clone, Copy)]
+pub(crate) struct Deadlines {
+    /// For those of [`IF_TIME_IS_LEFT`].
+    pub(crate) optional: Instant,
+    /// For all others.
+    pub(crate) last: Instant,
 }
 
 impl Selection {
     /// All stages that these suites add.
     pub(crate) fn of(suites: RangeInclusive<Suite>) -> Self {
-        Self { suites, names: Vec::new(), deadline: None }
+        Self { suites, names: Vec::new(), deadlines: None }
     }
 
     pub(crate) fn run(&self) -> anyhow::Result<Tally> {
@@ -137,12 +145,14 @@ impl Selection {
     }
 
     fn run_with(&self, run: &Run<'_>) -> anyhow::Result<Tally> {
-        let run_in_time = |stage: &Stage| match self.deadline {
+        let run_until = |deadline: Option<Instant>, stage: &Stage| match deadline {
             Some(deadline) if Instant::now() >= deadline => {
                 Ok(Tally::skip(stage.1, "no time is left; `cargo xtask ci --all` has no limit"))
             }
             Some(_) | None => run(stage),
         };
+        let run_optional = |stage: &Stage| run_until(self.deadlines.map(|it| it.optional), stage);
+        let run = &|stage: &Stage| run_until(self.deadlines.map(|it| it.last), stage);
 
         let mut tally = self.pairs(FIRST, run)?;
         tally.add(side_by_side(
@@ -153,7 +163,7 @@ impl Selection {
                 self.series(IN_IDLE_TIME, run)
             },
         )?);
-        tally.add(self.pairs(IF_TIME_IS_LEFT, &run_in_time)?);
+        tally.add(self.pairs(IF_TIME_IS_LEFT, &run_optional)?);
         tally.add(self.pairs(LAST, run)?);
         Ok(tally)
     }
@@ -217,13 +227,18 @@ mod tests {
         (tally.failed, left_out)
     }
 
-    fn ci_until(deadline: Instant) -> (Vec<String>, Vec<String>) {
-        dry_run(&Selection { deadline: Some(deadline), ..Selection::of(QuickTests..=Ci) })
+    /// The same for `ci`, with so many hours until each deadline.
+    fn ci_until(hours: [u64; 2]) -> (Vec<String>, Vec<String>) {
+        let [optional, last] = hours.map(|it| Instant::now() + Duration::from_secs(it * 3600));
+        dry_run(&Selection {
+            deadlines: Some(Deadlines { optional, last }),
+            ..Selection::of(QuickTests..=Ci)
+        })
     }
 
     #[test]
-    fn no_deadline_skips_the_tests_of_faults() {
-        let (ran, left_out) = ci_until(Instant::now());
+    fn the_first_deadline_skips_no_tests_of_faults() {
+        let (ran, left_out) = ci_until([0, 1]);
         for name in [
             "quick tests",
             "slow tests",
@@ -249,9 +264,14 @@ mod tests {
 
     #[test]
     fn before_the_deadline_nothing_is_left_out() {
-        let (ran, left_out) = ci_until(Instant::now() + Duration::from_secs(3600));
+        let (ran, left_out) = ci_until([1, 1]);
         assert!(ran.iter().any(|stage| stage == "hosts") && left_out.is_empty());
         assert!(!ran.iter().any(|stage| stage == "wheels"));
+    }
+
+    #[test]
+    fn after_the_last_deadline_each_stage_is_named_as_left_out() {
+        assert_eq!(ci_until([0, 0]), (Vec::new(), ci_until([1, 1]).0));
     }
 
     #[test]
