@@ -36,6 +36,20 @@ const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 /// A load fails if none is deleted this long after the first one has expired.
 const DELETED_WITHIN: Duration = Duration::from_secs(10);
 
+/// The connections to a server, which last from load to load. A new process of `PostgreSQL` is slow at first,
+/// and the end of an old one would delay the next load. The first connection is the janitor's.
+#[derive(Default)]
+pub(super) struct KeptClients(tokio::sync::Mutex<Vec<Arc<Client>>>);
+
+/// The kept connection with this number.
+async fn kept_client(server: &Server, number: usize) -> anyhow::Result<Arc<Client>> {
+    let mut kept = server.kept.0.lock().await;
+    while kept.len() <= number {
+        kept.push(Arc::new(connect(server).await?));
+    }
+    Ok(Arc::clone(&kept[number]))
+}
+
 /// Starts the primary and its standbys, in this order.
 pub(super) async fn start(directory: &Path, sizes: &[u32]) -> anyhow::Result<Vec<Server>> {
     let primary = Server::postgres(&directory.join("primary"), None, &SETTINGS).await?;
@@ -100,8 +114,8 @@ pub(super) async fn keyed_load<const PARAMETERS: usize>(
          {statement}"
     );
     let mut connections = Vec::new();
-    for _ in 0..load.clients {
-        let client = connect(primary).await?;
+    for number in 1..=load.clients {
+        let client = kept_client(primary, number as usize).await?;
         connections.push((client.prepare(&update).await?, client));
     }
 
@@ -158,7 +172,7 @@ async fn on_schedule<R: Future<Output = anyhow::Result<()>> + Send + 'static>(
 
 /// Deletes expired keys.
 struct Janitor {
-    client: Client,
+    client: Arc<Client>,
     delete: String,
     /// How many it has deleted under the load.
     deleted: u64,
@@ -167,7 +181,7 @@ struct Janitor {
 impl Janitor {
     /// Clears away what has expired since the last load. Halfmoon needs no deletions for that.
     async fn new(primary: &Server, keep: Duration) -> anyhow::Result<Self> {
-        let client = connect(primary).await?;
+        let client = kept_client(primary, 0).await?;
         let delete =
             format!("delete from calls where at < now() - interval '{} s'", keep.as_secs());
         if client.execute(&delete, &[]).await? > 0 {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::time::Instant;
 
+use super::by_hand::KeptClients;
 use super::connection::{Address, Connection, Socket};
 use super::{Peer, restate};
 
@@ -25,6 +26,7 @@ pub(crate) struct Server {
     pub(super) peer: Peer,
     pub(crate) address: Address,
     process: Child,
+    pub(super) kept: KeptClients,
 }
 
 impl Server {
@@ -74,7 +76,7 @@ impl Server {
         command.stdin(Stdio::null()).stdout(output.try_clone()?).stderr(output);
         let process = command.spawn().context("it could not be started")?;
 
-        let mut server = Self { peer, address, process };
+        let mut server = Self { peer, address, process, kept: KeptClients::default() };
         server.wait_until_up().await.with_context(|| last_words(directory))?;
         Ok(server)
     }
