@@ -73,9 +73,10 @@ const SIZED_UPDATE: Work = Work {
     input: |seed, bytes| json!([seed, bytes]),
 };
 
-/// The change of a word of a large value.
-const RANGE: Work =
-    Work { name: "range", function: "write_range", appends: 1, input: |seed, _| json!(seed) };
+/// The change of a word in a value of some size.
+const RANGE: Work = Work { name: "range", function: "write_range", ..SIZED_UPDATE };
+/// The sizes of the values in which only Halfmoon changes a word, too: a small one, and the largest one.
+const OTHER_RANGE_BYTES: [u64; 2] = [128, 16 << 20];
 
 /// How long each load lasts in the warm-up round, whose results are discarded.
 const WARM_UP: Duration = Duration::from_millis(500);
@@ -171,8 +172,8 @@ enum Request {
     Call(Work),
     /// The request has an idempotency key, and replaces a value of this size.
     Update { bytes: u32 },
-    /// The request changes eight bytes of a large value.
-    Range,
+    /// The request changes eight bytes in a value of this size.
+    Range { bytes: u64 },
 }
 
 /// A round of all loads.
@@ -273,7 +274,8 @@ impl Request {
             Self::Append { bytes } => format!("append {bytes} bytes"),
             Self::Call(work) => format!("call: {}", work.name),
             Self::Update { bytes } => format!("keyed update of {bytes} bytes"),
-            Self::Range => format!("change 8 bytes of {} MiB", BOOK_BYTES >> 20),
+            Self::Range { bytes } if bytes < 1 << 20 => format!("change 8 of {bytes} bytes"),
+            Self::Range { bytes } => format!("change 8 bytes of {} MiB", bytes >> 20),
         }
     }
 }
@@ -327,19 +329,23 @@ pub fn calls(
         Subject::Updates => {
             options.value_bytes.iter().map(|&bytes| Request::Update { bytes }).collect()
         }
-        Subject::Ranges => vec![Request::Range],
+        Subject::Ranges => vec![Request::Range { bytes: BOOK_BYTES }],
         Subject::Functions | Subject::Records => WORK.map(Request::Call).to_vec(),
     };
-    let loads = options.loads(&requests, &servers);
+    let mut loads = options.loads(&requests, &servers);
+    if subject == Subject::Ranges {
+        let alone = |work| Kind { work, clients: 1, offered_per_s: None, system: HALFMOON };
+        loads.extend(OTHER_RANGE_BYTES.map(|bytes| alone(Request::Range { bytes })));
+    }
 
     measure(options, (settings, directory), loads, servers, &runtime, say, |load, round| {
         let (work, bytes) = match load.work {
             Request::Call(work) => (work, 0),
-            Request::Update { bytes } => (SIZED_UPDATE, bytes),
-            Request::Range => (RANGE, 0),
+            Request::Update { bytes } => (SIZED_UPDATE, bytes.into()),
+            Request::Range { bytes } => (RANGE, bytes),
             Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
-        let caller = Caller::new(&deployed, work, Keys::With, bytes.into());
+        let caller = Caller::new(&deployed, work, Keys::With, bytes);
         Ok(match load.schedule(round.lasting) {
             Some(schedule) => runtime.block_on(caller.load_on(schedule, round.number)),
             None => runtime.block_on(caller.load(load.clients, round.lasting, round.number)),
@@ -476,7 +482,7 @@ async fn load_other(
         Request::Update { bytes } => {
             return by_hand::load(server, bytes, (load, lasting), keep).await;
         }
-        Request::Range => return ranges::load(server, load, lasting, keep).await,
+        Request::Range { .. } => return ranges::load(server, load, lasting, keep).await,
         Request::Append { .. } | Request::Call(_) => {}
     }
 

@@ -331,3 +331,13 @@ fn the_benchmark_compares_updates_on_a_schedule() {
     assert_eq!(Vec::from_iter(scheduled.map(|it| &it["system"])), ["Halfmoon", "PostgreSQL"]);
     assert_eq!(figures["bare_flush"]["calls"], 2000);
 }
+
+#[test]
+fn the_benchmark_refuses_a_rate_that_no_load_would_have() {
+    for selection in ["--only=records", "--peer=redis"] {
+        let arguments = ["bench", "peers", "--rate=20", selection];
+        let output = Command::new(*HALFMOON).args(arguments).output().unwrap();
+        assert!(!output.status.success());
+        assert!(text(&output.stderr).contains("--rate is for keyed updates"), "{output:?}");
+    }
+}

@@ -285,21 +285,23 @@ pub(crate) fn noise(seed: u64, bytes: usize) -> Vec<u8> {
     value
 }
 
-/// The number of a large value, and the offset of a word in it.
-pub(crate) fn word_in_book(seed: u64) -> (u64, u64) {
-    (random_from(seed) % BOOKS, random_from(!seed) % (BOOK_BYTES / 8) * 8)
+/// The number of a value of this size, and the offset of a word in it. Values that are longer than
+/// [`BOOK_BYTES`] are fewer, so that they take no more memory.
+pub(crate) fn word_in_book(seed: u64, bytes: u64) -> (u64, u64) {
+    let books = (BOOKS * BOOK_BYTES / bytes).clamp(1, BOOKS);
+    (random_from(seed) % books, random_from(!seed) % (bytes / 8) * 8)
 }
 
-/// Adds one to a word of a large value, in one transaction. The first such call makes the value.
-async fn write_range(ctx: &mut AsyncCtx, seed: u64) -> Result<()> {
-    let (book, offset) = word_in_book(seed);
-    let (key, offset) = (format!("book/{book}"), offset as usize);
+/// Adds one to a word of a value of this size, in one transaction. The first such call makes the value.
+async fn write_range(ctx: &mut AsyncCtx, (seed, bytes): (u64, u64)) -> Result<()> {
+    let (book, offset) = word_in_book(seed, bytes);
+    let (key, offset) = (format!("book/{bytes}/{book}"), offset as usize);
     ctx.transaction(async |txn| match txn.read(UPDATED, &key).await? {
         Some(book) => {
             let word = book.views::<u64>()?[offset / 8].wrapping_add(1);
             txn.write_at(UPDATED, &key, offset, word.to_ne_bytes()).await
         }
-        None => txn.write(UPDATED, &key, noise(seed, BOOK_BYTES as usize)).await,
+        None => txn.write(UPDATED, &key, noise(seed, bytes as usize)).await,
     })
     .await
 }

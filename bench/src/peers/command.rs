@@ -35,6 +35,11 @@ pub(crate) fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<Exit
 
 pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<Results> {
     let Arguments { options, settings, .. } = arguments;
+    anyhow::ensure!(
+        options.rate.is_empty() || options.wants(Subject::Updates),
+        "--rate is for keyed updates beside PostgreSQL, which --only or --peer leaves out"
+    );
+
     let measured = with_directory(arguments.data_dir.as_ref(), |directory| {
         let start = |name: &str, engines| {
             OwnCluster::start(&directory.join(name), Shape::new(engines, 0), settings, common)

@@ -53,7 +53,7 @@ impl Measured {
     /// this machine.
     fn floor_of(&self, load: Kind) -> Option<f64> {
         let appends = match load.work {
-            Request::Append { .. } | Request::Update { .. } | Request::Range => 1,
+            Request::Append { .. } | Request::Update { .. } | Request::Range { .. } => 1,
             Request::Call(work) => work.appends,
         };
         self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
@@ -259,7 +259,8 @@ impl Figures for Measured {
         }));
         let has_standbys = self.updates().any(|kind| kind.system != HALFMOON);
         lines.extend(has_standbys.then(|| by_hand::METHOD.to_owned()));
-        let has_ranges = self.loads.iter().any(|load| matches!(load.kind.work, Request::Range));
+        let has_ranges =
+            self.loads.iter().any(|load| matches!(load.kind.work, Request::Range { .. }));
         lines.extend(has_ranges.then(|| ranges::METHOD.to_owned()));
         lines.extend(self.was_busy.then(|| quiet::NOT_QUIET.to_owned()));
         lines.extend(self.missing.iter().cloned());

@@ -52,7 +52,7 @@ pub(super) async fn load(
         // Without the lock, two changes of one page of a large object fail.
         let put = "select lo_put(object, $2, int8send($2))
                    from (select object from books where key = $1 for update) as book, call";
-        let word = |seed| word_in_book(seed).into();
+        let word = |seed| word_in_book(seed, BOOK_BYTES).into();
         return by_hand::keyed_load::<2>(server, put, word, (load, lasting), keep).await;
     }
 
@@ -63,7 +63,7 @@ pub(super) async fn load(
     let (sockets, seed) = (Arc::new(sockets), fresh_seed());
     let request = move |client: u32, number: u64| {
         let sockets = Arc::clone(&sockets);
-        let (book, offset) = word_in_book(seed ^ u64::from(client) << 32 ^ number);
+        let (book, offset) = word_in_book(seed ^ u64::from(client) << 32 ^ number, BOOK_BYTES);
         async move {
             sockets[client as usize]
                 .lock()

@@ -362,3 +362,8 @@ def test_a_table_names_its_store() -> None:
     def nothing(ctx: hm.Ctx, _: bytes) -> None: ...
 
     assert stored._bind().manifest().count('"store":"shop_db"') == 1
+
+
+def test_a_schedule_without_a_time_zone_is_refused_with_an_example() -> None:
+    with pytest.raises(TypeError, match=r"such as \('30 2 \* \* \*', 'UTC'\)"):
+        hm.App().function(schedule="30 2 * * *")  # type: ignore[call-overload]

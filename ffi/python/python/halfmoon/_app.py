@@ -151,6 +151,8 @@ class App:
             raise TypeError(f"a function has no option {min(unknown)}")
         if not isinstance(queue := options.get("queue"), Queue | None):
             raise TypeError(f"queue= takes the result of app.queue(...), not {queue!r}")
+        if isinstance(schedule := options.get("schedule"), str):
+            raise TypeError(f"schedule= also takes a time zone, such as ({schedule!r}, 'UTC')")
         if body is None:
             return lambda body: self._declare(body, options)
         return self._declare(body, options)
