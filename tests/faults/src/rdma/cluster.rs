@@ -154,7 +154,7 @@ fn number(lines: &[String], label: &str) -> Result<u64, String> {
 }
 
 /// Checks that values go over RDMA and are not copied. The transport may copy the first value, because an
-/// engine registers its memory only when that value comes in. So for the transport, only copies of the last
+/// engine registers its memory only when that value leaves. So for the transport, only copies of the last
 /// value count.
 fn judge_values(lines: &[String]) -> Result<(), String> {
     if number(lines, "values in place")? == 0 {

@@ -16,12 +16,12 @@ metric() {
     exec 3>&-
 }
 
-# An engine registers the memory that it shares with its functions when it receives the first large value.
-# Until then, the transport copies the values that the engine sends.
+# An engine registers the memory that it shares with its functions when the first large value leaves it, so the
+# transport copies that one. The read comes last, because an engine keeps a copy of what it writes after a read.
 /mnt/halfmoon invoke store 1048576
-/mnt/halfmoon invoke look
 before=$(metric lane_bytes_copied_total)
 /mnt/halfmoon invoke store 1048576
+/mnt/halfmoon invoke look
 
 echo "values in place: $(metric values_landed_total)"
 echo "bytes copied by the engine on the way in: $(metric value_bytes_copied_total)"
