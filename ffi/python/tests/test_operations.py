@@ -364,6 +364,7 @@ def test_a_table_names_its_store() -> None:
     assert stored._bind().manifest().count('"store":"shop_db"') == 1
 
 
-def test_a_schedule_without_a_time_zone_is_refused_with_an_example() -> None:
+@pytest.mark.parametrize("schedule", ["30 2 * * *", ("* * * * *",), ("* * * * *", None), ["@daily", "UTC"]])
+def test_a_schedule_that_is_no_pair_of_texts_is_refused_with_an_example(schedule: object) -> None:
     with pytest.raises(TypeError, match=r"such as \('30 2 \* \* \*', 'UTC'\)"):
-        hm.App().function(schedule="30 2 * * *")  # type: ignore[call-overload]
+        hm.App().function(schedule=schedule)  # type: ignore[call-overload]

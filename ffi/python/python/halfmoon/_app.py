@@ -151,8 +151,13 @@ class App:
             raise TypeError(f"a function has no option {min(unknown)}")
         if not isinstance(queue := options.get("queue"), Queue | None):
             raise TypeError(f"queue= takes the result of app.queue(...), not {queue!r}")
-        if isinstance(schedule := options.get("schedule"), str):
-            raise TypeError(f"schedule= also takes a time zone, such as ({schedule!r}, 'UTC')")
+        schedule: object = options.get("schedule")
+        is_pair = isinstance(schedule, tuple) and [isinstance(it, str) for it in schedule] == [True, True]
+        if schedule is not None and not is_pair:
+            raise TypeError(
+                "schedule= takes a tuple of a cron expression and a time zone, "
+                f"such as ('30 2 * * *', 'UTC'), not {schedule!r}"
+            )
         if body is None:
             return lambda body: self._declare(body, options)
         return self._declare(body, options)
