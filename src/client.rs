@@ -1,6 +1,7 @@
 //! Sends the requests of the command line to an engine's gateway.
 
 use std::net::SocketAddr;
+use std::pin::{Pin, pin};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -103,9 +104,15 @@ fn send_on<T>(runtime: &Runtime, client: &Client, request: &Request<T>) -> Resul
     if let Some(address) = *preferred() {
         client.prefer(address);
     }
-    let answer = runtime.block_on(client.send(request));
+    let mut answer = None;
+    block_on(runtime, pin!(async { answer = Some(client.send(request).await) }));
     *preferred() = client.preferred();
-    answer
+    answer.expect("the future has ended")
+}
+
+/// This is not generic, so the runtime's loop is compiled once, and not for each type of answer.
+fn block_on(runtime: &Runtime, work: Pin<&mut dyn Future<Output = ()>>) {
+    runtime.block_on(work);
 }
 
 /// Waits a moment for an engine that serves. If none does, the next request says why.

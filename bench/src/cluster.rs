@@ -4,6 +4,7 @@ mod remote;
 mod survey;
 
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,13 +148,21 @@ pub(crate) fn log_files_hint(directory: &Path) -> String {
 pub(crate) fn run_until_interrupted<R>(
     measurement: impl Future<Output = anyhow::Result<R>>,
 ) -> anyhow::Result<R> {
+    let mut result = None;
+    block_until_interrupted(Box::pin(async { result = Some(measurement.await) }))?;
+    result.context("interrupted")?
+}
+
+/// This is not generic, so it is compiled once, and not for each measurement.
+fn block_until_interrupted(work: Pin<Box<dyn Future<Output = ()> + '_>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         tokio::select! {
-            result = measurement => result,
-            () = stop::wait_for_sigterm_sigint_or_sighup() => Err(anyhow::anyhow!("interrupted")),
+            () = work => {}
+            () = stop::wait_for_sigterm_sigint_or_sighup() => {}
         }
-    })
+    });
+    Ok(())
 }
 
 /// Calls `act` with the directory, or with a temporary one that is removed after a success.

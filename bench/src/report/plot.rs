@@ -3,6 +3,8 @@
 //! The plots are readable without colours: lines also differ in brightness and dashes, and each line is
 //! labelled. All lengths are in pixels.
 
+use std::cmp::Ordering;
+
 use hdrhistogram::Histogram;
 
 use crate::report::page::{digits, escape};
@@ -167,7 +169,7 @@ impl<'a> Axis<'a> {
 impl Line {
     pub(crate) fn new(name: impl Into<String>, points: impl IntoIterator<Item = Point>) -> Self {
         let mut points: Vec<Point> = points.into_iter().collect();
-        points.sort_by(|one, other| one.x.total_cmp(&other.x));
+        points.sort_by(Point::cmp_x);
         Self { name: name.into(), points }
     }
 }
@@ -176,6 +178,10 @@ impl Point {
     /// A point that was measured once.
     pub(crate) const fn new(x: f64, y: f64) -> Self {
         Self { x, y, range: [y, y] }
+    }
+
+    fn cmp_x(&self, other: &Self) -> Ordering {
+        self.x.total_cmp(&other.x)
     }
 }
 

@@ -5,6 +5,7 @@ mod patience;
 mod stopwatch;
 
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU16};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -102,6 +103,9 @@ struct Connection {
     sender: SendRequest<Full<Bytes>>,
     timing: Timing,
 }
+
+/// Its type is hidden, so HTTP and TLS are compiled here, and not again in each package that sends requests.
+type Connecting<'a> = Pin<Box<dyn Future<Output = Result<Connection, RequestError>> + Send + 'a>>;
 
 /// A connection that waits for its next request.
 #[derive(Debug)]
@@ -203,7 +207,7 @@ impl Client {
 
     /// Sends a request and waits for the whole answer, whoever gives it.
     pub async fn send(&self, call: Call<'_>) -> Result<Reply, RequestError> {
-        self.send_with(call, Patience::Unlimited, |_| true).await
+        self.send_with(call, Patience::Unlimited, &|_| true).await
     }
 
     /// Sends a request and waits for the whole answer. An answer that does not fit is an error.
@@ -211,7 +215,7 @@ impl Client {
         &self,
         call: Call<'_>,
         patience: Patience,
-        fits: impl FnOnce(&Reply) -> bool,
+        fits: &(dyn Fn(&Reply) -> bool + Sync),
     ) -> Result<Reply, RequestError> {
         let (timeout, watch) = (call.timeout, patience.watch(call.body.len()));
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
@@ -285,11 +289,11 @@ impl Client {
             self.close_idle();
         }
 
-        let mut connection = Box::pin(self.connect(patience, user.watch)).await?;
+        let mut connection = self.connect(patience, user.watch).await?;
         if needs_probe {
             let stays_open = Box::pin(self.probe(&mut connection, patience)).await;
             if !stays_open.map_err(|cause| self.not_sent(cause))? {
-                connection = Box::pin(self.connect(patience, user.watch)).await?;
+                connection = self.connect(patience, user.watch).await?;
             }
         }
         Ok((connection, false))
@@ -357,19 +361,21 @@ impl Client {
         }
     }
 
-    async fn connect(&self, patience: Patience, watch: Watch) -> Result<Connection, RequestError> {
-        let address = self.server.address;
-        let not_sent = |cause| self.not_sent(cause);
-        let stream = patience.step(TcpStream::connect(address)).await.map_err(not_sent)?;
-        stream.set_nodelay(true).map_err(not_sent)?;
-        if let Err(error) = watch.begin(&stream) {
-            tracing::debug!(%error, "the system does not watch the connection to {address}");
-        }
-        match &self.server.https {
-            None => begin_http(stream, address).await,
-            // This future is large, and most connections do without it. So it is boxed.
-            Some(https) => Box::pin(begin_https(stream, address, https, patience)).await,
-        }
+    fn connect(&self, patience: Patience, watch: Watch) -> Connecting<'_> {
+        Box::pin(async move {
+            let address = self.server.address;
+            let not_sent = |cause| self.not_sent(cause);
+            let stream = patience.step(TcpStream::connect(address)).await.map_err(not_sent)?;
+            stream.set_nodelay(true).map_err(not_sent)?;
+            if let Err(error) = watch.begin(&stream) {
+                tracing::debug!(%error, "the system does not watch the connection to {address}");
+            }
+            match &self.server.https {
+                None => begin_http(stream, address).await,
+                // This future is large, and most connections do without it. So it is boxed.
+                Some(https) => Box::pin(begin_https(stream, address, https, patience)).await,
+            }
+        })
     }
 }
 

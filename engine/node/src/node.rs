@@ -365,7 +365,7 @@ impl Node {
 
     fn carry_out(&mut self, command: Command) {
         let Self { engine, workers, driver, constants, phase, .. } = self;
-        carry_out(engine, command, |status| {
+        carry_out(engine, command, &mut |status| {
             status.stopping = *phase != Phase::Serving;
             let traffic = driver.endpoint_mut().transport().traffic();
             let network = Network { traffic, lanes: driver.lanes().collect() };

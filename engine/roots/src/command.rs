@@ -116,8 +116,9 @@ pub enum Command {
 
 /// Carries out a command, or starts the task that does. For [`Command::Describe`], `complete` adds what only
 /// the engine's host knows.
+// This is not generic, because each caller's package would then compile all tasks again.
 #[expect(clippy::too_many_lines, reason = "it has one short arm for each command")]
-pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: impl FnOnce(&mut Status)) {
+pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut(&mut Status)) {
     let (base, calls) = (Rc::clone(&engine.base), Rc::clone(&engine.calls));
     match command {
         Command::Invoke(invoke, reply) => match requests::known_id(&base, &invoke) {

@@ -104,7 +104,7 @@ impl TestEngine {
     /// Gives the engine a command, and waits for the answer.
     pub fn ask<T>(&mut self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> T {
         let (reply, mut answer) = oneshot::channel();
-        carry_out(&self.inner, command(reply), |_| {});
+        carry_out(&self.inner, command(reply), &mut |_| {});
         for _ in 0..ROUNDS_MAX {
             if let Ok(answer) = answer.try_recv() {
                 return answer;

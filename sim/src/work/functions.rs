@@ -400,7 +400,7 @@ impl Client {
             if is_impatient { self.random.within(1..=SHORT_TIMEOUT_MAX_NS) } else { TIMEOUT_NS };
 
         let (reply, answer) = oneshot::channel();
-        carry_out(&self.engine, command(reply), |_| {});
+        carry_out(&self.engine, command(reply), &mut |_| {});
         let until_ns = self.engine.executor().now_ns() + timeout_ns;
         self.engine.executor().timeout_at(until_ns, answer).await.ok()?.ok()
     }
@@ -737,7 +737,7 @@ impl Work for FunctionWork {
                 ids: None,
                 with_suspended: false,
             };
-            carry_out(&engine, Command::List(Box::new(filter), reply), |_| {});
+            carry_out(&engine, Command::List(Box::new(filter), reply), &mut |_| {});
             let listed = listing.try_recv().map(|listing| listing.listed).unwrap_or_default();
             write!(text, "; an engine has {} roots: {listed:?}", engine.unfinished()).ok();
         }

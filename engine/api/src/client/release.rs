@@ -40,7 +40,7 @@ impl http::Client {
         let headers = &[(header::REQUEST_ID, &*expected.id)];
         let question = Call { method: Method::GET, path: path::OPENAPI, headers, body, timeout };
         let unanswered = |why| NotSent::Unreachable { address, cause: std::io::Error::other(why) };
-        let reply = match self.send_with(question, patience, |reply| expected.fits(reply)).await {
+        let reply = match self.send_with(question, patience, &|reply| expected.fits(reply)).await {
             Ok(reply) => reply,
             // A proxy passes on only some paths, so there is no way to tell.
             Err(RequestError::Foreign(reply)) if (300..500).contains(&reply.status.as_u16()) => {

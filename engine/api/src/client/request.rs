@@ -573,7 +573,7 @@ impl http::Client {
         }
         let (method, body) = (method.clone(), body.clone());
         let call = Call { method, path, headers: &headers, body, timeout: *timeout };
-        Ok(self.send_with(call, patience, |reply| expected.fits(reply)).await?)
+        Ok(self.send_with(call, patience, &|reply| expected.fits(reply)).await?)
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) fn a_late_deployment_is_refused() {
         // The deployment waits while its binary is stored.
         let (reply, mut answer) = oneshot::channel();
         let deploy = Command::Deploy(deployment(MANIFEST, b"next"), reply);
-        carry_out(&engine.inner, deploy, |_| {});
+        carry_out(&engine.inner, deploy, &mut |_| {});
         let hash = Version::of(b"next").0;
         while !engine.world.node(0).store.binaries.contains_key(&hash) {
             engine.round();

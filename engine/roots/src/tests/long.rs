@@ -234,7 +234,7 @@ impl TestEngine {
         // With an idempotency key, an invocation goes on even if its caller stops waiting.
         let invoke = Invoke { keyed: true, ..self.request(function, b"in") };
         let (reply, answer) = oneshot::channel();
-        carry_out(&self.inner, Command::Invoke(Box::new(invoke), reply), |_| {});
+        carry_out(&self.inner, Command::Invoke(Box::new(invoke), reply), &mut |_| {});
         answer
     }
 
@@ -447,7 +447,7 @@ pub(super) fn an_invocation_whose_snapshot_is_trimmed_starts_over() {
 
     let invoke = engine.request("late", b"in");
     let (reply, mut answer) = oneshot::channel();
-    carry_out(&engine.inner, Command::Invoke(Box::new(invoke), reply), |_| {});
+    carry_out(&engine.inner, Command::Invoke(Box::new(invoke), reply), &mut |_| {});
     engine.until("the gate", |_| host.waits_at.get() == 1);
 
     engine.set(b"2");

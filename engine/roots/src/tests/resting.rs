@@ -106,7 +106,7 @@ pub(super) fn a_failing_function_makes_no_quick_attempts() {
         let before = total(engine);
         let call = |_| {
             let (invoke, (reply, answer)) = (engine.request(function, b"away"), oneshot::channel());
-            carry_out(&engine.inner, Command::Invoke(Box::new(invoke), reply), |_| {});
+            carry_out(&engine.inner, Command::Invoke(Box::new(invoke), reply), &mut |_| {});
             answer
         };
         let answers: Vec<_> = (0..calls).map(call).collect();

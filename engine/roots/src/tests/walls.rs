@@ -86,7 +86,7 @@ impl Cluster {
         };
         let (reply, mut answer) = tokio::sync::oneshot::channel::<Deployed>();
         let command = Command::Deploy(Box::new(deploy), reply);
-        crate::carry_out(&self.engine.inner, command, |_| {});
+        crate::carry_out(&self.engine.inner, command, &mut |_| {});
         self.until(|_| !answer.is_empty());
         answer.try_recv().unwrap().unwrap().cursor
     }

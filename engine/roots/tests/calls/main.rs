@@ -469,7 +469,7 @@ impl TestEngine {
     }
 
     fn carry_out(&mut self, command: Command) {
-        carry_out(&self.inner, command, |_| {});
+        carry_out(&self.inner, command, &mut |_| {});
     }
 
     /// Waits for an answer.

@@ -93,7 +93,7 @@ impl Client {
         let (reply, _answer) = oneshot::channel();
         if self.random.chance(500_000) {
             let forged = Box::new(Invoke { webhook: Some(spec.clone()), ..forged });
-            carry_out(&self.engine, Command::Invoke(forged, reply), |_| {});
+            carry_out(&self.engine, Command::Invoke(forged, reply), &mut |_| {});
         }
 
         for delivery in 0..DELIVERIES_MAX {
@@ -138,7 +138,7 @@ impl Client {
             carry_out(
                 &self.engine,
                 Command::Invoke(Box::new(Invoke { wait, ..request }), reply),
-                |_| {},
+                &mut |_| {},
             );
             asked.push((id, answer));
             if self.random.chance(100_000) {

@@ -37,7 +37,7 @@ impl Client {
             let keyed = self.random.chance(500_000);
             let request = Invoke { wait, keyed, ..self.request(id, Program::Greedy { ms }) };
             let (reply, mut answer) = oneshot::channel();
-            carry_out(&self.engine, Command::Invoke(Box::new(request), reply), |_| {});
+            carry_out(&self.engine, Command::Invoke(Box::new(request), reply), &mut |_| {});
             admitted.extend(answer.try_recv().is_err().then_some(answer));
         }
         if admitted.len() == INPUTS_MAX {

@@ -178,7 +178,7 @@ impl Client {
         loop {
             let (reply, answer) = oneshot::channel();
             let command = DataCommand::Scan(SHARED.to_owned(), scan.clone(), reply);
-            carry_out(&self.engine, Command::Data(Box::new(command)), |_| {});
+            carry_out(&self.engine, Command::Data(Box::new(command)), &mut |_| {});
             match answer.await.ok()? {
                 Err(NotDone::Busy(_) | NotDone::Unavailable(_)) => self.pause().await,
                 page => return page.ok(),
