@@ -49,6 +49,9 @@ pub struct Calls {
 /// A call that begins when it is polled.
 pub(crate) type Call = Pin<Box<dyn Future<Output = anyhow::Result<()>> + Send>>;
 
+/// One client of a closed loop. With one type for all loads, Tokio's tasks are compiled only once.
+type ClientTask = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 /// A call that has succeeded.
 pub(crate) struct EndedCall<T = ()> {
     /// The scheduled start.
@@ -218,7 +221,7 @@ where
     let mut running = JoinSet::new();
     for client in 0..clients {
         let (call, tally) = (call.clone(), Arc::clone(&tally));
-        running.spawn(async move {
+        running.spawn::<ClientTask>(Box::pin(async move {
             for number in 0.. {
                 let start = Instant::now();
                 if start >= begin + lasting {
@@ -227,7 +230,7 @@ where
                 let result = call(client, number).await;
                 tally.note(start, Instant::now(), result);
             }
-        });
+        }));
     }
 
     while let Some(ended) = running.join_next().await {

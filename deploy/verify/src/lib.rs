@@ -115,9 +115,9 @@ impl Report {
 pub fn verify(
     directories: &[PathBuf],
     info: Option<&ClusterInfo>,
-    progress: impl FnMut(&str),
+    mut progress: impl FnMut(&str),
 ) -> Result<Report, VerifyError> {
-    check(directories, info, Payloads::Steps, progress)
+    check(directories, info, Payloads::Steps, &mut progress)
 }
 
 /// Checks a cluster on which no functions have run. The payloads of its records are not steps, so they are
@@ -128,9 +128,9 @@ pub fn verify(
 pub fn verify_without_steps(
     directories: &[PathBuf],
     info: Option<&ClusterInfo>,
-    progress: impl FnMut(&str),
+    mut progress: impl FnMut(&str),
 ) -> Result<Report, VerifyError> {
-    check(directories, info, Payloads::Other, progress)
+    check(directories, info, Payloads::Other, &mut progress)
 }
 
 /// What the records of a log have as payloads.
@@ -147,7 +147,7 @@ fn check(
     directories: &[PathBuf],
     info: Option<&ClusterInfo>,
     payloads: Payloads,
-    mut progress: impl FnMut(&str),
+    progress: &mut dyn FnMut(&str),
 ) -> Result<Report, VerifyError> {
     let mut report = Report::default();
     let mut nodes: Vec<Inspection> = Vec::new();

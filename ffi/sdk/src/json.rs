@@ -67,7 +67,8 @@ where
     }
 }
 
-/// Parses the input of a function.
+/// Parses the input of a function. All cases use `from_slice`: each other source would compile the parser of
+/// `In` once more.
 fn parse<In: DeserializeOwned>(input: &[u8], is_scheduled: bool) -> Result<In> {
     let wanted = "input of this function";
     let text = input.strip_prefix(BYTE_ORDER_MARK).unwrap_or(input);
@@ -88,8 +89,8 @@ fn parse<In: DeserializeOwned>(input: &[u8], is_scheduled: bool) -> Result<In> {
 
 /// The input of a function that takes none, such as `()`.
 fn nothing<In: DeserializeOwned>() -> Option<In> {
-    let parse = |json| serde_json::from_str(json).ok();
-    (size_of::<In>() == 0).then(|| parse("null").or_else(|| parse("{}")))?
+    let parse = |json: &[u8]| serde_json::from_slice(json).ok();
+    (size_of::<In>() == 0).then(|| parse(b"null").or_else(|| parse(b"{}")))?
 }
 
 /// Whether the text begins as a time by RFC 3339 does. No JSON begins like that.
@@ -99,7 +100,8 @@ fn is_time(text: &str) -> bool {
 
 /// The input of a scheduled run. A schedule sends its time without quotes.
 fn planned_time<In: DeserializeOwned>(time: &str) -> Option<In> {
-    serde_json::from_value(time.into()).ok().or_else(nothing)
+    let quoted = serde_json::to_vec(time).ok()?;
+    serde_json::from_slice(&quoted).ok().or_else(nothing)
 }
 
 pub(crate) fn takes_planned_time<In: DeserializeOwned>() -> bool {
