@@ -233,10 +233,6 @@ impl ops::Value for Value {
         if let Self::Bytes(bytes) = self { bytes.to_vec() } else { self.bytes().into() }
     }
 
-    fn checksum(&self) -> u32 {
-        if let Self::Lent(loan) = self { loan.crc } else { crc32c(&self.bytes()) }
-    }
-
     fn patched(&self, patch: Patch) -> Self {
         if let Self::Stored(stored, None) = self {
             return Self::Stored(Rc::clone(stored), Some(Rc::new(patch)));

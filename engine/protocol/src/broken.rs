@@ -130,7 +130,9 @@ pub enum Broken {
     /// A transaction patches an object that it has not read.
     BlindWritePatched,
     /// Two attempts store different bytes under one id, and a patch names that.
-    ValueIdWithoutBytes,
+    PatchableIdWithoutNonce,
+    /// The same, with an id that an earlier release has given.
+    OldValuePatched,
     /// A callee in a transaction does not see what its caller has written there.
     BufferStaysAbove,
     /// The commit of a transaction without writes has no conditions, although a log-free write came before

@@ -17,6 +17,9 @@ const RUN: &str = "halfmoon run";
 /// The purpose of the id of a root with a key.
 const ROOT: &str = "halfmoon root";
 
+/// The last 32 bits of a [`patchable`] id.
+const PATCHABLE: u32 = 0x7061_7463;
+
 /// Hashes the parts of an id. Ids for different purposes differ, even if they have the same parts.
 struct Hasher {
     purpose: &'static str,
@@ -233,6 +236,19 @@ pub fn cell_value_id(rank: WriteRank, fingerprint: u128) -> ValueId {
 pub fn unique_value_id(run: RunId, instance: InstanceId, step: u64, nonce: u128) -> ValueId {
     let nonce = if broken!(SideEffectValueIdWithoutNonce) { 0 } else { nonce };
     ValueId(Hasher::new("halfmoon nonce").step(run, instance, step).u128(nonce).id())
+}
+
+/// The id of a written value that patches may name. `nonce` is a number that no other attempt has, so all
+/// copies with this id have the same bytes.
+pub(crate) fn patchable(of_step: ValueId, nonce: u128) -> ValueId {
+    let nonce = if broken!(PatchableIdWithoutNonce) { 0 } else { nonce };
+    let hash = Hasher::new("halfmoon patchable").u128(of_step.0).u128(nonce).id();
+    ValueId(hash << u32::BITS | u128::from(PATCHABLE))
+}
+
+/// Whether an id is one of [`patchable`]. One other id in four billion looks like one.
+pub(crate) fn is_patchable(id: ValueId) -> bool {
+    id.0 & u128::from(u32::MAX) == u128::from(PATCHABLE)
 }
 
 /// The id of a large input. It needs no other parts, because the run depends on the input's fingerprint.

@@ -30,9 +30,6 @@ pub trait Value: Clone {
         bytes
     }
 
-    /// The CRC32C of the bytes.
-    fn checksum(&self) -> u32;
-
     /// This stored value with a patch that [fits](Patch::fits) it.
     #[must_use]
     fn patched(&self, patch: Patch) -> Self;

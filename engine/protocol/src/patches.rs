@@ -10,8 +10,10 @@
 //! - P5. Only `load` in `step_log.rs` makes a value of a patch. All else gets whole values from there.
 //! - P6. Attempts need not agree on what is patched. Before all nodes know patches, and while a checkpoint is
 //!   replayed, a change is a whole write with the same result.
-//! - P7. The id of a stored value depends on its bytes. Two attempts may write different bytes in one step,
-//!   such as the keys of a map in another order. A patch for one of these values would ruin the other.
+//! - P7. Only a value with a [patchable id](ids::patchable) is patched. No other put has such an id. Two
+//!   attempts may write different bytes in one step, such as the keys of a map in another order, and a patch
+//!   for one of these values would ruin the other. Earlier releases could give both the same id. So each of
+//!   their values is stored anew at its first change.
 
 use halfmoon_wire::patch::{self, Patch, Patched};
 use halfmoon_wire::{SeqNum, ValueId};
@@ -22,7 +24,7 @@ use crate::step_log::{load, store};
 use crate::transaction::{self, Buffered};
 use crate::{
     Attempt, INLINE_MAX_BYTES, Object, Ops, ProtocolResult, Refused, Stop, TableSpec,
-    halfmoon_read, watch,
+    halfmoon_read, ids, watch,
 };
 
 /// A patch in a record is at most one part in so many of its value (P4).
@@ -110,7 +112,7 @@ impl<O: Ops> Attempt<O> {
         Ok(patch.map(|patch| Patched { id, patch }))
     }
 
-    /// What the last record or the base of an object says at `cursor`, if a patch may follow that (P6).
+    /// What the last record or the base of an object says at `cursor`, if a patch may follow that (P6, P7).
     async fn stored_form(
         &self,
         object: &Object,
@@ -119,13 +121,15 @@ impl<O: Ops> Attempt<O> {
         if self.is_before_checkpoint() || !self.ops.has_patches() {
             return Ok(None);
         }
-        if let Some((_, stored)) = halfmoon_read::last_record(&self.ops, object, cursor).await? {
-            return Ok(stored);
-        }
-        Ok(match self.ops.base(object, cursor).await.map_err(Stop::Ops)? {
-            Base::Stored(_, stored) => Some(stored),
-            Base::Value(_) | Base::TooOld => None,
-        })
+        let stored = match halfmoon_read::last_record(&self.ops, object, cursor).await? {
+            Some((_, stored)) => stored,
+            None => match self.ops.base(object, cursor).await.map_err(Stop::Ops)? {
+                Base::Stored(_, stored) => Some(stored),
+                Base::Value(_) | Base::TooOld => None,
+            },
+        };
+        let may_be_patched = |id| ids::is_patchable(id) || broken!(OldValuePatched);
+        Ok(stored.filter(|stored| stored.id().is_some_and(may_be_patched)))
     }
 }
 
@@ -143,13 +147,13 @@ pub(crate) async fn prepare<O: Ops>(
     }
     // The record has no room for the value either, however short that is.
     let value = ops.value(load(ops, object, &stored).await?.to_vec());
-    store(ops, 0, object, id, &value).await
+    store(ops, 0, object, id_of_write(ops, id), &value).await
 }
 
-/// The id under which a step stores a value, if each of its attempts has the id `of_step` for that (P7).
-pub(crate) fn id_of_bytes<O: Ops>(ops: &O, of_step: ValueId, value: &O::Value) -> ValueId {
-    let may_be_patched = ops.has_patches() && !broken!(ValueIdWithoutBytes);
-    if may_be_patched { ValueId(of_step.0 ^ u128::from(value.checksum())) } else { of_step }
+/// The id under which a write stores its value, if each attempt of its step has the id `of_step` for that
+/// (P7).
+pub(crate) fn id_of_write<O: Ops>(ops: &O, of_step: ValueId) -> ValueId {
+    if ops.has_patches() { ids::patchable(of_step, ops.nonce()) } else { of_step }
 }
 
 /// The longest patch of a value of `len` bytes in a record that has room for `inline_max` bytes of it (P4).

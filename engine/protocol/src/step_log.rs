@@ -364,7 +364,6 @@ pub(crate) async fn store<O: Ops>(
         return Ok(inline);
     }
 
-    let id = patches::id_of_bytes(ops, id, value);
     put(ops, object, id, value).await?;
     Ok(Stored::Large(id))
 }
@@ -404,7 +403,7 @@ pub(crate) async fn store_above<'a, O: Ops<Value: 'a>>(
     for (object, value) in values {
         let stored = value.map(|value| {
             inline(value, inline_max).unwrap_or_else(|| {
-                let id = patches::id_of_bytes(ops, id_of(object), value);
+                let id = patches::id_of_write(ops, id_of(object));
                 large.push((object, id, value));
                 Stored::Large(id)
             })

@@ -254,6 +254,7 @@ pub(crate) async fn write<O: Ops>(
         Some(value) if frame.may_hold(value.len_bytes()) => Some(Buffered::Held(value)),
         Some(value) => {
             let id = ids::unique_value_id(identity.run, identity.instance, log.next, ops.nonce());
+            let id = patches::id_of_write(ops, id);
             ops.put_value(&object, id, &value).await.map_err(Stop::Ops)?;
             Some(Buffered::Stored(id))
         }

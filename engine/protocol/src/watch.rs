@@ -18,7 +18,8 @@ use crate::payload::{Body, Stored};
 use crate::step_log::store;
 use crate::suspend::Asleep;
 use crate::{
-    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, ids, transaction,
+    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, ids, patches,
+    transaction,
 };
 
 /// The number that the commit of a plain write has. No transaction has it.
@@ -50,7 +51,7 @@ pub(crate) async fn write<O: Ops>(
     let _reservation = halfmoon_read::reserve_to_write(attempt, &object).await?;
     let (run, instance) = (attempt.identity.run, attempt.identity.instance);
     let step = attempt.step(async |attempt, place| {
-        let id = || ids::value_id(run, instance, place);
+        let id = || patches::id_of_write(&attempt.ops, ids::value_id(run, instance, place));
         let stored = match &value {
             Some(value) => Some(attempt.store_value(&object, id, value).await?),
             None => None,

@@ -292,11 +292,13 @@ impl Ops for Mock {
     }
 
     fn has_patches(&self) -> bool {
-        self.stage.0.borrow().world.has_books
+        let world = &self.stage.0.borrow().world;
+        world.has_books && self.strand >= world.old_strands
     }
 
     fn inline_max_bytes(&self) -> usize {
-        if self.has_patches() { books::INLINE_MAX_BYTES } else { crate::INLINE_MAX_BYTES }
+        let has_books = self.stage.0.borrow().world.has_books;
+        if has_books { books::INLINE_MAX_BYTES } else { crate::INLINE_MAX_BYTES }
     }
 
     fn safe_point(&self) -> SeqNum {

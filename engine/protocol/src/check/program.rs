@@ -125,6 +125,8 @@ pub(crate) struct Scenario {
     pub(crate) large: bool,
     /// Whether the values of objects are [books](super::books).
     pub(crate) has_books: bool,
+    /// The first so many attempts run before the cluster has patches.
+    pub(crate) old_attempts: usize,
     /// Whether attempts append their Finish.
     pub(crate) finish: bool,
     /// Whether only the weaker promise of [`crate::Order::Relaxed`] has to be kept.

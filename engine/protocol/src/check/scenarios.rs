@@ -115,6 +115,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         mode: Mode::Halfmoon,
         large: false,
         has_books: false,
+        old_attempts: 0,
         finish: false,
         relaxed: false,
         cancel: None,
@@ -516,6 +517,13 @@ fn patches() -> Vec<Scenario> {
     let (first, after) = (root(0, false, &[When::AtOnce]), When::AtTailAfter(0));
     let (once, twice) = (|it| root(it, false, &[after]), |it| root(it, true, &[after, after]));
     let roots = &[first.clone(), twice(1), once(2)];
+    let scattered = |name| {
+        case(
+            name,
+            &[&[Transaction(Scatter(S))], &[Transaction(Increment(S)), Read(S)]],
+            &[root(0, true, &[When::AtOnce, When::AtOnce]), once(1)],
+        )
+    };
     let all = [
         case("patches: ranges", &[store, &[mark(9), Read(S)], &[mark(8)]], roots),
         case(
@@ -528,11 +536,11 @@ fn patches() -> Vec<Scenario> {
             &[store, &[Transaction(Overwrite(S, 2))], &[Write(S, 5)]],
             roots,
         ),
-        case(
-            "patches: attempts store different bytes",
-            &[&[Transaction(Scatter(S))], &[Transaction(Increment(S)), Read(S)]],
-            &[root(0, true, &[When::AtOnce, When::AtOnce]), once(1)],
-        ),
+        scattered("patches: attempts store different bytes"),
+        Scenario {
+            old_attempts: 2,
+            ..scattered("patches: different bytes from before the upgrade")
+        },
         case(
             "patches: folded, and stored anew",
             &[store, &[mark(9), mark(8), Read(S)], &[mark(7), mark(6)]],

@@ -64,6 +64,8 @@ pub(crate) struct World {
     pub(super) has_clock: bool,
     /// Whether values are [books](super::books), and are patched.
     pub(super) has_books: bool,
+    /// The first so many strands run before the cluster has patches.
+    pub(super) old_strands: usize,
 }
 
 /// The records of a tag that are not trimmed.
@@ -116,10 +118,6 @@ impl Value for TestValue {
 
     fn to_vec(&self) -> Vec<u8> {
         self.bytes.to_vec()
-    }
-
-    fn checksum(&self) -> u32 {
-        halfmoon_wire::crc32c(&self.bytes)
     }
 
     fn patched(&self, patch: Patch) -> Self {
