@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::ops::{Range, RangeInclusive};
 
 use halfmoon_sequencer::{FAN_OUT, LEASE_MS_DEFAULT, SUSPECT_MS_DEFAULT};
+use halfmoon_wire::Versions;
 
 use crate::disk::DiskProfile;
 use crate::net::NetProfile;
@@ -155,6 +156,21 @@ pub enum Clocks {
     AllJump,
 }
 
+/// The lane version with which a cluster begins, and when it may use the newest one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Upgrade {
+    /// The version at the start.
+    pub from: u16,
+    /// From this time on, in ns, the active sequencer activates the newest version when it polls.
+    pub at_ns: u64,
+}
+
+impl Upgrade {
+    /// The first poll is often after the last fault.
+    const FROM_OLDEST: Self = Self { from: Versions::OURS.oldest(), at_ns: 0 };
+    const NONE: Self = Self { from: Versions::OURS.newest(), at_ns: 0 };
+}
+
 /// How the members differ from [`Collect::keep_results_ns`]. Such a cluster begins with the newest lane
 /// version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -261,8 +277,10 @@ pub struct Plan {
     pub asked_later_chance: u64,
     /// Whether each engine has a client that deletes cells, and lists them.
     pub lists_cells: bool,
-    /// The features that clients use. A cluster with any of them begins with the newest lane version.
+    /// The features that clients use. A cluster with any of them does not begin with the oldest lane version.
     pub features: Vec<Feature>,
+    /// The lane versions of the cluster.
+    pub upgrade: Upgrade,
     /// How long nothing fails at first, in ns. A cluster takes a while to come up.
     pub settle_ns: u64,
     /// How long the phase with faults lasts after that, in ns.
@@ -346,6 +364,32 @@ impl Plan {
     /// Draws the plan of a run in this scenario from its seed.
     #[must_use]
     pub fn of_scenario(scenario: Scenario, seed: u64) -> Self {
+        Self::without_upgrade(scenario, seed).with_upgrade(seed)
+    }
+
+    /// Draws the lane version at the start. Users come from the last releases, and upgrade under load. So a
+    /// third of the runs begin with one of the two versions before the newest, and leave it among the faults.
+    fn with_upgrade(self, seed: u64) -> Self {
+        if self.lasting_faults.is_some() || self.odd_setting.is_some() {
+            return Self { upgrade: Upgrade::NONE, ..self };
+        }
+        let mut random = Random::new(seed, Concern::Plan, 960);
+        if !random.chance(333_333) {
+            let is_plain = self.features.is_empty();
+            return Self {
+                upgrade: if is_plain { Upgrade::FROM_OLDEST } else { Upgrade::NONE },
+                ..self
+            };
+        }
+
+        let is_two_back = self.features.is_empty() && random.chance(500_000);
+        let from = Versions::OURS.newest() - 1 - u16::from(is_two_back);
+        let at_ns = self.settle_ns + random.below(self.faults_ns);
+        let meta_poll_ns = self.meta_poll_ns.min(self.faults_ns / 10);
+        Self { upgrade: Upgrade { from, at_ns }, meta_poll_ns, ..self }
+    }
+
+    fn without_upgrade(scenario: Scenario, seed: u64) -> Self {
         let collect = Collect::draw(&mut Random::new(seed, Concern::Plan, scenario as u64 + 400));
         let mut random = Random::new(seed, Concern::Plan, scenario as u64 + 1);
         let plan = match scenario {
@@ -714,6 +758,7 @@ impl Plan {
             asked_later_chance: 100_000,
             lists_cells: false,
             features: Vec::new(),
+            upgrade: Upgrade::NONE,
             clocks: Clocks::Right,
             odd_setting: None,
             jumps_ns: 20 * SECOND,

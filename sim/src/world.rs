@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::rc::Rc;
 
 use halfmoon_meta::cluster::{self, Durability};
-use halfmoon_wire::{Epoch, NodeId, Versions};
+use halfmoon_wire::{Epoch, NodeId};
 
 use crate::check::log::LogCounts;
 use crate::check::{Judge, Violation};
@@ -293,11 +293,8 @@ fn found_cluster(env: &Env, plan: &Plan) {
     let first_members: Vec<_> = (1..).take(plan.members).map(NodeId).collect();
     let created = cluster::create(&env.meta, CLUSTER, Durability::Flush, &first_members);
     assert!(created.is_ok(), "a cluster can be created in an empty metadata store");
-    // Otherwise a sequencer activates that version at its first poll, often after the last fault.
-    if !plan.features.is_empty() || plan.lasting_faults.is_some() || plan.odd_setting.is_some() {
-        let raised = cluster::raise_version(&env.meta, Epoch(0), Versions::OURS.newest());
-        assert!(raised.is_ok(), "a new cluster can have the newest lane version");
-    }
+    let raised = cluster::raise_version(&env.meta, Epoch(0), plan.upgrade.from);
+    assert!(raised.is_ok(), "a new cluster can have any lane version");
 }
 
 impl World {

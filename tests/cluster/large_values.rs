@@ -1,21 +1,21 @@
 //! Large values reach a function, and leave it, without a copy by the engine. A small change of one
 //! costs what it changes.
 
-use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::Path;
 
-use halfmoon_api::objects::Object;
 use serde_json::json;
 
 use crate::backup::{backup, restore};
+use crate::books::{self, BOOK};
 use crate::native::{compile, has_programs};
 use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, skip, text};
 
-/// A metric of the first engine.
-async fn metric(dev: &Dev, name: &str) -> u64 {
-    let metrics = text(&get(dev.engines[0], "/metrics").await.body);
+/// A metric of an engine.
+pub async fn metric(engine: SocketAddr, name: &str) -> u64 {
+    let metrics = text(&get(engine, "/metrics").await.body);
     let line = metrics.lines().find(|line| line.starts_with(&format!("{name} ")));
     line.and_then(|line| line.split(' ').nth(1)).unwrap().parse().unwrap()
 }
@@ -28,50 +28,34 @@ fn a_value_of_one_mib_is_neither_copied_when_it_is_written_nor_when_it_is_read()
     block_on(async {
         let len = 1 << 20;
         assert_eq!(dev.result("store", &json!(len), None).await, json!(len));
-        assert_eq!(metric(&dev, "halfmoon_value_bytes_copied_out_total").await, 0);
-        assert_eq!(metric(&dev, "halfmoon_lane_bytes_copied_total").await, 0);
+        assert_eq!(metric(dev.engines[0], "halfmoon_value_bytes_copied_out_total").await, 0);
+        assert_eq!(metric(dev.engines[0], "halfmoon_lane_bytes_copied_total").await, 0);
 
-        let before = metric(&dev, "halfmoon_values_landed_total").await;
+        let before = metric(dev.engines[0], "halfmoon_values_landed_total").await;
         let seen = dev.result("look", &json!(null), None).await;
         assert_eq!(seen["len"], json!(len));
         // The bytes count from 0 to 255, 4096 times.
         assert_eq!(seen["sum"], json!(4096 * 255 * 128));
         assert!(seen["arena_offset"].is_u64(), "the value is in the function's own memory: {seen}");
-        assert_eq!(metric(&dev, "halfmoon_values_landed_total").await, before + 1);
-        assert_eq!(metric(&dev, "halfmoon_value_bytes_copied_total").await, 0);
+        assert_eq!(metric(dev.engines[0], "halfmoon_values_landed_total").await, before + 1);
+        assert_eq!(metric(dev.engines[0], "halfmoon_value_bytes_copied_total").await, 0);
     });
 }
 
-/// The shares that were bid and offered at each price, and the number of orders there.
-type Model = BTreeMap<u64, [u64; 3]>;
-
-/// Enters these orders into the book `B`, at each engine in turn.
-fn enter_orders(dev: &Dev, model: &mut Model, numbers: Range<u64>) {
+/// Enters these orders into the book, at each engine in turn.
+fn enter_orders(dev: &Dev, numbers: Range<u64>) {
     for (number, engine) in numbers.zip(dev.engines.iter().cycle()) {
-        let (cents, shares, side) = (1 + number * 7919 % 500 * 250, 1 + number % 9, number % 3 % 2);
-        let side_name = if side == 0 { "buy" } else { "sell" };
-        let order = json!({"book": "B", "side": side_name, "cents": cents, "shares": shares});
-        let reply = block_on(post(*engine, "/v1/functions/order/invoke", &[], &order.to_string()));
+        let order = books::order(number).to_string();
+        let reply = block_on(post(*engine, "/v1/functions/order/invoke", &[], &order));
         assert_eq!(reply.unwrap().status, 200);
-
-        let level = model.entry(cents).or_default();
-        level[side as usize] += shares;
-        level[2] += 1;
     }
 }
 
 /// Compares the book with its model, byte for byte.
-fn assert_book(dev: &Dev, model: &Model) {
-    let mut levels = vec![[0_u64; 4]; 1 << 17];
-    for (cents, [bid, offered, orders]) in model {
-        let traded = *bid.min(offered);
-        let level = [*orders, bid - traded, offered - traded, traded];
-        levels[*cents as usize] = level;
-        levels[0].iter_mut().zip(level).for_each(|(sum, part)| *sum += part);
-    }
-    let book: Object = serde_json::from_str(&run(dev, &["table", "export", "books"])).unwrap();
-    assert!(book.value.unwrap() == bytemuck::cast_slice::<_, u8>(&levels), "the book differs");
-    assert_eq!(block_on(dev.result("audit", &json!("B"), None))["traded"], levels[0][3]);
+fn assert_book(dev: &Dev, orders: u64) {
+    books::assert_export(&run(dev, &["table", "export", "books"]), orders);
+    let sums = block_on(dev.result("audit", &json!(BOOK), None));
+    assert_eq!(sums["traded"], books::levels(orders)[0][3]);
 }
 
 #[test]
@@ -92,19 +76,19 @@ fn so_does_a_book_in_cpp() {
 }
 
 fn keep_a_book(program: &str) {
-    let (scratch, mut model) = (Scratch::new(), Model::new());
+    let scratch = Scratch::new();
     let (data, archive) = (scratch.path("data"), scratch.path("backup"));
     let dev = Dev::start_with(&data, &["--engines", "2"]);
     dev.deploy(program);
-    block_on(dev.result("open", &json!("B"), None));
-    enter_orders(&dev, &mut model, 0..300);
-    let copied = block_on(metric(&dev, "halfmoon_value_bytes_copied_total"));
+    block_on(dev.result("open", &json!(BOOK), None));
+    enter_orders(&dev, 0..300);
+    let copied = block_on(metric(dev.engines[0], "halfmoon_value_bytes_copied_total"));
     assert!(copied < 30 * (4 << 20), "150 orders have copied {copied} bytes");
 
     dev.kill_everything();
     let dev = Dev::start_with(&data, &["--engines", "2"]);
-    enter_orders(&dev, &mut model, 300..600);
-    assert_book(&dev, &model);
+    enter_orders(&dev, 300..600);
+    assert_book(&dev, 600);
     backup(&archive, &data);
     assert!(dev.stop());
     let verified = halfmoon(&["verify", "--data-dir", data.to_str().unwrap()]);
@@ -112,6 +96,6 @@ fn keep_a_book(program: &str) {
 
     assert!(restore(&archive, &scratch.path("restored"), &[]).status.success());
     let dev = Dev::start(&scratch.path("restored"));
-    enter_orders(&dev, &mut model, 600..610);
-    assert_book(&dev, &model);
+    enter_orders(&dev, 600..610);
+    assert_book(&dev, 610);
 }

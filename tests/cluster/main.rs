@@ -6,6 +6,7 @@ mod bad_input;
 mod benchmarks;
 mod billing;
 mod binaries;
+mod books;
 mod browser;
 mod certificates;
 mod crash;

@@ -1,26 +1,33 @@
 //! A rolling upgrade: one node after the other is restarted with the next version, while clients send
 //! requests.
 //!
-//! The old nodes run the program of this release, and are told to use the oldest lane version that it speaks
+//! The old nodes run the program of this release, and are told to use an earlier lane version
 //! (`--lane-version`). If `HALFMOON_BEFORE` names the program of an earlier release, they run that instead.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::mpsc::{self, Sender};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use halfmoon_cluster::http::{Call, Client, Reply, RequestError};
 use halfmoon_meta::{FileStore, MetaStore, cluster, nodes};
+use halfmoon_wire::version::PATCHES;
 use halfmoon_wire::{NodeId, Role, Versions};
 use hyper::Method;
 use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::support::{HALFMOON, Scratch, TIMEOUT, block_on, halfmoon, process, text};
-use crate::waiting::until_changed;
+use crate::books::{self, BOOK};
+use crate::large_values::metric;
+use crate::support::{
+    HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, post, process, text,
+};
+use crate::waiting::{until, until_changed};
 
 /// All nodes, in the order in which they are restarted.
 const NODES: [(Role, u32); 8] = [
@@ -40,6 +47,9 @@ const CLIENTS: [u32; 3] = [21, 22, 23];
 /// A pause between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(10);
 
+/// The same for the client of the book. Before lane version 11, each of its orders stores 4 MiB.
+const PAUSE_OF_BOOK: Duration = Duration::from_millis(250);
+
 /// A node that ends with its test.
 struct Node(Child);
 
@@ -50,8 +60,9 @@ impl Drop for Node {
 }
 
 impl Node {
-    fn start(scratch: &Scratch, (role, number): (Role, u32), is_old: bool) -> Self {
-        let before = std::env::var_os("HALFMOON_BEFORE").filter(|_| is_old);
+    /// Starts a node of the release with the lane version `old`, or of this release.
+    fn start(scratch: &Scratch, (role, number): (Role, u32), old: Option<u16>) -> Self {
+        let before = std::env::var_os("HALFMOON_BEFORE").filter(|_| old.is_some());
         let mut command = Command::new(before.as_deref().unwrap_or(HALFMOON.as_ref()));
         let data = scratch.path(&format!("{}-{number}", role.name()));
         let log = data.with_extension("log");
@@ -60,9 +71,7 @@ impl Node {
         command.args(["run", "--role", role.name(), "--node", &number.to_string()]);
         command.arg("--meta").arg(scratch.path("meta")).arg("--data-dir").arg(data);
         command.args(["--segment-mib", "4"]);
-        if is_old && before.is_none() {
-            command.args(["--lane-version", &Versions::OURS.oldest().to_string()]);
-        }
+        command.args(old.filter(|_| before.is_none()).map(|old| format!("--lane-version={old}")));
 
         Self(command.stdin(Stdio::null()).stderr(log).spawn().unwrap())
     }
@@ -76,9 +85,6 @@ impl Node {
 
 /// The progress of the restarts, for the clients.
 struct Restarts {
-    /// The first restart waits here until each client has had an answer, because the first answer is slow:
-    /// engines have to fetch the functions for it.
-    begin: Barrier,
     /// How often each node was stopped, in the order of [`NODES`]. Only engines are counted.
     stops: [AtomicU32; NODES.len()],
     /// The engine that is being restarted. 0 means none.
@@ -153,8 +159,14 @@ fn is_acknowledged(answer: &Result<Reply, RequestError>) -> bool {
 }
 
 /// Sends orders until the restarts are over. The client begins at the engine `first`. When its engine stops,
-/// it sends the order again to another one.
-fn send_orders(first: NodeId, store: &dyn MetaStore, restarts: &Restarts) -> Orders {
+/// it sends the order again to another one. It drops `hold` after its first answer.
+fn send_orders(
+    first: NodeId,
+    store: &dyn MetaStore,
+    restarts: &Restarts,
+    hold: Sender<()>,
+) -> Orders {
+    let mut hold = Some(hold);
     let mut connection = Connection::new(store, |engine| engine == first, restarts);
     let mut orders = Orders { name: format!("client{first}"), count: 0, longest: Duration::ZERO };
     block_on(async {
@@ -173,8 +185,7 @@ fn send_orders(first: NodeId, store: &dyn MetaStore, restarts: &Restarts) -> Ord
             }
 
             orders.count += 1;
-            if orders.count == 1 {
-                restarts.begin.wait();
+            if hold.take().is_some() {
                 continue;
             }
             orders.longest = orders.longest.max(began.elapsed());
@@ -218,65 +229,125 @@ fn until_all_are_up(meta: &str) -> Value {
     }
 }
 
-#[test]
-fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
-    let scratch = Scratch::new();
-    let meta = scratch.path("meta").to_str().unwrap().to_owned();
-    assert!(halfmoon(&["found", "--meta", &meta, "--without-authentication"]).status.success());
+/// The eight nodes, and their metadata.
+struct Cluster {
+    running: BTreeMap<(Role, u32), Node>,
+    meta: String,
+    store: FileStore,
+    scratch: Scratch,
+    /// The lane version with which the nodes have begun.
+    old: u16,
+}
 
-    let mut running: BTreeMap<(Role, u32), Node> =
-        NODES.iter().map(|node| (*node, Node::start(&scratch, *node, true))).collect();
-    until_all_are_up(&meta);
-    let deployed = halfmoon(&["deploy", *HALFMOON, "--meta", &meta]);
-    assert!(deployed.status.success(), "{}", text(&deployed.stderr));
+impl Cluster {
+    fn start(old: u16) -> Self {
+        let scratch = Scratch::new();
+        let meta = scratch.path("meta").to_str().unwrap().to_owned();
+        let founded = halfmoon(&["found", "--meta", &meta, "--without-authentication"]);
+        assert!(founded.status.success());
 
-    let store = FileStore::open(&meta).unwrap();
-    let version_in_use = || cluster::read(&store).unwrap().lane_version;
-    let (oldest, newest) = (Versions::OURS.oldest(), Versions::OURS.newest());
-    // The nodes of an earlier release agree on the newest version that they speak.
-    let while_old = oldest..std::env::var_os("HALFMOON_BEFORE").map_or(oldest + 1, |_| newest);
-    let restarts = Restarts {
-        begin: Barrier::new(CLIENTS.len() + 1),
-        stops: Default::default(),
-        restarting: AtomicU32::new(0),
-        is_over: AtomicBool::new(false),
-    };
+        let running = NODES.map(|node| (node, Node::start(&scratch, node, Some(old)))).into();
+        until_all_are_up(&meta);
+        let cluster = Self { running, store: FileStore::open(&meta).unwrap(), meta, scratch, old };
+        cluster.run(&["deploy", *HALFMOON]);
+        cluster
+    }
 
-    let all_orders = std::thread::scope(|scope| {
-        let (store, restarts) = (&store, &restarts);
-        let clients =
-            CLIENTS.map(|engine| scope.spawn(move || send_orders(NodeId(engine), store, restarts)));
+    /// Runs a command that has to succeed. Returns what it prints.
+    fn run(&self, arguments: &[&str]) -> String {
+        let output = halfmoon(&[arguments, &["--meta", &self.meta]].concat());
+        assert!(output.status.success(), "{arguments:?}: {}", text(&output.stderr));
+        text(&output.stdout)
+    }
 
-        restarts.begin.wait();
+    fn version_in_use(&self) -> u16 {
+        cluster::read(&self.store).unwrap().lane_version
+    }
+
+    fn until_version(&self, version: u16) {
+        let what = format!("lane version {version}");
+        until_changed(Path::new(&self.meta), &what, || self.version_in_use() >= version);
+    }
+
+    /// Restarts each node with this release. `end` ends its old process.
+    fn upgrade(&mut self, restarts: &Restarts, end: fn(Node)) {
+        let newest = Versions::OURS.newest();
+        // The nodes of an earlier release agree on the newest version that they speak.
+        let while_old = 0..std::env::var_os("HALFMOON_BEFORE").map_or(self.old + 1, |_| newest);
         for (index, node) in NODES.iter().enumerate() {
-            assert!(while_old.contains(&version_in_use()), "only {index} nodes are new");
+            assert!(while_old.contains(&self.version_in_use()), "only {index} nodes are new");
             let (role, number) = *node;
             if role == Role::Engine {
                 restarts.restarting.store(number, Ordering::SeqCst);
                 restarts.stops[index].fetch_add(1, Ordering::SeqCst);
             }
-            running.remove(node).unwrap().stop();
-            running.insert(*node, Node::start(&scratch, *node, false));
-            until_all_are_up(&meta);
+            end(self.running.remove(node).unwrap());
+            self.start_anew(*node);
+            until_all_are_up(&self.meta);
             restarts.restarting.store(0, Ordering::SeqCst);
         }
-
-        until_changed(Path::new(&meta), "the newest lane version", || version_in_use() >= newest);
-
-        restarts.is_over.store(true, Ordering::SeqCst);
-        clients.map(|client| client.join().unwrap())
-    });
-
-    let connection = Connection::new(&store, |_| true, &restarts);
-    for orders in &all_orders {
-        println!("{}: {} orders, the longest took {:?}", orders.name, orders.count, orders.longest);
-        check(orders, &connection);
+        self.until_version(newest);
     }
+
+    /// Starts a node with this release, and waits until it has replaced the entry of its last process.
+    fn start_anew(&mut self, (role, number): (Role, u32)) {
+        let node = Node::start(&self.scratch, (role, number), None);
+        let entry = || nodes::find(&self.store, role, NodeId(number)).unwrap();
+        block_on(until("a node's entry", async || entry().is_some_and(|it| it.pid == node.0.id())));
+        self.running.insert((role, number), node);
+    }
+
+    /// Upgrades all nodes while clients send orders, and checks those. `beside` runs meanwhile.
+    fn upgrade_under_load<T: Send>(
+        &mut self,
+        end: fn(Node),
+        beside: impl FnOnce(&dyn MetaStore, &AtomicBool) -> T + Send,
+    ) -> T {
+        let store = &FileStore::open(&self.meta).unwrap();
+        let restarts = &Restarts {
+            stops: Default::default(),
+            restarting: AtomicU32::new(0),
+            is_over: AtomicBool::new(false),
+        };
+
+        let (all_orders, result) = std::thread::scope(|scope| {
+            let (hold, released) = mpsc::channel();
+            let clients = CLIENTS.map(move |engine| {
+                let hold = hold.clone();
+                scope.spawn(move || send_orders(NodeId(engine), store, restarts, hold))
+            });
+            // The first answer of each client is slow, because engines have to fetch the functions for it.
+            released.recv().unwrap_err();
+
+            let beside = scope.spawn(|| beside(store, &restarts.is_over));
+            // The clients have to end after a failure, too.
+            let upgraded = catch_unwind(AssertUnwindSafe(|| self.upgrade(restarts, end)));
+            restarts.is_over.store(true, Ordering::SeqCst);
+            upgraded.unwrap_or_else(|panic| resume_unwind(panic));
+            (clients.map(|client| client.join().unwrap()), beside.join().unwrap())
+        });
+
+        let connection = Connection::new(store, |_| true, restarts);
+        for orders in &all_orders {
+            let Orders { name, count, longest } = orders;
+            println!("{name}: {count} orders, the longest took {longest:?}");
+            check(orders, &connection);
+        }
+        result
+    }
+}
+
+#[test]
+fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
+    let oldest = Versions::OURS.oldest();
+    let mut cluster = Cluster::start(oldest);
+    cluster.upgrade_under_load(Node::stop, |_, _| ());
 
     // A new node that is told to use the old version is refused now.
     let late = Command::new(*HALFMOON)
-        .args(["run", "--role", "engine", "--node", "24", "--meta", &meta, "--lane-version"])
-        .args([&oldest.to_string(), "--data-dir", scratch.path("late").to_str().unwrap()])
+        .args(["run", "--role", "engine", "--node", "24", "--meta", &cluster.meta])
+        .args(["--lane-version", &oldest.to_string(), "--data-dir"])
+        .arg(cluster.scratch.path("late"))
         .output()
         .unwrap();
 
@@ -286,4 +357,70 @@ fn in_a_rolling_upgrade_requests_fail_only_at_the_engine_that_restarts() {
         "{}",
         text(&late.stderr)
     );
+}
+
+fn engines(store: &dyn MetaStore) -> Vec<SocketAddr> {
+    nodes::list(store).unwrap().iter().filter_map(|entry| entry.gateway).collect()
+}
+
+/// Sends an order for the book to one of these engines after the other, until one acknowledges it.
+async fn enter(number: u64, engines: impl Fn() -> Vec<SocketAddr>) {
+    let (key, order) = (number.to_string(), books::order(number).to_string());
+    let (path, mut turn) = ("/v1/functions/books.order/invoke", number as usize);
+    until(&format!("the order {number}"), async || {
+        turn += 1;
+        let Some(engine) = engines().into_iter().cycle().nth(turn) else { return false };
+        is_acknowledged(&post(engine, path, &[("idempotency-key", &key)], &order).await)
+    })
+    .await;
+}
+
+/// Kills each old node in turn, while a book of 4 MiB gets orders. It goes on as patches afterwards.
+fn upgrade_a_book(old: u16) {
+    let mut cluster = Cluster::start(old);
+    cluster.until_version(old);
+    cluster.run(&["deploy", &example("order_book"), "--namespace", "books"]);
+    cluster.run(&["invoke", "books.open", &json!(BOOK).to_string()]);
+
+    let mut orders = cluster.upgrade_under_load(drop, |store, is_over| {
+        block_on(async {
+            let mut orders = 0;
+            while !is_over.load(Ordering::SeqCst) {
+                enter(orders, || engines(store)).await;
+                orders += 1;
+                tokio::time::sleep(PAUSE_OF_BOOK).await;
+            }
+            orders
+        })
+    });
+
+    let engine = engines(&cluster.store)[0];
+    let copied = async || metric(engine, "halfmoon_value_bytes_copied_total").await;
+    block_on(until("orders that copy no book", async || {
+        let before = copied().await;
+        for _ in 0..5 {
+            enter(orders, || vec![engine]).await;
+            orders += 1;
+        }
+        copied().await - before < 1 << 20
+    }));
+
+    // Only the disks know the book after this.
+    cluster.running.clear();
+    for node in NODES {
+        cluster.running.insert(node, Node::start(&cluster.scratch, node, None));
+    }
+    block_on(enter(orders, || engines(&cluster.store)));
+    until_all_are_up(&cluster.meta);
+    books::assert_export(&cluster.run(&["table", "export", "books/books"]), orders + 1);
+}
+
+#[test]
+fn a_book_equals_its_model_after_an_upgrade_from_the_last_release_with_kills() {
+    upgrade_a_book(Versions::OURS.newest() - 1);
+}
+
+#[test]
+fn a_book_equals_its_model_after_an_upgrade_from_a_release_without_patches() {
+    upgrade_a_book(PATCHES - 1);
 }

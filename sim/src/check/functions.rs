@@ -15,6 +15,7 @@
 //!   gap.
 //! - A workflow and its callees read its object as the workflow has last written it. So does a *sleeper*,
 //!   which is suspended in between. [`super::waits`] has the rules for the waits themselves.
+//! - No record has a patch while a node of a release without patches may still read the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -38,6 +39,10 @@ const MONEY: &str = "money is neither made nor lost";
 const COUNT: &str = "every increment counts once";
 const READS_OWN_WRITE: &str = "an object reads as it was written last";
 const FINAL_STATE: &str = "what is left is what all roots together have done";
+const READABLE: &str = "each node that may be in the cluster can read each record";
+
+/// The newest lane version of 0.6.0, which cannot read patches.
+const LAST_WITHOUT_PATCHES: u16 = 10;
 
 /// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
 pub(crate) const PUT_OFF: &[u8] = b"503 text/plain\nnothing is done";
@@ -264,6 +269,8 @@ impl Ledger {
             return;
         }
 
+        self.judge_version(record.seq(), &entry);
+
         let is_intent = record.tags().any(|place| place.tag() == tag::intent());
         // A checkpoint repeats the Init of a root that goes on.
         if is_intent && !matches!(entry.body, Body::Checkpoint { .. } | Body::Finish { .. }) {
@@ -297,6 +304,15 @@ impl Ledger {
                 entry.instance,
                 End { cursor: point.cursor, committed_at, reply, kept_until_ns, next_run_at: None },
             );
+        }
+    }
+
+    fn judge_version(&self, seq: SeqNum, entry: &payload::Entry) {
+        let version = self.shared.version();
+        if version <= LAST_WITHOUT_PATCHES
+            && entry.writes().any(|(_, value)| matches!(value, Some(Stored::Patched(_))))
+        {
+            self.report(READABLE, format!("record {seq} has a patch, in lane version {version}"));
         }
     }
 

@@ -307,7 +307,7 @@ impl SequencerHost {
         process.next_poll_at = now + self.plan.meta_poll_ns;
         process.helper.retry();
         process.helper.keep_published();
-        match process.helper.read_news() {
+        match process.helper.read_news(now >= self.plan.upgrade.at_ns) {
             Some(StoreNews::Successor(epoch)) => {
                 process.role.note_taken_epoch(epoch);
             }
@@ -443,7 +443,7 @@ impl MetaHelper {
 
     /// Looks for a successor and for proposed members. Proposed members come into effect with a new epoch,
     /// which the active sequencer takes.
-    fn read_news(&mut self) -> Option<StoreNews> {
+    fn read_news(&mut self, are_all_upgraded: bool) -> Option<StoreNews> {
         let TakenEpoch { epoch, members_version } = self.taken?;
         let info = cluster::read(&self.meta).ok()?;
         if info.epoch() > epoch {
@@ -457,9 +457,8 @@ impl MetaHelper {
             return Some(StoreNews::Members(new_epoch(&info)));
         }
 
-        // All simulated nodes speak the newest lane version. So it becomes active while they run.
         let newest = Versions::OURS.newest();
-        if info.lane_version >= newest {
+        if info.lane_version >= newest || !are_all_upgraded {
             return None;
         }
         cluster::raise_version(&self.meta, epoch, newest).ok().map(StoreNews::Version)

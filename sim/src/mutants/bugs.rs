@@ -233,6 +233,8 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "OtherStoredValueCached",
     // A base with a patch does not keep its stored value from being deleted.
     "ValueDeletedUnderPatch",
+    // Patches are written one lane version too early. Only an upgrade from that version shows it.
+    "PatchBeforeItsVersion",
     // A put that was never sent to its store keeps its root from being suspended.
     "UnsentIsUnknown",
     // A put that may have reached its store counts as not made.

@@ -437,7 +437,7 @@ impl Ops for EngineOps {
     }
 
     fn has_patches(&self) -> bool {
-        self.base.log.is_version_active(PATCHES)
+        self.base.log.is_version_active(PATCHES - u16::from(broken!(PatchBeforeItsVersion)))
     }
 
     fn safe_point(&self) -> SeqNum {
