@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use halfmoon_api::objects::Object;
-use serde_json::{Value, json};
 
 /// The book that gets the orders.
 pub const BOOK: &str = "B";
@@ -14,10 +13,10 @@ const fn terms(number: u64) -> (u64, u64, bool) {
 }
 
 /// The input of the function `order`.
-pub fn order(number: u64) -> Value {
+pub fn order(number: u64) -> String {
     let (cents, shares, is_buy) = terms(number);
     let side = if is_buy { "buy" } else { "sell" };
-    json!({"book": BOOK, "side": side, "cents": cents, "shares": shares})
+    format!(r#"{{"book":"{BOOK}","side":"{side}","cents":{cents},"shares":{shares}}}"#)
 }
 
 /// The levels of the book after its first orders. The first level has the sums of all others.

@@ -2,8 +2,8 @@
 //! format, as a crash has left it, with function binaries of its release. From version 2 on, there is also a
 //! backup. From version 3 on, there are sleepers, a schedule, secrets and a bundle. From version 4 on, there
 //! are a backlog in a queue, a loop, and sagas in doubt. From version 5 on, the state stores have several
-//! parts, and large values in kept segments. From version 6 on, they have packed results. `formats/write.sh`
-//! makes them.
+//! parts, and large values in kept segments. From version 6 on, they have packed results. From version 7
+//! on, there are patches, and programs in C and C++. `formats/write.sh` makes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,6 +16,7 @@ use halfmoon_api::{Client, Request};
 use halfmoon_cluster::http::Reply;
 
 use crate::backup::restore;
+use crate::books;
 use crate::sleepers::run;
 use crate::support::{Dev, Scratch, block_on, halfmoon, post, skip, text};
 use crate::tables::{set_protocol, until_protocol_is};
@@ -156,6 +157,23 @@ async fn check_books(dev: &Dev) {
     assert_eq!(listed().await, []);
 }
 
+/// Checks the order books, enters further orders, and counts a visit in C. `restarts`: how often this was
+/// done.
+async fn check_native_programs(dev: &Dev, restarts: u64) {
+    for (namespace, archived) in [("rust", 50), ("cpp", 40)] {
+        let export = || run(dev, &["table", "export", &format!("{namespace}/books")]);
+        let before = archived + 10 * restarts;
+        books::assert_export(&export(), before);
+        // The first two of these have their answers already.
+        for number in before - 2..before + 10 {
+            let (order, key) = (books::order(number), number.to_string());
+            answer(dev, &format!("{namespace}.order"), &order, Some(&key)).await;
+        }
+        books::assert_export(&export(), before + 10);
+    }
+    assert_eq!(answer(dev, "c.count", "home", None).await, (2 + restarts).to_string());
+}
+
 /// Checks the cluster in the folder `data` of an archive.
 fn check_cluster(version: u32, root: &Path) {
     let data = root.join("data");
@@ -173,6 +191,9 @@ fn check_cluster(version: u32, root: &Path) {
             }
             if version >= 4 && visits == 4 {
                 check_books(&dev).await;
+            }
+            if version >= 7 {
+                check_native_programs(&dev, u64::from(visits - 4)).await;
             }
             for number in (1..=24).filter(|_| version >= 5) {
                 let name = format!("large-{number}");
@@ -231,6 +252,11 @@ fn a_cluster_of_the_sixth_release_opens_with_its_packed_results() {
 }
 
 #[test]
+fn a_cluster_of_the_seventh_release_opens_with_its_patches_and_its_programs_in_c() {
+    check_format(7);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -253,6 +279,11 @@ fn a_backup_of_the_fifth_release_is_restored_with_its_large_values() {
 #[test]
 fn a_backup_of_the_sixth_release_is_restored_with_its_results() {
     check_backup(6);
+}
+
+#[test]
+fn a_backup_of_the_seventh_release_is_restored_with_its_patches() {
+    check_backup(7);
 }
 
 fn check_backup(version: u32) {

@@ -45,7 +45,7 @@ fn a_value_of_one_mib_is_neither_copied_when_it_is_written_nor_when_it_is_read()
 /// Enters these orders into the book, at each engine in turn.
 fn enter_orders(dev: &Dev, numbers: Range<u64>) {
     for (number, engine) in numbers.zip(dev.engines.iter().cycle()) {
-        let order = books::order(number).to_string();
+        let order = books::order(number);
         let reply = block_on(post(*engine, "/v1/functions/order/invoke", &[], &order));
         assert_eq!(reply.unwrap().status, 200);
     }

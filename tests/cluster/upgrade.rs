@@ -365,7 +365,7 @@ fn engines(store: &dyn MetaStore) -> Vec<SocketAddr> {
 
 /// Sends an order for the book to one of these engines after the other, until one acknowledges it.
 async fn enter(number: u64, engines: impl Fn() -> Vec<SocketAddr>) {
-    let (key, order) = (number.to_string(), books::order(number).to_string());
+    let (key, order) = (number.to_string(), books::order(number));
     let (path, mut turn) = ("/v1/functions/books.order/invoke", number as usize);
     until(&format!("the order {number}"), async || {
         turn += 1;

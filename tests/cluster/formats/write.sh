@@ -1,17 +1,22 @@
 #!/usr/bin/env bash
 # Writes a small cluster directory and a backup for the test `formats`:
 #
-#     write.sh HALFMOON KINDS WAITS BUNDLE FILE.tar.xz
+#     write.sh HALFMOON PROGRAMS FILE.tar.xz
 #
-# HALFMOON is the program of a release. KINDS and WAITS are each_kind.rs and each_wait.rs of ../functions, and
-# BUNDLE is ffi/python/tests/apps/each_wait.py. All three are made with the SDKs of that release. To keep them
-# small, compile them and the native module of Python with opt-level z, lto and strip.
+# HALFMOON is the program of a release. The folder PROGRAMS has these, made with the SDKs of that release:
+#
+#     each_kind, each_wait        from ../functions
+#     order_book, order_book_cpp  from examples
+#     visits                      from app.c and main.c of ffi/c/template
+#     each_wait.zip               the bundle of ffi/python/tests/apps/each_wait.py
+#
+# To keep them small, compile them and the native module of Python with opt-level z, lto and strip.
 #
 # All processes are killed at the end, so that the directory is as a crash leaves it.
 set -euo pipefail
 # The compressor's window spans the files of several storage nodes, because these are nearly the same.
 readonly WINDOW=128MiB
-halfmoon=$(realpath "$1") kinds=$(realpath "$2") waits=$(realpath "$3") bundle=$(realpath "$4") file=$(realpath "$5")
+halfmoon=$(realpath "$1") programs=$(realpath "$2") file=$(realpath "$3")
 
 cluster=$(mktemp -d)
 trap 'rm -rf "$cluster"' EXIT
@@ -27,7 +32,7 @@ done
 server=$(sed -n 's|.*http://||p' "$cluster/out" | head -1)
 call() { "$halfmoon" invoke --server "$server" "$@" && echo; }
 
-"$halfmoon" deploy --server "$server" "$kinds"
+"$halfmoon" deploy --server "$server" "$programs/each_kind"
 # The numbered values fill several segments of the state log, which the state store then keeps.
 for name in small large gone large-{1..24}; do call store "$name"; done
 # A table that was switched there and back has been in both places.
@@ -43,10 +48,28 @@ call count orders --key order-1
 call count_later visits
 call refuse nonsense --key order-2 || true
 
+"$halfmoon" deploy --server "$server" --namespace c "$programs/visits"
+call c.count home
+"$halfmoon" deploy --server "$server" --namespace rust "$programs/order_book"
+"$halfmoon" deploy --server "$server" --namespace cpp "$programs/order_book_cpp"
+# The orders of ../books.rs. Each becomes a patch.
+enter() {
+    local sides=(buy sell buy) number order
+    for number in $(seq "$2" "$3"); do
+        printf -v order '{"book":"B","side":"%s","cents":%d,"shares":%d}' \
+            "${sides[number % 3]}" $((1 + number * 7919 % 500 * 250)) $((1 + number % 9))
+        call "$1.order" "$order" --key "$number"
+    done
+}
+for namespace in rust cpp; do
+    call "$namespace.open" '"B"'
+    enter "$namespace" 0 39
+done
+
 start() { curl -fs "$server/v1/functions/$1/start" -H "Idempotency-Key: $2" -d "$3" "${@:4}" && echo; }
 until_status() { until curl -s "$server/v1/status" | jq -e "$1"; do sleep 0.2; done; }
-"$halfmoon" deploy --server "$server" --namespace waits "$waits"
-"$halfmoon" deploy --server "$server" --namespace python "$bundle"
+"$halfmoon" deploy --server "$server" --namespace waits "$programs/each_wait"
+"$halfmoon" deploy --server "$server" --namespace python "$programs/each_wait.zip"
 for namespace in waits python; do
     echo sesame | "$halfmoon" secret set word --namespace "$namespace" --server "$server"
     start "$namespace.order" order null
@@ -66,6 +89,8 @@ until [ "$("$halfmoon" table export waits/beats --server "$server" | wc -l)" -ge
 until_status '.log.records < 6'
 start waits.stuck running "[\"running\",$until]"
 until "$halfmoon" table get waits/drawn running --server "$server"; do sleep 0.2; done
+# So one book has its last patch in the log, and the other one in the state store.
+enter rust 40 49
 curl -s "$server/v1/functions/draw/start" -H 'Idempotency-Key: order-3' -d "$until"
 echo "$until" >"$cluster/until"
 until curl -s "$server/v1/invocations" | grep -q 'too early'; do sleep 0.1; done
