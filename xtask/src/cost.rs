@@ -32,7 +32,9 @@ const REPETITIONS: [u64; 2] = [1000, 3000];
 const MAY_DIFFER_PERCENT: f64 = 3.0;
 /// How far a count of whole processes may be above the recorded one, in percent. It depends on how many
 /// messages arrive together. So it falls on a busy machine, and a lower one passes.
-const PROCESSES_MAY_RISE_PERCENT: u64 = 20;
+const PROCESSES_MAY_RISE_PERCENT: u64 = 5;
+/// The processes whose counts are recorded. Those of the other roles differ by a quarter from run to run.
+const STEADY_ROLES: [&str; 2] = ["engine-", "worker-"];
 /// A small count may rise by this much.
 const PROCESSES_MAY_RISE: u64 = 2;
 /// The file with the counts.
@@ -68,7 +70,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
 
     let mut recorded = recorded()?;
     let counts = count()?.into_iter().map(|(name, count)| (name.to_owned(), count));
-    recorded.insert(machine()?, counts.chain(count_processes(None)?).collect());
+    recorded.insert(machine()?, counts.chain(steady_counts()?).collect());
     std::fs::write(root().join(FILE), serde_json::to_string_pretty(&recorded)? + "\n")?;
     Ok(Tally::default())
 }
@@ -116,7 +118,7 @@ pub(crate) fn run_processes() -> anyhow::Result<Tally> {
     };
 
     let mut tally = Tally::default();
-    for (name, count) in count_processes(None)? {
+    for (name, count) in steady_counts()? {
         let before = *known.get(&name).with_context(|| format!("{FILE} lacks {name}"))?;
         let most = before + PROCESSES_MAY_RISE.max(before * PROCESSES_MAY_RISE_PERCENT / 100);
         println!("{name}: {count}, and {before} are recorded");
@@ -128,6 +130,12 @@ pub(crate) fn run_processes() -> anyhow::Result<Tally> {
 
 fn none_recorded(machine: &str) -> String {
     format!("none are recorded for {machine}; run `cargo xtask cost --write`")
+}
+
+fn steady_counts() -> anyhow::Result<Vec<(String, u64)>> {
+    let mut counts = count_processes(None)?;
+    counts.retain(|(name, _)| STEADY_ROLES.iter().any(|role| name.starts_with(role)));
+    Ok(counts)
 }
 
 /// The counts of whole processes of a program, or of the one that the checks build.
