@@ -33,6 +33,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The ledger names earlier commits.
+          fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - name: Install what the profile-guided wheels and the tests of MongoDB need
@@ -42,4 +44,4 @@ jobs:
           curl --fail --silent --show-error --location --output /usr/local/bin/micromamba \
             https://github.com/mamba-org/micromamba-releases/releases/latest/download/micromamba-linux-64
           chmod +x /usr/local/bin/micromamba
-      - run: .ci/run ${{ github.event_name == 'schedule' && '--all --no-skips' || '' }}
+      - run: .ci/run ${{ github.event_name == 'schedule' && '--due' || '' }}

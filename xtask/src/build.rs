@@ -3,8 +3,10 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
+use std::process::Command;
 
-use crate::run::{Output, cargo, succeeds, target, tee};
+use crate::git;
+use crate::run::{Output, Tally, cargo, must_run, root, succeeds, target, tee};
 
 /// The packages that checks run with optimizations, as cargo arguments. Each build names all of them, and an
 /// example. Otherwise, most packages would get different features each time, and would be rebuilt.
@@ -15,6 +17,9 @@ const OPTIMIZED: &[&str] = &[
     "--package=halfmoon-programs",
     "--example=programs",
 ];
+
+/// The commit of the last release, 0.7.0.
+const LAST_RELEASE: &str = "a4fccd5a";
 
 /// The variable that names the command which `tests/cluster` runs.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";
@@ -30,6 +35,29 @@ pub(crate) fn debug_program() -> anyhow::Result<PathBuf> {
     command.args(["build", "--quiet", "--workspace", "--bin=halfmoon", "--example=relay"]);
     anyhow::ensure!(succeeds(&mut command)?, "halfmoon does not build");
     Ok(target().join("debug/halfmoon"))
+}
+
+/// Builds `halfmoon` of the last release, and returns its path.
+pub(crate) fn last_release() -> anyhow::Result<PathBuf> {
+    let folder = target().join(format!("release-{LAST_RELEASE}"));
+    let archive = folder.with_extension("tar");
+    fs::create_dir_all(&folder)?;
+    git::ask(root(), &["archive", &format!("--output={}", archive.display()), LAST_RELEASE])?;
+    // The files get the time of the commit, so a second build has nothing to do.
+    must_run(Command::new("tar").arg("-xf").arg(&archive).current_dir(&folder))?;
+
+    let mut command = cargo();
+    command.args(["build", "--quiet", "--release", "--locked", "--target-dir=target"]);
+    anyhow::ensure!(succeeds(command.current_dir(&folder))?, "the last release does not build");
+    Ok(folder.join("target/release/halfmoon"))
+}
+
+pub(crate) fn all_tests() -> anyhow::Result<Tally> {
+    tests(&["--workspace"]).map(|()| Tally::default())
+}
+
+pub(crate) fn all_optimized() -> anyhow::Result<Tally> {
+    released().map(|_| Tally::default())
 }
 
 /// Builds tests, and the programs that they run. `packages` are arguments of cargo.

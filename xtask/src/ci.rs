@@ -1,77 +1,69 @@
 //! `cargo xtask ci`: all that must pass before a change lands.
 
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use clap::builder::PossibleValuesParser;
 
 use crate::run::{self, Tally, cargo, succeeds};
-use crate::stages::{self, Deadlines, Selection, Suite};
-use crate::{build, mongodb, test, tidy};
+use crate::stages::{self, Suite, When};
+use crate::{build, git, ledger, mongodb, test, tidy};
 
 /// How long the benchmark `endless` runs.
 const ENDLESS_MINUTES: &str = "3";
-
-/// After this time, the stages that only run if time is left do not begin.
-const OPTIONAL_STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(60 * 60);
-/// After this time, no stage begins. So a slow machine ends within 90 minutes, too.
-const STAGES_BEGIN_WITHIN: Duration = Duration::from_secs(75 * 60);
 
 const CLIPPY_OPTIONS: [&str; 4] = ["--all-targets", "--", "-D", "warnings"];
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Fail when anything had to be skipped: for machines that can run everything
-    #[arg(long)]
+    #[arg(long, overrides_with = "no_skips")]
     no_skips: bool,
-    /// Also run `sim --mutants` and `mongodb`, make the documentation and the portable wheels, and skip
-    /// nothing for lack of time
-    #[arg(long)]
+    /// Also run all stages of the ledger
+    #[arg(long, group = "stages")]
     all: bool,
-    /// Run only this stage of `--all`. May be repeated
-    #[arg(long, value_name = "STAGE", value_parser = PossibleValuesParser::new(stages::names()))]
+    /// Run only the stages of the ledger that are due
+    #[arg(long, group = "stages")]
+    due: bool,
+    /// Run only this stage. May be repeated
+    #[arg(long, group = "stages", value_name = "STAGE")]
+    #[arg(value_parser = PossibleValuesParser::new(stages::all().map(|stage| stage.name)))]
     only: Vec<String>,
-    /// Leave out what `cargo xtask test` has just run. Its time counts towards the limit
-    #[arg(long, value_name = "SECONDS")]
-    after_test: Option<u64>,
+    /// Leave out what `cargo xtask test` has just run
+    #[arg(long)]
+    after_test: bool,
 }
 
-/// Runs everything, the quick checks first. Returns whether everything passed.
+/// Runs the core, the quick checks first, or the stages that the arguments select. Returns whether everything
+/// passed.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<bool> {
-    let first = if arguments.after_test.is_some() { Suite::AllTests } else { Suite::QuickTests };
-    let selection = if arguments.all || !arguments.only.is_empty() {
-        Selection { names: arguments.only.clone(), ..Selection::of(first..=Suite::CiAll) }
+    let Arguments { no_skips, all, due, only, after_test } = arguments;
+    let mut tally = if *due {
+        let due = ledger::print_due()?;
+        stages::run(&|stage| due.contains(&stage.name))?
+    } else if !only.is_empty() {
+        stages::run(&|stage| only.iter().any(|name| name == stage.name))?
     } else {
-        let spent = Duration::from_secs(arguments.after_test.unwrap_or(0));
-        let [optional, last] = [OPTIONAL_STAGES_BEGIN_WITHIN, STAGES_BEGIN_WITHIN]
-            .map(|within| Instant::now() + within.saturating_sub(spent));
-        Selection {
-            deadlines: Some(Deadlines { optional, last }),
-            ..Selection::of(first..=Suite::Ci)
-        }
+        let first = if *after_test { Suite::AllTests } else { Suite::QuickTests };
+        stages::run(&|stage| stage.suite >= first && (*all || stage.when == When::Always))?
     };
-    let tally = selection.run()?;
 
-    tally.print_details();
-    let skips_fail = arguments.no_skips && !tally.skipped.is_empty();
-    if skips_fail {
-        println!("{} were skipped, and --no-skips was given", tally.skipped.len());
+    if only.is_empty() && !ledger::print_due()?.is_empty() && git::is_release() {
+        tally.add(Tally::failure("this commit is a release, and stages are due"));
     }
-    println!("{tally}");
-    Ok(tally.failed.is_empty() && !skips_fail)
+    Ok(tally.conclude(*no_skips))
 }
 
 pub(crate) fn format() -> anyhow::Result<Tally> {
     Ok(Tally::of("cargo fmt", succeeds(cargo().args(["fmt", "--all", "--check"]))?))
 }
 
+/// Packages and wheels ship the feature `mongodb`, and no other stage of the core compiles it.
 pub(crate) fn clippy() -> anyhow::Result<Tally> {
-    lint("clippy", &CLIPPY_OPTIONS)
+    lint("clippy", &[&[mongodb::FEATURE], &CLIPPY_OPTIONS[..]].concat())
 }
 
-/// Packages and wheels ship this feature. Its driver takes minutes to check.
-pub(crate) fn clippy_with_mongodb() -> anyhow::Result<Tally> {
-    lint("clippy", &[&[mongodb::FEATURE], &CLIPPY_OPTIONS[..]].concat())
+pub(crate) fn clippy_without_mongodb() -> anyhow::Result<Tally> {
+    lint("clippy", &CLIPPY_OPTIONS)
 }
 
 pub(crate) fn documentation() -> anyhow::Result<Tally> {

@@ -9,8 +9,8 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::run::{cargo, has, must_run, root, succeeds, target};
-use crate::{notices, pgo};
+use crate::run::{Tally, cargo, has, must_run, root, succeeds, target};
+use crate::{git, notices, pgo};
 
 /// Programs that are needed, and the packages that have them on Debian.
 const PROGRAMS: &[(&str, &str)] = &[
@@ -21,7 +21,7 @@ const PROGRAMS: &[(&str, &str)] = &[
     ("tar", "tar"),
 ];
 
-#[derive(clap::Args)]
+#[derive(clap::Args, Default)]
 pub(crate) struct Arguments {
     /// The version of the packages [default: that of the program; before its release, with the time of the
     /// commit, or the present time if something is not committed]
@@ -35,6 +35,11 @@ pub(crate) struct Arguments {
     program: Option<PathBuf>,
     #[command(flatten)]
     training: pgo::Training,
+}
+
+/// Makes the packages, as one of many checks.
+pub(crate) fn check() -> anyhow::Result<Tally> {
+    Ok(Tally::of("deb", command(&Arguments::default())?))
 }
 
 /// Builds the programs and packs them. Prints the names of the packages.
@@ -288,19 +293,13 @@ fn parse_version(bytes: &[u8]) -> Option<(u32, u32)> {
 /// the version has a `~`. Debian then sorts it before the release.
 fn version_of_source() -> anyhow::Result<String> {
     let program = env!("CARGO_PKG_VERSION");
-    let git = |arguments: &[&str]| -> Option<String> {
-        let output = Command::new("git").args(arguments).output().ok()?;
-        let text = String::from_utf8(output.stdout).ok()?;
-        output.status.success().then(|| text.trim().to_owned())
-    };
+    let git = |arguments: &[&str]| git::ask(root(), arguments).ok();
     let Some(commit) = git(&["rev-parse", "--short", "HEAD"]) else {
         return Ok(program.to_owned());
     };
 
     let is_clean = git(&["status", "--porcelain"]).is_some_and(|changes| changes.is_empty());
-    let is_release = git(&["tag", "--points-at", "HEAD"])
-        .is_some_and(|tags| tags.lines().any(|tag| tag == format!("v{program}")));
-    if is_clean && is_release {
+    if is_clean && git::is_release() {
         return Ok(program.to_owned());
     }
 

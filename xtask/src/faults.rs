@@ -2,13 +2,13 @@
 //! to build.
 
 use std::ffi::OsString;
-use std::fs;
 use std::os::unix::process::CommandExt as _;
+use std::process::Stdio;
 
 use anyhow::Context as _;
 
-use crate::run::{Tally, outside_package, target};
-use crate::{build, python};
+use crate::build;
+use crate::run::{Tally, announce, outside_package};
 
 #[derive(clap::Args)]
 #[command(disable_help_flag = true)]
@@ -24,16 +24,23 @@ pub(crate) fn command(name: &str, arguments: &Arguments) -> anyhow::Result<bool>
     Err(error).with_context(|| format!("cannot run {name}"))
 }
 
-/// Runs a layer as one of many tests.
-pub(crate) fn layer(name: &str) -> anyhow::Result<Tally> {
-    let file = target().join(format!("tally-{name}-{}", std::process::id()));
-    // This process packs the bundle, because its other threads use the same installation of the SDK.
-    let bundle = if name == "chaos" { python::orders()? } else { None };
-    let mut command = outside_package(build::faults()?);
-    let status = command.args(["layer", name]).arg(&file).args(bundle).status()?;
-    anyhow::ensure!(status.success(), "{name} ended with {status}");
-
-    let tally = serde_json::from_slice(&fs::read(&file)?)?;
-    fs::remove_file(file)?;
+/// Runs commands one after the other, and adds up their results.
+pub(crate) fn tally<'a>(commands: impl Iterator<Item = Vec<&'a str>>) -> anyhow::Result<Tally> {
+    let (program, mut tally) = (build::faults()?, Tally::default());
+    for words in commands {
+        let (file, mut command) = (Tally::new_file()?, outside_package(&program));
+        announce(command.args(&words));
+        let status = command.arg("--tally").arg(&file).stdin(Stdio::null()).status()?;
+        tally.add(match Tally::take(&file) {
+            Ok(results) => results,
+            Err(_) => Tally::failure(format!("{}: it has ended with {status}", words.join(" "))),
+        });
+    }
     Ok(tally)
+}
+
+/// Upgrades a cluster of the last release under each workload of `chaos`.
+pub(crate) fn upgrade() -> anyhow::Result<Tally> {
+    let from = format!("--upgrade-from={}", build::last_release()?.display());
+    tally([vec!["chaos", &from], vec!["chaos", "--programs", &from]].into_iter())
 }

@@ -1,5 +1,6 @@
-//! Developer commands: `cargo xtask test`, `ci`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`, `cost`,
-//! `compare`, `full`, `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`, `bindings`.
+//! Developer commands: `cargo xtask test`, `ci`, `due`, `tidy`, `mutants`, `power`, `rdma`, `chaos`, `sim`,
+//! `cost`, `compare`, `full`, `monitoring`, `hosts`, `mongodb`, `python`, `docs`, `deb`, `wheels`,
+//! `bindings`.
 //!
 //! The tests of whole clusters are in `tests/faults`. They use the public modules here.
 
@@ -15,7 +16,9 @@ mod compare;
 mod cost;
 pub mod deb;
 mod faults;
+mod git;
 pub mod hosts;
+mod ledger;
 mod mongodb;
 mod notices;
 mod page;
@@ -43,8 +46,10 @@ struct Arguments {
 enum Command {
     /// Run the quick tests, or with --all every test that this machine can run; name what is skipped, and why
     Test(test::Arguments),
-    /// Run everything that must pass before a change lands: format, lints, tidy, tests, mutants
+    /// Run everything that must pass before a change lands: format, tidy, lints, tests and faults
     Ci(ci::Arguments),
+    /// List the stages of the ledger that are due, and fail if there is one; `ci --due` runs them
+    Due,
     /// Check what no compiler checks: dependencies, purity, unsafe code, limits, licences, texts
     Tidy,
     /// Plant every known bug in the protocols; the exhaustive tests must find each
@@ -81,6 +86,9 @@ enum Command {
     Wheels(python::Arguments),
     /// Make the bindings of libibverbs again, which are in the repository
     Bindings,
+    /// Run one stage for `test` or `ci`
+    #[command(hide = true)]
+    Stage(stages::process::Arguments),
 }
 
 /// Runs the command on the command line.
@@ -91,13 +99,10 @@ pub fn main() -> ExitCode {
 /// Runs a command. Returns whether everything went well.
 fn dispatch(command: Command) -> anyhow::Result<bool> {
     let tally = match command {
-        Command::Test(arguments) => {
-            let tally = test::run(&arguments)?;
-            tally.print_details();
-            println!("{tally}");
-            tally
-        }
+        Command::Test(arguments) => return test::command(&arguments),
         Command::Ci(arguments) => return ci::run(&arguments),
+        Command::Due => return Ok(ledger::print_due()?.is_empty()),
+        Command::Stage(arguments) => return stages::process::command(&arguments).map(|()| true),
         Command::Bindings => bindings::command()?,
         Command::Tidy => tidy::run()?,
         Command::Python => {

@@ -10,6 +10,9 @@ use crate::{build, python};
 /// The argument of cargo that turns the feature on.
 pub(crate) const FEATURE: &str = "--features=halfmoon-cli/mongodb";
 
+/// The names of the tests that need the feature have this part.
+pub(crate) const FILTER: &str = "mongo::";
+
 pub(crate) fn run() -> anyhow::Result<Tally> {
     if let Some(why) = why_unavailable().or_else(python::why_unavailable) {
         return Ok(Tally::skip("mongodb", why));
@@ -17,7 +20,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 
     let program = python::command_from_wheel()?;
     build::tests(&["--workspace", FEATURE])?;
-    tests(&["--tests", "--workspace"], "mongo::", Some(&program))
+    tests(&["--tests", "--workspace"], FILTER, Some(&program))
 }
 
 /// Plants the bugs that only a real server shows.

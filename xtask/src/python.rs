@@ -4,12 +4,11 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
 use anyhow::Context as _;
 
 use crate::build::{self, PROGRAM_UNDER_TEST};
-use crate::run::{Tally, announce, must_run, outside_package, root, succeeds, target};
+use crate::run::{self, Tally, announce, must_run, outside_package, root, succeeds, target};
 use crate::{notices, pgo};
 
 const NAME: &str = "the Python SDK";
@@ -164,17 +163,27 @@ pub fn orders() -> anyhow::Result<Option<PathBuf>> {
     Ok(tally.skipped.is_empty().then_some(bundle))
 }
 
-/// Runs checks once the SDK is built and installed. That is done once, by the thread that needs it first.
+/// Runs checks once the SDK is built and installed.
 fn with_sdk(checks: impl FnOnce() -> anyhow::Result<Tally>) -> anyhow::Result<Tally> {
-    static INSTALLED: OnceLock<Result<(), String>> = OnceLock::new();
-
     if let Some(why) = why_unavailable() {
         return Ok(Tally::skip(NAME, why));
     }
-    match INSTALLED.get_or_init(|| install().map_err(|error| format!("{error:#}"))) {
+    match install_once() {
         Ok(()) => checks(),
         Err(why) => Ok(Tally::judged(NAME, Err(why))),
     }
+}
+
+/// Stages use the SDK side by side. So only the first one of a run installs it.
+fn install_once() -> anyhow::Result<()> {
+    fs::create_dir_all(folder())?;
+    let (lock, stamp) = (fs::File::create(folder().join("lock"))?, folder().join("installed-by"));
+    lock.lock()?;
+    if !fs::read_to_string(&stamp).is_ok_and(|run| run == run::id()) {
+        install()?;
+        fs::write(stamp, run::id())?;
+    }
+    Ok(())
 }
 
 /// Why this machine cannot make a virtual environment.

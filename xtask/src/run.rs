@@ -4,13 +4,18 @@ use std::ffi::OsStr;
 use std::io::{BufRead as _, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
-use std::time::{Duration, Instant};
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 /// How many words of a command are printed. Only a list of tests has more.
 const ANNOUNCED_WORDS_MAX: usize = 16;
+
+/// The variable by which the process of a stage gets the [`id`].
+pub(crate) const ID: &str = "HALFMOON_XTASK_RUN";
 
 /// The results of a number of checks.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +76,32 @@ impl Tally {
         Ok(tally)
     }
 
+    /// The path of a new file, in which another process reports its results.
+    pub(crate) fn new_file() -> anyhow::Result<PathBuf> {
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        std::fs::create_dir_all(target())?;
+        let (process, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
+        Ok(target().join(format!("tally-{}-{process}-{number}", id())))
+    }
+
+    /// Reads such a file, and deletes it.
+    pub(crate) fn take(file: &Path) -> anyhow::Result<Self> {
+        let tally = serde_json::from_slice(&std::fs::read(file)?)?;
+        std::fs::remove_file(file)?;
+        Ok(tally)
+    }
+
+    /// Prints the details and the closing line. Returns whether all has passed.
+    pub(crate) fn conclude(&self, no_skips: bool) -> bool {
+        self.print_details();
+        let skips_fail = no_skips && !self.skipped.is_empty();
+        if skips_fail {
+            println!("{} were skipped, and --no-skips was given", self.skipped.len());
+        }
+        println!("{self}");
+        self.failed.is_empty() && !skips_fail
+    }
+
     /// Prints the time of each stage, then what was skipped, and then what failed.
     pub fn print_details(&self) {
         for (stage, time) in &self.times {
@@ -103,6 +134,15 @@ pub fn main(command: impl FnOnce() -> anyhow::Result<bool>) -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+/// A name of the command that the user has typed. All its stages have the same one.
+pub(crate) fn id() -> &'static str {
+    static OF_RUN: LazyLock<String> = LazyLock::new(|| {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        std::env::var(ID).unwrap_or_else(|_| now.as_nanos().to_string())
+    });
+    &OF_RUN
 }
 
 /// Runs two series of checks at the same time. `second` gets a thread of its own.

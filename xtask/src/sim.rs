@@ -4,11 +4,14 @@ use std::process::Command;
 
 use anyhow::Context as _;
 
-use crate::build;
-use crate::run::{Tally, announce};
+use crate::run::{Output, Tally, announce, root, tee};
+use crate::{build, git};
 
-/// The number of seeds in `ci`.
-const CI_SEEDS: u64 = 300;
+/// The core runs the same first seeds each time, and some that follow from the commit.
+const FIRST_SEEDS: u64 = 200;
+const NEW_SEEDS: u64 = 100;
+/// The stage of the ledger runs this many after those.
+const LONG_SEEDS: u64 = 3000;
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -72,15 +75,63 @@ pub(crate) fn mutants() -> anyhow::Result<bool> {
     succeeds(&mut command)
 }
 
+pub(crate) fn all_mutants() -> anyhow::Result<Tally> {
+    Ok(Tally::of("sim --mutants", mutants()?))
+}
+
 /// Runs the seeds that have to pass before a change lands.
 pub(crate) fn short() -> anyhow::Result<Tally> {
+    let mut tally = seeds(1, FIRST_SEEDS)?;
+    tally.add(seeds(seed_of(&git::head(root())?)?, NEW_SEEDS)?);
+    Ok(tally)
+}
+
+pub(crate) fn long() -> anyhow::Result<Tally> {
+    seeds(seed_of(&git::head(root())?)? + NEW_SEEDS, LONG_SEEDS)
+}
+
+/// The first new seed of a commit. With 40 bits, two commits hardly ever share a seed.
+fn seed_of(commit: &str) -> anyhow::Result<u64> {
+    Ok(u64::from_str_radix(commit.get(..10).context("the hash is too short")?, 16)?)
+}
+
+/// Runs some seeds in a row. Each violation is a failure, with the command that repeats it.
+fn seeds(first: u64, count: u64) -> anyhow::Result<Tally> {
+    let options = [format!("--seed={first}"), format!("--seeds={count}"), "--jobs=2".to_owned()];
     let mut command = Command::new(build::released()?.join("halfmoon-sim"));
-    command.args(["--seeds".to_owned(), CI_SEEDS.to_string(), "--jobs".to_owned(), "2".to_owned()]);
-    announce(&command);
-    Ok(Tally::of("sim", succeeds(&mut command)?))
+    let is_progress = |line: &str| line.ends_with(" violations");
+    let (is_clean, lines) = tee(command.args(&options), Output::Stderr, |it| !is_progress(it))?;
+    Ok(judge(&format!("cargo xtask sim {}", options.join(" ")), is_clean, &lines))
+}
+
+/// Reads the simulator's standard error. A panic ends it, so then only `command` can repeat the failure.
+fn judge(command: &str, is_clean: bool, lines: &[String]) -> Tally {
+    let violations = lines.windows(2).filter(|pair| pair[1].starts_with("replay: "));
+    let failed = Vec::from_iter(violations.map(|pair| format!("{}\n    {}", pair[0], pair[1])));
+    if failed.is_empty() {
+        Tally::of(command, is_clean)
+    } else {
+        Tally { failed, ..Tally::default() }
+    }
 }
 
 /// Runs the simulator. Returns whether it succeeded.
 fn succeeds(command: &mut Command) -> anyhow::Result<bool> {
     Ok(command.status().context("cannot run the simulator")?.success())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_says_how_to_repeat_it() {
+        let seed = seed_of("00000000ff12345678").unwrap();
+        let lines =
+            ["3 of 9 seeds", "seed 255: money is lost", "replay: cargo xtask sim --seed 255"];
+        let found = judge("all seeds", false, &lines.map(str::to_owned)).failed;
+        assert_eq!(found, [format!("seed {seed}: money is lost\n    {}", lines[2])]);
+        assert_eq!(judge("all seeds", false, &[]).failed, ["all seeds"]);
+        assert_eq!(judge("all seeds", true, &[]).passed, 1);
+    }
 }

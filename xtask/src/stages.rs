@@ -1,12 +1,19 @@
-//! What `cargo xtask test` and `cargo xtask ci` run, and in which order.
+//! The stages of `cargo xtask test` and `cargo xtask ci`, and their order.
+//!
+//! The stages of the *core* run for each change. The others are in the [ledger](crate::ledger), and run when
+//! they are due. No stage is left out for lack of time. It fails at its time limit.
 
-use std::ops::RangeInclusive;
-use std::time::Instant;
+pub(crate) mod process;
+#[cfg(test)]
+mod tests;
 
-use self::Suite::{AllTests, Ci, CiAll, QuickTests};
-use crate::run::{Tally, side_by_side};
+use self::Checks::{Code, Faults, Tests};
+use self::Suite::{AllTests, Ci, QuickTests};
+use crate::ledger::Ledger;
+use crate::run::{Tally, root, side_by_side};
+use crate::test::Group;
 use crate::{
-    bindings, build, c, ci, cost, faults, hosts, mongodb, page, python, sim, site, test, tidy,
+    bindings, build, c, ci, cost, deb, faults, hosts, mongodb, page, python, sim, site, test, tidy,
 };
 
 /// The nice value of a process that runs only if no other one wants to.
@@ -21,273 +28,211 @@ pub(crate) enum Suite {
     AllTests,
     /// `cargo xtask ci`
     Ci,
-    /// `cargo xtask ci --all`
-    CiAll,
 }
 
-/// The first suite that has a stage, the name of the stage, and its checks.
-struct Stage(Suite, &'static str, fn() -> anyhow::Result<Tally>);
+/// What a stage runs.
+#[derive(Clone, Copy)]
+pub(crate) enum Checks {
+    Code(fn() -> anyhow::Result<Tally>),
+    /// Unit and integration tests.
+    Tests(Group),
+    /// Commands of `tests/faults`, one after the other.
+    Faults(&'static [&'static str]),
+}
+
+/// When a stage runs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum When {
+    /// It belongs to the core.
+    Always,
+    /// It is in the ledger. These are its own files and folders.
+    Due(&'static [&'static str]),
+}
+
+pub(crate) struct Stage {
+    /// The first suite that has this stage.
+    pub(crate) suite: Suite,
+    pub(crate) name: &'static str,
+    /// Its time limit: about twice what it takes on two slow processors. That of a stage in the ledger also
+    /// has room for its builds.
+    pub(crate) minutes: u64,
+    pub(crate) checks: Checks,
+    pub(crate) when: When,
+}
+
+/// A stage of the core.
+const fn stage(suite: Suite, name: &'static str, minutes: u64, checks: Checks) -> Stage {
+    Stage { suite, name, minutes, checks, when: When::Always }
+}
+
+impl Stage {
+    /// Moves this stage to the ledger.
+    const fn due_by(self, own: &'static [&'static str]) -> Self {
+        Self { when: When::Due(own), ..self }
+    }
+
+    fn check(&self) -> anyhow::Result<Tally> {
+        match self.checks {
+            Code(checks) => checks(),
+            Tests(group) => test::group(group),
+            Faults(commands) => faults::tally(commands.iter().map(|it| it.split(' ').collect())),
+        }
+    }
+}
 
 /// Two series of stages that run side by side. Stages that mostly wait have others beside them.
 type Pair = [&'static [Stage]; 2];
 
 const FIRST: &[Pair] = &[
-    [&[Stage(Ci, "format", ci::format), Stage(Ci, "tidy", tidy::run)], &[]],
+    [&[stage(Ci, "format", 5, Code(ci::format)), stage(Ci, "tidy", 5, Code(tidy::run))], &[]],
+    [&[stage(QuickTests, "the build of the tests", 45, Code(build::all_tests))], &[]],
     [
-        &[Stage(QuickTests, "the build of the tests", || {
-            build::tests(&["--workspace"]).map(|()| Tally::default())
-        })],
-        &[],
-    ],
-    [
-        &[Stage(QuickTests, "quick tests", test::quick)],
-        &[Stage(QuickTests, "doctests", test::all_doctests)],
+        &[stage(QuickTests, "quick tests", 20, Tests(Group::Quick))],
+        &[stage(QuickTests, "doctests", 20, Code(test::all_doctests))],
     ],
 ];
 
-const SLOW: &[Pair] = &[[
-    &[
-        Stage(AllTests, "the optimized build", || build::program().map(|_| Tally::default())),
-        Stage(AllTests, "slow tests", test::slow),
-    ],
-    &[],
-]];
-
-/// The long stages that come before those of [`IF_TIME_IS_LEFT`].
 const LONG: &[Pair] = &[
     [
-        &[Stage(AllTests, "tests of Python", || python::test(&build::program()?))],
-        &[Stage(AllTests, "chaos", || faults::layer("chaos"))],
-    ],
-    // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
-    [&[Stage(AllTests, "power", || faults::layer("power"))], &[]],
-    // The emulated machine needs all processors.
-    [&[Stage(AllTests, "the demo over Soft-RoCE", || faults::layer("rdma-demo"))], &[]],
-];
-
-/// These only compute. They get the processors whenever [`SLOW`] and [`LONG`] wait.
-const IN_IDLE_TIME: &[Stage] = &[
-    Stage(Ci, "build and lints of Python", python::lint),
-    Stage(Ci, "sim", sim::short),
-    Stage(Ci, "cost", cost::run),
-    Stage(Ci, "clippy", ci::clippy),
-    Stage(Ci, "ansible-lint", hosts::lint),
-    Stage(Ci, "eslint and tsc", page::lint),
-    Stage(Ci, "clang-tidy", c::lint),
-    Stage(Ci, "bindings", bindings::check),
-];
-
-/// The first stages to be left out for lack of time, from the last one on.
-const IF_TIME_IS_LEFT: &[Pair] = &[
-    [&[Stage(Ci, "cost of processes", cost::run_processes)], &[]],
-    [&[Stage(AllTests, "the longest tests", test::longest)], &[]],
-    [
-        &[Stage(AllTests, "hosts", || faults::layer("hosts"))],
         &[
-            Stage(Ci, "bench endless", ci::endless),
-            Stage(AllTests, "monitoring", || faults::layer("monitoring")),
-        ],
-    ],
-    [&[Stage(AllTests, "the other tests over Soft-RoCE", || faults::layer("rdma-rest"))], &[]],
-];
-
-const LAST: &[Pair] = &[
-    [
-        &[
-            Stage(CiAll, "sim --mutants", || Ok(Tally::of("sim --mutants", sim::mutants()?))),
-            Stage(CiAll, "clippy with MongoDB", ci::clippy_with_mongodb),
-            Stage(CiAll, "rustdoc", ci::documentation),
-            Stage(CiAll, "the site", site::check),
-        ],
-        &[Stage(CiAll, "wheels", python::check_wheels)],
-    ],
-    [
-        &[
-            Stage(CiAll, "chaos --lasting", || faults::layer("lasting")),
-            Stage(CiAll, "chaos --snapshots", || faults::layer("snapshots")),
-            Stage(CiAll, "full", || faults::layer("full")),
-            Stage(CiAll, "hosts --disasters", || faults::layer("disasters")),
-            Stage(CiAll, "hosts --planned", || faults::layer("planned")),
-            Stage(CiAll, "hosts --bench", || faults::layer("variants")),
+            stage(AllTests, "the optimized build", 40, Code(build::all_optimized)),
+            stage(AllTests, "slow tests", 35, Tests(Group::Slow)),
         ],
         &[],
     ],
-    // Its build replaces the programs that other stages run.
-    [&[Stage(CiAll, "mongodb", mongodb::run)], &[]],
+    [
+        &[stage(AllTests, "tests of Python", 20, Code(|| python::test(&build::program()?)))],
+        &[stage(AllTests, "chaos", 20, Faults(CHAOS))],
+    ],
+    // A mount namespace that is made meanwhile would keep the volumes of this layer mounted.
+    [&[stage(AllTests, "power", 15, Faults(&["power"]))], &[]],
+    // The emulated machine needs all processors.
+    [&[stage(AllTests, "the demo over Soft-RoCE", 15, Faults(&["rdma-demo"]))], &[]],
 ];
 
-/// Which stages run.
-pub(crate) struct Selection {
-    /// The stages that these suites add.
-    pub(crate) suites: RangeInclusive<Suite>,
-    /// Only the stages with these names, unless there is none.
-    pub(crate) names: Vec<String>,
-    pub(crate) deadlines: Option<Deadlines>,
+/// A short run of each workload. The first has a new seed. The second has nearly all kinds of faults.
+const CHAOS: &[&str] = &["chaos --seconds=30", "chaos --programs --seconds=80 --seed=2"];
+
+/// These only compute. They get the processors whenever those of [`LONG`] wait, and their limits allow for
+/// that.
+const IN_IDLE_TIME: &[Stage] = &[
+    stage(Ci, "build and lints of Python", 45, Code(python::lint)),
+    stage(Ci, "sim", 45, Code(sim::short)),
+    stage(Ci, "clippy", 45, Code(ci::clippy)),
+    stage(Ci, "ansible-lint", 15, Code(hosts::lint)),
+    stage(Ci, "eslint and tsc", 15, Code(page::lint)),
+    stage(Ci, "clang-tidy", 20, Code(c::lint)),
+    stage(Ci, "bindings", 15, Code(bindings::check)),
+];
+
+const PLAYBOOKS: &[&str] = &[
+    "deploy/*.yml",
+    "deploy/roles",
+    "deploy/library",
+    "deploy/filter_plugins",
+    "deploy/package",
+    "tests/faults/src/hosts*",
+];
+const RDMA: &[&str] = &["transport/rdma", "tests/faults/src/rdma*"];
+const MONGODB: &[&str] =
+    &["engine/node/src/stores*", "bench/src/stores*", "tests/cluster/mongo.rs"];
+const CHAOS_CASES: &[&str] =
+    &["chaos --reboots", "chaos --split", "chaos --etcd-outage=30", "chaos --round-trip-ms=200"];
+
+const IN_LEDGER: &[Stage] = &[
+    stage(AllTests, "exhaustive tests", 90, Tests(Group::Exhaustive))
+        .due_by(&["engine/protocol", "transport/wire"]),
+    stage(AllTests, "tests of benchmarks", 90, Tests(Group::Benchmarks)).due_by(&["bench"]),
+    stage(AllTests, "new projects", 90, Tests(Group::Projects)).due_by(&[
+        "ffi/c",
+        "src/commands/new*",
+        "src/commands/dev*",
+    ]),
+    stage(AllTests, "the web page", 90, Tests(Group::Browser)).due_by(&["engine/gateway/page"]),
+    stage(AllTests, "monitoring", 90, Faults(&["monitoring"])).due_by(&["deploy/monitoring"]),
+    stage(AllTests, "hosts", 120, Faults(&["hosts"])).due_by(PLAYBOOKS),
+    stage(AllTests, "the other tests over Soft-RoCE", 120, Faults(&["rdma-rest"])).due_by(RDMA),
+    stage(Ci, "cost", 60, Code(cost::run)).due_by(&["bench/cost"]),
+    stage(Ci, "cost of processes", 60, Code(cost::run_processes)).due_by(&["bench/cost"]),
+    stage(Ci, "bench endless", 60, Code(ci::endless)).due_by(&["bench"]),
+    stage(Ci, "3,000 seeds", 150, Code(sim::long)).due_by(&[]),
+    stage(Ci, "sim --mutants", 180, Code(sim::all_mutants)).due_by(&[]),
+    stage(Ci, "chaos --lasting", 90, Faults(&["chaos --programs --lasting"])).due_by(&[]),
+    stage(Ci, "chaos --snapshots", 90, Faults(&["chaos --programs --snapshots"])).due_by(&[]),
+    stage(Ci, "chaos --upgrade-from", 120, Code(faults::upgrade))
+        .due_by(&["transport/wire/src/version.rs"]),
+    stage(Ci, "the other cases of chaos", 120, Faults(CHAOS_CASES)).due_by(&[]),
+    stage(Ci, "full", 150, Faults(&["full"])).due_by(&[]),
+    stage(Ci, "hosts --all", 150, Faults(&["hosts --all"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --disasters", 120, Faults(&["hosts --disasters"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --planned", 120, Faults(&["hosts --planned"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --bench", 120, Faults(&["hosts --bench"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --zones", 120, Faults(&["hosts --zones=2"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --release", 120, Faults(&["hosts --release=trixie"])).due_by(PLAYBOOKS),
+    stage(Ci, "hosts --rdma", 150, Faults(&["hosts --rdma"])).due_by(PLAYBOOKS),
+    stage(Ci, "rdma --two-machines", 120, Faults(&["rdma --two-machines"])).due_by(RDMA),
+    stage(Ci, "rdma --loss", 90, Faults(&["rdma --loss"])).due_by(RDMA),
+    stage(Ci, "clippy without MongoDB", 30, Code(ci::clippy_without_mongodb)).due_by(MONGODB),
+    stage(Ci, "rustdoc", 30, Code(ci::documentation)).due_by(&[]),
+    stage(Ci, "the site", 30, Code(site::check)).due_by(&["docs", "xtask/site"]),
+    stage(Ci, "deb", 180, Code(deb::check)).due_by(&["deploy/package", "xtask/src/deb.rs"]),
+    stage(Ci, "wheels", 150, Code(python::check_wheels)).due_by(&[
+        "pyproject.toml",
+        "ffi/python/pyproject.toml",
+        "xtask/src/python.rs",
+    ]),
+    // Its build replaces the programs that other stages run.
+    stage(Ci, "mongodb", 180, Code(mongodb::run)).due_by(MONGODB),
+];
+
+/// All stages.
+pub(crate) fn all() -> impl Iterator<Item = &'static Stage> {
+    let paired = FIRST.iter().chain(LONG).flatten().copied().flatten();
+    paired.chain(IN_IDLE_TIME).chain(IN_LEDGER)
 }
 
-/// The times after which stages do not begin any more.
-#[derive(Clone, Copy)]
-pub(crate) struct Deadlines {
-    /// For those of [`IF_TIME_IS_LEFT`].
-    pub(crate) optional: Instant,
-    /// For all others.
-    pub(crate) last: Instant,
-}
-
-impl Selection {
-    /// All stages that these suites add.
-    pub(crate) fn of(suites: RangeInclusive<Suite>) -> Self {
-        Self { suites, names: Vec::new(), deadlines: None }
-    }
-
-    pub(crate) fn run(&self) -> anyhow::Result<Tally> {
-        self.run_with(&|Stage(_, name, checks)| Tally::timed(name, checks))
-    }
-
-    fn run_with(&self, run: &Run<'_>) -> anyhow::Result<Tally> {
-        let run_until = |deadline: Option<Instant>, stage: &Stage| match deadline {
-            Some(deadline) if Instant::now() >= deadline => {
-                Ok(Tally::skip(stage.1, "no time is left; `cargo xtask ci --all` has no limit"))
-            }
-            Some(_) | None => run(stage),
-        };
-        let run_optional = |stage: &Stage| run_until(self.deadlines.map(|it| it.optional), stage);
-        let run = &|stage: &Stage| run_until(self.deadlines.map(|it| it.last), stage);
-
-        let mut tally = self.pairs(FIRST, run)?;
-        tally.add(side_by_side(
-            || self.pairs(SLOW.iter().chain(LONG), run),
-            || {
-                // On Linux, this holds only for this thread, and for the processes that it starts.
-                rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
-                self.series(IN_IDLE_TIME, run)
-            },
-        )?);
-        tally.add(self.pairs(IF_TIME_IS_LEFT, &run_optional)?);
-        tally.add(self.pairs(LAST, run)?);
-        Ok(tally)
-    }
-
-    fn pairs<'a>(
-        &self,
-        pairs: impl IntoIterator<Item = &'a Pair>,
-        run: &Run<'_>,
-    ) -> anyhow::Result<Tally> {
-        let mut tally = Tally::default();
-        for [first, second] in pairs {
-            tally.add(side_by_side(|| self.series(first, run), || self.series(second, run))?);
-        }
-        Ok(tally)
-    }
-
-    fn series(&self, stages: &[Stage], run: &Run<'_>) -> anyhow::Result<Tally> {
-        let mut tally = Tally::default();
-        for stage in stages.iter().filter(|stage| self.has(stage)) {
-            tally.add(run(stage)?);
-        }
-        Ok(tally)
-    }
-
-    fn has(&self, Stage(suite, name, _): &Stage) -> bool {
-        let is_named = self.names.is_empty() || self.names.iter().any(|named| named == name);
-        self.suites.contains(suite) && is_named
-    }
-}
+/// Says whether a stage runs.
+pub(crate) type Selection<'a> = dyn Fn(&Stage) -> bool + Sync + 'a;
 
 /// Runs one stage.
 type Run<'a> = dyn Fn(&Stage) -> anyhow::Result<Tally> + Sync + 'a;
 
-/// The names of all stages.
-pub(crate) fn names() -> Vec<&'static str> {
-    let all = stages_of(&[FIRST, SLOW, LONG, IF_TIME_IS_LEFT, LAST]).chain(IN_IDLE_TIME);
-    all.map(|Stage(_, name, _)| *name).collect()
+/// Runs some stages. Each one of the ledger writes its entry.
+pub(crate) fn run(selection: &Selection<'_>) -> anyhow::Result<Tally> {
+    run_with(selection, &|stage| match stage.when {
+        When::Always => process::run(stage),
+        When::Due(_) => Ledger::of(root()).record(stage.name, || {
+            // In the core, an error is mostly one of the build, which all later stages would repeat.
+            process::run(stage).unwrap_or_else(|error| Tally::judged(stage.name, Err(error)))
+        }),
+    })
 }
 
-/// The names of the long stages that a suite adds.
-pub(crate) fn long_ones(suite: Suite) -> Vec<&'static str> {
-    let stages = stages_of(&[LONG, IF_TIME_IS_LEFT]);
-    stages.filter_map(|Stage(first, name, _)| (*first == suite).then_some(*name)).collect()
-}
-
-fn stages_of(lists: &[&'static [Pair]]) -> impl Iterator<Item = &'static Stage> {
-    lists.iter().copied().flatten().flatten().copied().flatten()
-}
-
-#[cfg(test)]
-mod tests {
-    use std::time::Duration;
-
-    use super::*;
-
-    /// The names of the stages that would run, and of those that would be left out.
-    fn dry_run(selection: &Selection) -> (Vec<String>, Vec<String>) {
-        let tally = selection.run_with(&|Stage(_, name, _)| Ok(Tally::failure(*name))).unwrap();
-        let left_out = tally.skipped.iter().filter_map(|line| line.split(':').next());
-        let left_out = left_out.map(str::to_owned).collect();
-        (tally.failed, left_out)
-    }
-
-    /// The same for `ci`, with so many hours until each deadline.
-    fn ci_until(hours: [u64; 2]) -> (Vec<String>, Vec<String>) {
-        let [optional, last] = hours.map(|it| Instant::now() + Duration::from_secs(it * 3600));
-        dry_run(&Selection {
-            deadlines: Some(Deadlines { optional, last }),
-            ..Selection::of(QuickTests..=Ci)
-        })
-    }
-
-    #[test]
-    fn the_first_deadline_skips_no_tests_of_faults() {
-        let (ran, left_out) = ci_until([0, 1]);
-        for name in [
-            "quick tests",
-            "slow tests",
-            "sim",
-            "power",
-            "chaos",
-            "tests of Python",
-            "the demo over Soft-RoCE",
-            "clippy",
-        ] {
-            assert!(ran.iter().any(|stage| stage == name), "{name} has not run");
+fn run_with(selection: &Selection<'_>, run: &Run<'_>) -> anyhow::Result<Tally> {
+    let series = |stages: &[Stage]| {
+        let mut tally = Tally::default();
+        for stage in stages.iter().filter(|stage| selection(stage)) {
+            tally.add(run(stage)?);
         }
-        let others = [
-            "cost of processes",
-            "the longest tests",
-            "hosts",
-            "bench endless",
-            "monitoring",
-            "the other tests over Soft-RoCE",
-        ];
-        assert_eq!(left_out, others);
-    }
+        Ok(tally)
+    };
+    let pairs = |pairs: &[Pair]| {
+        let mut tally = Tally::default();
+        for [first, second] in pairs {
+            tally.add(side_by_side(|| series(first), || series(second))?);
+        }
+        Ok(tally)
+    };
 
-    #[test]
-    fn before_the_deadline_nothing_is_left_out() {
-        let (ran, left_out) = ci_until([1, 1]);
-        assert!(ran.iter().any(|stage| stage == "hosts") && left_out.is_empty());
-        assert!(!ran.iter().any(|stage| stage == "wheels"));
-    }
-
-    #[test]
-    fn after_the_last_deadline_each_stage_is_named_as_left_out() {
-        assert_eq!(ci_until([0, 0]), (Vec::new(), ci_until([1, 1]).0));
-    }
-
-    #[test]
-    fn the_last_suite_runs_each_stage_once() {
-        let (mut ran, _) = dry_run(&Selection::of(QuickTests..=CiAll));
-        let mut all = names();
-        ran.sort();
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(ran, all);
-    }
-
-    #[test]
-    fn stages_can_be_named() {
-        let names = vec!["wheels".to_owned(), "sim".to_owned()];
-        let (ran, _) = dry_run(&Selection { names, ..Selection::of(QuickTests..=CiAll) });
-        assert_eq!(ran, ["sim", "wheels"]);
-    }
+    let mut tally = pairs(FIRST)?;
+    tally.add(side_by_side(
+        || pairs(LONG),
+        || {
+            // On Linux, this holds only for this thread, and for the processes that it starts.
+            rustix::process::setpriority_process(None, LOWEST_PRIORITY)?;
+            series(IN_IDLE_TIME)
+        },
+    )?);
+    tally.add(series(IN_LEDGER)?);
+    Ok(tally)
 }

@@ -1,14 +1,15 @@
 //! `cargo xtask test`: runs the quick tests, or everything that this machine can run.
 
-mod slow;
+mod groups;
 
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context as _;
 
+pub(crate) use self::groups::Group;
 use crate::run::{Output, Tally, cargo, has, target, tee};
-use crate::stages::{self, Selection, Suite};
+use crate::stages::{self, Suite};
 use crate::{build, run};
 
 /// If a test finds that it cannot run here, it appends a line `name: why` to the file that this variable
@@ -33,22 +34,28 @@ pub(crate) struct Arguments {
     /// Also run the slow tests, those of Python, and whole clusters under faults. Some of these need root
     #[arg(long, conflicts_with_all = ["filter", "package"])]
     all: bool,
+    /// Fail when anything had to be skipped: for machines that can run everything
+    #[arg(long)]
+    no_skips: bool,
     /// Has no effect: every build has RDMA
     #[arg(long = "rdma", hide = true)]
     _rdma: bool,
 }
 
-pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
+/// Runs the tests that the arguments select. Returns whether all have passed.
+pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<bool> {
+    Ok(run(arguments)?.conclude(arguments.no_skips))
+}
+
+fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     if arguments.all {
-        return Selection::of(Suite::QuickTests..=Suite::AllTests).run();
+        return stages::run(&|stage| stage.suite <= Suite::AllTests);
     }
     if arguments.filter.is_none() && arguments.package.is_none() {
-        let tally = Selection::of(Suite::QuickTests..=Suite::QuickTests).run()?;
-        println!("left out, and run by `cargo xtask test --all`:");
-        for group in slow::SUMMARY {
-            println!("  {group}");
-        }
-        println!("  {}", stages::long_ones(Suite::AllTests).join(", "));
+        let tally = stages::run(&|stage| stage.suite == Suite::QuickTests)?;
+        let others = stages::all().filter(|stage| stage.suite == Suite::AllTests);
+        let others = Vec::from_iter(others.map(|stage| stage.name)).join(", ");
+        println!("`cargo xtask test --all` also runs: {others}");
         return Ok(tally);
     }
 
@@ -61,30 +68,15 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-/// Runs all unit and integration tests that are not slow.
-pub(crate) fn quick() -> anyhow::Result<Tally> {
-    cargo_tests(
-        &Arguments::default(),
-        slow::names()?.iter().flat_map(|name| ["--skip", name]),
-        None,
-    )
-}
-
-/// Runs those that [`quick`] leaves out, but for the [`longest`]. Clusters are several times faster with the
-/// optimized program.
-pub(crate) fn slow() -> anyhow::Result<Tally> {
-    let (names, skipped) = (slow::names()?, slow::LONGEST_TESTS.iter());
-    let filters = names.iter().map(String::as_str).chain(skipped.flat_map(|name| ["--skip", name]));
-    cargo_tests(&Arguments::default(), filters, Some(&build::program()?))
-}
-
-/// Runs the slow tests that take longest.
-pub(crate) fn longest() -> anyhow::Result<Tally> {
-    cargo_tests(
-        &Arguments::default(),
-        slow::LONGEST_TESTS.iter().copied(),
-        Some(&build::program()?),
-    )
+/// Runs the tests of a group. Clusters are several times faster with the optimized program, but the quick
+/// tests do not wait for its build.
+pub(crate) fn group(group: Group) -> anyhow::Result<Tally> {
+    let program = (group != Group::Quick).then(build::program).transpose()?;
+    let filters = group.filters(&groups::slow_names()?);
+    let tally =
+        cargo_tests(&Arguments::default(), filters.iter().map(String::as_str), program.as_deref())?;
+    anyhow::ensure!(tally != Tally::default(), "the group {group:?} has no tests");
+    Ok(tally)
 }
 
 /// Runs the unit and integration tests whose names contain one of these.

@@ -1,5 +1,6 @@
 //! `cargo xtask tidy`: checks the rules of this repository that the compiler does not check.
 
+mod coverage;
 mod docs;
 mod floors;
 mod licence;
@@ -11,10 +12,8 @@ mod text;
 
 use std::fs;
 use std::path::PathBuf;
-use std::process::Command;
 
-use anyhow::Context as _;
-
+use crate::git;
 use crate::run::{self, Tally};
 
 /// A file of the repository.
@@ -55,6 +54,7 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
         }
     }
     violations.extend(planted::check(&files));
+    violations.extend(coverage::check(&files)?);
     violations.extend(docs::check(&metadata, &files)?);
 
     for Violation { path, line, message } in &violations {
@@ -70,13 +70,9 @@ pub(crate) fn run() -> anyhow::Result<Tally> {
 
 /// All text files that git tracks, and new ones that it does not ignore.
 pub(crate) fn files() -> anyhow::Result<Vec<TextFile>> {
-    let mut command = Command::new("git");
-    command.args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-    let output = command.output().context("cannot run git")?;
-    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-
+    let options = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
     let mut files = Vec::new();
-    for path in String::from_utf8(output.stdout)?.split_terminator('\0') {
+    for path in git::ask(run::root(), &options)?.split_terminator('\0') {
         // Git also lists files that were deleted since the last commit. They are skipped, and so are binary
         // files.
         let Ok(bytes) = fs::read(PathBuf::from(path)) else { continue };

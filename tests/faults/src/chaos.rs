@@ -31,10 +31,6 @@ use plan::Capabilities;
 
 /// How long faults happen by default, in seconds. Each kind of fault occurs in this time.
 const SECONDS: u64 = 110;
-/// How long faults happen if `chaos` runs as one of many tests, in seconds.
-const SECONDS_AMONG_TESTS: u64 = 30;
-/// The same for the run with programs, and its seed. That seed has nearly all kinds of faults in this time.
-const PROGRAMS_AMONG_TESTS: (u64, u64) = (80, 2);
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
@@ -56,7 +52,7 @@ pub(crate) struct Arguments {
     bundle: Option<PathBuf>,
 }
 
-#[derive(Clone, Default, clap::Args)]
+#[derive(Clone, clap::Args)]
 #[command(group = clap::ArgGroup::new("case"))]
 struct Options {
     /// Instead of the travel application: random programs that are compared with a model, with switches,
@@ -162,35 +158,6 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     tally.print_details();
     println!("{tally}");
     Ok(tally)
-}
-
-/// A short run of each workload, as one of many tests.
-pub(crate) fn short(bundle: Option<PathBuf>) -> anyhow::Result<Tally> {
-    println!("$ chaos");
-    let travel = Options { seconds: SECONDS_AMONG_TESTS, ..Options::default() };
-    let mut tally = run_seeds(&travel, 1, Built::released)?;
-
-    let (seconds, seed) = PROGRAMS_AMONG_TESTS;
-    let programs = Options { programs: true, seconds, seed: Some(seed), ..Options::default() };
-    tally.add(run_seeds(&programs, 1, || Ok(Built { bundle, ..Built::released()? }))?);
-    Ok(tally)
-}
-
-/// The run with snapshots, under random programs, as one of many tests.
-pub(crate) fn with_snapshots() -> anyhow::Result<Tally> {
-    println!("$ chaos --programs --snapshots");
-    under_programs(Options { snapshots: true, ..Options::default() })
-}
-
-/// The same for the run with faults that stay.
-pub(crate) fn with_lasting_faults() -> anyhow::Result<Tally> {
-    println!("$ chaos --programs --lasting");
-    under_programs(Options { lasting: true, ..Options::default() })
-}
-
-fn under_programs(case: Options) -> anyhow::Result<Tally> {
-    let options = Options { programs: true, seconds: SECONDS, ..case };
-    run_seeds(&options, 1, || Ok(Built { bundle: xtask::python::orders()?, ..Built::released()? }))
 }
 
 /// Makes a run for each of some seeds in a row, if this machine can.

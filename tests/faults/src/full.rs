@@ -22,7 +22,7 @@ const TABLES: [&str; 4] = ["halfmoon_read", "halfmoon_write", "boki", "unlogged"
 /// long values, and in kept segments.
 const SIZES: [(usize, u64); 3] = [(100, 72), (30_000, 200), (1 << 20, 200)];
 
-#[derive(Default, clap::Args)]
+#[derive(clap::Args)]
 pub(crate) struct Arguments {
     /// Run only the cases whose names have one of these texts, such as `boki, 100 bytes`
     only: Vec<String>,
@@ -37,7 +37,7 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-pub(crate) fn run(Arguments { only, program }: &Arguments) -> anyhow::Result<Tally> {
+fn run(Arguments { only, program }: &Arguments) -> anyhow::Result<Tally> {
     if let Some(why) = VolumeKind::FileSystem.why_unavailable() {
         return Ok(Tally::skip("full", why));
     }

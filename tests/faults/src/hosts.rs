@@ -35,14 +35,14 @@ pub(crate) struct Arguments {
     options: Options,
 }
 
-#[derive(Clone, Default, clap::Args)]
+#[derive(clap::Args)]
 struct Options {
     /// Also reboot the hosts, upgrade the cluster, replace certificates and a host, bring everything back
     /// from a backup, and more, most of it under load
     #[arg(long)]
     all: bool,
     /// Make a cluster of one emulated host with Soft-RoCE instead, whose nodes have to use RDMA. This takes
-    /// some minutes, and is not part of CI
+    /// some minutes
     #[arg(long, conflicts_with = "all")]
     rdma: bool,
     /// Wipe etcd under load instead, then destroy two of the three hosts, and recover from both
@@ -89,38 +89,14 @@ pub(crate) fn command(arguments: &Arguments) -> anyhow::Result<Tally> {
     }
 }
 
-/// The short run, which ends with the demo. `cargo xtask test --all` has it among its tests.
-pub(crate) fn run_short() -> anyhow::Result<Tally> {
-    println!("$ hosts");
-    in_namespaces(&Options::default())
-}
-
-/// The run with disasters, as one of many tests.
-pub(crate) fn run_disasters() -> anyhow::Result<Tally> {
-    println!("$ hosts --disasters");
-    in_namespaces(&Options { disasters: true, ..Options::default() })
-}
-
-/// The run with planned work, as one of many tests.
-pub(crate) fn run_planned() -> anyhow::Result<Tally> {
-    println!("$ hosts --planned");
-    in_namespaces(&Options { planned: true, ..Options::default() })
-}
-
-/// The run with variants of the settings, as one of many tests.
-pub(crate) fn run_variants() -> anyhow::Result<Tally> {
-    println!("$ hosts --bench");
-    if !has("nft") {
-        return Ok(Tally::skip("hosts --bench", "nftables is not here"));
-    }
-    in_namespaces(&Options { bench: true, ..Options::default() })
-}
-
 /// Prepares everything that needs this machine's network. Then starts the run in its own namespaces, which
 /// have no access to that network.
 fn in_namespaces(options: &Options) -> anyhow::Result<Tally> {
     if let Some(why) = missing_requirement() {
         return Ok(Tally::skip("hosts", why));
+    }
+    if (options.bench || options.zones.is_some()) && !has("nft") {
+        return Ok(Tally::skip("hosts", "no nft here; install nftables"));
     }
     let folder = folder();
     let base = match base::prepare(&folder, options.release.as_deref())? {

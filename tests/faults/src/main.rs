@@ -20,11 +20,20 @@ mod volume;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 use xtask::{build, deb, run};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask")]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+    /// Write the results into this file, for a stage of `cargo xtask ci`
+    #[arg(long, global = true, hide = true)]
+    tally: Option<PathBuf>,
+}
+
+#[derive(Subcommand)]
 enum Command {
     /// Run a cluster of real processes under faults drawn from a seed, and audit every effect: kills, stops,
     /// partitions, slow and full disks, wrong clocks
@@ -39,33 +48,15 @@ enum Command {
     Monitoring(Program),
     /// Make a cluster on three systemd hosts with the playbooks of `deploy/`, and run the demo on it
     Hosts(hosts::Arguments),
-    /// Run a layer for `cargo xtask test --all`, and write its tally into a file
+    /// Run the demo over Soft-RoCE
     #[command(hide = true)]
-    Layer {
-        layer: Layer,
-        file: PathBuf,
-        /// The bundle for `chaos`, if this machine has Python
-        bundle: Option<PathBuf>,
-    },
-}
-
-#[derive(Clone, Copy, clap::ValueEnum)]
-enum Layer {
-    Chaos,
-    Lasting,
-    Power,
-    Full,
     RdmaDemo,
+    /// Run what `rdma` runs besides that
+    #[command(hide = true)]
     RdmaRest,
-    Monitoring,
-    Hosts,
-    Snapshots,
-    Disasters,
-    Planned,
-    Variants,
 }
 
-#[derive(Default, clap::Args)]
+#[derive(clap::Args)]
 struct Program {
     /// Test this program instead of an optimized build of the workspace
     #[arg(long)]
@@ -80,11 +71,11 @@ impl Program {
 }
 
 fn main() -> ExitCode {
-    run::main(|| dispatch(Command::parse()))
+    run::main(|| dispatch(Arguments::parse()))
 }
 
 /// Runs a command. Returns whether everything went well.
-fn dispatch(command: Command) -> anyhow::Result<bool> {
+fn dispatch(Arguments { command, tally: file }: Arguments) -> anyhow::Result<bool> {
     let tally = match command {
         Command::Chaos(arguments) => chaos::command(&arguments)?,
         Command::Power(arguments) => power::command(arguments)?,
@@ -92,24 +83,11 @@ fn dispatch(command: Command) -> anyhow::Result<bool> {
         Command::Rdma(arguments) => rdma::command(&arguments)?,
         Command::Monitoring(program) => monitoring::command(&program)?,
         Command::Hosts(arguments) => hosts::command(&arguments)?,
-        Command::Layer { layer, file, bundle } => {
-            let tally = match layer {
-                Layer::Chaos => chaos::short(bundle)?,
-                Layer::Lasting => chaos::with_lasting_faults()?,
-                Layer::Power => power::run(&Program::default(), power::LOSSES, power::KILLS)?,
-                Layer::Full => full::run(&full::Arguments::default())?,
-                Layer::RdmaDemo => rdma::demo()?,
-                Layer::RdmaRest => rdma::all_but_demo()?,
-                Layer::Monitoring => monitoring::run(&Program::default())?,
-                Layer::Hosts => hosts::run_short()?,
-                Layer::Snapshots => chaos::with_snapshots()?,
-                Layer::Disasters => hosts::run_disasters()?,
-                Layer::Planned => hosts::run_planned()?,
-                Layer::Variants => hosts::run_variants()?,
-            };
-            std::fs::write(file, serde_json::to_vec(&tally)?)?;
-            return Ok(true);
-        }
+        Command::RdmaDemo => rdma::demo()?,
+        Command::RdmaRest => rdma::all_but_demo()?,
     };
+    if let Some(file) = file {
+        std::fs::write(file, serde_json::to_vec(&tally)?)?;
+    }
     Ok(tally.failed.is_empty())
 }

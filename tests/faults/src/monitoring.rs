@@ -60,7 +60,7 @@ pub(crate) fn command(program: &Program) -> anyhow::Result<Tally> {
     Ok(tally)
 }
 
-pub(crate) fn run(program: &Program) -> anyhow::Result<Tally> {
+fn run(program: &Program) -> anyhow::Result<Tally> {
     if let Some(missing) = ["prometheus", "promtool"].into_iter().find(|program| !has(program)) {
         let why = format!("{missing} is not installed; Debian has it in the package prometheus");
         return Ok(Tally::skip("monitoring", why));

@@ -90,9 +90,9 @@ const EXPECTED: &[(VolumeKind, Mode, Fate)] = &[
 ];
 
 /// How often a cluster loses power in one check, by default.
-pub(crate) const LOSSES: u32 = 3;
+const LOSSES: u32 = 3;
 /// How often a cluster on a slow disk is killed in one check, by default.
-pub(crate) const KILLS: u32 = 2;
+const KILLS: u32 = 2;
 /// How many bytes the cluster may write per second before it is killed. A small write then takes half a
 /// second.
 const SLOW_BYTES_PER_S: u64 = 16 << 10;
@@ -104,8 +104,7 @@ const SLOW_AFTER_KILL: Duration = Duration::from_secs(3);
 const LOSSES_WITHOUT_FLUSHES: u32 = 10;
 
 /// Runs every check that this machine can run.
-pub(crate) fn run(program: &Program, losses: u32, kills: u32) -> anyhow::Result<Tally> {
-    println!("$ power");
+fn run(program: &Program, losses: u32, kills: u32) -> anyhow::Result<Tally> {
     let mut tally = check_devices()?;
     tally.add(check_clusters(program, losses)?);
     let name = "kill -9 on a slow disk, and a start at once";

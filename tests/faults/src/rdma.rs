@@ -31,10 +31,10 @@ pub(crate) struct Arguments {
     #[arg(long, conflicts_with = "filter")]
     whole: bool,
     /// Run only a cluster on two machines, joined by a wire: the demo, kills on both machines, and a check of
-    /// the disks. This takes some minutes, and is not part of CI
+    /// the disks. This takes some minutes
     #[arg(long, conflicts_with_all = ["filter", "whole"])]
     two_machines: bool,
-    /// Run only the tests of the contract, on a wire that loses 1 % of the packets. This is not part of CI
+    /// Run only the tests of the contract, on a wire that loses 1 % of the packets
     #[arg(long, conflicts_with_all = ["whole", "two_machines", "script"])]
     loss: bool,
     /// Run this shell script in the machine instead of the tests. `target/rdma/share` is `/mnt` there
@@ -112,7 +112,6 @@ pub(crate) fn all_but_demo() -> anyhow::Result<Tally> {
 
 /// Runs every test that needs an adapter, and these checks of a whole cluster.
 fn tests_and(checks: &[Check]) -> anyhow::Result<Tally> {
-    println!("$ rdma");
     with_machine("RDMA over Soft-RoCE", |machine| {
         let mut tally = run_tests(machine, &LOSSLESS, None)?;
         tally.add(cluster::run(machine, checks)?);

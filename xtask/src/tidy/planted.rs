@@ -120,7 +120,7 @@ fn tests<'a>(files: &'a [TextFile], known: &BTreeSet<&str>) -> Vec<Test<'a>> {
     found
 }
 
-fn is_test_attribute(line: &str) -> bool {
+pub(super) fn is_test_attribute(line: &str) -> bool {
     ["#[test]", "#[tokio::test"].iter().any(|start| line.trim_start().starts_with(start))
 }
 
