@@ -1,11 +1,14 @@
 //! Sends requests to a member of etcd over HTTP, with TLS and a user if that is configured.
 
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use halfmoon_tls::{Certificates, LoadedCertificates, PrivateKeyDer};
+use halfmoon_wire::broken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use ureq::tls::{Certificate, ClientCert, PrivateKey, RootCerts, TlsConfig, TlsProvider};
@@ -24,6 +27,9 @@ const REASON_MAX_CHARS: usize = 200;
 /// A connection that was idle for longer is not used again. A node reads more often. If a change were sent on
 /// a connection that is gone, its outcome would be unknown for no reason.
 const IDLE_MAX: Duration = Duration::from_secs(5);
+
+/// No connection is used for longer. Only a new one follows a name, and the old address may go on answering.
+const CONNECTED_MAX: Duration = Duration::from_secs(30);
 
 /// The most connections that are kept to each member.
 const IDLE_CONNECTIONS_MAX: usize = 4;
@@ -98,17 +104,27 @@ struct Refusal {
     message: String,
 }
 
-/// An HTTP client, and the certificates with which it was created.
+/// An HTTP client with its connections to one endpoint, and the certificates with which it was created.
 struct Agent {
     loaded: Option<Arc<LoadedCertificates>>,
     http: ureq::Agent,
+    since: Instant,
+}
+
+/// What is known of an endpoint.
+#[derive(Default)]
+struct Endpoint {
+    agent: Option<Arc<Agent>>,
+    /// How many of its agents have had an error.
+    failures: usize,
 }
 
 /// Sends requests to the members of an etcd.
 pub(super) struct Client {
     /// The certificates for TLS. Their files may change while the process runs.
     certificates: Option<Certificates>,
-    agent: Mutex<Agent>,
+    /// One entry for each endpoint in the address of the store.
+    endpoints: Mutex<BTreeMap<String, Endpoint>>,
     user: Option<User>,
     /// The token that etcd has given the user. It expires at some time.
     token: Mutex<Option<String>>,
@@ -117,18 +133,35 @@ pub(super) struct Client {
 impl Client {
     /// A client that uses TLS if it has certificates.
     pub(super) fn new(certificates: Option<Certificates>, user: Option<User>) -> Self {
-        let agent = Agent::new(certificates.as_ref().map(Certificates::current), user.is_some());
-        Self { certificates, agent: Mutex::new(agent), user, token: Mutex::default() }
+        Self { certificates, endpoints: Mutex::default(), user, token: Mutex::default() }
     }
 
-    /// Returns an agent that uses the current certificates.
-    fn agent(&self) -> ureq::Agent {
+    fn endpoints(&self) -> MutexGuard<'_, BTreeMap<String, Endpoint>> {
+        self.endpoints.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns an agent that uses the current certificates, and has had no error.
+    fn agent(&self, endpoint: &str) -> Arc<Agent> {
         let current = self.certificates.as_ref().map(Certificates::current);
-        let mut agent = self.agent.lock().unwrap_or_else(PoisonError::into_inner);
-        if current.as_ref().map(Arc::as_ptr) != agent.loaded.as_ref().map(Arc::as_ptr) {
-            *agent = Agent::new(current, self.user.is_some());
+        let mut endpoints = self.endpoints();
+        let Endpoint { agent, failures } = endpoints.entry(endpoint.to_owned()).or_default();
+        agent.take_if(|agent| {
+            current.as_ref().map(Arc::as_ptr) != agent.loaded.as_ref().map(Arc::as_ptr)
+                || agent.since.elapsed() >= CONNECTED_MAX
+        });
+        let new = || Arc::new(Agent::new(current, self.user.is_some(), *failures));
+        Arc::clone(agent.get_or_insert_with(new))
+    }
+
+    /// Gives up all connections of an agent that has had an error. A member that is cut off from the others
+    /// keeps them open, while a balancer or a name would lead a new one to a sound member.
+    fn give_up(&self, endpoint: &str, failed: &Arc<Agent>) {
+        if let Some(Endpoint { agent, failures }) = self.endpoints().get_mut(endpoint)
+            && !broken!(EtcdConnectionOutlivesError)
+            && agent.take_if(|agent| Arc::ptr_eq(agent, failed)).is_some()
+        {
+            *failures = failures.wrapping_add(1);
         }
-        agent.http.clone()
     }
 
     /// Sends a request to one endpoint. If etcd asks for the user, this logs in and sends the request again.
@@ -165,19 +198,18 @@ impl Client {
         timeout: Duration,
         token: Option<&str>,
     ) -> Result<Answer, Unanswered> {
-        let unanswered = |why: String| Unanswered {
-            endpoint: endpoint.to_owned(),
-            why,
-            sent: true,
-            is_temporary: true,
-            wants_user: false,
+        let agent = self.agent(endpoint);
+        let unanswered = |why: String| {
+            self.give_up(endpoint, &agent);
+            let endpoint = endpoint.to_owned();
+            Unanswered { endpoint, why, sent: true, is_temporary: true, wants_user: false }
         };
 
         let body =
             serde_json::to_vec(request).map_err(|error| Unanswered::unsent(endpoint, &error))?;
         let scheme = if self.certificates.is_some() { "https" } else { "http" };
-        let mut post = self
-            .agent()
+        let mut post = agent
+            .http
             .post(format!("{scheme}://{endpoint}{path}"))
             .config()
             .timeout_connect(Some(timeout / 2))
@@ -192,10 +224,14 @@ impl Client {
             sent: was_sent(&error),
             ..unanswered(describe_error(&error))
         })?;
+        let status = response.status();
+        // Once the body is read, another thread could get the connection.
+        if !status.is_success() {
+            self.give_up(endpoint, &agent);
+        }
         let answer = response.body_mut().with_config().limit(ANSWER_MAX_BYTES).read_to_vec();
         let answer = answer.map_err(|error| unanswered(error.to_string()))?;
 
-        let status = response.status();
         if !status.is_success() {
             let reason = refusal_reason(&answer);
             let wants_user = wants_user(status.as_u16(), &reason);
@@ -210,10 +246,9 @@ impl Client {
 }
 
 impl Agent {
-    fn new(loaded: Option<Arc<LoadedCertificates>>, has_user: bool) -> Self {
+    fn new(loaded: Option<Arc<LoadedCertificates>>, has_user: bool, failures: usize) -> Self {
         let mut config = ureq::Agent::config_builder()
             .http_status_as_error(false)
-            .max_idle_connections(8 * IDLE_CONNECTIONS_MAX)
             .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
             .max_idle_age(IDLE_MAX)
             .max_redirects(0)
@@ -226,7 +261,9 @@ impl Agent {
         if let Some(loaded) = &loaded {
             config = config.tls_config(tls(loaded));
         }
-        Self { loaded, http: http_agent(config.build()) }
+        let resolver = OnOwnThread { failures };
+        let http = ureq::Agent::with_parts(config.build(), DefaultConnector::default(), resolver);
+        Self { loaded, http, since: Instant::now() }
     }
 }
 
@@ -234,11 +271,14 @@ impl Agent {
 /// name, and panics if the host refuses it. The system's resolver has limits of its own.
 #[must_use]
 pub fn http_agent(config: ureq::config::Config) -> ureq::Agent {
-    ureq::Agent::with_parts(config, DefaultConnector::default(), OnOwnThread)
+    ureq::Agent::with_parts(config, DefaultConnector::default(), OnOwnThread { failures: 0 })
 }
 
+/// Looks a name up for each request.
 #[derive(Debug)]
-struct OnOwnThread;
+struct OnOwnThread {
+    failures: usize,
+}
 
 impl Resolver for OnOwnThread {
     fn resolve(
@@ -248,7 +288,18 @@ impl Resolver for OnOwnThread {
         timeout: NextTimeout,
     ) -> Result<ResolvedSocketAddrs, ureq::Error> {
         let unlimited = NextTimeout { after: time::Duration::NotHappening, ..timeout };
-        DefaultResolver::default().resolve(uri, config, unlimited)
+        let mut addresses = DefaultResolver::default().resolve(uri, config, unlimited)?;
+        take_turns(&mut addresses, self.failures);
+        Ok(addresses)
+    }
+}
+
+/// Puts another address of a name first after each failure. `ureq` stays with the first that accepts.
+fn take_turns(addresses: &mut [SocketAddr], failures: usize) {
+    if failures > 0 && !addresses.is_empty() && !broken!(EtcdNameKeepsFirstAddress) {
+        // A name server may rotate the addresses, too, which could undo this.
+        addresses.sort_unstable();
+        addresses.rotate_left(failures % addresses.len());
     }
 }
 
@@ -379,4 +430,32 @@ fn was_sent(error: &ureq::Error) -> bool {
             | ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve)
     );
     !is_refused && !unsent
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_address_of_a_name_gets_its_turn_in_whatever_order_they_come() {
+        let all = [1, 2, 3].map(|host| SocketAddr::from(([127, 0, 0, host], 2379)));
+        for step in 0..all.len() {
+            let mut firsts = [1, 2, 3].map(|failures| {
+                let mut addresses = all;
+                addresses.rotate_left(step * failures % all.len());
+                take_turns(&mut addresses, failures);
+                addresses[0]
+            });
+            firsts.sort_unstable();
+            assert_eq!(firsts, all);
+        }
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::assert_found(&[(
+            "EtcdNameKeepsFirstAddress",
+            each_address_of_a_name_gets_its_turn_in_whatever_order_they_come,
+        )]);
+    }
 }

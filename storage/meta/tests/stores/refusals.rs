@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use halfmoon_meta::{
     CasError, ClusterError, EtcdStore, Expected, MetaError, MetaStore as _, Revision, nodes,
 };
-use halfmoon_wire::NodeId;
+use halfmoon_wire::{NodeId, broken};
 
 /// An HTTP answer.
 #[derive(Clone, Copy)]
@@ -102,6 +102,52 @@ fn a_request_is_sent_again_if_etcd_has_no_leader() {
     let member = Member::answering([NO_LEADER, NO_VALUE]);
     assert_eq!(store(&[&member]).get("a").unwrap(), None);
     assert_eq!(member.requests(), 2);
+}
+
+/// A balancer whose first connection leads to a member that gives this answer, and keeps it open.
+fn balancer_before(Answer { status, body }: Answer) -> Member {
+    Member::start(move |mut stream, index| {
+        if index > 0 {
+            read_request(&stream);
+            return NO_VALUE.send(&stream);
+        }
+        std::thread::spawn(move || {
+            while !read_request(&stream).is_empty() {
+                let len = body.len();
+                write!(stream, "HTTP/1.1 {status}\r\ncontent-length: {len}\r\n\r\n{body}").unwrap();
+            }
+        });
+    })
+}
+
+#[test]
+fn a_connection_that_has_given_an_error_is_not_used_again() {
+    let page = Answer { status: "200 OK", body: "<h1>Back soon</h1>" };
+    for answer in [NO_LEADER, Answer { status: "404 Not Found", body: "" }, page] {
+        let balancer = balancer_before(answer);
+        let store = store(&[&balancer]);
+        // A change is sent once, and on the caller's thread.
+        store.delete("a", Revision(1)).unwrap_err();
+        assert_eq!(store.get("a").unwrap(), None);
+    }
+}
+
+#[test]
+fn a_connection_without_errors_is_kept() {
+    let balancer = balancer_before(NO_VALUE);
+    let store = store(&[&balancer]);
+    for _ in 0..3 {
+        assert_eq!(store.get("a").unwrap(), None);
+    }
+    assert_eq!(balancer.requests(), 1);
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    broken::assert_found(&[(
+        "EtcdConnectionOutlivesError",
+        a_connection_that_has_given_an_error_is_not_used_again,
+    )]);
 }
 
 #[test]
