@@ -31,11 +31,12 @@ const BATCH_OBJECTS: usize = 4800;
 /// The most bytes of the keys and values of a batch, unless it has only one object.
 const BATCH_BYTES: usize = 2 << 20;
 
-/// What a file has that is in no object of the table.
+/// What a file has that is in no object of the table, or may be meant otherwise.
 #[derive(Default)]
 struct Remarks {
     repeats: Repeats,
     has_row_numbers: bool,
+    doubts: Vec<String>,
 }
 
 pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
@@ -64,13 +65,13 @@ pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
     });
     drop(progress);
 
-    let Remarks { repeats, has_row_numbers } = written.with_context(|| {
+    let Remarks { repeats, has_row_numbers, doubts } = written.with_context(|| {
         format!("the import has stopped after {}, and can be repeated", objects(done))
     })?;
     if has_row_numbers {
         note("the first column has numbers and no name, so it is left out");
     }
-    repeats.notes().for_each(|line| note(&line));
+    doubts.into_iter().chain(repeats.notes()).for_each(|line| note(&line));
 
     let count = done.saturating_sub(repeats.count);
     print(&match (target.json, repeats.count) {
@@ -145,7 +146,9 @@ fn for_each_batch(
     if !batch.objects.is_empty() {
         take(&batch)?;
     }
-    Ok(Remarks { repeats, has_row_numbers: csv.is_some_and(|csv| csv.has_row_numbers) })
+    let has_row_numbers = csv.as_ref().is_some_and(|csv| csv.has_row_numbers);
+    let doubts = csv.into_iter().flat_map(|csv| csv.doubts.into_values()).collect();
+    Ok(Remarks { repeats, has_row_numbers, doubts })
 }
 
 /// The bytes of an object, if a table can have it.

@@ -1,5 +1,7 @@
 //! Reads CSV, as spreadsheets save it. The first row has the names of the columns.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, anyhow, ensure};
 use halfmoon_api::objects::Object;
 use serde_json::value::RawValue;
@@ -24,6 +26,8 @@ pub(super) struct Csv {
     json_columns: Vec<usize>,
     /// Whether numbers in a first column without a name were left out. pandas and R write them.
     pub(super) has_row_numbers: bool,
+    /// For each column with a number whose point may separate thousands: a note about the first.
+    pub(super) doubts: BTreeMap<usize, String>,
 }
 
 impl Csv {
@@ -47,7 +51,16 @@ impl Csv {
         let value = layout.value.as_deref().map(find).transpose()?;
         let json_columns = layout.json_columns.iter().map(|name| find(name));
         let json_columns = json_columns.collect::<Result<_, _>>()?;
-        Ok(Self { dialect, names, is_padded, key, value, json_columns, has_row_numbers: false })
+        Ok(Self {
+            dialect,
+            names,
+            is_padded,
+            key,
+            value,
+            json_columns,
+            has_row_numbers: false,
+            doubts: BTreeMap::new(),
+        })
     }
 
     pub(super) fn next(&mut self, text: &mut Text<'_>) -> anyhow::Result<Option<Object>> {
@@ -62,6 +75,8 @@ impl Csv {
             cells.iter_mut().for_each(|cell| *cell = cell.trim().to_owned());
         }
 
+        self.note_doubts(&cells, text.row_line());
+
         let (key, column) = (&cells[self.key], &self.names[self.key]);
         ensure!(!key.is_empty(), "the row has no key in the column {column:?}");
         ensure!(key.trim() == key, "the key {:?} begins or ends with a space", quoted(key));
@@ -70,6 +85,27 @@ impl Csv {
             None => self.json_of_row(&cells)?,
         };
         Ok(Some(Object { key: key.clone().into_bytes(), value: Some(value.into_bytes()) }))
+    }
+
+    /// Where the comma is the decimal mark, spreadsheets separate cells by something else, and write 1250 as
+    /// `1.250`. Other programs mean 1.25 by that, so such a cell is not refused.
+    fn note_doubts(&mut self, cells: &[String], line: u64) {
+        if self.dialect.delimiter == b',' {
+            return;
+        }
+        for &column in self.json_columns.iter().chain(&self.value) {
+            let (cell, name) = (cells[column].trim(), &self.names[column]);
+            if may_have_thousands(cell) {
+                self.doubts.entry(column).or_insert_with(|| {
+                    format!(
+                        "the column {name:?} has numbers such as {cell} on line {line}, whose point \
+                         counts as a decimal point; if that means {}, save the file without \
+                         separators of thousands, and import it again",
+                        cell.replace('.', "")
+                    )
+                });
+            }
+        }
     }
 
     /// A row as a JSON object, in the order of the columns.
@@ -111,6 +147,15 @@ fn json_of(cell: &str) -> Option<String> {
         }
         json => serde_json::from_str::<&RawValue>(json).ok().map(|_| json.to_owned()),
     }
+}
+
+/// Whether a cell is a number like `1.250`. One with more points is no JSON.
+fn may_have_thousands(cell: &str) -> bool {
+    let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
+    cell.strip_prefix('-').unwrap_or(cell).split_once('.').is_some_and(|(before, after)| {
+        let is_grouped = (1..=3).contains(&before.len()) && after.len() == 3;
+        is_grouped && !before.starts_with('0') && digits(before) && digits(after)
+    })
 }
 
 fn quoted(text: &str) -> String {

@@ -110,6 +110,25 @@ fn repeated_keys_and_row_numbers_are_remarked_and_other_values_need_a_name() {
 }
 
 #[test]
+fn a_point_that_may_separate_thousands_is_remarked() {
+    let doubts = |layout: &FileLayout, delimiter: &str, cell: &str| {
+        let file = format!("id;n;text\na;90;1.250\nb;{cell};\nc;{cell};").replace(';', delimiter);
+        for_each_batch(file.as_bytes(), layout, |_| Ok(())).unwrap().doubts
+    };
+    let as_value = FileLayout { value: Some("n".to_owned()), json_columns: vec![], ..by_id() };
+    for layout in [by_id(), as_value] {
+        for (delimiter, cell) in [(";", "1.250"), ("\t", "-12.000"), ("|", "\" 999.999\"")] {
+            let [doubt] = &doubts(&layout, delimiter, cell)[..] else { panic!("{cell}") };
+            assert!(doubt.contains("\"n\"") && doubt.contains("line 3"), "{doubt}");
+        }
+        for plain in ["1250", "1.25", "1.2500", "0.250", "1250.000", "1.2e3"] {
+            assert!(doubts(&layout, ";", plain).is_empty(), "{plain}");
+        }
+        assert!(doubts(&layout, ",", "1.250").is_empty());
+    }
+}
+
+#[test]
 fn json_lines_are_an_export_or_have_their_keys_in_a_field() {
     let export =
         "\u{feff}{\"key\":\"a\",\"value\":{\"n\": 1.0}}\r\n \r\n{\"text\":\"x\",\"key\":\"b\"}";
