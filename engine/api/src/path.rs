@@ -87,6 +87,10 @@ pub const HEALTH: &str = "/healthz";
 /// `GET`: whether an engine takes calls.
 pub const READY: &str = "/readyz";
 
+/// The parameter of [`INVOKE`] and [`START`] that has the idempotency key, for proxies that strip its header.
+/// Releases before 0.8.0 skip it.
+pub const KEY_PARAMETER: &str = "idempotency_key";
+
 /// The bytes that are encoded in a part of a path.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 

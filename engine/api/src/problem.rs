@@ -59,11 +59,11 @@ words! {
         InDoubt = "in_doubt",
         /// The idempotency key belongs to a call with another input.
         KeyReused = "key_reused",
-        /// The engine or the log is full. The call has not begun.
+        /// The engine or the log is full. This request has had no effect.
         Overloaded = "overloaded",
         /// The call has reached its limit of failures, and waits to be resumed or cancelled.
         Parked = "parked",
-        /// The engine cannot serve now. A call has not begun.
+        /// The engine cannot serve now. This request has had no effect.
         Unavailable = "unavailable",
         /// Every attempt has failed, and the call has had no effect.
         GaveUp = "gave_up",

@@ -21,7 +21,7 @@ const APPENDS_BY_KIND: HeaderName = HeaderName::from_static(header::APPENDS_BY_K
 /// would take too long.
 const JSON_CHECK_MAX_BYTES: usize = 64 * 1024;
 /// The number of headers that the answer with a result has.
-const HEADERS_OF_RESULT: usize = 5;
+const HEADERS_OF_RESULT: usize = 7;
 /// How long a client should wait before it repeats a request that had no effect, in seconds.
 const RETRY_AFTER_S: &str = "1";
 

@@ -9,7 +9,8 @@ use std::sync::{Arc, LazyLock};
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::Method;
+use axum::http::header::CACHE_CONTROL;
+use axum::http::{HeaderValue, Method};
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::path;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
@@ -80,6 +81,8 @@ impl Handler {
             }
         });
         let mut response = ending::answer(self.engine_state.clone(), response).await;
+        // Nearly all answers change with time. The files of the page have a rule of their own.
+        response.headers_mut().entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         if let Some(prefix) = prefix {
             super::prefix::add_to(&mut response, &prefix);
         }

@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName};
-use halfmoon_api::header;
+use halfmoon_api::{header, path};
 use halfmoon_roots::trace::Caller;
 use halfmoon_wire::limits::IDEMPOTENCY_KEY_MAX_BYTES;
 
@@ -33,9 +33,25 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// The key of a request, if it has one.
-    pub(super) fn of(headers: &HeaderMap) -> Result<Option<Self>, Problem> {
-        Self::in_header(headers, &IDEMPOTENCY_KEY)
+    /// The key of a call, if it has one. A proxy may strip the header, so clients repeat it in the query.
+    pub(super) fn of(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Self>, Problem> {
+        if let Some(key) = Self::in_header(headers, &IDEMPOTENCY_KEY)? {
+            return Ok(Some(key));
+        }
+
+        let name = path::KEY_PARAMETER;
+        let fields = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+        let mut values = fields.filter(|(field, _)| field == name).map(|(_, value)| value);
+        let Some(first) = values.next() else { return Ok(None) };
+        if values.any(|other| other != first) {
+            let why = format!("{name} was sent twice, with different values");
+            return Err(Problem::bad_request(why));
+        }
+        // The parser replaces bytes that are not UTF-8, so different keys would become one.
+        if first.contains(char::REPLACEMENT_CHARACTER) {
+            return Err(Problem::bad_request(format!("{name} is not UTF-8")));
+        }
+        Self::parse(name, first.as_bytes().trim_ascii()).map(Some)
     }
 
     /// The key in the header `name`, if the request has that.
@@ -43,11 +59,14 @@ impl Key {
         headers: &HeaderMap,
         name: &HeaderName,
     ) -> Result<Option<Self>, Problem> {
-        let Some(sent) = value(headers, name)? else { return Ok(None) };
+        value(headers, name)?.map(|sent| Self::parse(name.as_str(), sent)).transpose()
+    }
+
+    fn parse(place: &str, sent: &[u8]) -> Result<Self, Problem> {
         let unquoted = unquote(sent);
         let sent_quoted = unquoted.is_some().then(|| sent.to_vec());
-        let text = check_key(name, unquoted.unwrap_or_else(|| sent.to_vec()))?;
-        Ok(Some(Self { text, sent_quoted }))
+        let text = check_key(place, unquoted.unwrap_or_else(|| sent.to_vec()))?;
+        Ok(Self { text, sent_quoted })
     }
 
     /// The forms of the key under which the log may have the call: as it was sent, without quotes, and with

@@ -31,6 +31,8 @@ const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 const DEADLINE_MAX: Duration = Duration::from_secs(600);
 /// How long the main thread may take to make a call sure to run. It gives up a second earlier.
 const KEPT_WITHIN: Duration = Duration::from_secs(3);
+/// How long a refusal waits for a look at its key. That takes a round trip to the sequencer, and a read.
+const KEY_KNOWN_WITHIN: Duration = Duration::from_secs(2);
 
 const SERVER_TIMING: HeaderName = HeaderName::from_static(header::SERVER_TIMING);
 
@@ -150,6 +152,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
             Box::pin(keep(context, id, goes_on)).await
         }
         Ok(goes_on @ Invoked::Retrying(_)) => Box::pin(keep(context, id, goes_on)).await,
+        Ok(Invoked::Unavailable(why)) if has_key => Ok(Box::pin(refuse(context, id, why)).await),
         answer => answer,
     };
 
@@ -222,6 +225,15 @@ async fn keep(context: &Context, id: InstanceId, goes_on: Invoked) -> Result<Inv
     }
 }
 
+/// Says that a call with a key has not begun only if that is true of all requests with this key.
+async fn refuse(context: &Context, id: InstanceId, why: String) -> Invoked {
+    let until = Instant::now() + KEY_KNOWN_WITHIN;
+    if ask_until(context, until, |reply| Command::IsKeyUnused(id, reply)).await == Ok(true) {
+        return Invoked::Unavailable(why);
+    }
+    Invoked::Unsure(format!("{why}; an earlier request with this key may have run"))
+}
+
 async fn parse(
     context: &Context,
     room: &Room,
@@ -236,7 +248,7 @@ async fn parse(
         Options::of(headers)?;
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
-    let key = Key::of(headers)?;
+    let key = Key::of(headers, request.uri().query())?;
     let (id, known_ids) = match &key {
         Some(key) => ids_of(&function, key),
         None => (InstanceId(context.random.draw()), Vec::new()),

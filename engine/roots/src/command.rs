@@ -41,6 +41,8 @@ pub enum Command {
     /// Make a root sure to run, because its caller stops waiting. The answer is [`Invoked::Accepted`], unless
     /// the root has ended first, or the log does not take it.
     Keep(InstanceId, oneshot::Sender<Invoked>),
+    /// Tell whether it is sure that the cluster has no call with this id, which follows from a key.
+    IsKeyUnused(InstanceId, oneshot::Sender<bool>),
     /// Find a webhook for a request. The flag says whether the request has a token that may call it.
     FindWebhook(FunctionName, bool, oneshot::Sender<webhooks::Found>),
     /// Report the state of a root.
@@ -137,6 +139,9 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut
         }
         Command::Keep(id, reply) => {
             answer_later(engine, reply, async move { roots::keep(&calls, id).await });
+        }
+        Command::IsKeyUnused(id, reply) => {
+            answer_later(engine, reply, async move { roots::is_key_unused(&base, id).await });
         }
         Command::FindWebhook(function, has_right, reply) => {
             answer_later(engine, reply, async move {

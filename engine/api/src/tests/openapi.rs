@@ -190,11 +190,15 @@ impl Operation<'_> {
     }
 
     /// Adds the parameters and the body of a call.
-    fn call(self) -> Self {
+    fn call(mut self) -> Self {
         let number = json!({ "type": "integer", "minimum": 0 });
         let key = json!({ "type": "string", "minLength": 1, "maxLength": 256 });
         let consistency = json!({ "type": "string", "enum": ["sequential", "linearizable"] });
         let text = json!({ "type": "string" });
+        self.parameters.push(json!({
+            "in": "query", "name": path::KEY_PARAMETER, "schema": key,
+            "description": "The idempotency key, if the request has no such header.",
+        }));
         self.in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
             .header(header::IDEMPOTENCY_KEY, "Requests with the same key are one call.", &key)
             .header(

@@ -286,3 +286,51 @@ fn an_engine_that_has_not_seen_the_end_of_the_log_gives_no_lists() {
     }
     assert_eq!(fixture.send("GET", "/v1/status", "", "").status, 200);
 }
+
+#[test]
+fn the_key_in_the_query_counts_if_the_header_is_missing() {
+    let (fixture, invocations) = answer_invocations(|_| ended(Ended::Returned(Bytes::new())));
+    let send =
+        |query: &str, headers| fixture.send("POST", &format!("{INVOKE}?{query}"), headers, "");
+    let id = |query, headers| {
+        assert_eq!(send(query, headers).status, 200, "{query}");
+        let invoke = invocations.recv().unwrap();
+        invoke.keyed.then_some(invoke.id)
+    };
+    let of_header = id("idempotency_key=other", "idempotency-key: a b+ü\r\n");
+    assert!(of_header.is_some());
+    for same in ["idempotency_key=a+b%2B%C3%BC", "x=1&idempotency_key=%20%22a%20b%2B%C3%BC%22"] {
+        assert_eq!(id(same, ""), of_header, "{same}");
+    }
+    assert_eq!(id("key=a", ""), None);
+    for refused in ["", "%FF", "a&idempotency_key=b"] {
+        assert_eq!(send(&format!("idempotency_key={refused}"), "").code(), "bad_request");
+    }
+}
+
+#[test]
+fn a_call_with_a_key_is_unavailable_only_if_the_key_is_known_to_be_unused() {
+    for (is_unused, code) in
+        [(Some(true), "unavailable"), (Some(false), "unknown"), (None, "unknown")]
+    {
+        let fixture = Fixture::new(move |command| {
+            if let Command::Invoke(_, reply) = command {
+                reply.send(Invoked::Unavailable("it is stopping".into())).unwrap();
+            } else if let (Command::IsKeyUnused(_, reply), Some(is_unused)) = (command, is_unused) {
+                reply.send(is_unused).unwrap();
+            }
+        });
+        assert_eq!(fixture.send("POST", INVOKE, "idempotency-key: a\r\n", "").code(), code);
+        assert_eq!(fixture.send("POST", INVOKE, "", "").code(), "unavailable");
+    }
+}
+
+#[test]
+fn no_cache_may_keep_an_answer() {
+    let (fixture, _invocations) = answer_invocations(|_| ended(Ended::Returned(Bytes::new())));
+    for (method, path) in [("POST", INVOKE), ("GET", "/metrics"), ("GET", "/no"), ("OPTIONS", "*")]
+    {
+        let head = fixture.send(method, path, "", "").head;
+        assert!(head.contains("cache-control: no-store"), "{path}: {head}");
+    }
+}

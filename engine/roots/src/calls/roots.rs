@@ -11,6 +11,7 @@ pub(crate) mod life;
 mod memory;
 mod moves;
 mod overload;
+mod repeated;
 mod rest;
 mod restart;
 mod root;
@@ -35,6 +36,7 @@ pub(crate) use ended::EndedRoots;
 pub(crate) use keep::keep;
 pub(crate) use memory::must_load;
 pub(crate) use overload::{Refusals, check_is_wanted, survey_load};
+pub(crate) use repeated::is_key_unused;
 pub(crate) use rest::{RestTable, serve as serve_resting};
 pub(crate) use restart::{Newest, newest_root, restart};
 use root::{Acceptance, KeyUse, Sight, requested};
@@ -61,7 +63,7 @@ pub(crate) fn invoke(calls: &Rc<Calls>, request: Invoke, reply: oneshot::Sender<
     let seat = match admit(calls, &request) {
         Ok(seat) => seat,
         Err(refusal) => {
-            reply.send(refusal).ok();
+            reply.send(repeated::refuse(&calls.base, &request, refusal)).ok();
             return;
         }
     };

@@ -80,6 +80,19 @@ fn inputs_beyond_a_share_are_refused_and_an_heir_leaves_them_on_disk() {
 }
 
 #[test]
+fn a_refusal_does_not_hide_an_earlier_request_with_its_key() {
+    let mut engine = TestEngine::with_waits(app_with(gated(&Gate::new_open())));
+    let input = vec![7; BYTES];
+    let id = engine.begin(numbered("f", 0, &input));
+    assert_eq!(engine.end_of(id), returns(""));
+    engine.until("no root", |engine| engine.inner.unfinished() == 0);
+
+    let _taken = engine.leave_room_for(0);
+    let answers = [0, 1].map(|number| engine.call(numbered("f", number, &input)));
+    assert!(matches!(answers, [Invoked::Unsure(_), Invoked::Overloaded(_)]), "{answers:?}");
+}
+
+#[test]
 fn results_count_until_they_are_read_and_those_without_room_are_kept_or_refused() {
     for has_key in [false, true] {
         let mut engine =
@@ -296,6 +309,7 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         ("AdmittedWithoutMemory", inputs),
         ("QueuedWithoutMemory", inputs),
+        ("OverloadIgnoresKey", a_refusal_does_not_hide_an_earlier_request_with_its_key),
         (
             "AnswerUncounted",
             results_count_until_they_are_read_and_those_without_room_are_kept_or_refused,

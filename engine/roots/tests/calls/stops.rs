@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::thread;
 
 use halfmoon::{App, Function};
+use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_roots::command::{Command, Commands, Invoked};
+use halfmoon_wire::broken::assert_found;
+use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
 
 use super::{Gate, TestEngine, keyed, returned, unkeyed};
@@ -121,4 +124,31 @@ fn commands_that_come_while_the_queue_closes_are_all_answered() {
             }
         }
     }
+}
+
+#[test]
+fn a_key_is_unused_only_if_the_engine_sees_that_the_cluster_has_no_such_call() {
+    fn is_unused(engine: &mut TestEngine, key: &str) -> bool {
+        let (reply, answer) = oneshot::channel();
+        engine.carry_out(Command::IsKeyUnused(keyed("f", key, b"").id, reply));
+        engine.answer(answer)
+    }
+    let (gate, pool) = (Gate::new_open(), PoolConfig::for_cores(2));
+    let mut starting =
+        TestEngine::in_world(World::new(), app(&gate, 1), pool, (ENGINE, INCARNATION));
+    assert!(!is_unused(&mut starting, "new"));
+
+    let mut engine = TestEngine::new(app(&gate, 1));
+    assert!(returned(&engine.call(keyed("f", "used", b"v"))).is_some());
+    engine.until("no root", |engine| engine.inner.unfinished() == 0);
+    engine.drain();
+    assert_eq!(["used", "new"].map(|key| is_unused(&mut engine, key)), [false, true]);
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    assert_found(&[(
+        "RefusalIgnoresKey",
+        a_key_is_unused_only_if_the_engine_sees_that_the_cluster_has_no_such_call,
+    )]);
 }
