@@ -54,6 +54,8 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
         }
         Err(error) if matches!(error.downcast_ref(), Some(Error::Unknown { .. })) => {
             let advice = match options.key {
+                // The error asks for that header if a proxy may strip it.
+                _ if error.to_string().contains("Idempotency-Key") => "look at the proxy first",
                 Some(_) => "send it again with the same --key to get its answer",
                 None => "with --key, a call can be sent again safely",
             };

@@ -4,6 +4,7 @@ mod answers;
 mod call;
 mod credentials;
 mod error;
+mod keys;
 mod release;
 mod request;
 mod servers;
@@ -15,6 +16,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+#[cfg(test)]
+pub(crate) use answers::id_of;
 pub use credentials::{Credentials, Token};
 use error::Failure;
 pub use error::{Error, ErrorReply, NotSent, SetupError};
@@ -40,6 +43,14 @@ pub struct Client {
     namespace: Option<String>,
     /// Set if calls go to all engines, with the time since which they do.
     spread: Option<(Mutex<Spread>, Instant)>,
+}
+
+/// Whether a call may have begun before a request is sent.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Sending {
+    First,
+    /// The request goes only to a server that is known to pass keys (K3).
+    Again,
 }
 
 impl Client {
@@ -97,10 +108,14 @@ impl Client {
     /// within seconds that it is there, and is not too old for the request. A request that an engine may have
     /// received is never sent again: only the caller knows whether that is safe.
     pub async fn send<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        self.try_send(request).await.map_err(|failure| failure.error)
+        self.try_send(request, Sending::First).await.map_err(|failure| failure.error)
     }
 
-    pub(crate) async fn try_send<T>(&self, request: &Request<T>) -> Result<T, Failure> {
+    pub(crate) async fn try_send<T>(
+        &self,
+        request: &Request<T>,
+        sending: Sending,
+    ) -> Result<T, Failure> {
         let mut servers = self.servers.current();
         let chosen = self.choose(request, servers.len());
         let first = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
@@ -121,7 +136,7 @@ impl Client {
                 false => Patience::Short,
             };
             let server = Arc::clone(&servers[index]);
-            let failure = match self.ask(index, &server, request, patience).await {
+            let failure = match self.ask((index, &server), request, sending, patience).await {
                 Ok(answer) => {
                     prefer(index);
                     return Ok(answer);
@@ -165,9 +180,9 @@ impl Client {
 
     async fn ask<T>(
         &self,
-        engine: usize,
-        server: &http::Client,
+        (engine, server): (usize, &Arc<http::Client>),
         request: &Request<T>,
+        sending: Sending,
         patience: Patience,
     ) -> Result<T, Failure> {
         let spread = self.with_spread(|spread, now| (spread.need(now), now));
@@ -182,9 +197,28 @@ impl Client {
             }
         };
 
-        let reply = server.exchange(request, further, patience).await;
+        let has_passed_keys = server.passes_keys() || broken!(KeysAreTakenToPass);
+        let checked = match sending {
+            Sending::Again if !has_passed_keys && !broken!(SecondServerIsNotChecked) => {
+                server.check_keys(request, patience).await
+            }
+            Sending::First | Sending::Again => Ok(()),
+        };
+        let reply = match checked {
+            Ok(()) => server.exchange(request, further, patience).await,
+            Err(doubt) => Err(doubt.into()),
+        };
         let cursor = reply.as_ref().ok().and_then(|reply| reply.number(header::CURSOR));
-        let answer = reply.and_then(|reply| request.read(&reply).map_err(Failure::from));
+        let mut answer = reply.and_then(|reply| {
+            request.read(&reply).map_err(|error| Failure::of_answer(error, &reply))
+        });
+        if let Err(Failure { error: Error::Unknown { .. }, doubted, .. }) = &mut answer
+            && sending == Sending::First
+            && !has_passed_keys
+        {
+            *doubted = Some(Arc::clone(server));
+        }
+
         let has_failed = answer.as_ref().is_err_and(|failure| failure.error.is_of_engine());
         self.with_spread(|spread, now| match has_failed {
             true => spread.note_failure(engine, now.saturating_sub(sent), now),

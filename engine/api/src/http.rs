@@ -16,11 +16,11 @@ use halfmoon_wire::broken;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, HOST, HeaderValue};
+use hyper::header::{AUTHORIZATION, HOST, HeaderValue, MAX_FORWARDS, SERVER, VIA};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 pub(crate) use patience::Patience;
-use patience::{PROBE_AFTER, Watch};
+use patience::{FRESH_FOR, PROBE_EVERY, Watch};
 pub use stopwatch::Stopwatch;
 use stopwatch::{Timed, Timing};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -30,8 +30,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{self, CertificateError, ClientConfig};
-
-use crate::path;
 
 /// The most idle connections to a server. If there are more, the one that was idle for longest is closed.
 const IDLE_MAX: usize = 512;
@@ -95,6 +93,10 @@ pub struct Client {
     pub(crate) lane_version: AtomicU16,
     /// Whether the id of a call has ever followed from its key at this server.
     pub(crate) has_id_followed: AtomicBool,
+    /// Whether the key of a call is known to reach an engine through this server.
+    pub(crate) passes_keys: AtomicBool,
+    /// Until then, the server gets no probe. `None`: it has not answered yet, or has failed since.
+    trusted_until: Mutex<Option<Instant>>,
 }
 
 /// A connection. It ends when this is dropped.
@@ -165,8 +167,13 @@ pub enum RequestError {
     #[error("the answer has more than {ANSWER_MAX_BYTES} bytes")]
     TooLong,
     /// The answer is that of a proxy, or belongs to another request. Whether this one took effect is unknown.
-    #[error("the answer is not that of an engine to this request: {}", .0.quote())]
-    Foreign(Box<Reply>),
+    #[error("the answer is not that of an engine to this request: {why}. It is: {}", reply.quote())]
+    Foreign {
+        /// The answer.
+        reply: Box<Reply>,
+        /// What is wrong with it, and the likely cause.
+        why: String,
+    },
     /// The request itself is malformed.
     #[error("malformed request: {0}")]
     Malformed(hyper::http::Error),
@@ -196,6 +203,8 @@ impl Client {
             idle: Mutex::new(Vec::new()),
             lane_version: AtomicU16::new(0),
             has_id_followed: AtomicBool::new(false),
+            passes_keys: AtomicBool::new(false),
+            trusted_until: Mutex::new(None),
         }
     }
 
@@ -207,15 +216,15 @@ impl Client {
 
     /// Sends a request and waits for the whole answer, whoever gives it.
     pub async fn send(&self, call: Call<'_>) -> Result<Reply, RequestError> {
-        self.send_with(call, Patience::Unlimited, &|_| true).await
+        self.send_with(call, Patience::Unlimited, &|_| Ok(())).await
     }
 
-    /// Sends a request and waits for the whole answer. An answer that does not fit is an error.
+    /// Sends a request and waits for the whole answer. `check` says why an answer does not count.
     pub(crate) async fn send_with(
         &self,
         call: Call<'_>,
         patience: Patience,
-        fits: &(dyn Fn(&Reply) -> bool + Sync),
+        check: &(dyn Fn(&Reply) -> Result<(), String> + Sync),
     ) -> Result<Reply, RequestError> {
         let (timeout, watch) = (call.timeout, patience.watch(call.body.len()));
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
@@ -249,14 +258,21 @@ impl Client {
                 Ok(Err(error)) => break error,
                 Err(_) => break RequestError::Timeout(timeout),
             };
+            self.trust_for(FRESH_FOR);
             // The right answer may still come, so the connection is not used again.
-            if !fits(&reply) {
-                break RequestError::Foreign(Box::new(reply));
+            if let Err(why) = check(&reply) {
+                break RequestError::Foreign { reply: Box::new(reply), why };
             }
             self.give_back(Idle { connection, user, since: Instant::now() });
+            if reply.status == StatusCode::SERVICE_UNAVAILABLE && patience != Patience::Unlimited {
+                self.close_idle();
+            }
             return Ok(reply);
         };
 
+        if !matches!(failure, RequestError::Foreign { .. }) {
+            *self.trusted_until() = None;
+        }
         if patience != Patience::Unlimited {
             self.close_idle();
         }
@@ -269,47 +285,59 @@ impl Client {
         user: User,
         patience: Patience,
     ) -> Result<(Connection, bool), RequestError> {
-        let is_wary = patience != Patience::Unlimited && !broken!(ClientSendsNoProbe);
+        let is_wary = patience != Patience::Unlimited;
         if is_wary {
             // The runtime may have stood still. It now sees what has happened to its idle connections.
             tokio::task::yield_now().await;
         }
 
-        let mut needs_probe = is_wary && patience != Patience::Sole;
-        // These futures are large, and most requests do without them. So they are boxed.
-        if let Some(Idle { mut connection, since, .. }) = self.take_idle(user) {
-            if !is_wary || since.elapsed() < PROBE_AFTER {
+        let mut may_probe = is_wary && patience != Patience::Sole;
+        if let Some(Idle { connection, since, .. }) = self.take_idle(user) {
+            if !is_wary || since.elapsed() < FRESH_FOR || broken!(ClientUsesOldConnection) {
                 return Ok((connection, true));
             }
-            let stays_open = Box::pin(self.probe(&mut connection, Patience::Short)).await;
-            if matches!(stays_open, Ok(true)) {
-                return Ok((connection, true));
-            }
-            needs_probe |= stays_open.is_err();
+            may_probe = true;
             self.close_idle();
         }
 
         let mut connection = self.connect(patience, user.watch).await?;
-        if needs_probe {
+        let trusted_until = *self.trusted_until();
+        let is_trusted = self.server.https.is_some()
+            || trusted_until.is_some_and(|until| Instant::now() < until)
+                && !broken!(ClientProbesEachConnection);
+        if may_probe && !is_trusted && !broken!(ClientSendsNoProbe) {
+            // This future is large, and most requests do without it. So it is boxed.
             let stays_open = Box::pin(self.probe(&mut connection, patience)).await;
-            if !stays_open.map_err(|cause| self.not_sent(cause))? {
+            let stays_open = stays_open.map_err(|cause| self.not_sent(cause))?;
+            self.trust_for(if trusted_until.is_some() { PROBE_EVERY } else { FRESH_FOR });
+            if !stays_open {
                 connection = self.connect(patience, user.watch).await?;
             }
         }
         Ok((connection, false))
     }
 
-    /// Sends a request without an effect, and returns whether the connection stays open. Only silence is an
-    /// error, because a proxy may refuse the path, or hang up.
+    /// Sends the ping of HTTP, and returns whether the connection stays open. Only silence is an error,
+    /// because a proxy may refuse the request, or hang up.
     async fn probe(&self, connection: &mut Connection, patience: Patience) -> io::Result<bool> {
-        let (method, path, body) = (Method::GET, path::HEALTH, Bytes::new());
-        let request = self.build(Call { method, path, headers: &[], body, timeout: TIMEOUT_MAX });
+        let request = Request::options("*").header(HOST, self.server.host.as_str());
+        let request = request.header(MAX_FORWARDS, 0).body(Full::default());
         let answered = async {
-            let response = connection.sender.send_request(request?).await;
+            let request = request.map_err(RequestError::Malformed)?;
+            let response = connection.sender.send_request(request).await;
             receive(response.map_err(RequestError::Unknown)?).await?;
             Ok::<_, RequestError>(connection.sender.ready().await.is_ok())
         };
         patience.step(async { Ok(answered.await.unwrap_or(false)) }).await
+    }
+
+    fn trusted_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.trusted_until.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn trust_for(&self, time: Duration) {
+        let mut until = self.trusted_until();
+        *until = (*until).max(Some(Instant::now() + time));
     }
 
     fn not_sent(&self, cause: io::Error) -> RequestError {
@@ -447,6 +475,16 @@ impl Reply {
     /// A header's value, if it is there and is a whole number.
     pub(crate) fn number(&self, name: &str) -> Option<u64> {
         self.header(name)?.parse().ok()
+    }
+
+    /// Whether a proxy has left its name. Engines send neither of these headers.
+    pub(crate) fn names_proxy(&self) -> bool {
+        self.headers.contains_key(SERVER) || self.headers.contains_key(VIA)
+    }
+
+    /// Whether the status says that the same request may get another answer later.
+    pub(crate) fn may_pass(&self) -> bool {
+        self.status.is_server_error() || matches!(self.status.as_u16(), 408 | 429)
     }
 
     /// The status, and the beginning of the body.

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO
 
 from conftest import ROOT
+from halfmoon._ids import id_of
 
 CASES = json.loads((ROOT / "engine/api/src/tests/misbehaving.json").read_text())
 # This many calls wait for each other, so that each has a connection of its own.
@@ -18,6 +19,8 @@ AT_ONCE = 4
 # This is longer than a client bears any silence of the server's system.
 LATE_S = 9
 SO_ATTACH_FILTER = 26
+# The path of a probe.
+PROBE = "*"
 
 
 @dataclass
@@ -25,6 +28,13 @@ class Request:
     path: str
     headers: dict[str, str]
     body: str
+
+    @property
+    def function(self) -> str:
+        return [*self.path.split("/"), "", ""][3] if self.path != PROBE else ""
+
+    def call(self, key: str) -> str:
+        return id_of(self.function if "." in self.function else f"default.{self.function}", key.encode())
 
 
 class Server:
@@ -40,6 +50,7 @@ class Server:
         self.lost: list[str] = []
         # The input of each call, and the number of its connection.
         self.calls: list[tuple[str, int]] = []
+        self.probes = 0
         self.answer, self._kind, self._trouble = answer, kind, ""
         # Each connection, with its last answer.
         self._connections: dict[socket.socket, bytes] = {}
@@ -66,7 +77,7 @@ class Server:
 
     def begin(self, trouble: str) -> None:
         self._trouble = trouble
-        if trouble == "swallows requests":
+        if trouble in ("swallows requests", "refuses"):
             self._answers_from = len(self._connections)
         elif trouble == "moves and hangs":
             self._answers_from = float("inf")
@@ -92,17 +103,21 @@ class Server:
             while request := _read_request(reader):
                 if number < self._answers_from:
                     self.lost.append(request.path)
+                    if self._trouble == "refuses":
+                        refusal = '{"error":{"code":"unavailable","message":"","hint":""}}'
+                        connection.sendall(_plain("503 No", refusal).encode())
                     continue
-                if self._kind == "strict" and request.path == "/healthz":
+                if self._kind == "strict" and request.path == PROBE:
                     connection.shutdown(socket.SHUT_RDWR)
                     return
                 self._connections[connection] = answer = self._answer_to(request, number).encode()
                 connection.sendall(answer)
-                if b"connection: close" in answer:
+                if not answer or b"connection: close" in answer:
                     connection.shutdown(socket.SHUT_RDWR)
 
     def _answer_to(self, request: Request, number: int) -> str:
-        if request.path == "/healthz":
+        if request.path == PROBE:
+            self.probes += 1
             return _plain("200 OK", '{"status":"ready"}')
         if request.path == "/v1/openapi.json":
             return _plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
@@ -112,6 +127,11 @@ class Server:
             self.lost.append(request.path)
             return _plain("200 OK", "<h1>We have moved</h1>")
 
+        key = request.headers.get("idempotency-key")
+        call = CASES["call"] if key is None else request.call(key)
+        if key and request.function != "f":
+            return _plain(f"404 No\r\nhalfmoon-instance: {call}", '{"error":{"code":"unknown_function"}}')
+
         self.calls.append((request.body, number))
         if "together" in request.body:
             self._together.wait()
@@ -119,8 +139,59 @@ class Server:
             self.lets_go.wait()
         elif self._trouble == "answers late":
             time.sleep(LATE_S)
-        head = f"200 OK\r\nhalfmoon-instance: {CASES['call']}\r\nhalfmoon-cursor: 9"
+        head = f"200 OK\r\nhalfmoon-instance: {call}\r\nhalfmoon-cursor: 9"
         return _plain(head, request.body or json.dumps({"id": CASES["call"], "status": "running"}))
+
+
+class Gateway(Server):
+    """An engine that counts the effects of one call, behind a gateway that strips parts of its requests."""
+
+    def __init__(self, strips: list[str], first: str, effects: set[str]) -> None:
+        self._strips, self._first, self._effects, self._is_dead = strips, first, effects, False
+        super().__init__()
+
+    def _answer_to(self, request: Request, number: int) -> str:
+        headers = {} if "headers" in self._strips else request.headers
+        in_query = "" if "query" in self._strips else request.path.partition("?idempotency_key=")[2]
+        key = headers.get("idempotency-key", in_query)
+        asked = request.path.partition("/v1/invocations/")[2][:32]
+        id = asked or (request.call(key) if key else f"{len(self._effects):032x}")
+
+        def error(code: str) -> object:
+            return {"error": {"code": code, "message": "no token"}}
+
+        answer: tuple[int, object] = 200, 4
+        if self._is_dead:
+            return ""
+        if asked:
+            answer = 200, {"id": id, "status": "finished", "state": "finished", "result_text": "4"}
+        elif self._first == "is relayed" and self._effects:
+            answer = 401, error("unauthorized")
+        elif request.function != "f":
+            answer = 404, error("unknown_function")
+        elif id not in self._effects:
+            self._effects.add(id)
+            self._is_dead = self._first == "dies"
+            if self._first in ("hangs up", "dies"):
+                return ""
+            if self._first == "times out":
+                return _plain("504 No", "")
+            answer = {
+                "answers": answer,
+                "is unsure": (503, error("unknown")),
+                "goes on": (202, {"id": id, "status": "running"}),
+                "is relayed": (429, error("overloaded")),
+            }[self._first]
+
+        status, body = answer[0], json.dumps(answer[1])
+        head = [f"{status} X", "cache-control: no-store"]
+        if self._first == "is relayed":
+            head.append("via: 1.1 proxy")
+        if "answer" not in self._strips:
+            head += [f"halfmoon-instance: {id}", "halfmoon-cursor: 9"]
+            if named := headers.get("halfmoon-request-id"):
+                head.append(f"halfmoon-in-reply-to: {named}; status={status}; length={len(body)}")
+        return _plain("\r\n".join(head), body)
 
 
 def _drop_packets(sock: socket.socket) -> None:

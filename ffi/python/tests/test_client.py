@@ -16,6 +16,8 @@ import halfmoon as hm
 from conftest import ROOT
 from halfmoon._answers import Answer
 from halfmoon._exchanges import Cluster
+from halfmoon._ids import id_of
+from halfmoon._keys import CHECK
 
 DOUBLE = hm.Function("double", int, int)
 # The server reads the request, and closes the connection.
@@ -41,21 +43,24 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers.get("content-length", 0)))
-        if self.path == "/healthz":
+        if self.path == "*":
             self.wfile.write(b"HTTP/1.1 204 -\r\n\r\n")
             return
-        self.server.requests.append((self.path, self.headers["idempotency-key"]))
-        script = self.server.script
-        status, document = script.pop(0) if len(script) > 1 else script[0]
+        script, key, id = self.server.script, self.headers["idempotency-key"], "ab"
+        if key == CHECK:
+            (status, document), id = problem(404, "unknown_function"), id_of(f"shop.{CHECK}", key.encode())
+        else:
+            self.server.requests.append((self.path, key))
+            status, document = script.pop(0) if len(script) > 1 else script[0]
         self.close_connection = not status
         if status:
             body = json.dumps(document).encode()
             request = f"{self.headers['halfmoon-request-id']}; status={status}; length={len(body)}"
-            head = f"HTTP/1.1 {status} -\r\nHalfmoon-In-Reply-To: {request}\r\nHalfmoon-Instance: ab\r\n"
+            head = f"HTTP/1.1 {status} -\r\nHalfmoon-In-Reply-To: {request}\r\nHalfmoon-Instance: {id}\r\n"
             head += f"Transfer-Encoding: chunked\r\n\r\n{len(body):x}\r\n"
             self.wfile.write(head.encode() + body + b"\r\n0\r\n\r\n")
 
-    do_GET = do_POST
+    do_GET = do_OPTIONS = do_POST
 
 
 @pytest.fixture
@@ -90,14 +95,14 @@ def test_a_request_is_repeated_with_one_key(
     server: Server, closed_port: str, call: Callable[..., Any]
 ) -> None:
     server.script = [HANG_UP, problem(503, "unknown"), (502, "proxy"), problem(429, "overloaded")]
-    server.script += [(202, {"id": "ab"}), (200, 4)]
-    assert call(f"{closed_port}, {server.address}") == 4
+    server.script += [(202, {"id": id_of("shop.double", b"a b")}), (200, 4)]
+    assert call(f"{closed_port}, {server.address}", key="a b") == 4
 
     [(path, key)] = set(server.requests)
-    assert (path, len(server.requests)) == ("/v1/functions/shop.double/invoke", 6)
-    call(server.address)
-    assert key
-    assert server.requests[-1][1] != key
+    assert (path, len(server.requests)) == ("/v1/functions/shop.double/invoke?idempotency_key=a%20b", 6)
+    for _ in range(2):
+        call(server.address)
+    assert len({key, None, *(drawn for _, drawn in server.requests[-2:])}) == 4
 
 
 @pytest.mark.parametrize("case", json.loads((ROOT / "engine/api/src/tests/pauses.json").read_text()))

@@ -24,7 +24,7 @@ from conftest import ROOT, TIMEOUT_S, halfmoon
 from halfmoon._answers import CODES
 from halfmoon._exchanges import Running
 from halfmoon._types import function_of
-from misbehaving import AT_ONCE, CASES, Server
+from misbehaving import AT_ONCE, CASES, PROBE, Gateway, Server
 
 AnyClient: TypeAlias = hm.Client | hm.AsyncClient
 CLIENTS: list[type[AnyClient]] = [hm.Client, hm.AsyncClient]
@@ -85,8 +85,8 @@ def test_only_the_answer_of_an_engine_to_this_request_counts(kind: type[AnyClien
             try:
                 ended(request(client))
                 outcome = "success"
-            except hm.Unknown:
-                outcome = "unknown"
+            except hm.Unknown as error:
+                outcome = "unknown" if case.get("says", "") in str(error) else str(error)
             except (hm.ApiError, hm.Fail, hm.Unavailable):
                 outcome = "error"
             # A call that has begun goes on, even if no engine can tell its result now.
@@ -194,8 +194,8 @@ def run_in(case: Any, kind: type[AnyClient], name: str, names: dict[str, list[Se
             make_calls(client, "second")
 
         lost = [path for server in servers for path in server.lost]
-        assert len(lost) <= case.get("probes_lost", 1)
-        assert trouble.endswith("page") or set(lost) <= {"/healthz"}
+        assert len(lost) <= 1
+        assert trouble.endswith(("page", "refuses")) or set(lost) <= {PROBE}
         assert sum(len(server.calls) for server in servers) == 2 * (1 + AT_ONCE)
 
 
@@ -223,7 +223,45 @@ def test_a_command_tries_a_dead_address_once(case: Any) -> None:
         command = partial(halfmoon, "invocations", "cancel", CALL, CALL, CALL, "--server", addresses)
         done = beside(command).result(GIVE_UP_AFTER_S)
         assert (done.returncode, sum(len(server.calls) for server in servers)) == (0, 3), done
-        assert servers[0].lost in ([], ["/healthz"])
+        assert servers[0].lost in ([], [PROBE])
+
+
+@each_client
+@pytest.mark.parametrize("case", CASES["routes"], ids=lambda case: case["about"])
+def test_a_client_never_multiplies_a_call(kind: type[AnyClient], case: Any) -> None:
+    effects: set[str] = set()
+    with contextlib.ExitStack() as stack:
+        strips = [case.get("strips", []), *([case["second"]] if "second" in case else [])]
+        servers = [stack.enter_context(Gateway(it, case["first"], effects)).address for it in strips]
+        client = stack.enter_context(contextlib.closing(kind(servers)))
+        call = beside(partial(client.call, "f", 2, key=KEY))
+        error = call.exception(GIVE_UP_AFTER_S)
+
+    assert len(effects) == 1
+    if case["is"] == "success":
+        assert call.result() == 4
+    else:
+        assert isinstance(error, hm.Unknown)
+        assert case["says"] in str(error)
+        assert ("send it again" in str(error)) == ("strips" not in case)
+
+
+def test_a_change_without_a_key_is_not_repeated_after_a_page() -> None:
+    with Server() as server, hm.Client(server.address, retry_for=5) as client:
+        server.begin("moves and shows a page")
+        with pytest.raises(hm.Unknown):
+            client.resolve(PAID, "k", 1)
+        assert len(server.lost) == 1
+
+
+@each_client
+def test_probes_are_rare(kind: type[AnyClient]) -> None:
+    with Server() as server, contextlib.closing(kind([server.address] * 2)) as client:
+        for pause_s in (0, 0, 1.1, 1.1):
+            time.sleep(pause_s)
+            ended(client.call("f", 1))
+        # One goes to the new server, and one follows the first pause.
+        assert server.probes == 2
 
 
 @each_client
@@ -231,6 +269,7 @@ def test_a_forked_process_uses_no_connection_and_no_lock_of_its_parent(kind: typ
     program = f"""
 import asyncio, inspect, os, signal, sys
 import halfmoon as hm
+hm._http.FRESH_FOR_S = {TIMEOUT_S}
 client = hm.{kind.__name__}(sys.argv[1], spread=True)
 def call(input):
     result = client.call("f", input)

@@ -38,7 +38,8 @@ def requests_of(cluster: Cluster, key: str, *statuses: int, **headers: str) -> l
     """The requests of a call whose engines answer like this. Nothing is sent."""
     exchange = cluster.call("f", b"", key, headers, None)
     requests: list[Any] = [next(exchange)]
-    requests += [exchange.send(Answer(status, {}, b"")) for status in statuses]
+    refusal = b'{"error": {"code": "unavailable", "message": ""}}'
+    requests += [exchange.send(Answer(status, {}, refusal)) for status in statuses]
     with pytest.raises(StopIteration):
         exchange.send(Answer(200, {"halfmoon-cursor": "7"}, b""))
     return requests

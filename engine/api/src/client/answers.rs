@@ -34,6 +34,10 @@ use crate::status::{Health, Status};
 use crate::tables::{Adopted, Resolved, TableSet, Tables};
 use crate::{ErrorAnswer, ErrorCode, header, path};
 
+/// The advice if a proxy may strip headers.
+pub(super) const PASS_ON: &str =
+    "let proxies pass on Idempotency-Key and all headers halfmoon-*, in both directions";
+
 /// Whether an answer has the form that a success of some request has.
 pub(super) type Form = fn(&Reply) -> bool;
 
@@ -60,18 +64,23 @@ impl<'a> Expected<'a> {
         Self { id, key, path, form, has_id_followed: &server.has_id_followed }
     }
 
-    pub(super) fn fits(&self, reply: &Reply) -> bool {
+    /// The error says why an answer does not count, and what the cause probably is.
+    pub(super) fn check(&self, reply: &Reply) -> Result<(), String> {
         if let Some(named) = reply.headers.get(header::IN_REPLY_TO) {
             let (status, len) = (reply.status.as_u16(), reply.body.len() as u64);
             let names = |id: &str| {
                 named.as_bytes() == header::in_reply_to(id.trim_ascii().as_bytes(), status, len)
             };
             if names(&self.id) || broken!(AnswerToOtherRequestCounts) {
-                return true;
+                return Ok(());
             }
             // An engine names the key of a request that has come without an id.
             if !self.key.is_some_and(names) {
-                return false;
+                let what = match named.as_bytes().starts_with(self.id.as_bytes()) {
+                    true => "another status or length, so a proxy has probably changed it",
+                    false => "another request, so it probably comes from a cache",
+                };
+                return Err(format!("its header {} names {what}", header::IN_REPLY_TO));
             }
         }
 
@@ -79,8 +88,41 @@ impl<'a> Expected<'a> {
             StatusCode::OK | StatusCode::ACCEPTED => (self.form)(reply),
             _ => is_error(reply),
         };
-        let call = reply.header(header::INSTANCE);
-        has_form && call.is_none_or(|call| self.may_be_about(call)) || broken!(AnyFormCounts)
+        if broken!(AnyFormCounts) {
+            return Ok(());
+        }
+        if !has_form {
+            return Err(self.explain_form(reply));
+        }
+        match reply.header(header::INSTANCE).is_none_or(|call| self.may_be_about(call)) {
+            true => Ok(()),
+            false => Err(format!(
+                "it is about another call, so it probably comes from a cache, or a proxy strips \
+                 headers; {PASS_ON}"
+            )),
+        }
+    }
+
+    fn explain_form(&self, reply: &Reply) -> String {
+        let is_call = self.path.ends_with("/invoke") || self.path.ends_with("/start");
+        let wanted = match reply.status {
+            StatusCode::OK if is_call => {
+                &[header::IN_REPLY_TO, header::INSTANCE, header::CURSOR][..]
+            }
+            StatusCode::ACCEPTED if is_call => &[header::IN_REPLY_TO, header::INSTANCE],
+            _ => &[header::IN_REPLY_TO],
+        };
+        let missing = wanted.iter().copied().filter(|name| !reply.headers.contains_key(*name));
+        let lack = match &Vec::from_iter(missing)[..] {
+            [] => "the form of one".to_owned(),
+            [name] => format!("the header {name}"),
+            names => format!("the headers {}", names.join(", ")),
+        };
+        let cause = match reply.may_pass() {
+            true => "limits requests, or has got no answer from an engine".to_owned(),
+            false => format!("strips headers, or has answered by itself; {PASS_ON}"),
+        };
+        format!("it lacks {lack}, so a proxy probably {cause}")
     }
 
     fn may_be_about(&self, call: &str) -> bool {
@@ -106,8 +148,7 @@ impl<'a> Expected<'a> {
         if key.is_empty() || key.starts_with('"') {
             return true;
         }
-        let quoted = format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
-        if [key, &quoted].into_iter().any(|key| call == id_of(function, key)) {
+        if follows(call, function, key) {
             self.has_id_followed.store(true, Ordering::Relaxed);
             return true;
         }
@@ -115,8 +156,15 @@ impl<'a> Expected<'a> {
     }
 }
 
+/// Whether the id of a call follows from this function and this key.
+pub(super) fn follows(call: &str, function: &str, key: &str) -> bool {
+    let key = key.trim_ascii();
+    let quoted = || format!("\"{}\"", key.replace('\\', "\\\\").replace('"', "\\\""));
+    call == id_of(function, key) || call == id_of(function, &quoted())
+}
+
 /// The id that engines give to the call with this key.
-fn id_of(function: &str, key: &str) -> String {
+pub(crate) fn id_of(function: &str, key: &str) -> String {
     let namespace = if function.contains('.') { "" } else { "default." };
     let mut hasher = blake3::Hasher::new_derive_key("halfmoon root");
     for part in [&[namespace, function].concat(), key] {

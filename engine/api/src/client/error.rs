@@ -4,12 +4,13 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
 
-use crate::http::{Reply, RequestError};
+use crate::http::{self, Reply, RequestError};
 use crate::{ErrorAnswer, ErrorCode, Problem, header};
 
 /// The longest pause that an answer may ask for.
@@ -198,14 +199,35 @@ fn retry_after(reply: &Reply) -> Option<Duration> {
     reply.number(RETRY_AFTER.as_str()).map(Duration::from_secs)
 }
 
-/// An error, and the pause that an overloaded proxy has asked for. [`Error::Unknown`] has no field for that.
+/// An error, and what [`Error`] has no fields for.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) error: Error,
+    /// The pause that an overloaded proxy has asked for.
     asked: Option<Duration>,
+    pub(super) proxy: Proxy,
+    /// The server through which a call may have run without its key.
+    pub(super) doubted: Option<Arc<http::Client>>,
+}
+
+/// What a proxy has had to do with an error.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Proxy {
+    /// Nothing that the error does not say.
+    Unnoticed,
+    /// It has passed on that an engine cannot take the request. It may have tried another engine before.
+    Relays,
+    /// Its answer does not count, and will not do so later.
+    Distorts,
 }
 
 impl Failure {
+    /// The error that an engine's answer has been read as.
+    pub(super) fn of_answer(error: Error, reply: &Reply) -> Self {
+        let is_relayed = reply.names_proxy() && matches!(reply.status.as_u16(), 429 | 503);
+        Self { proxy: if is_relayed { Proxy::Relays } else { Proxy::Unnoticed }, ..error.into() }
+    }
+
     /// Like [`Error::pause`].
     pub(crate) fn pause(&self, usual: Duration) -> Duration {
         self.error.pause(usual.max(self.asked.unwrap_or_default().min(ASKED_MAX)))
@@ -214,20 +236,16 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self { error, asked: None }
+        Self { error, asked: None, proxy: Proxy::Unnoticed, doubted: None }
     }
 }
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
-        let asked = if let RequestError::Foreign(reply) = &error
-            && reply.status == StatusCode::TOO_MANY_REQUESTS
-        {
-            retry_after(reply)
-        } else {
-            None
-        };
-        Self { error: error.into(), asked }
+        let RequestError::Foreign { reply, .. } = &error else { return Error::from(error).into() };
+        let asked = retry_after(reply).filter(|_| reply.status == StatusCode::TOO_MANY_REQUESTS);
+        let proxy = if reply.may_pass() { Proxy::Unnoticed } else { Proxy::Distorts };
+        Self { error: error.into(), asked, proxy, doubted: None }
     }
 }
 
@@ -241,7 +259,7 @@ impl From<RequestError> for Error {
             RequestError::Unknown(_)
             | RequestError::Timeout(_)
             | RequestError::TooLong
-            | RequestError::Foreign(_) => {
+            | RequestError::Foreign { .. } => {
                 return Self::Unknown { why: error.to_string(), id: None };
             }
         })

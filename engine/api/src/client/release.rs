@@ -11,7 +11,7 @@ use hyper::Method;
 
 use super::answers::{Expected, is_description};
 use super::{Error, NotSent};
-use crate::http::{self, Call, Patience, RequestError};
+use crate::http::{self, Call, Patience, Reply, RequestError};
 use crate::{ErrorCode, header, path};
 
 /// The lane version of 0.2.0. That release has no description of its API.
@@ -22,6 +22,9 @@ pub(super) const OF_0_3: u16 = 7;
 pub(super) const OF_0_4: u16 = 8;
 /// The lane version of 0.6.0.
 pub(super) const OF_0_6: u16 = 10;
+
+/// The pause between the question and the request. A proxy that limits the rate counts both.
+const PROXY_PAUSE: Duration = Duration::from_secs(1);
 
 impl http::Client {
     /// Checks that the engine knows a lane version. An engine that has once passed is not asked again.
@@ -40,10 +43,16 @@ impl http::Client {
         let headers = &[(header::REQUEST_ID, &*expected.id)];
         let question = Call { method: Method::GET, path: path::OPENAPI, headers, body, timeout };
         let unanswered = |why| NotSent::Unreachable { address, cause: std::io::Error::other(why) };
-        let reply = match self.send_with(question, patience, &|reply| expected.fits(reply)).await {
+        let reply = self.send_with(question, patience, &|reply| expected.check(reply)).await;
+        if reply.as_ref().is_ok_and(Reply::names_proxy) {
+            tokio::time::sleep(PROXY_PAUSE).await;
+        }
+        let reply = match reply {
             Ok(reply) => reply,
             // A proxy passes on only some paths, so there is no way to tell.
-            Err(RequestError::Foreign(reply)) if (300..500).contains(&reply.status.as_u16()) => {
+            Err(RequestError::Foreign { reply, .. })
+                if (300..500).contains(&reply.status.as_u16()) =>
+            {
                 return Ok(());
             }
             Err(error) => {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use halfmoon_wire::broken;
 use hyper::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -44,7 +45,7 @@ const OBJECTS_WITHIN: Duration = Duration::from_secs(70);
 /// How long a request for many invocations may take. The engine begins with no further ones after 10 s.
 const MANY_WITHIN: Duration = Duration::from_secs(60);
 /// How long an engine waits for the end of a call, unless the request says how long.
-const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
+pub(super) const DEADLINE_DEFAULT: Duration = Duration::from_secs(30);
 /// A client waits this much longer than the deadline of a call, for the answer that the call still runs.
 const DEADLINE_MARGIN: Duration = Duration::from_secs(5);
 
@@ -123,6 +124,13 @@ impl<T> Request<T> {
 
     pub(super) fn header_value(&self, name: &str) -> Option<&str> {
         Some(&self.headers.iter().find(|(known, _)| known.eq_ignore_ascii_case(name))?.1)
+    }
+
+    /// The function and the idempotency key, if the request is a call that has one.
+    pub(super) fn keyed_call(&self) -> Option<(&str, &str)> {
+        let key = self.header_value(header::IDEMPOTENCY_KEY)?;
+        let rest = self.path.strip_prefix(path::FUNCTIONS)?.strip_prefix('/')?;
+        Some((rest.strip_suffix("/invoke").or_else(|| rest.strip_suffix("/start"))?, key))
     }
 
     pub(super) fn read(&self, reply: &Reply) -> Result<T, Error> {
@@ -221,15 +229,15 @@ impl Request<Invocation> {
     /// Shows an invocation once it has ended or is parked, or after `within`. An engine waits for a minute at
     /// most.
     pub fn await_invocation(id: &str, within: Duration) -> Self {
+        Self::await_end(id, within, false)
+    }
+
+    /// With `exact`, the result has the bytes that the function has returned.
+    pub(super) fn await_end(id: &str, within: Duration, exact: bool) -> Self {
         let wait_ms = Some(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-        let query = ShowQuery { wait_ms, ..ShowQuery::default() };
-        Self::new(
-            Method::GET,
-            with_query(&path::fill(path::INVOCATION, id), &query),
-            is_invocation,
-            json,
-        )
-        .timeout(within.saturating_add(ANSWER_WITHIN))
+        let path = with_query(&path::fill(path::INVOCATION, id), &ShowQuery { exact, wait_ms });
+        Self::new(Method::GET, path, is_invocation, json)
+            .timeout(within.saturating_add(ANSWER_WITHIN))
     }
 
     /// Shows the invocation of a function, NAME or NAMESPACE.NAME, that has this idempotency key.
@@ -571,9 +579,15 @@ impl http::Client {
             headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
             headers.push((name, value));
         }
-        let (method, body) = (method.clone(), body.clone());
+        let keyed_call = request.keyed_call().filter(|_| !broken!(KeyOnlyInHeader));
+        let with_key = keyed_call.map(|(_, key)| with_query(path, &[(path::KEY_PARAMETER, key)]));
+        let (method, path, body) =
+            (method.clone(), with_key.as_ref().unwrap_or(path), body.clone());
         let call = Call { method, path, headers: &headers, body, timeout: *timeout };
-        Ok(self.send_with(call, patience, &|reply| expected.fits(reply)).await?)
+        let reply = self.send_with(call, patience, &|reply| expected.check(reply)).await;
+        let reply = reply.map_err(Failure::from);
+        self.learn_of_keys(request, &reply);
+        reply
     }
 }
 

@@ -2,11 +2,13 @@
 //!
 //! A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
 //!
-//! - P1. A server accepts a connection. If it is one of several, or has just been silent, it also answers a
-//!   *probe*, a request without an effect. The system of a process that hangs still accepts connections.
-//! - P2. A connection that has been idle answers a probe. A NAT may have forgotten it.
+//! - P1. A server accepts a connection. The system of a process that hangs does that, too. So the server
+//!   also has to begin TLS, or else to answer a *probe*. A probe asks only the next hop, so the limits of a
+//!   proxy do not count it. It goes to a new server if there are others, and rarely to one after a pause.
+//! - P2. A connection that has been idle is not used again. A NAT may have forgotten it.
 //! - P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
-//! - P4. If one connection has failed, the idle ones to its server are closed.
+//! - P4. If one connection has failed, or its engine cannot serve, the idle ones to its server are closed. A
+//!   balancer may lead a new one elsewhere.
 //!
 //! Python has the same rules and times.
 
@@ -16,13 +18,15 @@ use std::time::Duration;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 
-/// The time for each step of a new connection if another server could get the request, and for the probe of
-/// an idle one. It allows for one lost packet.
+/// The time for each step of a new connection if another server could get the request. It allows for one lost
+/// packet.
 const SHORT: Duration = Duration::from_secs(2);
 /// The time for each step at the last server. It allows for two lost packets.
 const LONG: Duration = Duration::from_secs(4);
-/// A connection gets a probe if it has been idle for this long. So a busy client sends none.
-pub(super) const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// An answer shows for this long that its connection and its server work.
+pub(super) const FRESH_FOR: Duration = Duration::from_secs(1);
+/// The least time between two probes after pauses.
+pub(super) const PROBE_EVERY: Duration = Duration::from_secs(60);
 
 /// TCP keep-alive: the silence before the first one, the pause between two, and how many may go unanswered.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(4);

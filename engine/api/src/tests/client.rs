@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
+use crate::client::{Sending, id_of};
 use crate::functions::DeployQuery;
 use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State, TimeQuery};
 use crate::tables::{Prefer, Protocol, SetTableQuery};
@@ -33,7 +34,7 @@ async fn accept(listener: &TcpListener) -> (TcpStream, String) {
         while !head.ends_with(b"\r\n\r\n") {
             head.push(stream.read_u8().await.unwrap());
         }
-        if !head.starts_with(b"GET /healthz ") {
+        if !head.starts_with(b"OPTIONS * ") {
             return (stream, String::from_utf8(head).unwrap());
         }
         stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
@@ -270,8 +271,10 @@ async fn refused_clients_pause_as_asked_and_do_not_come_back_together() {
         let of_engine = outcome_of(&head, r#"{"error":{"code":"overloaded"}}"#).await.unwrap_err();
         let (listener, address) = listen().await;
         let (client, request) = (Client::from(address), Request::invoke("f", ""));
-        let of_proxy =
-            tokio::join!(client.try_send(&request), answer_plainly(&listener, &head, ""));
+        let of_proxy = tokio::join!(
+            client.try_send(&request, Sending::First),
+            answer_plainly(&listener, &head, "")
+        );
         let (of_proxy, usual) = (of_proxy.0.unwrap_err(), Duration::from_millis(10));
 
         let is_as_asked = |pause: &Duration| (least_s..=most_s).contains(&pause.as_secs_f64());
@@ -349,7 +352,8 @@ async fn the_page_of_a_proxy_is_not_taken_for_an_earlier_engine() {
 #[tokio::test]
 async fn a_call_is_sent_with_its_key_until_it_has_ended() {
     let error = |code: &str| format!(r#"{{"error":{{"code":"{code}","message":""}}}}"#);
-    let running = ("202 Accepted", r#"{"id":"a","status":"running"}"#.to_owned());
+    let id = id_of("shop.f", "k");
+    let running = ("202 Accepted", format!(r#"{{"id":"{id}","status":"running"}}"#));
     let (away, refused) = (("503 Away", error("unavailable")), ("403 No", error("forbidden")));
     for (answers, wanted) in [
         (
@@ -368,7 +372,8 @@ async fn a_call_is_sent_with_its_key_until_it_has_ended() {
         let (listener, address) = listen().await;
         let serve = async {
             for (head, body) in &answers {
-                let request = answer(&listener, head, body).await;
+                let head = format!("{head}\r\nhalfmoon-instance: {id}");
+                let request = answer(&listener, &head, body).await;
                 assert!(
                     request.contains("/shop.f/") && request.contains("idempotency-key: k"),
                     "{request}"

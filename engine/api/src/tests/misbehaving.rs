@@ -8,8 +8,17 @@
 //!
 //! In each of its `networks`, a client makes one call, and then four at once. `then` says what the engine
 //! does after that. The client is idle for `idle_ms`, and makes the same calls again. At most one request
-//! may get no answer of an engine, unless `probes_lost` says more.
+//! may get no answer of an engine.
+//!
+//! In each of its `routes`, a new client makes one call, which has to have one effect. A gateway `strips`
+//! the `headers` or the `query` of requests, or the headers of the `answer`. `first` says what follows when
+//! the call has had its effect. `second` is what a second gateway strips, if there is one.
+//!
+//! Its `proxies` are settings of a real nginx, behind which the cases run again. `loses` says why a call may
+//! then be unknown.
 
+mod nginx;
+mod routes;
 mod server;
 
 use std::net::SocketAddr;
@@ -19,7 +28,7 @@ use std::time::Duration;
 use halfmoon_wire::broken;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use server::{AT_ONCE, Kind, Server, Trouble};
+use server::{AT_ONCE, Kind, PROBE, Server, Trouble};
 
 use crate::client::{Resolver, Servers};
 use crate::functions::DeployQuery;
@@ -37,6 +46,8 @@ struct Cases {
     answers: Vec<Answer>,
     ids: Vec<Id>,
     networks: Vec<Network>,
+    routes: Vec<routes::Route>,
+    proxies: Vec<nginx::Proxy>,
 }
 
 #[derive(Clone, Default, Deserialize)]
@@ -44,6 +55,11 @@ struct Cases {
 struct Answer {
     about: String,
     is: String,
+    /// A part of the error's text.
+    says: Option<String>,
+    /// What the answer may be instead. nginx gives each body a length, and may have repeated the request.
+    #[serde(rename = "behind_nginx")]
+    _behind_nginx: Option<String>,
     to: Option<Vec<String>>,
     head: Vec<String>,
     framing: Option<Vec<String>>,
@@ -67,7 +83,6 @@ struct Network {
     then: Option<Trouble>,
     #[serde(default)]
     idle_ms: u64,
-    probes_lost: Option<usize>,
 }
 
 fn cases() -> Cases {
@@ -164,6 +179,9 @@ fn only_the_answer_of_an_engine_to_this_request_counts() {
                 Err(Error::NotSent(_)) => "not sent",
             };
             assert_eq!(is, case.is, "{}: request {index} {name}: {result:?}", case.about);
+            if let (Some(says), Err(error)) = (&case.says, result) {
+                assert!(error.to_string().contains(says), "{}: {error}", case.about);
+            }
         }
     }
 }
@@ -219,7 +237,12 @@ fn the_saved_answers_of_0_2_0_count() {
 async fn make_calls(client: &Arc<Client>, round: &str) {
     let call = |input: String| {
         let client = Arc::clone(client);
-        async move { assert_eq!(client.call("f", &input, input.clone()).await.unwrap(), input) }
+        async move {
+            assert_eq!(
+                client.call("f", input.trim_matches('"'), input.clone()).await.unwrap(),
+                input
+            )
+        }
     };
     call(format!("\"{round} alone\"")).await;
     let calls = (0..AT_ONCE).map(|number| call(format!("\"{round} together {number}\"")));
@@ -258,9 +281,9 @@ fn run_in(case: &Network) {
     round("second");
 
     let lost = Vec::from_iter(servers.iter().flat_map(Server::lost));
-    assert!(lost.len() <= case.probes_lost.unwrap_or(1), "{}: {lost:?}", case.about);
-    if case.then != Some(Trouble::MovesAndShowsPage) {
-        assert!(lost.iter().all(|path| path == "/healthz"), "{}: {lost:?}", case.about);
+    assert!(lost.len() <= 1, "{}: {lost:?}", case.about);
+    if !matches!(case.then, Some(Trouble::MovesAndShowsPage | Trouble::Refuses)) {
+        assert!(lost.iter().all(|path| path == PROBE), "{}: {lost:?}", case.about);
     }
     let calls: usize = servers.iter().map(Server::calls).sum();
     assert_eq!(calls, 2 * (1 + AT_ONCE), "{}", case.about);
@@ -278,6 +301,19 @@ fn a_client_recovers_after_one_short_timeout() {
 }
 
 #[test]
+fn probes_are_rare() {
+    let servers = [Kind::Engine; 2].map(Server::new);
+    let client = Client::of_servers(servers.iter().map(|server| server.address.into()));
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    for pause_ms in [0, 0, 1100, 1100] {
+        std::thread::sleep(Duration::from_millis(pause_ms));
+        runtime.block_on(client.call("f", KEY, "1")).unwrap();
+    }
+    // One goes to the new server, and one follows the first pause.
+    assert_eq!(servers[0].probes(), 2);
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     fn run(about: &str) {
         cases().networks.iter().filter(|case| case.about == about).for_each(run_in);
@@ -290,8 +326,18 @@ fn each_planted_bug_is_found() {
             the_answer_of_an_earlier_engine_about_a_call_with_another_key_does_not_count,
         ),
         ("ClientSendsNoProbe", || run("the first engine hangs")),
-        ("ClientSendsNoProbe", || run("a proxy has forgotten idle connections")),
-        ("ClientTriesEachDeadConnection", || run("a proxy has forgotten idle connections")),
+        ("ClientProbesEachConnection", probes_are_rare),
+        ("ClientUsesOldConnection", || run("a proxy has forgotten idle connections")),
+        ("ClientTriesEachDeadConnection", || {
+            run("a balancer keeps connections to an engine that cannot serve");
+        }),
+        ("KeyOnlyInHeader", || routes::run("the key is only in the query")),
+        ("KeysAreTakenToPass", || routes::run("no key arrives, and an answer is lost")),
+        ("KeysAreTakenToPass", || routes::run("all is stripped")),
+        ("KeysAreTakenToPass", || routes::run("only the second server passes keys")),
+        ("SecondServerIsNotChecked", || routes::run("only the first server passes keys")),
+        ("RunningCallIsSentAgain", || routes::run("no key arrives, and a call goes on")),
+        ("RelayedRefusalIsBelieved", || routes::run("a proxy has tried another engine before")),
         ("ClientKeepsOldAddress", || run("a name moves, and its old address has a page")),
     ]);
 }

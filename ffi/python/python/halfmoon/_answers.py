@@ -22,6 +22,9 @@ from halfmoon._ids import id_of
 REQUEST_ID = "halfmoon-request-id"
 IN_REPLY_TO = "halfmoon-in-reply-to"
 INSTANCE = "halfmoon-instance"
+CURSOR = "halfmoon-cursor"
+# The advice if a proxy may strip headers.
+PASS_ON = "let proxies pass on Idempotency-Key and all headers halfmoon-*, in both directions"
 # The longest pause that an answer may ask for, in seconds.
 ASKED_MAX_S = 30
 # The most bytes of a body that an error quotes.
@@ -63,6 +66,14 @@ class Answer:
         asked = self.headers.get("retry-after", "")
         return min(int(asked), ASKED_MAX_S) if self.status == 429 and asked.isdecimal() else 0
 
+    def names_proxy(self) -> bool:
+        """Whether a proxy has left its name. Engines send neither of these headers."""
+        return "server" in self.headers or "via" in self.headers
+
+    def may_pass(self) -> bool:
+        """Whether the status says that the same request may get another answer later."""
+        return self.status >= 500 or self.status in (408, 429)
+
     def quote(self) -> str:
         return f"{self.status} {self.body[:QUOTED_MAX_BYTES].decode(errors='replace')!r}"
 
@@ -77,19 +88,28 @@ class Judge:
     def __init__(self) -> None:
         self._has_id_followed = False
 
-    def fits(self, answer: Answer, *, id: str, key: str | None, path: str, form: Form) -> bool:
-        """Whether this is an engine's answer to the request with this id, idempotency key and path."""
+    def find_fault(self, answer: Answer, *, id: str, key: str | None, path: str, form: Form) -> str | None:
+        """Why this is no engine's answer to the request with this id, idempotency key and path."""
         if (named := answer.headers.get(IN_REPLY_TO)) is not None:
             rest = f"; status={answer.status}; length={len(answer.body)}"
             if named == id + rest:
-                return True
+                return None
+            if named.startswith(id):
+                return (
+                    f"its header {IN_REPLY_TO} names another status or length, "
+                    "so a proxy has probably changed it"
+                )
             # An engine names the key of a request that has come without an id.
             if key is None or named != key.strip(" ") + rest:
-                return False
+                return f"its header {IN_REPLY_TO} names another request, so it probably comes from a cache"
 
-        has_form = form(answer) if answer.status in (200, 202) else _is_error(answer)
+        if not (form(answer) if answer.status in (200, 202) else _is_error(answer)):
+            return _explain_form(answer, path)
         call = answer.headers.get(INSTANCE)
-        return has_form and (call is None or self._may_be_about(call, path, key))
+        if call is None or self._may_be_about(call, path, key):
+            return None
+        cause = "it probably comes from a cache, or a proxy strips headers"
+        return f"it is about another call, so {cause}; {PASS_ON}"
 
     def _may_be_about(self, call: str, path: str, key: str | None) -> bool:
         # A request may name only some digits of the id.
@@ -98,16 +118,30 @@ class Judge:
         if not (named := re.fullmatch(r"/v1/functions/(.+)/\w+(?:\?key=(.*))?", path)):
             return path.startswith("/v1/invocations/")
 
-        function = named[1] if "." in named[1] else f"default.{named[1]}"
         key = (unquote(named[2] or "") if key is None else key).strip(" ")
         # Engines drop the quotes of a key. The log may still have a call under the key with quotes.
         if not key or key.startswith('"'):
             return True
-        quoted = '"' + re.sub(r'["\\]', r"\\\g<0>", key) + '"'
-        if any(call == id_of(function, form.encode()) for form in (key, quoted)):
+        if follows(call, named[1], key):
             self._has_id_followed = True
             return True
         return not self._has_id_followed
+
+
+def follows(call: str, function: str, key: str) -> bool:
+    """Whether the id of a call follows from this function and this key."""
+    function, key = function if "." in function else f"default.{function}", key.strip(" ")
+    quoted = '"' + re.sub(r'["\\]', r"\\\g<0>", key) + '"'
+    return any(call == id_of(function, form.encode()) for form in (key, quoted))
+
+
+def _explain_form(answer: Answer, path: str) -> str:
+    of_calls = {200: [INSTANCE, CURSOR], 202: [INSTANCE]} if path.endswith(("/invoke", "/start")) else {}
+    missing = [it for it in [IN_REPLY_TO, *of_calls.get(answer.status, [])] if it not in answer.headers]
+    lack = f"the header{'s' * (len(missing) > 1)} {', '.join(missing)}" if missing else "the form of one"
+    if answer.may_pass():
+        return f"it lacks {lack}, so a proxy probably limits requests, or has got no answer from an engine"
+    return f"it lacks {lack}, so a proxy probably strips headers, or has answered by itself; {PASS_ON}"
 
 
 def is_outcome(answer: Answer) -> bool:
@@ -116,7 +150,7 @@ def is_outcome(answer: Answer) -> bool:
         return is_invocation(answer)
     # A body that only ends with its connection may have been cut.
     has_length = "content-length" in answer.headers or "transfer-encoding" in answer.headers
-    return answer.headers.get("halfmoon-cursor", "").isdecimal() and INSTANCE in answer.headers and has_length
+    return answer.headers.get(CURSOR, "").isdecimal() and INSTANCE in answer.headers and has_length
 
 
 def is_invocation(answer: Answer) -> bool:

@@ -10,9 +10,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Generic, Self, overload
 
 from halfmoon import _settings
-from halfmoon._connection import AsyncSockets
 from halfmoon._exchanges import CallState, Cluster, Exchange, Running
-from halfmoon._http import BlockingConnections, Connections, Request
+from halfmoon._http import AsyncConnections, BlockingConnections, Request
 from halfmoon._types import Duration, Function, In, Key, Out, T, Table, function_of, key_bytes
 
 Headers = Mapping[str, str] | None
@@ -203,10 +202,14 @@ class Call(Handle[Out]):
 
 
 class AsyncClient(Settings):
-    """A `Client` for asyncio. Tasks may share it, also those of different event loops."""
+    """A `Client` for asyncio. Tasks may share it, also those of different event loops.
+
+    It has at most 1024 requests under way, or a quarter of the limit on open files. Further ones wait, also
+    beyond their `timeout`.
+    """
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
-        self._connections = Connections(tls, AsyncSockets())
+        self._connections = AsyncConnections(tls)
 
     @overload
     async def call(

@@ -10,14 +10,25 @@ import time
 import uuid
 import zlib
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
-from halfmoon._answers import INSTANCE, Answer, Form, is_invocation, is_outcome, is_resolved
+from halfmoon._answers import (
+    CURSOR,
+    INSTANCE,
+    PASS_ON,
+    Answer,
+    Form,
+    follows,
+    is_invocation,
+    is_outcome,
+    is_resolved,
+)
 from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavailable, Unknown
 from halfmoon._http import NoAnswer, Request, Server
 from halfmoon._json import encode_json
+from halfmoon._keys import KEY, Keys
 from halfmoon._spread import Spread
 from halfmoon._types import Duration, T, to_timedelta
 
@@ -77,6 +88,7 @@ class Cluster:
         self._retry_for_s = to_timedelta(retry_for).total_seconds()
         # The engine that has answered last.
         self._current = 0
+        self._keys = Keys()
         self._spread = Spread(len(self.servers), time.monotonic) if spread else None
 
     def call(
@@ -88,17 +100,18 @@ class Cluster:
         timeout: Duration | None,
     ) -> Exchange[bytes | Running]:
         key = _key_or_new(key)
-        path, end = f"/v1/functions/{self._name(function)}/invoke", _end_after(timeout)
-        has_begun = False
+        name, end, whole = self._name(function), _end_after(timeout), _merge(headers, {KEY: key})
+        path, has_begun = f"/v1/functions/{name}/invoke", False
         while True:
-            wait_s = min(max(end - time.monotonic(), 0.001), WAIT_MAX_S)
-            own = {"idempotency-key": key, "halfmoon-deadline-ms": str(math.ceil(wait_s * 1000))}
-            whole = _merge(headers, own)
-            answer = yield from self._send("POST", path, is_outcome, whole, input, wait_s, end, has_begun)
+            answer = yield from self._send("POST", path, is_outcome, whole, input, end, has_begun)
             if answer.status != 202:
                 return answer.body
+            running = Running(json.loads(answer.body)["id"], key)
             if time.monotonic() >= end:
-                return Running(json.loads(answer.body)["id"], key)
+                return running
+            if not has_begun and not follows(running.id, name, key):
+                result = yield from self._result(running, end)
+                return running if result is None else result
             has_begun = True
 
     def start(
@@ -106,20 +119,23 @@ class Cluster:
     ) -> Exchange[Running]:
         key = _key_or_new(key)
         path = f"/v1/functions/{self._name(function)}/start"
-        whole = _merge(headers, {"idempotency-key": key})
+        whole = _merge(headers, {KEY: key})
         answer = yield from self._send("POST", path, is_outcome, whole, input)
         # If the call has ended already, the body is its result.
-        id = json.loads(answer.body)["id"] if answer.status == 202 else answer.headers[INSTANCE]
+        id = json.loads(answer.body)["id"] if answer.status == 202 else answer.headers.get(INSTANCE)
+        if id is None:
+            raise Unknown(f"the call has ended, but its answer lacks the header {INSTANCE}; {PASS_ON}", key)
         return Running(id, key)
 
     def result(self, call: Running, timeout: Duration | None) -> Exchange[bytes | None]:
         """Asks until a call has ended. Sending it again would repeat it if its key has expired."""
-        end, pause_s = _end_after(timeout), PAUSE_FIRST_S
+        return self._result(call, _end_after(timeout))
+
+    def _result(self, call: Running, end: float) -> Exchange[bytes | None]:
+        path, pause_s = f"/v1/invocations/{call.id}?exact=true", PAUSE_FIRST_S
         while True:
-            wait_s = min(max(end - time.monotonic(), 0.0), WAIT_MAX_S)
-            path = f"/v1/invocations/{call.id}?exact=true&wait_ms={math.ceil(wait_s * 1000)}"
             try:
-                answer = yield from self._send("GET", path, is_invocation, {}, b"", wait_s, end)
+                answer = yield from self._send("GET", path, is_invocation, {}, b"", end)
             except (Unavailable, Unknown) as error:
                 raise Unknown(error.args[0], call.key) from None
 
@@ -139,11 +155,11 @@ class Cluster:
             path = f"/v1/invocations/{quote(id, safe='')}"
         else:
             raise TypeError("find takes either key= or id=")
-        answer = yield from self._send("GET", path, is_invocation, {}, b"", 0.0)
+        answer = yield from self._send("GET", path, is_invocation, {}, b"")
         return Running(json.loads(answer.body)["id"], key)
 
     def state(self, call: Running) -> Exchange[CallState]:
-        answer = yield from self._send("GET", f"/v1/invocations/{call.id}", is_invocation, {}, b"", 0.0)
+        answer = yield from self._send("GET", f"/v1/invocations/{call.id}", is_invocation, {}, b"")
         status = json.loads(answer.body)
         detail = status.get("error", {}).get("message") or status.get("trouble") or status.get("what")
         return CallState(status["state"], detail)
@@ -165,35 +181,47 @@ class Cluster:
         form: Form,
         headers: dict[str, str],
         body: bytes,
-        wait_s: float = WAIT_MAX_S,
-        end: float = math.inf,
+        wait_until: float | None = None,
         may_have_begun: bool = False,
     ) -> Exchange[Answer]:
-        """Sends a request to one engine after the other, until one takes it or refuses it for good."""
-        headers, key = _merge(self._headers, headers), headers.get("idempotency-key")
+        """Sends a request to one engine after the other, until one takes it or refuses it for good.
+
+        With `wait_until`, the engine waits for the end of the call, and there are no retries after that time.
+        """
+        headers, key = _merge(self._headers, headers), headers.get(KEY)
         index, failures, distrusted, pause_s = self._current, 0, 0, PAUSE_FIRST_S
+        wait_s, end = (None, math.inf) if wait_until is None else (WAIT_MAX_S, wait_until)
+        timeout_s = GRACE_S + (WAIT_MAX_S if wait_s is None and method != "GET" else 0)
+        # The server through which the call may have run without its key, and what has happened there.
+        doubted: tuple[Server, str] | None = None
+        is_sole, until = len(self.servers) == 1, end
         if self._spread:
             # Requests with one key meet at one engine, which runs the function once for all of them.
             index = self._spread.choose(zlib.crc32((key or path).encode()))
         while True:
-            sent = time.monotonic()
             whole = headers | _headers_to_see(self._spread, headers) if self._spread else headers
             server, is_last = self.servers[index], (failures + 1) % len(self.servers) == 0
-            timeout_s, is_sole = wait_s + GRACE_S, len(self.servers) == 1
-            answer = yield Request(server, method, path, whole, body, timeout_s, form, is_last, is_sole)
-            if self._spread:
-                _note(self._spread, index, answer, time.monotonic() - sent)
-            if isinstance(answer, Answer) and answer.status not in (429, 503):
-                self._current = index
+            request = Request(
+                server, method, path, whole, body, timeout_s, form, is_last, is_sole, wait_s, until
+            )
+            if doubted:
+                yield from self._settle(replace(request, server=doubted[0], is_last=False), doubted[1])
+                doubted = None
+
+            is_in_doubt = key is not None and not may_have_begun and not self._keys.pass_through(server)
+            answer = yield from self._ask(index, request, may_have_begun=may_have_begun)
             if isinstance(answer, Answer) and answer.status in (200, 202):
                 return answer
-
             if isinstance(answer, Answer):
                 answer = _failure_of(answer, key, may_have_begun=may_have_begun and method != "GET")
-            assert answer is not None
+            index, failures = (index + 1) % len(self.servers), failures + 1
+            if answer.is_distorted and (is_in_doubt or (key is None and method != "GET")):
+                raise self._give_up(request, answer.why)
+            if is_in_doubt and answer.was_sent:
+                doubted = server, answer.why
+
             pause_s = max(pause_s, 2 * answer.asked_s)
             may_have_begun |= answer.was_sent
-            index, failures = (index + 1) % len(self.servers), failures + 1
             # No engine has a certificate that this client trusts, and waiting does not change that.
             distrusted = distrusted + 1 if answer.is_distrusted else 0
             end = min(end, time.monotonic() + (0 if distrusted >= len(self.servers) else self._retry_for_s))
@@ -205,18 +233,46 @@ class Cluster:
                 yield min(pause_s * random.uniform(0.5, 1.0), left_s)
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
+    def _ask(self, index: int, request: Request, *, may_have_begun: bool) -> Exchange[Answer | NoAnswer]:
+        """Sends a request to one engine, unless that could repeat a call (K3)."""
+        sent, has_key = time.monotonic(), KEY in request.headers
+        answer = (yield from self._keys.check(request)) if has_key and may_have_begun else None
+        if answer is None:
+            answer = yield request
+            assert answer is not None
+            if has_key:
+                self._keys.learn(request, answer)
+        if self._spread:
+            _note(self._spread, index, answer, time.monotonic() - sent)
+        if isinstance(answer, Answer) and answer.status not in (429, 503):
+            self._current = index
+        return answer
+
+    def _settle(self, call: Request, why: str) -> Exchange[None]:
+        """Raises `Unknown` if a call has gone to a server that does not pass keys (K4)."""
+        doubt = yield from self._keys.check(call)
+        if isinstance(doubt, NoAnswer) and doubt.is_distorted:
+            raise self._give_up(call, f"{why}; the call is not sent again, because {doubt.why}")
+
+    def _give_up(self, call: Request, why: str) -> Unknown:
+        """The error of a request that may have run without a key. The next one begins at another server."""
+        self._current = (self.servers.index(call.server) + 1) % len(self.servers)
+        error = Unknown(why, call.headers.get(KEY))
+        error._may_lose_key = True
+        return error
+
 
 def _headers_to_see(spread: Spread, given: Mapping[str, str]) -> dict[str, str]:
     """The headers with which a call sees what its client has seen."""
     need = spread.need()
-    if isinstance(need, int) and "halfmoon-cursor" not in given:
-        return {"halfmoon-cursor": str(need)}
+    if isinstance(need, int) and CURSOR not in given:
+        return {CURSOR: str(need)}
     return {} if need is None else {"halfmoon-consistency": "linearizable"}
 
 
-def _note(spread: Spread, engine: int, answer: Answer | NoAnswer | None, took_s: float) -> None:
+def _note(spread: Spread, engine: int, answer: Answer | NoAnswer, took_s: float) -> None:
     if isinstance(answer, Answer) and answer.status not in (429, 502, 503, 504):
-        cursor = answer.headers.get("halfmoon-cursor", "")
+        cursor = answer.headers.get(CURSOR, "")
         spread.note_answer(engine, int(cursor) if cursor.isdecimal() else None)
     else:
         spread.note_failure(engine, took_s)
@@ -235,7 +291,9 @@ def _failure_of(answer: Answer, key: str | None, *, may_have_begun: bool) -> NoA
         raise _verdict_of(problem)(message)
     error = ApiError(answer.status, code, f"{message}; {hint}" if hint else message)
     if code in TRANSIENT or answer.status == 429:
-        return NoAnswer(str(error), was_sent=False, asked_s=answer.asked_pause_s())
+        # A proxy may have given the call to another engine before.
+        was_sent = key is not None and answer.status in (429, 503) and answer.names_proxy()
+        return NoAnswer(str(error), was_sent=was_sent, asked_s=answer.asked_pause_s())
     if answer.status >= 500:
         return NoAnswer(str(error), was_sent=True)
 
@@ -269,7 +327,7 @@ def _end_after(timeout: Duration | None) -> float:
 
 def _merge(first: Mapping[str, str] | None, second: Mapping[str, str]) -> dict[str, str]:
     merged = {name.lower(): value for name, value in (first or {}).items()}
-    if "idempotency-key" in merged:
+    if KEY in merged:
         raise ValueError("give the idempotency key as key=")
     merged.update(second)
     for name, value in merged.items():

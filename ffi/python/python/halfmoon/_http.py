@@ -2,11 +2,13 @@
 
 A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
 
-P1. A server accepts a connection. If it is one of several, or has just been silent, it also answers a
-    *probe*, a request without an effect. The system of a process that hangs still accepts connections.
-P2. A connection that has been idle answers a probe. A NAT may have forgotten it.
+P1. A server accepts a connection. The system of a process that hangs does that, too. So the server also has
+    to begin TLS, or else to answer a *probe*. A probe asks only the next hop, so the limits of a proxy do not
+    count it. It goes to a new server if there are others, and rarely to one after a pause.
+P2. A connection that has been idle is not used again. A NAT may have forgotten it.
 P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
-P4. If one connection has failed, the idle ones to its server are closed.
+P4. If one connection has failed, or its engine cannot serve, the idle ones to its server are closed. A
+    balancer may lead a new one elsewhere.
 
 Rust has the same rules and times.
 """
@@ -17,19 +19,24 @@ import ssl
 import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
-from dataclasses import dataclass
-from urllib.parse import urlsplit
+from dataclasses import dataclass, replace
+from urllib.parse import quote, urlsplit
 
 from halfmoon._answers import REQUEST_ID, Answer, Form, Judge
-from halfmoon._connection import Address, BlockingSockets, Connection, Sockets
+from halfmoon._connection import Address, AsyncSockets, BlockingSockets, Connection, Sockets
+from halfmoon._slots import Slots, usual_count
 
-# The seconds for each step of a new connection if another server could get the request, and for the probe of
-# an idle one. They allow for one lost packet.
+# The seconds for each step of a new connection if another server could get the request. They allow for one
+# lost packet.
 SHORT_S = 2.0
 # The seconds for each step at the last server. They allow for two lost packets.
 LONG_S = 4.0
-# A connection gets a probe if it has been idle for this many seconds. So a busy client sends none.
-PROBE_AFTER_S = 1.0
+# An answer shows for this many seconds that its connection and its server work.
+FRESH_FOR_S = 1.0
+# The least seconds between two probes after pauses.
+PROBE_EVERY_S = 60.0
+# How long a request waits for the end of its call if many others do, in seconds.
+BRIEF_S = 1.0
 # The most idle connections to one engine. An engine takes 4096 from all its clients.
 IDLE_MAX = 256
 
@@ -59,7 +66,7 @@ class Server:
         host = str(self).removesuffix(":443" if self.is_secure else ":80")
         if not host.isascii():
             host = host.replace(self.host, self.host.encode("idna").decode())
-        lines = [f"{method} {self.prefix}{path} HTTP/1.1"]
+        lines = [f"{method} {path if path == '*' else self.prefix + path} HTTP/1.1"]
         lines += [f"{k}: {v}" for k, v in {"host": host, "content-length": len(body), **headers}.items()]
         return "\r\n".join([*lines, "", ""]).encode() + body
 
@@ -71,12 +78,29 @@ class Request:
     path: str
     headers: dict[str, str]
     body: bytes
+    # For an answer that the engine gives at once. A wait for the call comes on top.
     timeout_s: float
     form: Form
     # Whether all other servers have just been tried.
     is_last: bool
     # Whether there are no others.
     is_sole: bool
+    # How long the engine is to wait for the end of the call, if at all, and until when at most.
+    wait_s: float | None = None
+    end: float = math.inf
+
+    def encode(self, id: str) -> tuple[bytes, float]:
+        """The bytes of the request if it is sent now, and the seconds for its answer."""
+        path, headers, wait_s = self.path, self.headers | {REQUEST_ID: id}, 0.0
+        if (key := headers.get("idempotency-key")) is not None:
+            path += f"?idempotency_key={quote(key, safe='')}"
+        if self.wait_s is not None:
+            wait_s = max(min(self.wait_s, self.end - time.monotonic()), 0.0)
+            if self.method == "GET":
+                path += f"&wait_ms={math.ceil(wait_s * 1000)}"
+            else:
+                headers["halfmoon-deadline-ms"] = str(max(math.ceil(wait_s * 1000), 1))
+        return self.server.encode(self.method, path, headers, self.body), self.timeout_s + wait_s
 
 
 @dataclass(frozen=True)
@@ -87,6 +111,10 @@ class NoAnswer:
     is_distrusted: bool = False
     # The pause that an overloaded server has asked for, in seconds.
     asked_s: int = 0
+    # The status of an answer that does not count.
+    status: int | None = None
+    # Whether such an answer will not count later either.
+    is_distorted: bool = False
 
     @staticmethod
     def of(request: Request, error: Exception, *, was_sent: bool) -> "NoAnswer":
@@ -100,12 +128,15 @@ class NoAnswer:
 class Connections:
     """Threads, event loops and forked processes may share this. It has no lock, which a fork could keep."""
 
-    def __init__(self, tls: ssl.SSLContext | None, sockets: Sockets) -> None:
-        self._tls, self._sockets = tls, sockets
+    def __init__(self, tls: ssl.SSLContext | None, sockets: Sockets, idle_max: float = math.inf) -> None:
+        """`idle_max` bounds the idle connections to all servers together."""
+        self._tls, self._sockets, self._idle_max = tls, sockets, idle_max
         self._idle: defaultdict[Server, deque[Connection]] = defaultdict(deque)
         self._judges: defaultdict[Server, Judge] = defaultdict(Judge)
         # For each server, when its present addresses have last failed.
         self._failed_at: defaultdict[Server, dict[Address, float]] = defaultdict(dict)
+        # For each server, until when those get no probe that have answered, and have not failed since.
+        self._trusted_until: defaultdict[Server, dict[Address, float]] = defaultdict(dict)
 
     async def send(self, request: Request) -> Answer | NoAnswer:
         """An answer that is returned is that of an engine, to this request."""
@@ -121,12 +152,16 @@ class Connections:
             connection.close()
             raise
 
+        if answer.status is None:
+            self._trusted_until[server].pop(connection.address, None)
+        else:
+            self._trust(server, connection.address, FRESH_FOR_S)
         if isinstance(answer, NoAnswer) or answer.status == 503:
             # The name may lead elsewhere by now, and a late answer must not meet the next request.
             self._failed_at[server][connection.address] = time.monotonic()
             self._close_idle(server)
             connection.close()
-        elif connection.is_usable() and len(self._idle[server]) < IDLE_MAX:
+        elif connection.is_usable() and self._has_room(server):
             self._idle[server].append(connection)
         else:
             connection.close()
@@ -136,37 +171,46 @@ class Connections:
         for server in list(self._idle):
             self._close_idle(server)
 
+    def _has_room(self, server: Server) -> bool:
+        all_idle = sum(map(len, list(self._idle.values())))
+        return len(self._idle[server]) < IDLE_MAX and all_idle < self._idle_max
+
+    def _trust(self, server: Server, address: Address, for_s: float) -> None:
+        trusted_until = self._trusted_until[server]
+        trusted_until[address] = max(trusted_until.get(address, -math.inf), time.monotonic() + for_s)
+
     async def _connection(self, request: Request) -> Connection:
-        server, needs_probe = request.server, not request.is_sole
+        server = request.server
         while (idle := self._take_idle(server)) and not idle.is_usable():
             idle.close()
         if idle:
-            try:
-                if time.monotonic() - idle.answered_at < PROBE_AFTER_S or await _probe(idle, server, SHORT_S):
-                    return idle
-            except TimeoutError:
-                needs_probe = True
-                self._failed_at[server][idle.address] = time.monotonic()
+            if time.monotonic() - idle.answered_at < FRESH_FOR_S:
+                return idle
+            idle.close()
             self._close_idle(server)
-        return await self._connect(request, needs_probe=needs_probe)
+        return await self._connect(request, has_paused=idle is not None)
 
-    async def _connect(self, request: Request, *, needs_probe: bool) -> Connection:
+    async def _connect(self, request: Request, *, has_paused: bool) -> Connection:
         """Resolves the name anew, and begins with the address whose last failure is longest ago."""
         server = request.server
         addresses = await self._sockets.resolve(server.host, server.port)
-        known = self._failed_at[server]
+        known, trusted = self._failed_at[server], self._trusted_until[server].copy()
         failed_at = {it: known.get(it, -math.inf) for it in addresses}
         ordered = sorted(failed_at, key=failed_at.__getitem__)
         self._failed_at[server] = failed_at
+        for gone in trusted.keys() - failed_at.keys():
+            self._trusted_until[server].pop(gone, None)
+        may_probe = not server.is_secure and (has_paused or not request.is_sole or len(ordered) > 1)
 
         reason: Exception = OSError("the name has no address")
         for number, address in enumerate(ordered, 1):
             try:
-                if not needs_probe and len(ordered) == 1:
-                    return await self._open(server, address, LONG_S)
                 step_s = LONG_S if request.is_last and number == len(ordered) else SHORT_S
                 connection = await self._open(server, address, step_s)
+                if not may_probe or time.monotonic() < trusted.get(address, -math.inf):
+                    return connection
                 stays_open = await _probe(connection, server, step_s)
+                self._trust(server, address, PROBE_EVERY_S if address in trusted else FRESH_FOR_S)
                 return connection if stays_open else await self._open(server, address, step_s)
             except (OSError, ValueError) as error:
                 self._failed_at[server][address] = time.monotonic()
@@ -210,30 +254,54 @@ class BlockingConnections:
         self._connections.close()
 
 
+class AsyncConnections:
+    """Tasks are cheap and files are not, so requests wait here for their turn."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._slots = Slots(usual_count())
+        self._connections = Connections(tls, AsyncSockets(), self._slots.count // 2)
+
+    async def send(self, request: Request) -> Answer | NoAnswer:
+        # After a fork, no task would give the taken slots back.
+        if self._slots.process != os.getpid():
+            self._slots = Slots(self._slots.count)
+        async with self._slots.take() as is_patient:
+            if request.wait_s is not None and not is_patient:
+                request = replace(request, wait_s=min(request.wait_s, BRIEF_S))
+            return await self._connections.send(request)
+
+    def close(self) -> None:
+        self._connections.close()
+
+
 async def _exchange(connection: Connection, request: Request, judge: Judge) -> Answer | NoAnswer:
     id, key = os.urandom(8).hex(), request.headers.get("idempotency-key")
-    data = request.server.encode(
-        request.method, request.path, request.headers | {REQUEST_ID: id}, request.body
-    )
     try:
-        answer = await connection.exchange(data, request.timeout_s)
+        answer = await connection.exchange(*request.encode(id))
     except (OSError, ValueError) as error:
         return NoAnswer.of(request, error, was_sent=True)
 
-    if judge.fits(answer, id=id, key=key, path=request.path, form=request.form):
+    fault = judge.find_fault(answer, id=id, key=key, path=request.path, form=request.form)
+    if fault is None:
         return answer
-    why = f"{request.server}: the answer is not that of an engine to this request: {answer.quote()}"
-    return NoAnswer(why, was_sent=True, asked_s=answer.asked_pause_s())
+    return NoAnswer(
+        f"{request.server}: the answer is not that of an engine to this request: {fault}. "
+        f"It is: {answer.quote()}",
+        was_sent=True,
+        asked_s=answer.asked_pause_s(),
+        status=answer.status,
+        is_distorted=not answer.may_pass(),
+    )
 
 
 async def _probe(connection: Connection, server: Server, timeout_s: float) -> bool:
-    """Sends a request without an effect, and returns whether the connection is still open.
+    """Sends the ping of HTTP, and returns whether the connection is still open.
 
-    Only silence is an error, because a proxy may refuse the path, or hang up.
+    Only silence is an error, because a proxy may refuse the request, or hang up.
     """
     stays_open = False
     try:
-        await connection.exchange(server.encode("GET", "/healthz", {}, b""), timeout_s)
+        await connection.exchange(server.encode("OPTIONS", "*", {"max-forwards": "0"}, b""), timeout_s)
         stays_open = connection.is_usable()
     except (OSError, ValueError) as error:
         if isinstance(error, TimeoutError):

@@ -11,7 +11,10 @@ use serde_json::Value;
 use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 
 use super::Answer;
+use crate::client::id_of;
 
+/// The path of a probe.
+pub(super) const PROBE: &str = "*";
 /// This many calls wait for each other, so that each has a connection of its own.
 pub(super) const AT_ONCE: usize = 4;
 /// This is longer than a client bears any silence of the server's system.
@@ -44,6 +47,8 @@ pub(super) enum Trouble {
     MovesAndHangs,
     #[serde(rename = "closes")]
     Closes,
+    #[serde(rename = "refuses")]
+    Refuses,
     #[serde(rename = "repeats")]
     Repeats,
     #[serde(rename = "swallows requests")]
@@ -73,11 +78,12 @@ struct State {
     /// The paths of the requests that no engine has answered.
     lost: Vec<String>,
     calls: usize,
+    probes: usize,
 }
 
-struct Request {
-    path: String,
-    headers: BTreeMap<String, String>,
+pub(super) struct Request {
+    pub(super) path: String,
+    pub(super) headers: BTreeMap<String, String>,
     body: String,
 }
 
@@ -117,7 +123,7 @@ impl Server {
     pub(super) fn begin(&self, trouble: Trouble) {
         let mut state = self.state.lock().unwrap();
         state.trouble = Some(trouble);
-        if trouble == Trouble::SwallowsRequests {
+        if matches!(trouble, Trouble::SwallowsRequests | Trouble::Refuses) {
             state.answers_from = state.connections.len();
         } else if trouble == Trouble::MovesAndHangs {
             state.answers_from = usize::MAX;
@@ -134,6 +140,7 @@ impl Server {
                 Trouble::MovesAndShowsPage
                 | Trouble::MovesAndHangs
                 | Trouble::SwallowsRequests
+                | Trouble::Refuses
                 | Trouble::AnswersLate => {}
             }
         }
@@ -141,6 +148,10 @@ impl Server {
 
     pub(super) fn lost(&self) -> Vec<String> {
         self.state.lock().unwrap().lost.clone()
+    }
+
+    pub(super) fn probes(&self) -> usize {
+        self.state.lock().unwrap().probes
     }
 
     pub(super) fn calls(&self) -> usize {
@@ -186,12 +197,19 @@ fn serve(
 ) -> io::Result<()> {
     let mut reader = BufReader::new(stream);
     while let Some(request) = read_request(&mut reader) {
-        let (mut state, is_probe) = (shared.lock().unwrap(), request.path == "/healthz");
+        let (mut state, is_probe) = (shared.lock().unwrap(), request.path == PROBE);
+        state.probes += usize::from(is_probe);
         let answer = if let Some(answer) = &state.answer {
             if request.path != "/v1/openapi.json" {
                 return stream.write_all(fill(answer, &request).as_bytes());
             }
             plain("200 OK\r\nhalfmoon-lane-version: 10", "{}")
+        } else if number < state.answers_from && state.trouble == Some(Trouble::Refuses) {
+            state.lost.push(request.path);
+            match state.lost.len() {
+                ..=PAGES_MAX => plain("503 No", r#"{"error":{"code":"unavailable","hint":""}}"#),
+                _ => plain("404 Not Found", r#"{"error":{"code":"no_such_path"}}"#),
+            }
         } else if number < state.answers_from {
             state.lost.push(request.path);
             // A call that is lost fails the test, which need not wait for its timeout.
@@ -206,6 +224,9 @@ fn serve(
                 ..=PAGES_MAX => plain("200 OK", "<h1>We have moved</h1>"),
                 _ => plain("404 Not Found", r#"{"error":{"code":"no_such_path"}}"#),
             }
+        } else if !request.path.starts_with("/v1/functions/f/") {
+            let head = format!("404 No\r\nhalfmoon-instance: {}", request.call());
+            plain(&head, r#"{"error":{"code":"unknown_function"}}"#)
         } else {
             state.calls += 1;
             let is_late = state.trouble == Some(Trouble::AnswersLate);
@@ -216,7 +237,8 @@ fn serve(
                 std::thread::sleep(LATE);
             }
             state = shared.lock().unwrap();
-            plain("200 OK\r\nhalfmoon-instance: 7a\r\nhalfmoon-cursor: 9", &request.body)
+            let head = format!("200 OK\r\nhalfmoon-instance: {}", request.call());
+            plain(&format!("{head}\r\nhalfmoon-cursor: 9"), &request.body)
         };
         stream.write_all(answer.as_bytes())?;
         state.connections[number].1 = answer;
@@ -224,17 +246,28 @@ fn serve(
     Ok(())
 }
 
-fn read_request(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
+impl Request {
+    pub(super) fn function(&self) -> &str {
+        self.path.split('/').nth(3).unwrap_or_default()
+    }
+
+    fn call(&self) -> String {
+        id_of(self.function(), &self.headers["idempotency-key"])
+    }
+}
+
+pub(super) fn read_request(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     let mut lines = reader.by_ref().lines().map_while(Result::ok);
     let path = lines.next()?.split(' ').nth(1)?.to_owned();
-    let header = |line: String| line.split_once(": ").map(|(k, v)| (k.to_owned(), v.to_owned()));
+    let header =
+        |line: String| line.split_once(": ").map(|(k, v)| (k.to_lowercase(), v.to_owned()));
     let headers: BTreeMap<_, _> = lines.map_while(header).collect();
     let mut body = vec![0; headers.get("content-length").map_or(0, |len| len.parse().unwrap())];
     reader.read_exact(&mut body).ok()?;
     Some(Request { path, headers, body: String::from_utf8(body).unwrap() })
 }
 
-fn plain(head: &str, body: &str) -> String {
+pub(super) fn plain(head: &str, body: &str) -> String {
     format!("HTTP/1.1 {head}\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
