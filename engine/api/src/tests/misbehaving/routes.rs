@@ -85,7 +85,6 @@ impl Gateway {
         address
     }
 
-    #[expect(clippy::unwrap_in_result, reason = "a lock fails only if the test has failed")]
     fn answer(&mut self, request: &Request) -> Option<String> {
         let passes = |part| !self.strips.contains(&part);
         let header = |name| request.headers.get(name).filter(|_| passes(Part::Headers));
