@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
-use halfmoon_sim::plan::{OddSetting, Plan, Scenario, Snapshots, Story};
+use halfmoon_sim::plan::{Clocks, OddSetting, Plan, Scenario, Snapshots, Story};
 use halfmoon_sim::run;
 
 use self::bugs::{OF_FUNCTIONS, OF_THE_LOG};
@@ -185,7 +185,7 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
         let delay = match plan.snapshots {
             Some(Snapshots::Story(told)) if Some(told) == story => 0,
             Some(Snapshots::Story(_)) => UNLIKELY_DELAY,
-            _ if shows_setting(&plan, rule) => 0,
+            _ if shows_setting(&plan, rule) || shows_clocks(&plan, rule) => 0,
             _ if needs_lasting && plan.scenario == Scenario::Lasting => 0,
             _ if plan.scenario == likely => 1,
             _ => UNLIKELY_DELAY,
@@ -205,6 +205,18 @@ fn shows_setting(plan: &Plan, rule: Option<&str>) -> bool {
         ) | (Some("RaiseSparesNoKey"), Some(OddSetting::Raised { .. }))
     );
     is_needed && plan.scenario == Scenario::Functions
+}
+
+/// Whether a run has the clocks that a bug needs.
+fn shows_clocks(plan: &Plan, rule: Option<&str>) -> bool {
+    matches!(
+        (rule, plan.clocks, plan.scenario),
+        (
+            Some("RoughAgreementIgnored" | "MedianWithoutAgreement"),
+            Clocks::SomeWrong,
+            Scenario::Log
+        ) | (Some("TimerEndsEarly"), Clocks::AllJump, Scenario::Functions)
+    )
 }
 
 #[cfg(test)]

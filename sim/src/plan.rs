@@ -152,7 +152,8 @@ pub enum Clocks {
     Right,
     /// Any of them may be off, step or drift, but no quorum agrees on a wrong time.
     SomeWrong,
-    /// All jump at once, in both directions. The log follows them.
+    /// All jump at once, in both directions. The log follows them. If they are spread, a minority of the
+    /// members has clocks that are far off.
     AllJump,
 }
 
@@ -294,6 +295,8 @@ pub struct Plan {
     pub lasts_ns: u64,
     /// What the wall clocks do.
     pub clocks: Clocks,
+    /// Wall clocks that are right are off by up to this much more than usual, in ns.
+    pub spread_ns: u64,
     /// How the settings of the members differ, if they do.
     pub odd_setting: Option<OddSetting>,
     /// If all wall clocks jump, they do so within this range, in ns.
@@ -456,7 +459,9 @@ impl Plan {
             7 => Some(OddSetting::OfMinority { keep_ns: 10 * keep_ns }),
             _ => None,
         };
-        let plan = Self { clocks, odd_setting, ..self };
+        let is_spread = clocks != Clocks::Right && random.chance(500_000);
+        let spread_ns = if is_spread { random.skewed(500..=3000) * MILLI } else { 0 };
+        let plan = Self { clocks, spread_ns, odd_setting, ..self };
         if odd_setting.is_none() || plan.lease_ms >= LEASE_MS_DEFAULT {
             return plan;
         }
@@ -527,6 +532,8 @@ impl Plan {
         Self {
             snapshots: Some(Snapshots::Story(story)),
             faults: Vec::new(),
+            clocks: Clocks::Right,
+            spread_ns: 0,
             members: 3,
             sequencers: 3,
             think_ns: self.think_ns.max(MILLI),
@@ -760,6 +767,7 @@ impl Plan {
             features: Vec::new(),
             upgrade: Upgrade::NONE,
             clocks: Clocks::Right,
+            spread_ns: 0,
             odd_setting: None,
             jumps_ns: 20 * SECOND,
             replacements: 0,

@@ -78,6 +78,8 @@ pub(crate) struct Core {
     pub(crate) lane_version: Cell<u16>,
     /// The last time that a sequencer has told, in ns since 1970, and when that was by the executor's clock.
     pub(crate) told_time_ns: Cell<Option<(u64, u64)>>,
+    /// How much later the true time may be, according to that sequencer, in ns.
+    pub(crate) doubt_ns: Cell<u64>,
     /// Whether the directory is to be asked again.
     pub(crate) needs_look_up: Cell<bool>,
     /// The number of tasks that wait for the sequencer to say where the log ends.
@@ -216,6 +218,7 @@ impl Core {
             places_max: Cell::new(u64::MAX),
             lane_version: Cell::new(0),
             told_time_ns: Cell::new(None),
+            doubt_ns: Cell::new(0),
             needs_look_up: Cell::new(false),
             tail_questions: Cell::new(0),
             tombstone_deletions: Cell::new(0),

@@ -448,6 +448,13 @@ impl Log {
         Some(time_ns.saturating_add(self.0.executor.now_ns().saturating_sub(told_at_ns)))
     }
 
+    /// How much later than [`Self::sequencer_time_ns`] the true time may be, in ns. This is 0 unless the
+    /// clocks of the members differ.
+    #[must_use]
+    pub fn doubt_ns(&self) -> u64 {
+        self.0.doubt_ns.get()
+    }
+
     /// How many places the records in the log have in tags.
     #[must_use]
     pub fn places(&self) -> TagPlaces {

@@ -29,7 +29,7 @@ use crate::batch::Batch;
 use crate::change::Writes;
 use crate::checkpoint::history_of_wake;
 use crate::ops::{Append, AppendOutcome, Value as _, Written};
-use crate::payload::{Body, Entry, Init, Launch, Stored, Waited, Woken};
+use crate::payload::{Body, Entry, Init, Launch, Stored, Woken};
 pub use crate::pieces::read_journals;
 use crate::queue::{self, Paced};
 use crate::step_log::{Logged, store, tags_of};
@@ -152,8 +152,8 @@ impl<O: Ops> Attempt<O> {
         assert_rule!(reached.is_some() || rest == Rest::SetAside, "Y2: the journals are whole");
         self.go_on_after_checkpoint();
         while let Some(step) = self.replay().await? {
-            if step.body == Body::Waited(Waited::Cancelled) {
-                self.note_told();
+            if let Body::Waited(outcome) = step.body {
+                self.note_outcome(outcome);
             }
         }
 

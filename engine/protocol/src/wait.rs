@@ -12,8 +12,10 @@
 //! - Z4. A function is told once that it is cancelled: by a wait, a side effect or a callee. Its later waits
 //!   are ordinary ones.
 //! - Z5. A function that makes its undo calls is not told. It would leave them half done.
+//! - Z6. A wait for a length of time has a [`Timer`], which the root carries until the wait has an outcome.
+//!   If the time of the log is too far from the deadline to tell, the timer decides in place of Z2's clock.
 
-use halfmoon_wire::wait::{Cancellation, Rest, digest};
+use halfmoon_wire::wait::{Cancellation, Rest, Timer, digest};
 use halfmoon_wire::{Condition, SeqNum, tag};
 
 use crate::ops::Value as _;
@@ -29,9 +31,21 @@ pub struct Wait {
     pub conditions: Vec<(Object, u128)>,
     /// The deadline by the sequencer's clock, in ns since 1970.
     pub deadline_ns: Option<u64>,
+    /// The timer, if this wait is for a length of time and begins now (Z6).
+    pub timer: Option<Timer>,
 }
 
 impl Wait {
+    /// The time from which the wait times out, and the time at which its root is woken, if the log has the
+    /// time `now_ns` (Z6).
+    fn times_ns(&self, timer: Option<Timer>, now_ns: u64) -> (Option<u64>, Option<u64>) {
+        let Some(timer) = timer else { return (self.deadline_ns, self.deadline_ns) };
+        let runs_out_ns = timer.runs_out_ns(now_ns);
+        let is_over =
+            runs_out_ns.is_some() && (timer.left_ns == 0 || halfmoon_wire::broken!(TimerEndsEarly));
+        (Some(if is_over { 0 } else { timer.until_ns }), runs_out_ns.or(Some(timer.until_ns)))
+    }
+
     /// The conditions that no watched object was written after a position.
     fn nothing_after(&self, after: SeqNum) -> Vec<Condition> {
         let objects = self.conditions.iter().map(|(object, _)| object.tag());
@@ -68,6 +82,10 @@ impl<O: Ops> Attempt<O> {
         self.check_may_wait().map_err(Stop::Refused)?;
         self.before_step().await?;
 
+        let carried = self.carried.timer.filter(|it| Some(it.named_ns) == wait.deadline_ns);
+        let timer = carried.or(wait.timer);
+        let (deadline_ns, wake_ns) = wait.times_ns(timer, now_ns);
+
         let step = loop {
             if let Some(step) = self.replay().await? {
                 break step;
@@ -85,13 +103,14 @@ impl<O: Ops> Attempt<O> {
             let is_asked = self.cancellation().await? == Cancellation::Asked && !self.is_shielded;
             let found = match is_asked && tells(at).await? {
                 true => Some((Waited::Cancelled, Vec::new())),
-                false => self.look(wait, at, now_ns).await?,
+                false => self.look(wait, at, deadline_ns.filter(|ns| *ns <= now_ns)).await?,
             };
             let (outcome, conditions) = match found {
                 Some(found) => found,
                 None => match suspension()? {
                     Some(suspension) => {
-                        self.suspend_at_wait(wait, at, suspension).await?;
+                        self.carried.timer = timer;
+                        self.suspend_at_wait(wait, wake_ns, at, suspension).await?;
                         continue;
                     }
                     None => (Waited::TooLong, Vec::new()),
@@ -109,10 +128,18 @@ impl<O: Ops> Attempt<O> {
         let Body::Waited(outcome) = step.body else {
             return Ok(self.nondeterministic(&step.body, "a wait")?);
         };
+        self.note_outcome(outcome);
+        Ok(outcome)
+    }
+
+    /// Notes the step of a wait (Z4, Z6).
+    pub(crate) fn note_outcome(&mut self, outcome: Waited) {
         if outcome == Waited::Cancelled {
             self.note_told();
         }
-        Ok(outcome)
+        if !halfmoon_wire::broken!(TimerOutlivesWait) {
+            self.carried.timer = None;
+        }
     }
 
     /// Notes that the function has learned of the request to cancel its root (Z4).
@@ -133,11 +160,12 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// The outcome of a wait at the position `at`, with the conditions of its step (Z1, Z2).
+    /// `passed_ns` is the deadline, if it seems to have come.
     async fn look(
         &self,
         wait: &Wait,
         at: SeqNum,
-        now_ns: u64,
+        passed_ns: Option<u64>,
     ) -> ProtocolResult<Option<(Waited, Vec<Condition>)>, O> {
         for (index, (object, seen)) in (0..).zip(&wait.conditions) {
             let value = halfmoon_read::read_at(self, object, at).await?;
@@ -146,9 +174,7 @@ impl<O: Ops> Attempt<O> {
             }
         }
 
-        let Some(time_ns) = wait.deadline_ns.filter(|deadline_ns| *deadline_ns <= now_ns) else {
-            return Ok(None);
-        };
+        let Some(time_ns) = passed_ns else { return Ok(None) };
         let mut conditions =
             if broken!(TimeoutIgnoresObjects) { Vec::new() } else { wait.nothing_after(at) };
         if !broken!(EngineClockDecides) {
@@ -162,11 +188,12 @@ impl<O: Ops> Attempt<O> {
     async fn suspend_at_wait(
         &mut self,
         wait: &Wait,
+        wake_ns: Option<u64>,
         at: SeqNum,
         suspension: Suspension,
     ) -> ProtocolResult<(), O> {
         let objects = wait.conditions.iter().map(|(object, _)| object.clone()).collect();
-        let rest = Rest::Waiting { objects, deadline_ns: wait.deadline_ns };
+        let rest = Rest::Waiting { objects, deadline_ns: wake_ns };
         let conditions =
             if broken!(SuspendIgnoresObjects) { Vec::new() } else { wait.nothing_after(at) };
         self.suspend(rest, suspension, at, conditions).await

@@ -1,6 +1,7 @@
 //! The lowest floor: what all work on an engine needs. That is the log, the state store, what is deployed,
 //! and the operations that the protocols ask for.
 
+mod ages;
 pub(crate) mod backoff;
 pub(crate) mod blame;
 mod cache;
@@ -43,6 +44,7 @@ use halfmoon_registry::Registry;
 use halfmoon_wire::version::{LINEAGES, REPAIRS};
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
+use ages::Ages;
 use cache::Cache;
 use deployments::Deployments;
 pub use ended::Ended;
@@ -104,6 +106,8 @@ pub(crate) struct Base {
     caught_up: Cell<bool>,
     /// Says whether the engine has recently applied the log up to its tail.
     pub(crate) lease: TailLease,
+    /// Says how long suspended roots have slept.
+    pub(crate) ages: RefCell<Ages>,
     horizons: Rc<Horizons>,
     /// For how long the engine itself has stood still so far, in ns.
     pub(crate) stood_still_ns: Cell<u64>,
@@ -193,6 +197,7 @@ impl Base {
             reservations: Rc::default(),
             caught_up: Cell::new(false),
             lease: TailLease::default(),
+            ages: RefCell::default(),
             horizons: Rc::default(),
             stood_still_ns: Cell::new(0),
             stopping: Cell::new(false),

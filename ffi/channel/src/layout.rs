@@ -59,6 +59,10 @@ const CAUSES_VERSION: u32 = 8;
 /// [views](crate::ViewMemory).
 pub(crate) const VIEWS_VERSION: u32 = 9;
 
+/// From this version of the messages on, the request of a wait may have a length. The worker does not name it
+/// in its hello.
+const LENGTHS_VERSION: u32 = 10;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -195,7 +199,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(VIEWS_VERSION),
+            u64::from(LENGTHS_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -238,6 +242,11 @@ impl Layout {
     /// Whether the engine that wrote this header knows `WriteAt`.
     pub(crate) fn knows_ranges(mapping: &Mapping) -> bool {
         Self::knows(mapping, VIEWS_VERSION)
+    }
+
+    /// Whether the engine that wrote this header takes the length of a wait.
+    pub(crate) fn knows_lengths(mapping: &Mapping) -> bool {
+        Self::knows(mapping, LENGTHS_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

@@ -439,6 +439,12 @@ impl Sender {
         self.hub.knows_ranges
     }
 
+    /// Whether the engine takes the length of a wait.
+    #[must_use]
+    pub fn knows_lengths(&self) -> bool {
+        Layout::knows_lengths(&self.hub.mapping)
+    }
+
     /// Sends an operation. Returns the id of its answer.
     pub fn ask(&self, operation: &Operation<'_>) -> Result<u64, WorkerError> {
         self.hub.ask(self.slot, operation)

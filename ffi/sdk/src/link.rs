@@ -200,6 +200,11 @@ impl Link {
         self.port.sender().knows_ranges()
     }
 
+    /// Whether the engine takes the length of a wait.
+    pub(crate) fn knows_lengths(&self) -> bool {
+        self.port.sender().knows_lengths()
+    }
+
     pub(crate) const fn end_reason(&self) -> Option<EndReason> {
         self.end_reason
     }

@@ -67,6 +67,8 @@ pub(crate) struct Ops {
     undos: Vec<errors::Call>,
     /// The limits that the function has set for its next side effect or call.
     next_limits: Limits,
+    /// The last deadline that the function has made from a length of time.
+    last_after: Option<waits::After>,
     /// What decides the kind of the function's error.
     met: errors::Met,
     #[cfg(feature = "json")]
@@ -92,6 +94,7 @@ impl Ops {
             spawn_key: None,
             undos: Vec::new(),
             next_limits: Limits::new(),
+            last_after: None,
             met: errors::Met::NOTHING,
             #[cfg(feature = "json")]
             remembered: Remembered::NOTHING,
@@ -107,7 +110,7 @@ impl Ops {
         (self.effect_name, self.effect_digest) = (None, None);
         self.has_begun_effect = false;
         self.is_in_effect = false;
-        self.spawn_key = None;
+        (self.spawn_key, self.last_after) = (None, None);
         self.undos.clear();
         self.next_limits = Limits::new();
         self.met = errors::Met::NOTHING;

@@ -6,7 +6,7 @@ use halfmoon_wire::health::{PROBLEMS_MAX, Setting, TEXT_MAX_BYTES};
 use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
 use halfmoon_wire::{NodeId, Role, broken};
 
-use crate::clock::Agreement;
+use crate::clock::{Agreement, Disagreement};
 
 /// A difference is named once this many comparisons in a row have found it. Clocks that are all set at once
 /// are not read at once.
@@ -72,6 +72,21 @@ impl Comparison {
         problems.truncate(PROBLEMS_MAX);
         problems
     }
+}
+
+/// Says why calls wait, and what ends that.
+#[must_use]
+pub fn describe_wait(disagreement: &Disagreement) -> String {
+    let Disagreement { earliest, latest, apart_ns, missing } = *disagreement;
+    let [earliest, latest] = [earliest, latest].map(|member| {
+        member.map_or_else(|| "the sequencer".to_owned(), |node| format!("storage node {node}"))
+    });
+    let or_else = missing.map(|node| format!(", or start storage node {node}")).unwrap_or_default();
+    format!(
+        "calls wait until the time is known: the clock of {earliest} is {} behind that of {latest}. \
+         Set the wrong clock{or_else}",
+        duration(apart_ns)
+    )
 }
 
 fn settings_that_differ(reports: &[NodeReport]) -> BTreeMap<Subject, String> {
@@ -150,6 +165,17 @@ mod tests {
         let problems = all.collect::<Vec<_>>().pop().unwrap();
         assert_eq!((problems.len(), &problems[0][..]), (PROBLEMS_MAX, NO_AGREEMENT));
         assert_eq!(problems[1].len(), TEXT_MAX_BYTES);
+    }
+
+    #[test]
+    fn a_wait_names_both_clocks_and_the_member_that_can_end_it() {
+        let [earliest, latest, missing] = [3, 1, 2].map(|node| Some(NodeId(node)));
+        let apart_ns = 3 * 86_400 * SECOND.cast_unsigned();
+        assert_eq!(
+            describe_wait(&Disagreement { earliest, latest, apart_ns, missing }),
+            "calls wait until the time is known: the clock of storage node 3 is 3 days behind that of \
+             storage node 1. Set the wrong clock, or start storage node 2"
+        );
     }
 
     #[test]

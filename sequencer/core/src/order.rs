@@ -17,7 +17,7 @@ use halfmoon_wire::{
 use rustc_hash::FxHashMap;
 
 use crate::logged::LoggedIds;
-use crate::retention;
+use crate::retention::{self, Doubt};
 use crate::tags::{AtPlace, TableSizes, TagState, Tags};
 use crate::window::Window;
 
@@ -195,9 +195,15 @@ impl Order {
 
     /// The retention for a safe point at `now_ns`, if results are to be kept for `keep_ns`.
     #[must_use]
-    pub fn next_retention(&self, now_ns: u64, keep_ns: u64) -> Retention {
+    pub fn next_retention(&self, now_ns: u64, keep_ns: u64, doubt: Doubt) -> Retention {
         let last = self.latest_safe_point.retention.unwrap_or(Retention::new(keep_ns));
-        retention::next(last, self.latest_safe_point_ns, keep_ns, stamp(self.time_ns, now_ns))
+        retention::next(
+            last,
+            self.latest_safe_point_ns,
+            keep_ns,
+            stamp(self.time_ns, now_ns),
+            doubt,
+        )
     }
 
     /// The committed safe point.

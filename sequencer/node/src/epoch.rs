@@ -1,5 +1,6 @@
 //! An open epoch: the state machines of the ordering core, and how they work together.
 
+use halfmoon_order::retention::Doubt;
 use halfmoon_order::{
     Commit, Folds, Leases, LogProgress, Order, Recovered, Sources, Tails, UnknownEngine, Verdict,
     Window,
@@ -33,6 +34,8 @@ pub(crate) struct OpenEpoch {
     pub(crate) folds: Folds,
     /// The time of the log in this turn, in ns since 1970.
     pub(crate) time_ns: u64,
+    /// Whether that time has been in doubt since the last safe point.
+    pub(crate) doubt: Doubt,
     /// How long the members agree to keep results, in ns. `None`: too few have said so.
     pub(crate) keep_ns: Option<u64>,
     /// Whether all nodes can read a safe point with a retention.
@@ -99,6 +102,7 @@ impl OpenEpoch {
 
         Self {
             time_ns: order.time_ns(),
+            doubt: Doubt::None,
             keep_ns: None,
             has_retention: order.latest_safe_point().retention.is_some(),
             order,
@@ -279,8 +283,11 @@ impl OpenEpoch {
         let current = self.order.latest_safe_point();
         if let Some(mut next) = self.leases.next_safe_point(now.mono_ns, current, log) {
             let keep_ns = self.keep_ns.filter(|_| self.has_retention);
-            next.retention = keep_ns.map(|ns| self.order.next_retention(self.time_ns, ns));
-            self.order.move_safe_point(self.time_ns, next, &mut self.window);
+            next.retention =
+                keep_ns.map(|ns| self.order.next_retention(self.time_ns, ns, self.doubt));
+            if self.order.move_safe_point(self.time_ns, next, &mut self.window).is_some() {
+                self.doubt = self.doubt.after_safe_point();
+            }
         }
     }
 }

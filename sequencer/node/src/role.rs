@@ -17,6 +17,7 @@ use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
 };
 use halfmoon_wire::limits::HISTORY_MAX;
+use halfmoon_wire::version::{SEEDS, TIMERS};
 use halfmoon_wire::{
     DecodeError, Epoch, Hello, Incarnation, Message, NodeId, Role as WireRole, SafePoint, SeqNum,
 };
@@ -317,6 +318,12 @@ impl<T: Transport> Role<T> {
         &self.core.clocks.reports
     }
 
+    /// What this sequencer has to say about clocks and settings, in the words of the cluster's status.
+    #[must_use]
+    pub fn problems(&self) -> &[String] {
+        &self.core.clocks.problems
+    }
+
     /// The status of this sequencer.
     #[must_use]
     pub fn status(&self) -> Status {
@@ -534,8 +541,9 @@ impl Core {
         {
             // An observer may be older than the active version.
             let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
-            let time_ns = (version >= halfmoon_wire::version::SEEDS).then_some(open.time_ns);
-            self.peers.tell(lane, &Message::Tail { token, seq, time_ns });
+            let time_ns = (version >= SEEDS).then_some(open.time_ns);
+            let doubt_ns = if version >= TIMERS { self.clocks.log.doubt_ns() } else { 0 };
+            self.peers.tell(lane, &Message::Tail { token, seq, time_ns, doubt_ns });
         }
 
         while let Some((lane, source)) = open.sources.next_change() {

@@ -281,7 +281,9 @@ impl Ledger {
         }
 
         let found = self.schedules.iter_mut().try_for_each(|it| it.judge(record, &entry));
-        let found = self.waits.judge(record, &entry).and(found).and(self.lineages.judge(&entry));
+        let true_ns = self.shared.ordered_at(record.epoch(), record.seq()).unwrap_or(0);
+        let found =
+            self.waits.judge(record, &entry, true_ns).and(found).and(self.lineages.judge(&entry));
         let found = self.queues.judge(record, &entry).and(found);
         self.report_finding(found);
         if matches!(entry.body, Body::Commit { .. })

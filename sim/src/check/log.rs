@@ -71,8 +71,9 @@ pub struct History {
     epoch: Epoch,
     /// The time of the last record.
     time_ns: u64,
-    /// How far the time of the log may be behind the true time, in ns. `None`: it may be anything.
-    lag_max_ns: Option<u64>,
+    /// How far the time of the log may be behind the true time, and ahead of it, in ns. `None`: it may be
+    /// anything.
+    off_max_ns: Option<(u64, u64)>,
     evictions: Vec<Evict>,
     /// Whether clients announce every append by [`Self::ask`]. Functions do not announce theirs.
     are_announced: bool,
@@ -185,7 +186,7 @@ impl History {
             last_non_safe_point: SeqNum::ZERO,
             epoch: Epoch(0),
             time_ns: 0,
-            lag_max_ns: None,
+            off_max_ns: None,
             evictions: Vec::new(),
             are_announced: true,
             counts: LogCounts::default(),
@@ -198,10 +199,11 @@ impl History {
         Self { are_announced: false, ..Self::new(shared, judge) }
     }
 
-    /// Demands that the log is at most a second ahead of the true time, and at most a second more than this
-    /// behind it, in ns.
-    pub const fn expect_true_time(&mut self, lag_ns: u64) {
-        self.lag_max_ns = Some(lag_ns + SECOND + RIGHT_WITHIN_NS);
+    /// Demands that the log is within a second and `spread_ns` of the true time. It may be further behind by
+    /// `lag_ns`.
+    pub const fn expect_true_time(&mut self, spread_ns: u64, lag_ns: u64) {
+        let off_ns = spread_ns + SECOND + RIGHT_WITHIN_NS;
+        self.off_max_ns = Some((off_ns + lag_ns, off_ns));
     }
 
     /// Counts of what happened to the log.
@@ -354,12 +356,10 @@ impl History {
 
     /// Compares the timestamp of a record with the true time.
     fn judge_time(&self, record: &RecordRef<'_>) {
-        let Some(lag_max_ns) = self.lag_max_ns else { return };
+        let Some((behind_ns, ahead_ns)) = self.off_max_ns else { return };
         let (seq, time_ns) = (record.seq(), record.time_ns());
         let true_ns = self.shared.ordered_at(record.epoch(), seq).map(WallClock::true_ns);
-        if !true_ns
-            .is_some_and(|ns| (ns - lag_max_ns..=ns + SECOND + RIGHT_WITHIN_NS).contains(&time_ns))
-        {
+        if !true_ns.is_some_and(|ns| (ns - behind_ns..=ns + ahead_ns).contains(&time_ns)) {
             self.report(TRUE_TIME, format!("record {seq} has {time_ns}, and not {true_ns:?}"));
         }
     }

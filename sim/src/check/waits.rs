@@ -45,6 +45,8 @@ pub(crate) type Finding = (&'static str, String);
 pub(crate) struct Told {
     pub(crate) outcome: Waited,
     pub(crate) deadline_ns: Option<u64>,
+    /// The length of time that the deadline stands for, if it does.
+    pub(crate) length_ns: Option<u64>,
     /// Whether the wait was for the root's promise.
     pub(crate) is_for_promise: bool,
 }
@@ -74,6 +76,8 @@ struct Root {
     is_told_elsewhere: bool,
     /// Whether a version was chosen since the root was suspended. Such a choice has no effect.
     has_late_choice: bool,
+    /// The true time at which the root was first suspended after its last wait, in ns.
+    asleep_since_ns: Option<u64>,
     waits: Vec<Logged>,
 }
 
@@ -81,6 +85,8 @@ struct Root {
 struct Logged {
     outcome: Waited,
     time_ns: u64,
+    /// How much true time has passed since the root was first suspended at the wait, in ns.
+    slept_ns: u64,
     was_resolved: bool,
 }
 
@@ -89,7 +95,8 @@ impl Told {
     pub(crate) fn append_all(all: &[Self], reply: &mut Vec<i64>) {
         for told in all {
             let deadline_ns = told.deadline_ns.unwrap_or(u64::MAX).cast_signed();
-            reply.extend([code(told.outcome), deadline_ns, told.is_for_promise.into()]);
+            let length_ns = told.length_ns.unwrap_or(u64::MAX).cast_signed();
+            reply.extend([code(told.outcome), deadline_ns, length_ns, told.is_for_promise.into()]);
         }
         reply.push(all.len() as i64);
     }
@@ -149,8 +156,13 @@ impl WaitLedger {
         super::functions::decode(bytes).first().copied()
     }
 
-    /// Judges the next record of the log.
-    pub(crate) fn judge(&mut self, record: &RecordRef<'_>, entry: &Entry) -> Result<(), Finding> {
+    /// Judges the next record of the log, which was ordered at the true time `true_ns`.
+    pub(crate) fn judge(
+        &mut self,
+        record: &RecordRef<'_>,
+        entry: &Entry,
+        true_ns: u64,
+    ) -> Result<(), Finding> {
         let id = entry.instance;
         let rest = self.note_writes(entry)?;
         let is_parent =
@@ -180,7 +192,8 @@ impl WaitLedger {
             if outcome == Waited::Cancelled && root.was_told() {
                 return Err((CANCEL_TOLD, format!("{id} is told again")));
             }
-            root.waits.push(Logged { outcome, time_ns: record.time_ns(), was_resolved });
+            let slept_ns = true_ns - root.asleep_since_ns.take().unwrap_or(true_ns);
+            root.waits.push(Logged { outcome, time_ns: record.time_ns(), slept_ns, was_resolved });
         } else if let Body::Finish { status: Status::Failed, result, .. } = &entry.body {
             let error = if let Stored::Inline(error) = result {
                 String::from_utf8_lossy(error)
@@ -198,6 +211,7 @@ impl WaitLedger {
             *self.suspensions.entry(state).or_default() += 1;
             let root = self.roots.entry(id).or_default();
             root.rest = rest;
+            root.asleep_since_ns.get_or_insert(true_ns);
             if state == State::Waiting
                 && root.is_asked
                 && !root.was_told()
@@ -251,17 +265,20 @@ impl WaitLedger {
         let differs =
             || (AS_LOGGED, format!("{id} has {} waits, and says {reply:?}", logged.len()));
         let (count, rest) = reply.split_last().ok_or_else(differs)?;
-        let first = rest.len().checked_sub(3 * logged.len()).ok_or_else(differs)?;
+        let first = rest.len().checked_sub(4 * logged.len()).ok_or_else(differs)?;
         if *count != logged.len() as i64 {
             return Err(differs());
         }
 
         let (told, _) = rest[first..].as_chunks();
-        for (&[outcome, deadline_ns, is_for_promise], logged) in told.iter().zip(&logged) {
+        for (&[outcome, deadline_ns, length_ns, is_for_promise], logged) in told.iter().zip(&logged)
+        {
+            let is_early = logged.time_ns < deadline_ns.cast_unsigned()
+                && logged.slept_ns < length_ns.cast_unsigned();
             let has_timed_out = logged.outcome == Waited::TimedOut;
             if outcome != code(logged.outcome) {
                 return Err(differs());
-            } else if has_timed_out && logged.time_ns < deadline_ns.cast_unsigned() {
+            } else if has_timed_out && is_early {
                 let what = format!("{id} times out at {}, before {deadline_ns}", logged.time_ns);
                 return Err((NOT_EARLY, what));
             } else if has_timed_out && logged.was_resolved && is_for_promise == 1 {

@@ -138,6 +138,12 @@ impl SequencerHost {
         }
     }
 
+    /// Whether this sequencer says that it does not open its epoch until a clock is set.
+    pub(crate) fn waits_for_clocks(&self) -> bool {
+        let mut problems = self.process.iter().flat_map(|process| process.role.problems());
+        problems.any(|problem| problem.contains("Set the wrong clock"))
+    }
+
     /// Whether this sequencer believes that it is the active one.
     pub(crate) fn is_active(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.role.status().is_open)

@@ -86,6 +86,10 @@ pub(super) const OF_THE_LOG: &[&str] = &[
     "TimeGoesBack",
     // The sequencer stamps records by its own clock, whatever the clocks of the members show.
     "OwnClockDecides",
+    // The time follows the clocks only if a quorum of them shows it within half a second.
+    "RoughAgreementIgnored",
+    // The time follows the middle clock, however far the clocks are apart.
+    "MedianWithoutAgreement",
     // A storage node folds all that is committed, and not only what lies below the safe point.
     "FoldedPastSafePoint",
     // A storage node reports that it has folded the log before that is durable.
@@ -179,6 +183,8 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "RunsOverlap",
     // A schedule is planned anew if its time is a day later than the one that an engine expects.
     "PlanByEngineClock",
+    // A wait for a length of time is over at once if the time of the log is far from its deadline.
+    "TimerEndsEarly",
     // A schedule that is planned anew forgets which times have run.
     "TimesForgotten",
     // A run of a schedule gets a new seed each time that it is planned.

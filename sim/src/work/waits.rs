@@ -57,6 +57,7 @@ impl<'a> Waits<'a> {
         self.told.push(Told {
             outcome: Waited::Cancelled,
             deadline_ns: None,
+            length_ns: None,
             is_for_promise: false,
         });
         Ok(())
@@ -67,11 +68,13 @@ impl<'a> Waits<'a> {
             0 => None,
             _ => Some(self.caller.fresh_now().await? + u64::from(ms) * MILLI),
         };
-        let request = Request { conditions: until.into_iter().collect(), deadline_ns };
+        // Most deadlines stand for a length of time. The others stay if the time is set back.
+        let length_ns = (!ms.is_multiple_of(4)).then_some(u64::from(ms) * MILLI);
+        let request = Request { conditions: until.into_iter().collect(), deadline_ns, length_ns };
         let outcome = self.caller.wait(&request).await?;
 
         let is_for_promise = until.is_some_and(|until| until.table == PROMISES);
-        self.told.push(Told { outcome, deadline_ns, is_for_promise });
+        self.told.push(Told { outcome, deadline_ns, length_ns, is_for_promise });
         Ok(outcome)
     }
 

@@ -1,9 +1,8 @@
 //! Clocks and settings that differ between nodes, and what the status has to say about them.
 
-use halfmoon_wire::SeqNum;
-
 use super::{Event, World};
 use crate::disk::Crash;
+use crate::host::sequencer::SequencerHost;
 use crate::plan::{Clocks, OddSetting, Plan};
 use crate::random::{Concern, Random};
 use crate::time::{DAY, MILLI, RIGHT_WITHIN_NS, SECOND, WallClock};
@@ -14,12 +13,20 @@ const DISTURBANCES: u64 = 6;
 /// The status has to name a clock that is this far off, in ns.
 const FAR_OFF_NS: u64 = 3 * SECOND;
 
+/// A clock that is this far behind may begin the time while a member is missing, in ns.
+const NEARLY_RIGHT_NS: u64 = 60 * SECOND;
+
+/// All machines are back this long after the faults, in ns.
+const BACK_AFTER_NS: u64 = 3 * SECOND;
+
 const NAMED: &str = "the status names the clocks and the settings that differ, and no others";
 
 /// The wall clocks of all machines.
 pub(super) struct WallClocks {
     random: Random,
     machines: Vec<Machine>,
+    /// How far all clocks have jumped ahead of the true time, in ns.
+    ahead_ns: i64,
 }
 
 struct Machine {
@@ -46,9 +53,22 @@ pub(super) fn is_difference(problem: &str) -> bool {
     problem.contains("clock") || problem.contains(" differ in ")
 }
 
+/// How far the time of the log may be behind the right clocks, in ns.
+fn lag_ns(plan: &Plan) -> u64 {
+    if plan.clocks != Clocks::SomeWrong {
+        return 0;
+    }
+    // Without agreement, the time stands still while all members are down.
+    let down_ns =
+        if plan.faults.is_empty() { 0 } else { plan.faults_ns + plan.lasts_ns + 2 * SECOND };
+    let may_lack_clock = plan.members == 1 || plan.replacements > 0 || plan.snapshots.is_some();
+    down_ns + if may_lack_clock { NEARLY_RIGHT_NS } else { 0 }
+}
+
 impl WallClocks {
     pub(super) fn new(seed: u64) -> Self {
-        Self { random: Random::new(seed, Concern::Clock, u64::MAX - 2), machines: Vec::new() }
+        let random = Random::new(seed, Concern::Clock, u64::MAX - 2);
+        Self { random, machines: Vec::new(), ahead_ns: 0 }
     }
 
     /// Makes the clock of the next machine, which has a node of this role. Clocks that are right differ by
@@ -63,10 +83,21 @@ impl WallClocks {
         clock
     }
 
+    /// Puts each clock off by up to this much more, for good.
+    fn spread(&mut self, spread_ns: u64) {
+        for machine in &mut self.machines {
+            machine.usual_ns +=
+                self.random.below(2 * spread_ns).cast_signed() - spread_ns.cast_signed();
+        }
+        self.set_all(0, 0);
+    }
+
     /// Chooses the clocks that may be wrong. Those of the storage nodes were added first.
     fn choose_wrong(&mut self, plan: &Plan, storage_nodes: usize) {
         let (storage, others) = self.machines.split_at_mut(storage_nodes);
-        let loses_agreement = self.random.chance(300_000) && plan.lasting_faults.is_none();
+        let are_some_wrong = plan.clocks == Clocks::SomeWrong;
+        let loses_agreement =
+            self.random.chance(300_000) && are_some_wrong && plan.lasting_faults.is_none();
         let first = self.random.index(plan.members);
         for (index, machine) in storage.iter_mut().enumerate() {
             let place = (index + storage_nodes - first) % storage_nodes;
@@ -76,7 +107,10 @@ impl WallClocks {
                 machine.may = MayBe::Alone;
             }
         }
-        others.iter_mut().for_each(|machine| machine.may = MayBe::Anything);
+        others
+            .iter_mut()
+            .filter(|_| are_some_wrong)
+            .for_each(|machine| machine.may = MayBe::Anything);
     }
 
     /// Lets the clock with this index step, drift, or be right again.
@@ -95,32 +129,47 @@ impl WallClocks {
         clock.set(now, error_ns, drift_ppm);
     }
 
-    /// Sets all clocks ahead of the true time by this much.
-    fn set_all(&self, now: u64, ahead_ns: i64) {
-        self.machines.iter().for_each(|it| it.clock.set(now, it.usual_ns + ahead_ns, 0));
+    /// Sets all clocks ahead of the true time by this much. Those that may be anything stay far off.
+    fn set_all(&mut self, now: u64, ahead_ns: i64) {
+        self.ahead_ns = ahead_ns;
+        for Machine { clock, usual_ns, may, .. } in &self.machines {
+            let off_ns = match may {
+                MayBe::Anything => [-2, 2][self.random.index(2)] * DAY.cast_signed(),
+                MayBe::Right | MayBe::Alone => 0,
+            };
+            clock.set(now, usual_ns + ahead_ns + off_ns, 0);
+        }
     }
 }
 
 impl World {
     /// Gives the nodes the clocks and the settings with which they start.
     pub(super) fn begin_clocks(&mut self) {
-        // Without agreement, the time stands still while all members are down.
-        let may_lag = self.plan.clocks == Clocks::SomeWrong && !self.plan.faults.is_empty();
-        let lag_ns =
-            if may_lag { self.plan.faults_ns + self.plan.lasts_ns + 2 * SECOND } else { 0 };
-        if self.plan.clocks != Clocks::AllJump {
-            self.work.history().borrow_mut().expect_true_time(lag_ns);
+        let (plan, clocks) = (&self.plan, &mut self.clocks);
+        if plan.spread_ns > 0 {
+            clocks.spread(plan.spread_ns);
         }
-
-        if self.plan.clocks == Clocks::SomeWrong {
-            let clocks = &mut self.clocks;
-            clocks.choose_wrong(&self.plan, self.storage.len());
-            // A new cluster with a single member has no other source for its time.
-            for index in (0..clocks.machines.len()).filter(|_| self.plan.members > 1) {
-                if clocks.machines[index].may == MayBe::Anything {
-                    clocks.disturb(index, 0);
+        match plan.clocks {
+            Clocks::SomeWrong => {
+                clocks.choose_wrong(plan, self.storage.len());
+                // A new cluster without agreement waits, so that its run shows little else.
+                let may_disagree = clocks.random.chance(200_000);
+                for index in 0..clocks.machines.len() {
+                    if may_disagree
+                        || clocks.machines[index].may == MayBe::Anything && plan.members > 1
+                    {
+                        clocks.disturb(index, 0);
+                    }
                 }
             }
+            Clocks::AllJump if plan.spread_ns > 0 => {
+                clocks.choose_wrong(plan, self.storage.len());
+                clocks.set_all(0, 0);
+            }
+            Clocks::AllJump | Clocks::Right => {}
+        }
+        if plan.clocks != Clocks::AllJump {
+            self.work.history().borrow_mut().expect_true_time(plan.spread_ns, lag_ns(plan));
         }
 
         if let Some(OddSetting::OfMinority { keep_ns }) = self.plan.odd_setting {
@@ -151,17 +200,8 @@ impl World {
         }
     }
 
-    /// Whether the right clocks may be a bare quorum, and the log is still empty. None of them may go wrong
-    /// or be lost then: without agreement, the first record could have any time.
-    pub(super) fn needs_all_clocks(&self) -> bool {
-        self.plan.clocks == Clocks::SomeWrong && self.work.history().borrow().end() == SeqNum::ZERO
-    }
-
     /// Does to the clocks what the plan allows.
     pub(super) fn disturb_clock(&mut self) {
-        if self.needs_all_clocks() {
-            return;
-        }
         let (clocks, now) = (&mut self.clocks, self.env.now());
         match self.plan.clocks {
             Clocks::Right => {}
@@ -196,8 +236,23 @@ impl World {
 
         // In such runs, roots sleep while clocks jump. They would wait for seconds for a late clock.
         if self.plan.clocks == Clocks::AllJump && !self.plan.features.is_empty() {
-            let shown_ns = machines[0].clock.time_ns(now).max(self.work.time_ns());
-            self.clocks.set_all(now, (shown_ns - WallClock::true_ns(now)).cast_signed());
+            let true_ns = WallClock::true_ns(now);
+            let logged_ns = self.work.time_ns().cast_signed() - true_ns.cast_signed();
+            let ahead_ns = self.clocks.ahead_ns.max(logged_ns) + self.plan.spread_ns.cast_signed();
+            self.clocks.set_all(now, ahead_ns);
+        }
+    }
+
+    /// Sets the wrong clocks, as an operator does if a sequencer asks for that. That must be necessary only
+    /// if a member does not come back. The faults have ended at `calm_since`.
+    pub(super) fn end_wait_for_clocks(&mut self, calm_since: u64) {
+        let now = self.env.now();
+        if now >= calm_since + BACK_AFTER_NS
+            && self.sequencers.iter().any(SequencerHost::waits_for_clocks)
+            && self.members().any(|member| !member.serves())
+        {
+            self.clocks.machines.iter_mut().for_each(|machine| machine.may = MayBe::Right);
+            self.clocks.set_all(now, self.clocks.ahead_ns);
         }
     }
 
@@ -224,7 +279,7 @@ impl World {
         let is_said = |words: &str| problems.iter().any(|problem| problem.contains(words));
         let is_far_off = |it: &&Machine| {
             let at = now - 10 * SECOND;
-            it.clock.time_ns(at).abs_diff(WallClock::true_ns(at)) > FAR_OFF_NS
+            it.clock.time_ns(at).abs_diff(WallClock::true_ns(at)) > FAR_OFF_NS + self.plan.spread_ns
         };
 
         let (storage, others) = self.clocks.machines.split_at(self.storage.len());

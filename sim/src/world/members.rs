@@ -357,7 +357,6 @@ impl World {
 
         if others_are_enough
             && self.has_faults()
-            && !self.needs_all_clocks()
             && !self.members.spares.is_empty()
             && self.members.losses.chance(LOST_MEANWHILE_CHANCE)
         {

@@ -61,6 +61,7 @@ impl World {
 
     /// Cuts the power everywhere once everything has ended. Reports a violation if that takes too long.
     fn advance_calm(&mut self, until: u64) {
+        self.end_wait_for_clocks(until - self.plan.calm_ns);
         let are_members_settled = self.are_replacements_done() && self.are_snapshots_done();
         let has_ended = self.work.running() == 0 && are_members_settled && self.is_collected();
         if has_ended && self.are_troubles_over() && self.are_values_mended() {

@@ -119,8 +119,7 @@ impl World {
     /// Restores a copy once it is outside of the window, and no other member is affected.
     fn restore_disk(&mut self, place: usize, copy: Box<Directory>) -> Snapshot {
         // A member whose old disk the metadata store does not know of yet does not serve.
-        let is_time = !self.needs_all_clocks()
-            && self.members().all(|member| member.serves())
+        let is_time = self.members().all(|member| member.serves())
             && self.members().nth(place).is_some_and(|member| member.has_outgrown(&copy))
             && cluster::read(&self.env.meta).is_ok_and(|info| info.is_settled());
         if !is_time {

@@ -220,6 +220,9 @@ pub enum Message<'a> {
         /// The time of the sequencer's clock, in ns since 1970. `None` until the version
         /// [`SEEDS`](crate::version::SEEDS) is active.
         time_ns: Option<u64>,
+        /// How much later the true time may be, in ns, because the clocks of the members differ. 0 without
+        /// such a doubt, without a time, and until the version [`TIMERS`](crate::version::TIMERS) is active.
+        doubt_ns: u64,
     },
     /// An append was not ordered.
     Refused {
@@ -451,6 +454,25 @@ pub fn agreement(a: (&[EpochStart], SeqNum), b: (&[EpochStart], SeqNum)) -> SeqN
     agreed
 }
 
+fn put_tail(out: &mut Writer<'_>, token: u64, seq: SeqNum, time_ns: Option<u64>, doubt_ns: u64) {
+    match (time_ns, doubt_ns) {
+        (None, _) => out.u8(4).u64(token).seq(seq),
+        (Some(time_ns), 0) => out.u8(TAIL_WITH_TIME).u64(token).seq(seq).u64(time_ns),
+        (Some(time_ns), _) => {
+            out.u8(TAIL_WITH_DOUBT).u64(token).seq(seq).u64(time_ns).u64(doubt_ns)
+        }
+    };
+}
+
+fn take_tail<'a>(kind: u8, reader: &mut Reader<'_>) -> Result<Message<'a>, DecodeError> {
+    let (token, seq) = (reader.u64()?, reader.seq()?);
+    let time_ns = (kind != 4).then(|| reader.u64()).transpose()?;
+    match (kind == TAIL_WITH_DOUBT).then(|| reader.u64()).transpose()? {
+        Some(0) => Err(reader.invalid_value(0)),
+        doubt_ns => Ok(Message::Tail { token, seq, time_ns, doubt_ns: doubt_ns.unwrap_or(0) }),
+    }
+}
+
 pub(crate) fn put_members(out: &mut Writer<'_>, members: &[NodeId]) {
     out.u32(u32::try_from(members.len()).unwrap_or(u32::MAX));
     for member in members {
@@ -543,6 +565,7 @@ const STATUS_WITH_STORE: u8 = 32;
 const UNFOLLOW: u8 = 44;
 const ASK_SOURCE: u8 = 45;
 const SOURCE: u8 = 46;
+const TAIL_WITH_DOUBT: u8 = 47;
 
 impl<'a> Message<'a> {
     /// Appends the encoding to `out`.
@@ -560,9 +583,8 @@ impl<'a> Message<'a> {
             Self::AskTail { token } => {
                 out.u8(3).u64(*token);
             }
-            Self::Tail { token, seq, time_ns: None } => drop(out.u8(4).u64(*token).seq(*seq)),
-            Self::Tail { token, seq, time_ns: Some(time_ns) } => {
-                out.u8(TAIL_WITH_TIME).u64(*token).seq(*seq).u64(*time_ns);
+            Self::Tail { token, seq, time_ns, doubt_ns } => {
+                put_tail(&mut out, *token, *seq, *time_ns, *doubt_ns);
             }
             Self::Refused { epoch, local, refusal } => {
                 refusal.encode(out.u8(5).epoch(*epoch).u64(local.0));
@@ -692,11 +714,7 @@ impl<'a> Message<'a> {
             },
             2 => Self::Follow { from: reader.seq()? },
             3 => Self::AskTail { token: reader.u64()? },
-            4 | TAIL_WITH_TIME => Self::Tail {
-                token: reader.u64()?,
-                seq: reader.seq()?,
-                time_ns: (kind == TAIL_WITH_TIME).then(|| reader.u64()).transpose()?,
-            },
+            4 | TAIL_WITH_TIME | TAIL_WITH_DOUBT => take_tail(kind, &mut reader)?,
             5 => Self::Refused {
                 epoch: reader.epoch()?,
                 local: LocalId(reader.u64()?),

@@ -25,6 +25,7 @@ pub mod child;
 mod image;
 pub mod line;
 mod request;
+mod timer;
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
@@ -32,6 +33,7 @@ use crate::payload::Object;
 use crate::{InstanceId, NodeId, SeqNum, Writer};
 pub use image::{Cancellation, Carried, Failures, Image, Rest};
 pub use request::{CONDITIONS_MAX, Request, Until, digest};
+pub use timer::Timer;
 
 /// The name of the table. No name of a user's table has a dot.
 pub const TABLE: &str = "halfmoon.wait";

@@ -103,8 +103,9 @@ fn samples() -> Vec<Message<'static>> {
         Message::Report { applied: SeqNum(3), least_horizon: SeqNum(1), answered: LocalId(9) },
         Message::Follow { from: SeqNum(3) },
         Message::AskTail { token: 8 },
-        Message::Tail { token: 8, seq: SeqNum(2), time_ns: None },
-        Message::Tail { token: 8, seq: SeqNum(2), time_ns: Some(9) },
+        Message::Tail { token: 8, seq: SeqNum(2), time_ns: None, doubt_ns: 0 },
+        Message::Tail { token: 8, seq: SeqNum(2), time_ns: Some(9), doubt_ns: 0 },
+        Message::Tail { token: 8, seq: SeqNum(2), time_ns: Some(9), doubt_ns: 3 },
         Message::Refused {
             epoch: Epoch(1),
             local: LocalId(1),

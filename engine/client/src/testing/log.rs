@@ -43,7 +43,9 @@ pub struct SharedLog {
     pub sequencer_versions: Option<Versions>,
     /// The time of the sequencers' clocks, in ns since 1970.
     pub clock_ns: u64,
-    /// Whether records have that time. Otherwise, they have the time 0.
+    /// How much later the true time may be, as sequencers tell it, in ns.
+    pub doubt_ns: u64,
+    /// Whether records have the time of those clocks. Otherwise, they have the time 0.
     pub has_timestamps: bool,
     /// Whether some node is too old for seeds, so that sequencers do not tell the time.
     pub has_old_node: bool,

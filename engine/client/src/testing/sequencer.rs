@@ -106,7 +106,8 @@ impl Sequencer {
     fn answer_tail(&mut self, lane: LaneId, token: u64) {
         let seq = SeqNum(self.log.borrow().records.len() as u64);
         let time_ns = (!self.log.borrow().has_old_node).then(|| self.log.borrow().clock_ns);
-        self.endpoint.send(lane, &[&Message::Tail { token, seq, time_ns }.to_bytes()]).unwrap();
+        let tail = Message::Tail { token, seq, time_ns, doubt_ns: self.log.borrow().doubt_ns };
+        self.endpoint.send(lane, &[&tail.to_bytes()]).unwrap();
     }
 
     /// Tells an engine whom to follow. Returns `false` if the engine has not asked for that.

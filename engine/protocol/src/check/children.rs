@@ -92,7 +92,7 @@ async fn run_parent(mock: &Mock) -> Result<(), Stopped> {
         let object = look(mock, object_of_child);
         let conditions = vec![(object.clone(), digest(Some(child::RUNNING)))];
         let (wait, journals) =
-            (Wait { conditions, deadline_ns: None }, || Some(suspension(vec![1])));
+            (Wait { conditions, deadline_ns: None, timer: None }, || Some(suspension(vec![1])));
         match attempt.wait(&wait, 0, || Ok(journals()), async |_| Ok(true)).await {
             Ok(_) => return finish(attempt, &[object.key]).await,
             Err(Stop::Asleep) => drop(mock.until(World::is_awake, root).await),

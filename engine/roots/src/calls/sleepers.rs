@@ -101,6 +101,7 @@ impl Sleepers {
             admission.lines.note_write(key, exists);
             if exists && let Some(due) = wait::Due::parse(key) {
                 admission.budgets.note_end_of_run(due.root, Some(due.queue.state));
+                base.ages.borrow_mut().note(record.seq(), base.now_ns());
             }
         }
         self.changed.notify();

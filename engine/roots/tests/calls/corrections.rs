@@ -1,4 +1,5 @@
-//! The time of the log is two hours ahead for a moment, and is then set back.
+//! The time of the log is two hours ahead for a moment, and is then set back. Or it is in doubt, and then
+//! put forward.
 
 use std::time::Duration;
 
@@ -6,6 +7,7 @@ use halfmoon::{Error, Function, Queue};
 use halfmoon_roots::command::{Ended, Invoke, Invoked, Wait};
 use halfmoon_wire::InstanceId;
 use halfmoon_wire::broken::assert_found;
+use halfmoon_wire::version::TIMERS;
 
 use super::launches::HOUR_NS;
 use super::providers::Provider;
@@ -17,7 +19,7 @@ const SECOND: Duration = Duration::from_secs(1);
 impl TestEngine {
     /// An engine with this function as `f`, in a cluster whose time is wrong.
     fn with_wrong_time(function: Function) -> Self {
-        let mut engine = Self::with_waits(app_with(function));
+        let mut engine = Self::with_version(app_with(function), TIMERS);
         engine.world.log.borrow_mut().has_timestamps = true;
         engine.pass(2 * HOUR_NS);
         engine
@@ -112,14 +114,98 @@ fn the_next_round_of_a_loop_does_not_wait_for_the_wrong_time() {
     assert_eq!(engine.end_of(id), Ended::Returned("".into()));
 }
 
+/// How long each sleep of [`Sleeper`] lasts.
+const SLEEP: Duration = Duration::from_secs(8);
+
+/// An engine at which a call sleeps three times.
+struct Sleeper {
+    engine: TestEngine,
+    /// Counts the sleeps that are over.
+    sleeps: Gate,
+    /// The time of the engine's clock before the call.
+    began_ns: u64,
+}
+
+impl Sleeper {
+    /// The first sleep begins while the time is in doubt by this much.
+    fn new(doubt_ns: u64) -> Self {
+        let sleeps = Gate::new_open();
+        let counted = sleeps.clone();
+        let function = Function::new("f", move |ctx, _| {
+            for number in 0..3 {
+                ctx.sleep(SLEEP)?;
+                if counted.arrived() == number {
+                    counted.pass();
+                }
+            }
+            Ok(Vec::new())
+        });
+        let mut engine = TestEngine::with_wrong_time(function.waits());
+        engine.world.log.borrow_mut().doubt_ns = doubt_ns;
+        engine.renew_lease();
+        let began_ns = engine.world.now_ns;
+        engine.accept("a");
+        engine.until("a sleep", |engine| engine.counted(|m| &m.suspensions_total) == 1);
+        engine.world.log.borrow_mut().doubt_ns = 0;
+        Self { engine, sleeps, began_ns }
+    }
+
+    /// Expects that this many sleeps end, and that they have taken their time.
+    fn expect_sleeps(mut self, count: u32) {
+        for number in 1..=count {
+            let is_over = |_: &TestEngine| self.sleeps.arrived() >= number as usize;
+            assert!(self.engine.has_within(14, is_over), "a sleep ends late");
+        }
+        let passed = Duration::from_nanos(self.engine.world.now_ns - self.began_ns);
+        assert!(passed >= count * SLEEP, "a sleep ends early");
+    }
+}
+
 #[test]
-fn a_sleep_keeps_its_deadline() {
-    let function = Function::new("f", |ctx, _| ctx.sleep(3600 * SECOND).map(|()| Vec::new()));
-    let mut engine = TestEngine::with_wrong_time(function.waits());
-    engine.accept("a");
-    engine.until("a sleep", |engine| engine.inner.unfinished() == 0);
-    engine.set_time_back();
-    assert!(!engine.has_within(8, |engine| engine.counted(|m| &m.wakes_total) > 0));
+fn a_sleep_keeps_its_length_and_so_do_the_next_ones() {
+    let mut sleeper = Sleeper::new(0);
+    sleeper.engine.set_time_back();
+    sleeper.expect_sleeps(3);
+}
+
+#[test]
+fn a_sleep_does_not_end_early_if_the_step_back_is_taken_back() {
+    let mut sleeper = Sleeper::new(0);
+    sleeper.engine.set_time_back();
+    sleeper.engine.until("the correction", |it| it.counted(|m| &m.suspensions_total) >= 2);
+    sleeper.engine.pass(2 * HOUR_NS);
+    sleeper.expect_sleeps(1);
+}
+
+#[test]
+fn an_engine_that_starts_after_the_correction_ends_a_sleep() {
+    let sleeper = Sleeper::new(0);
+    sleeper.engine.world.log.borrow_mut().clock_ns -= 2 * HOUR_NS;
+    Sleeper { engine: sleeper.engine.replaced_by(HEIR), ..sleeper }.expect_sleeps(1);
+}
+
+#[test]
+fn a_sleep_that_begins_in_doubt_keeps_its_length_whichever_clock_is_right() {
+    for step_ns in [HOUR_NS, 0] {
+        let mut sleeper = Sleeper::new(HOUR_NS);
+        sleeper.engine.pass(step_ns);
+        sleeper.expect_sleeps(1);
+    }
+}
+
+#[test]
+fn a_deadline_stays_unless_it_was_made_from_a_length() {
+    for is_length in [true, false] {
+        let function = Function::new("f", move |ctx, _| {
+            let deadline = ctx.after(2 * SECOND)? + if is_length { Duration::ZERO } else { SECOND };
+            ctx.wait(&[], deadline).map(|_| Vec::new())
+        });
+        let mut engine = TestEngine::with_wrong_time(function.waits());
+        engine.accept("a");
+        engine.until("a wait", |engine| engine.inner.unfinished() == 0);
+        engine.set_time_back();
+        assert_eq!(engine.has_within(8, |it| it.counted(|m| &m.wakes_total) > 0), is_length);
+    }
 }
 
 #[test]
@@ -141,6 +227,12 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         ("CorrectionIgnored", a_queue_with_a_rate_goes_on),
         ("ListedTimeTrusted", an_engine_that_starts_after_the_correction_finds_the_wrong_time),
+        ("SleepOutlastsCorrection", a_sleep_keeps_its_length_and_so_do_the_next_ones),
+        ("TimerOutlivesWait", a_sleep_keeps_its_length_and_so_do_the_next_ones),
+        (
+            "SleepIgnoresDoubt",
+            a_sleep_that_begins_in_doubt_keeps_its_length_whichever_clock_is_right,
+        ),
         ("PlanOfWrongTimeKept", a_schedule_goes_on),
         ("RoundWaitsForWrongTime", the_next_round_of_a_loop_does_not_wait_for_the_wrong_time),
     ]);

@@ -267,7 +267,7 @@ impl FakeEngine {
 
     /// Whether a cluster would leave the function in its worker for this wait, and so need no journal.
     fn is_short_sleep(&self, request: &[u8]) -> bool {
-        let Ok(Request { conditions, deadline_ns: Some(until_ns) }) = Request::decode(request)
+        let Ok(Request { conditions, deadline_ns: Some(until_ns), .. }) = Request::decode(request)
         else {
             return false;
         };
@@ -276,7 +276,7 @@ impl FakeEngine {
 
     /// The outcome that the wait of an instance has now, if it has one.
     fn outcome_of(&self, id: u128, request: &[u8]) -> Option<OwnedOutcome> {
-        let Request { conditions, deadline_ns } = Request::decode(request).ok()?;
+        let Request { conditions, deadline_ns, .. } = Request::decode(request).ok()?;
         let holds = |until: &Until<'_>| digest(self.object(until.table, until.key)) != until.seen;
         if self.is_to_be_told(id) {
             let ended = conditions.iter().find(|until| until.table == child::TABLE && holds(until));

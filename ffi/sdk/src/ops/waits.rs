@@ -15,6 +15,16 @@ use crate::AsyncCtx;
 use crate::link::ready;
 use crate::{Ctx, Error, Pending, Result, Value};
 
+/// Python keeps a time only this precisely, in ns.
+const PRECISION_NS: u64 = 1000;
+
+/// A deadline that a function has made from a length of time, in ns.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct After {
+    at_ns: u64,
+    length_ns: u64,
+}
+
 /// A condition of [`Ctx::wait`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Until<'a>(wait::Until<'a>);
@@ -56,7 +66,11 @@ pub(super) fn time_ns(time: SystemTime) -> u64 {
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
 }
 
-fn encode_request(conditions: &[Until<'_>], deadline: Option<SystemTime>) -> Result<Vec<u8>> {
+fn encode_request(
+    conditions: &[Until<'_>],
+    deadline: Option<SystemTime>,
+    after: Option<After>,
+) -> Result<Vec<u8>> {
     if conditions.len() > CONDITIONS_MAX {
         let text = format!(
             "a wait has {} conditions; at most {CONDITIONS_MAX} are allowed",
@@ -75,7 +89,10 @@ fn encode_request(conditions: &[Until<'_>], deadline: Option<SystemTime>) -> Res
     }
 
     let conditions = conditions.iter().map(|until| until.0).collect();
-    Ok(wait::Request { conditions, deadline_ns: deadline.map(time_ns) }.encode())
+    let deadline_ns = deadline.map(time_ns);
+    let is_meant = |it: &After| deadline_ns.is_some_and(|ns| ns.abs_diff(it.at_ns) < PRECISION_NS);
+    let length_ns = after.filter(is_meant).map(|after| after.length_ns);
+    Ok(wait::Request { conditions, deadline_ns, length_ns }.encode())
 }
 
 impl Ops {
@@ -84,6 +101,7 @@ impl Ops {
         self.fence().await?;
         let duration_ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let at_ns = self.now_ns().await?.saturating_add(duration_ns);
+        self.last_after = Some(After { at_ns, length_ns: duration_ns });
         Ok(SystemTime::UNIX_EPOCH + Duration::from_nanos(at_ns))
     }
 
@@ -105,8 +123,9 @@ impl Ops {
         deadline: Option<SystemTime>,
     ) -> Result<Option<Changed>> {
         self.check_engine_knows("functions that wait")?;
-        let request =
-            encode_request(conditions, deadline).map_err(|error| self.link.refusals.note(error))?;
+        let after = self.last_after.filter(|_| self.link.knows_lengths());
+        let request = encode_request(conditions, deadline, after)
+            .map_err(|error| self.link.refusals.note(error))?;
         loop {
             let Some(index) = self.ask_wait(&request).await? else { return Ok(None) };
             let Some(Until(until)) = conditions.get(index) else {

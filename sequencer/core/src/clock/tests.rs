@@ -60,13 +60,21 @@ impl Cluster {
         Some(self.clock.time_ns(self.mono_ns)?.cast_signed() - self.true_ns().cast_signed())
     }
 
-    /// Opens the epoch a day after the last record, if it may. Returns the error of its time.
-    fn open(&mut self) -> Option<i64> {
-        let now = self.now();
-        self.clock
-            .may_open(now, false)
-            .then(|| self.clock.open(now, false, BEGIN_NS - DAY as u64))?;
+    /// Opens the epoch if it may, a day after the last record unless the log is empty. Returns the error of
+    /// its time.
+    fn open(&mut self, is_log_empty: bool) -> Option<i64> {
+        let (now, last_ns) = (self.now(), if is_log_empty { 0 } else { BEGIN_NS - DAY as u64 });
+        self.clock.may_open(now, is_log_empty).then(|| self.clock.open(now, last_ns))?;
         self.error_ns()
+    }
+
+    /// The same, after as long as any opening waits for these members.
+    fn open_with(&mut self, members: &[usize], is_log_empty: bool) -> Option<i64> {
+        (0..2).find_map(|_| {
+            self.mono_ns += OPENING_WAIT_NS;
+            self.read(members, 0, 0);
+            self.open(is_log_empty)
+        })
     }
 }
 
@@ -137,22 +145,138 @@ fn the_log_stays_within_a_second_of_the_true_time_while_most_members_have_it() {
     });
 }
 
-#[test]
-fn a_sequencer_with_a_wrong_clock_takes_the_time_of_the_members() {
-    let mut cluster = Cluster::new(&[2 * DAY, 0, 0], 2 * DAY);
-    assert_eq!((cluster.read(&[0, 1], 0, 0), cluster.open()), (Agreement::Missing, None));
-    assert_eq!((cluster.read(&[2], 0, 0), cluster.open()), (Agreement::Found, Some(0)));
+/// What happens to a cluster whose right clocks differ by seconds.
+#[derive(Clone, Debug)]
+enum Event {
+    /// The member with the wrong clock, or the sequencer, gets this error.
+    SetWrong(i64),
+    SetOwn(i64),
+    /// All machines are suspended for this long. The wrong clock may stand still meanwhile.
+    Suspend(i64, bool),
+    /// All nodes are off for this long. The wrong clock may stand still meanwhile.
+    Restart(i64, bool),
+    Takeover,
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    const MINUTE: i64 = 60 * SECOND as i64;
+    let error = || prop_oneof![Just(0), -2 * MINUTE..2 * MINUTE, -9 * DAY..9 * DAY];
+    let pause = || (prop_oneof![0..2 * MINUTE, 0..9 * DAY], any::<bool>());
+    prop_oneof![
+        error().prop_map(Event::SetWrong),
+        error().prop_map(Event::SetOwn),
+        pause().prop_map(|(ns, stands_still)| Event::Suspend(ns, stands_still)),
+        pause().prop_map(|(ns, stands_still)| Event::Restart(ns, stands_still)),
+        Just(Event::Takeover),
+    ]
+}
+
+/// Runs the events, from the founding of the cluster on. Member 0 has the wrong clock, and the others have
+/// these errors. After each event, all members answer but the one whose index is beside it.
+fn check_events(right_ns: &[i64], events: &[(Event, usize)]) {
+    let mut cluster = Cluster::new(&[&[0], right_ns].concat(), 0);
+    let nodes: Vec<_> = cluster.clock.members.iter().map(|member| member.node).collect();
+    // The timestamp of the last record, and the time that the members have kept.
+    let (mut last_ns, mut kept_ns) = (0, None);
+
+    for (event, down) in events {
+        match *event {
+            Event::SetWrong(error_ns) => cluster.errors_ns[0] = cluster.errors_ns[1] + error_ns,
+            Event::SetOwn(error_ns) => cluster.own_error_ns = cluster.errors_ns[1] + error_ns,
+            Event::Suspend(ns, stands_still) | Event::Restart(ns, stands_still) => {
+                cluster.errors_ns.iter_mut().skip(stands_still.into()).for_each(|it| *it += ns);
+                cluster.own_error_ns += ns;
+            }
+            Event::Takeover => {}
+        }
+        if let Event::Restart(..) | Event::Takeover = event {
+            cluster.clock = LogClock::new(&nodes);
+            kept_ns = kept_ns.filter(|_| matches!(event, Event::Takeover));
+        }
+
+        let up = Vec::from_iter((0..nodes.len()).filter(|index| index != down));
+        let before_ns = cluster.error_ns();
+        for _ in 0..2 {
+            cluster.mono_ns += OPENING_WAIT_NS;
+            cluster.read(&up, 0, 0);
+            let now = cluster.now();
+            cluster.clock.members.iter_mut().for_each(|member| member.kept = kept_ns);
+            if cluster.clock.may_open(now, last_ns == 0) {
+                last_ns = cluster.clock.open(now, last_ns);
+            }
+        }
+        judge(&cluster, *down, before_ns);
+        let mono_ns = cluster.mono_ns;
+        kept_ns = cluster.clock.time_ns(mono_ns).map(|wall_ns| Now { mono_ns, wall_ns });
+    }
+}
+
+/// Judges the time of a cluster in which member 0 may have a wrong clock, and the member `down` is down.
+/// `before_ns` is the error of the time that ran before.
+fn judge(cluster: &Cluster, down: usize, before_ns: Option<i64>) {
+    const TOLERANCE: i64 = CLOCK_TOLERANCE_NS as i64;
+    let (wrong_ns, right_ns) = (cluster.errors_ns[0], &cluster.errors_ns[1..]);
+    let (first_ns, last_ns) = (*right_ns.iter().min().unwrap(), *right_ns.iter().max().unwrap());
+    let is_right = |ns: i64| (first_ns - TOLERANCE..=last_ns + TOLERANCE).contains(&ns);
+    let right_ones = (1..=right_ns.len()).filter(|index| *index != down).count();
+    let are_enough_right = right_ones >= cluster.clock.quorum();
+
+    let Some(error_ns) = cluster.error_ns() else {
+        assert!(!are_enough_right, "the epoch waits in vain");
+        let named = cluster.clock.disagreement(cluster.now()).unwrap();
+        assert!([named.earliest, named.latest].contains(&Some(NodeId(0))));
+        return assert_eq!(named.missing, Some(NodeId(down as u32)));
+    };
+    assert!(is_right(error_ns) || !are_enough_right, "the time is not between the right clocks");
+    assert!(error_ns <= last_ns + TOLERANCE, "the time is ahead");
+    assert!(is_right(error_ns) || !before_ns.is_some_and(is_right), "one clock has decided");
+
+    let all_ns = cluster.errors_ns.iter().chain([&cluster.own_error_ns]);
+    assert!(all_ns.min().unwrap() - error_ns <= TOLERANCE, "the time is behind all clocks");
+    let latest_ns = error_ns + cluster.clock.doubt_ns().cast_signed() + CLOCK_WRONG_NS as i64;
+    assert!(latest_ns >= first_ns, "the time is behind, and is not in doubt");
+
+    let is_far = wrong_ns.abs_diff(first_ns) > 2 * AGREE_WITHIN_NS;
+    if before_ns.is_some_and(is_right) && is_far && right_ns.len() == 2 && are_enough_right {
+        let has_stayed = before_ns == Some(error_ns) || error_ns == cluster.own_error_ns;
+        assert!(has_stayed, "a clock that is far off has moved the time");
+    }
 }
 
 #[test]
-fn without_agreement_the_time_runs_on_by_the_monotonic_clock() {
-    for errors_ns in [&[0, DAY, 2 * DAY][..], &[DAY]] {
+fn one_wrong_clock_never_decides_although_the_others_differ_and_a_member_is_down() {
+    let config = ProptestConfig { failure_persistence: None, cases: 2000, ..Default::default() };
+    let error = prop_oneof![Just(0), 0..SECOND as i64, 0..30 * SECOND as i64];
+    let events = prop::collection::vec((event(), 0..8_usize), 0..12);
+    proptest!(config, |(right_ns in prop::collection::vec(error, 2..=4), events in events)| {
+        check_events(&right_ns, &events);
+    });
+}
+
+#[test]
+fn a_sequencer_with_a_wrong_clock_takes_the_time_of_the_members() {
+    let mut cluster = Cluster::new(&[2 * DAY, 0, 0], 2 * DAY);
+    assert_eq!((cluster.read(&[0, 1], 0, 0), cluster.open(false)), (Agreement::Missing, None));
+    assert_eq!((cluster.read(&[2], 0, 0), cluster.open(false)), (Agreement::Found, Some(0)));
+}
+
+#[test]
+fn without_agreement_the_time_runs_on_by_the_monotonic_clock_and_is_in_doubt() {
+    for errors_ns in [&[0, DAY, 2 * DAY][..], &[2 * DAY]] {
         let mut cluster = Cluster::new(&vec![0; errors_ns.len()], 0);
         cluster.read_all();
         cluster.errors_ns = errors_ns.to_vec();
         cluster.mono_ns += 3600 * SECOND;
         assert_eq!((cluster.read_all(), cluster.error_ns()), (Agreement::Missing, Some(0)));
+        assert_eq!(cluster.clock.doubt_ns(), 2 * DAY as u64);
     }
+}
+
+#[test]
+fn a_clock_that_is_far_off_is_no_reason_for_doubt_if_the_others_agree() {
+    let mut cluster = Cluster::new(&[2 * DAY, 0, 0], 2 * DAY);
+    cluster.read(&[0, 1, 2], 200 * MS, 200 * MS);
+    assert_eq!(cluster.clock.doubt_ns(), 0);
 }
 
 #[test]
@@ -167,67 +291,70 @@ fn clocks_that_are_wrong_one_after_the_other_make_no_quorum() {
 
 #[test]
 fn without_agreement_an_epoch_goes_on_from_the_time_that_the_members_have_kept() {
-    let mut cluster = Cluster { have_kept_time: true, ..Cluster::new(&[DAY, 2 * DAY, 0], DAY) };
-    assert_eq!((cluster.read(&[0], 0, 0), cluster.open()), (Agreement::Unknown, None));
-    assert_eq!((cluster.read(&[1], 0, 0), cluster.open()), (Agreement::Missing, Some(0)));
+    let mut cluster = Cluster { have_kept_time: true, ..Cluster::new(&[0, 2 * DAY, 0], DAY) };
+    assert_eq!((cluster.read(&[0], 0, 0), cluster.open(false)), (Agreement::Unknown, None));
+    assert_eq!((cluster.read(&[1], 0, 0), cluster.open(false)), (Agreement::Missing, Some(0)));
 }
 
 #[test]
-fn after_a_restart_without_agreement_the_earliest_clock_counts_or_else_the_last_record() {
-    for (other_ns, expected_ns) in [(DAY, 0), (-900 * DAY, -DAY - OPENING_WAIT_NS as i64)] {
-        let mut cluster = Cluster::new(&[other_ns, 0, 0], other_ns);
-        cluster.read(&[0, 1], 0, 0);
-        assert_eq!(cluster.open(), None);
-        cluster.mono_ns += OPENING_WAIT_NS;
-        assert_eq!(cluster.open(), Some(expected_ns));
+fn after_a_restart_an_epoch_waits_as_long_as_one_wrong_clock_explains_the_difference() {
+    for (errors_ns, up) in [(&[-DAY, 0, 0][..], &[0, 1][..]), (&[DAY, 0], &[0, 1]), (&[-DAY], &[0])]
+    {
+        let mut cluster = Cluster::new(errors_ns, 0);
+        assert_eq!(cluster.open_with(up, false), None);
+        assert_eq!(cluster.clock.disagreement(cluster.now()).unwrap().apart_ns, DAY as u64);
+        cluster.errors_ns[0] = 0;
+        assert_eq!(cluster.open_with(up, false), Some(0));
     }
 }
 
 #[test]
-fn a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member() {
-    for is_member_late in [true, false] {
-        let mut cluster = Cluster::new(&[-2 * DAY, 0, 0], 0);
-        cluster.read(&[0, 1], 0, 0);
-        for passed_ns in [0, FIRST_OPENING_WAIT_NS - 1] {
-            cluster.mono_ns += passed_ns;
-            assert!(!cluster.clock.may_open(cluster.now(), true));
-        }
-
-        cluster.mono_ns += 1;
-        if is_member_late {
-            cluster.read_all();
-            assert_eq!(cluster.error_ns(), Some(0));
-        }
-        assert!(cluster.clock.may_open(cluster.now(), true));
-    }
+fn if_all_clocks_differ_an_epoch_takes_the_first_one_after_the_last_record_but_a_new_cluster_waits()
+{
+    let cluster = || Cluster::new(&[-900 * DAY, 0, DAY], DAY);
+    assert_eq!(cluster().open_with(&[0, 1, 2], false), Some(0));
+    assert_eq!(cluster().open_with(&[0, 1, 2], true), None);
 }
 
 #[test]
-fn a_late_member_shortens_no_key_of_a_new_cluster() {
-    for error_ns in [-2 * DAY, 2 * DAY] {
-        let mut cluster = Cluster::new(&[error_ns, 0, 0], error_ns);
-        assert_eq!(cluster.read(&[0, 1], 0, 0), Agreement::Missing);
-        let begun_ns = cluster.clock.open(cluster.now(), true, 0);
-        assert_eq!(cluster.read_all(), Agreement::Found);
-        assert!(cluster.clock.time_ns(cluster.mono_ns) <= Some(begun_ns));
-    }
+fn an_epoch_waits_a_while_for_the_member_that_can_settle_a_small_difference() {
+    let mut cluster = Cluster::new(&[-20 * SECOND as i64, 0, 0], 0);
+    cluster.read(&[0, 1], 0, 0);
+    assert_eq!(cluster.open(true), None);
+    assert_eq!(cluster.open_with(&[0, 1], true), Some(-20 * SECOND as i64));
+    assert_eq!(cluster.clock.doubt_ns(), 20 * SECOND);
 }
 
 #[test]
 fn each_planted_bug_is_found() {
     let model = the_log_stays_within_a_second_of_the_true_time_while_most_members_have_it;
+    let rough = one_wrong_clock_never_decides_although_the_others_differ_and_a_member_is_down;
     let kept = without_agreement_an_epoch_goes_on_from_the_time_that_the_members_have_kept;
     broken::assert_found(&[
         ("OneClockIsEnough", model),
         ("SlowReadingCounts", model),
         ("OldReadingCounts", clocks_that_are_wrong_one_after_the_other_make_no_quorum),
-        ("MedianWithoutAgreement", without_agreement_the_time_runs_on_by_the_monotonic_clock),
+        (
+            "MedianWithoutAgreement",
+            without_agreement_the_time_runs_on_by_the_monotonic_clock_and_is_in_doubt,
+        ),
         ("KeptTimeIgnored", kept),
         ("OpensByOwnClock", kept),
+        ("RoughAgreementIgnored", rough),
+        ("FarClockHasSay", rough),
+        ("StaysBehindAllClocks", rough),
+        ("DoubtUnnoticed", rough),
+        (
+            "OpensWithoutAgreement",
+            after_a_restart_an_epoch_waits_as_long_as_one_wrong_clock_explains_the_difference,
+        ),
         (
             "NewClusterGuessesTime",
-            a_new_cluster_whose_clocks_disagree_waits_a_while_for_its_other_member,
+            if_all_clocks_differ_an_epoch_takes_the_first_one_after_the_last_record_but_a_new_cluster_waits,
         ),
-        ("NewClusterBeginsEarly", a_late_member_shortens_no_key_of_a_new_cluster),
+        (
+            "LateMemberNotAwaited",
+            an_epoch_waits_a_while_for_the_member_that_can_settle_a_small_difference,
+        ),
     ]);
 }

@@ -2,7 +2,7 @@
 //! from them, and [`halfmoon_order::comparison`] names those that differ.
 
 use halfmoon_order::clock::{LogClock, Now, Reading};
-use halfmoon_order::comparison::{Comparison, NodeReport};
+use halfmoon_order::comparison::{Comparison, NodeReport, describe_wait};
 use halfmoon_order::retention::KeepSettings;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::health::{Health, Probe, ProbeAnswer, Setting};
@@ -40,6 +40,17 @@ impl Clocks {
     pub(super) const fn has_answers(&self) -> bool {
         !self.answers.is_empty()
     }
+
+    /// Keeps these problems for the status, and logs those that are new.
+    fn note_problems(&mut self, problems: Vec<String>) {
+        for problem in problems.iter().filter(|problem| !self.problems.contains(problem)) {
+            tracing::warn!("{problem}");
+        }
+        if problems.is_empty() && !self.problems.is_empty() {
+            tracing::info!("the clocks and the settings of all nodes agree again");
+        }
+        self.problems = problems;
+    }
 }
 
 impl Core {
@@ -50,6 +61,7 @@ impl Core {
         }
         let Stage::Open(open) = &mut self.stage else { return };
         open.time_ns = self.clocks.log.time_ns(now.mono_ns).unwrap_or(open.time_ns);
+        open.doubt = open.doubt.then(self.clocks.log.doubt_ns() > 0);
 
         // If this clock has stepped, all machines may have slept. The log must not lag for long then.
         if self.clocks.own.run_on_to(now.mono_ns).abs_diff(now.wall_ns) > CLOCK_TOLERANCE_NS {
@@ -148,7 +160,10 @@ impl Core {
     pub(super) fn compare_nodes(&mut self, now: Now) {
         let clocks = &mut self.clocks;
         let agreement = clocks.log.adjust(now);
-        let Some(wall_ns) = clocks.log.time_ns(now.mono_ns) else { return };
+        let Some(wall_ns) = clocks.log.time_ns(now.mono_ns) else {
+            let problems = clocks.log.disagreement(now).iter().map(describe_wait).collect();
+            return clocks.note_problems(problems);
+        };
         let own = NodeReport {
             role: WireRole::Sequencer,
             node: self.options.node,
@@ -160,13 +175,7 @@ impl Core {
         clocks.reports = reports.chain([own]).collect();
 
         let problems = clocks.comparison.compare(&clocks.reports, agreement);
-        for problem in problems.iter().filter(|problem| !clocks.problems.contains(problem)) {
-            tracing::warn!("{problem}");
-        }
-        if problems.is_empty() && !clocks.problems.is_empty() {
-            tracing::info!("the clocks and the settings of all nodes agree again");
-        }
-        clocks.problems = problems;
+        clocks.note_problems(problems);
         self.probe_all(now, WireRole::Sequencer);
     }
 }

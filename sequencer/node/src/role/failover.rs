@@ -96,7 +96,7 @@ impl Core {
             return;
         }
 
-        if let Some(recovered) = recovery.open(|last_ns| clock.open(now, is_log_empty, last_ns)) {
+        if let Some(recovered) = recovery.open(|last_ns| clock.open(now, last_ns)) {
             (self.pending_read, self.opens_at_ns) = (None, None);
             self.open(now, recovered);
         }

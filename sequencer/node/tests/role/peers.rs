@@ -404,6 +404,15 @@ impl Client {
         times.last().flatten()
     }
 
+    /// The doubt that came with that answer.
+    pub fn told_doubt_ns(&self) -> Option<u64> {
+        let doubts = self.messages().filter_map(|message| match message {
+            Message::Tail { doubt_ns, .. } => Some(doubt_ns),
+            _ => None,
+        });
+        doubts.last()
+    }
+
     /// The answers to requests for the tail, each with the token of its request.
     pub fn tails(&self) -> Vec<(u64, SeqNum)> {
         self.messages()

@@ -383,7 +383,7 @@ fn a_peer_that_breaks_the_rules_is_disconnected_and_harms_no_other() {
         b"",
         b"\xffnoise",
         &Message::Seal { epoch: Epoch(9) }.to_bytes(),
-        &Message::Tail { token: 1, seq: SeqNum(1), time_ns: None }.to_bytes(),
+        &Message::Tail { token: 1, seq: SeqNum(1), time_ns: None, doubt_ns: 0 }.to_bytes(),
     ];
     for bad_message in bad_messages {
         let mut engine = Peer::dial(WireRole::Engine, 10, &mut node);

@@ -1,7 +1,7 @@
 //! The *image* of a suspended root: all that is needed to go on with it once its records are trimmed.
 
 use super::line::Ticket;
-use super::{CONDITIONS_MAX, Due, Queue, State};
+use super::{CONDITIONS_MAX, Due, Queue, State, Timer};
 use crate::limits::{PIECES_MAX, VALUE_MAX_BYTES};
 use crate::payload::{Init, Launch, Object, put_object, take_object};
 use crate::{DecodeError, NodeId, Reader, RunId, SeqNum, Writer};
@@ -87,6 +87,8 @@ pub struct Carried {
     pub cancellation: Cancellation,
     /// The attempts that had failed when the root was last suspended.
     pub failures: Failures,
+    /// The timer of the wait at which the root was last suspended, until that wait has an outcome.
+    pub timer: Option<Timer>,
 }
 
 /// How far a request to cancel a root at a wait has come.
@@ -254,13 +256,17 @@ impl Carried {
         out.u32(*attempts).u32(*count).u64(*first_ns).text(error);
 
         // Without this part, earlier releases can read the encoding.
-        if !self.pieces.is_empty() || !self.trail.is_empty() || undo_ns.is_some() {
+        let has_times = undo_ns.is_some() || self.timer.is_some();
+        if !self.pieces.is_empty() || !self.trail.is_empty() || has_times {
             out.bytes(&self.trail).u32(self::count(&self.pieces));
             for digest in &self.pieces {
                 out.u128(*digest);
             }
             if let Some(undo_ns) = undo_ns {
                 out.u64(*undo_ns);
+            }
+            if let Some(timer) = self.timer {
+                timer.encode(out);
             }
         }
     }
@@ -289,10 +295,14 @@ impl Carried {
             carried.trail = reader.bytes(VALUE_MAX_BYTES)?.to_vec();
             let digests = (0..reader.count(PIECES_MAX)?).map(|_| reader.u128());
             carried.pieces = digests.collect::<Result<_, _>>()?;
-            if !reader.rest().is_empty() {
-                carried.failures.undo_ns = Some(reader.u64()?);
-            } else if carried.pieces.is_empty() && carried.trail.is_empty() {
+            if reader.rest().is_empty() && carried.pieces.is_empty() && carried.trail.is_empty() {
                 return Err(reader.invalid_value(0));
+            }
+            if ![0, Timer::BYTES].contains(&reader.rest().len()) {
+                carried.failures.undo_ns = Some(reader.u64()?);
+            }
+            if !reader.rest().is_empty() {
+                carried.timer = Some(Timer::decode(reader)?);
             }
         }
         Ok(carried)

@@ -15,6 +15,8 @@ pub struct Request<'a> {
     pub conditions: Vec<Until<'a>>,
     /// The deadline by the sequencer's clock, in ns since 1970.
     pub deadline_ns: Option<u64>,
+    /// The length of time from which the function has made that deadline, in ns. `None`: it means a time.
+    pub length_ns: Option<u64>,
 }
 
 /// The condition that an object has another value than the function has seen.
@@ -48,6 +50,10 @@ impl<'a> Request<'a> {
         out.option(self.deadline_ns, |out, deadline_ns| {
             out.u64(deadline_ns);
         });
+        // Without this part, earlier engines can read the encoding.
+        if let Some(length_ns) = self.length_ns {
+            out.u64(length_ns);
+        }
         bytes
     }
 
@@ -61,7 +67,8 @@ impl<'a> Request<'a> {
         }
 
         let deadline_ns = reader.option(Reader::u64)?;
+        let length_ns = (!reader.rest().is_empty()).then(|| reader.u64()).transpose()?;
         reader.finish()?;
-        Ok(Self { conditions, deadline_ns })
+        Ok(Self { conditions, deadline_ns, length_ns })
     }
 }

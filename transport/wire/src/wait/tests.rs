@@ -58,6 +58,16 @@ fn an_image_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
 }
 
 #[test]
+fn a_timer_is_parsed_unchanged_with_and_without_a_time_for_undo_calls() {
+    for undo_ns in [None, Some(4)] {
+        let mut image = image_of(Rest::Waiting { objects: Vec::new(), deadline_ns: Some(11) });
+        image.carried.failures.undo_ns = undo_ns;
+        image.carried.timer = Some(Timer { named_ns: 1, until_ns: 2, left_ns: 3 });
+        assert_eq!(Image::decode(&image.encode()), Ok(image));
+    }
+}
+
+#[test]
 fn an_image_names_each_of_its_objects_once() {
     let objects = vec![watched(b"k"), watched(b"other"), watched(b"k")];
     let image = image_of(Rest::Waiting { objects, deadline_ns: None });
@@ -97,10 +107,12 @@ fn the_keys_of_a_line_sort_like_its_members_and_are_parsed_unchanged() {
 #[test]
 fn a_request_is_parsed_unchanged_and_an_empty_value_differs_from_none() {
     let until = Until { table: "t", key: b"k", seen: digest(Some(b"")) };
-    let request = Request { conditions: vec![until], deadline_ns: Some(1) };
-    assert_eq!(Request::decode(&request.encode()), Ok(request));
+    for length_ns in [None, Some(2)] {
+        let request = Request { conditions: vec![until], deadline_ns: Some(1), length_ns };
+        assert_eq!(Request::decode(&request.encode()), Ok(request));
+    }
     assert_ne!(until.seen, digest(None));
 
-    let too_many = Request { conditions: vec![until; CONDITIONS_MAX + 1], deadline_ns: None };
+    let too_many = Request { conditions: vec![until; CONDITIONS_MAX + 1], ..Request::default() };
     assert!(Request::decode(&too_many.encode()).is_err());
 }

@@ -102,7 +102,8 @@ impl<D: Directory> Session<D> {
                 submissions.refused(epoch, local, refusal, now_ns);
                 Ok(())
             }
-            Message::Tail { token, seq, time_ns } => {
+            Message::Tail { token, seq, time_ns, doubt_ns } => {
+                self.core.doubt_ns.set(doubt_ns);
                 if let Some(time_ns) = time_ns {
                     self.core.told_time_ns.set(Some((time_ns, self.core.executor.now_ns())));
                 }

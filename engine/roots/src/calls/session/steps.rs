@@ -231,7 +231,7 @@ impl Steps {
     }
 
     /// Notes what the function waits for.
-    pub(super) fn note_wait(&self, Wait { conditions, deadline_ns }: &Wait) {
+    pub(super) fn note_wait(&self, Wait { conditions, deadline_ns, .. }: &Wait) {
         let mut detail = Detail::default();
         let deadline = deadline_ns.and_then(|ns| {
             jiff::Timestamp::from_second((ns / 1_000_000_000).try_into().ok()?).ok()

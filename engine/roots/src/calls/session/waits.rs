@@ -10,13 +10,15 @@ use halfmoon_protocol::wait::Wait;
 use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::broken;
 use halfmoon_wire::limits::{KEY_MAX_BYTES, SHORT_SLEEP_NS};
-use halfmoon_wire::version::REPAIRS;
-use halfmoon_wire::wait::{Failures, Request, Until, child};
+use halfmoon_wire::version::{REPAIRS, TIMERS};
+use halfmoon_wire::wait::{Failures, Request, Timer, Until, child};
 
 use super::callees::cut_text;
 use super::watch::Doing;
 use super::{AttemptLost, Session, Unanswered};
+use crate::base::Base;
 use crate::base::journal::JOURNALS_MAX_BYTES;
+use crate::base::ops::Halt;
 use crate::calls::sleepers;
 
 const DOES_NOT_WAIT: &str = "this function is not declared to wait (Function::waits, hm_app_waits)";
@@ -24,7 +26,7 @@ const DOES_NOT_WAIT: &str = "this function is not declared to wait (Function::wa
 impl Session {
     /// Answers a wait with its outcome, unless the root is suspended.
     pub(super) async fn wait(&mut self, id: u64, request: &Value) -> Result<(), Unanswered> {
-        let Some(wait) = self.parse_wait(id, request)? else { return Ok(()) };
+        let Some(mut wait) = self.parse_wait(id, request)? else { return Ok(()) };
         self.check_is_root()?;
         self.attempt.check_may_wait().map_err(Stop::Refused)?;
         self.worker.steps.note_wait(&wait);
@@ -39,6 +41,9 @@ impl Session {
 
         // No put of an earlier attempt may be left to this engine.
         self.attempt.ops().complete_puts().await.map_err(Stop::Ops)?;
+        if let Some(timer) = wait.timer.as_mut().filter(|_| self.calls.base.log.doubt_ns() > 0) {
+            Box::pin(allow_for_doubt(&self.calls.base, timer)).await?;
+        }
         let now_ns = self.sequencer_time_ns()?;
         let rest = sleepers::suspension(&self.calls.base, &self.attempt, Failures::default());
         let suspension = || {
@@ -146,7 +151,12 @@ impl Session {
                 None => return self.refuse_undeclared(id, table).map(|()| None),
             }
         }
-        Ok(Some(Wait { conditions, deadline_ns: request.deadline_ns }))
+        let Request { deadline_ns, length_ns, .. } = request;
+        let has_timers = self.calls.base.log.lane_version() >= TIMERS;
+        let timer = deadline_ns.zip(length_ns).filter(|_| has_timers);
+        let timer =
+            timer.map(|(named_ns, left_ns)| Timer { named_ns, until_ns: named_ns, left_ns });
+        Ok(Some(Wait { conditions, deadline_ns, timer }))
     }
 
     fn reply_waited(&self, id: u64, waited: Waited) -> Result<(), WorkerLost> {
@@ -165,4 +175,14 @@ impl Session {
             }
         }
     }
+}
+
+/// Lets a wait that begins while the time is in doubt outlast a step to the latest time that may be right.
+async fn allow_for_doubt(base: &Base, timer: &mut Timer) -> Result<(), Halt> {
+    let left_ns = timer.named_ns.saturating_sub(base.fresh_time_ns().await?);
+    if left_ns > 0 && !broken!(SleepIgnoresDoubt) {
+        timer.until_ns = timer.named_ns.saturating_add(base.log.doubt_ns());
+        timer.left_ns = timer.left_ns.min(left_ns);
+    }
+    Ok(())
 }

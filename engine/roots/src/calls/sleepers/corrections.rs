@@ -3,15 +3,17 @@
 //! An engine looks at the keys of its pages once after such a correction. It also looks at each key that it
 //! lists and that is far ahead, because the correction may have come before its start.
 //!
-//! Only the times that engines have chosen are corrected. A deadline and the time of a delayed start come
-//! from a function or a client, who may have meant them.
+//! The times that engines have chosen are corrected, and so are those of waits that have a timer. Any other
+//! deadline and the time of a delayed start come from a function or a client, who may have meant them.
 
 use std::rc::Rc;
 
 use halfmoon_protocol::queue;
+use halfmoon_protocol::suspend::Asleep;
+use halfmoon_wire::broken;
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::wait::line::LineMark;
-use halfmoon_wire::wait::{Due, Image, Rest};
+use halfmoon_wire::wait::{Due, Rest, Timer};
 
 use super::deferral::MOVE_WITHIN_NS;
 use super::pages::FAR_AHEAD_NS;
@@ -38,16 +40,28 @@ pub(super) async fn pause_ns(base: &Rc<Base>, key: &[u8]) -> Result<Option<u64>,
     let Some(due) = Due::parse(key) else { return Ok(Some(0)) };
     let asleep = look.find(due.root).await?;
     drop(look);
-    match asleep.filter(|asleep| pause_of(&asleep.image, now_ns).is_some()) {
+    match asleep.filter(|asleep| pause_of(base, asleep, now_ns).is_some()) {
         // This engine may not have heard yet that the time was put forward.
-        Some(asleep) => Ok(pause_of(&asleep.image, base.fresh_time_ns().await?)),
+        Some(asleep) => Ok(pause_of(base, &asleep, base.fresh_time_ns().await?)),
         None => Ok(None),
     }
 }
 
-/// The same for a root with this image, if the log has the time `now_ns`.
-fn pause_of(image: &Image, now_ns: u64) -> Option<u64> {
+/// The timer of a root, without the time that the root has slept since it was suspended.
+pub(super) fn timer_now(base: &Base, asleep: &Asleep) -> Option<Timer> {
+    let slept_ns = base.ages.borrow().of(asleep.since, base.now_ns());
+    asleep.image.carried.timer.map(|timer| timer.after(slept_ns))
+}
+
+/// How long a root still has to wait if its time is wrong, and the log has the time `now_ns`.
+fn pause_of(base: &Base, asleep: &Asleep, now_ns: u64) -> Option<u64> {
+    let image = &asleep.image;
     match image.rest {
+        // The root is woken at once, and is suspended with the right time.
+        Rest::Waiting { deadline_ns, .. } => {
+            let timer = timer_now(base, asleep).filter(|_| !broken!(SleepOutlastsCorrection))?;
+            (deadline_ns?.saturating_sub(timer.runs_out_ns(now_ns)?) > CLOCK_WRONG_NS).then_some(0)
+        }
         Rest::Retrying { at_ns } => {
             // A root that has once seen a wrong time keeps it. Its later pauses end long before that time.
             let seen_ns = Some(image.now_ns).filter(|ns| *ns <= at_ns.saturating_add(FAR_AHEAD_NS));
@@ -57,10 +71,6 @@ fn pause_of(image: &Image, now_ns: u64) -> Option<u64> {
         // If such a root waits for a rate, it asks again.
         Rest::Queued { since_ns } => (since_ns > now_ns + 2 * MOVE_WITHIN_NS).then_some(0),
         Rest::Delayed { .. } => (image.init.lineage.round > 0).then_some(0),
-        Rest::Waiting { .. }
-        | Rest::Parked
-        | Rest::SetAside
-        | Rest::Failed
-        | Rest::InLine { .. } => None,
+        Rest::Parked | Rest::SetAside | Rest::Failed | Rest::InLine { .. } => None,
     }
 }

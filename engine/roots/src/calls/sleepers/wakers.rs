@@ -47,6 +47,7 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
     while !calls.base.is_caught_up() {
         executor.sleep(SOON_NS).await;
     }
+    calls.base.ages.borrow_mut().note(calls.base.log.applied(), executor.now_ns());
     executor.spawn_reserved(survey(Rc::clone(&calls))).map(drop).ok();
 
     let (mut names, mut tidy_ns, mut corrected_ns) = (Names::new(), 0, None);
@@ -349,6 +350,7 @@ impl Look {
             take_deployed_version(base, &mut asleep.image, self.at());
         }
 
+        asleep.image.carried.timer = corrections::timer_now(base, &asleep);
         let woke = Box::pin(suspend::wake(&self.ops, asleep, reason)).await?;
         if woke == Woke::Yes {
             count(&base.metrics.wakes_total);
