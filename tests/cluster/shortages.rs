@@ -245,7 +245,7 @@ fn take_each(victim: (Role, u32), name: &str, shortages: &[Shortage]) {
                 skip(name, &format!("this machine cannot take {shortage:?} from a process"));
                 continue;
             };
-            let (address, word) = (entry(victim).address, shortage.word());
+            let (address, word) = (entry(victim).address, shortage.word(victim.0));
             block_on(until(&format!("{name} to be named for {shortage:?}"), async || {
                 if matches!(shortage, Shortage::Files) {
                     // A storage node raises its limit when it starts anew. A stranger asks for a descriptor.
@@ -276,13 +276,14 @@ impl Shortage {
     const OF_ALL: [Self; 6] =
         [Self::Threads, Self::Files, Self::Memory, Self::Room, Self::Inodes, Self::Reader];
 
-    /// A part of its sentence in the status.
-    const fn word(self) -> &'static str {
+    /// A part of its sentence in the status, for a node of this role.
+    const fn word(self, role: Role) -> &'static str {
         match self {
             Self::Threads => "limit of tasks",
             Self::Files => "limit of open files",
             Self::Memory => "no further memory",
-            Self::Room => " ",
+            Self::Room if matches!(role, Role::Engine) => "No space left on device",
+            Self::Room => "room on its disk",
             Self::Inodes => "inodes",
             Self::Execution => "noexec",
             Self::Reader => "log lines",
