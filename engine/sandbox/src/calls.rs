@@ -53,7 +53,7 @@ unsafe fn start_child<F: FnMut()>(mut act: F) -> Result<Pid, Errno> {
         let child = libc::clone(run::<F>, top, flags, (&raw mut act).cast());
         let error = last_error();
         libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, std::ptr::null_mut());
-        Pid::from_raw(child).filter(|_| child > 0).ok_or(error)
+        Pid::from_raw(child.max(0)).ok_or(error)
     }
 }
 
