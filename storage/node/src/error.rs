@@ -9,7 +9,7 @@ use halfmoon_log::{CorruptError, SegmentId};
 use halfmoon_meta::{ClusterError, MetaError};
 use halfmoon_reactor::ReactorError;
 use halfmoon_transport::ListenError;
-use halfmoon_wire::{NodeId, SeqNum};
+use halfmoon_wire::{NodeId, SeqNum, broken};
 use rustix::fs::StatVfs;
 use rustix::io::Errno;
 
@@ -328,11 +328,14 @@ impl NodeError {
         matches!(self, Self::StateDamaged { .. } | Self::StoreBehind { .. } | Self::FoldLost { .. })
     }
 
-    /// Whether the cause is that the host has refused a further file or thread.
-    pub(crate) fn is_refusal_of_host(&self) -> bool {
+    /// Whether the cause may be that the host has refused a further file or thread. The database does not say
+    /// why its own thread has failed. If that cause lasts, it shows when the node reads its disk back.
+    pub(crate) fn may_be_refusal_of_host(&self) -> bool {
+        let is_unknown = matches!(self, Self::Store { source: fjall::Error::Poisoned, .. });
         let causes = std::iter::successors(Some(self as &dyn Error), |error| (*error).source());
         let mut numbers = causes.filter_map(|it| Errno::from_io_error(it.downcast_ref()?));
         numbers.any(|number| matches!(number, Errno::MFILE | Errno::NFILE | Errno::AGAIN))
+            || is_unknown && !broken!(UnknownCauseEndsNode)
     }
 
     /// Whether the cause is a full disk: the node's own, or that of a metadata store in a directory.

@@ -1,9 +1,9 @@
 //! Runs a storage node on the calling thread, with a reactor and a transport of its own.
 //!
-//! After three kinds of errors, the node restarts its [`Role`] instead of exiting. If a write has failed
+//! After four kinds of errors, the node restarts its [`Role`] instead of exiting. If a write has failed
 //! because its disk is full, the node waits for room, and reads its logs back. If part of the state
 //! does not read back, the node begins a new store, and copies the state from its peers. If a peer finds the
-//! directory old, the node rebuilds all of it.
+//! directory old, the node rebuilds all of it. If the host refuses a file or a thread, the node tries again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -61,7 +61,7 @@ pub fn run_with(
             tracing::debug!(node = %config.role.node, %error, "the node restarts");
             // Without this pause, a disk that keeps losing data would cause restarts in a busy loop.
             std::thread::sleep(RESTART_LEAST.saturating_sub(began.elapsed()));
-        } else if error.is_refusal_of_host() {
+        } else if error.may_be_refusal_of_host() {
             tracing::warn!(node = %config.role.node, %error, "the node waits, and tries again");
             std::thread::sleep(RESTART_LEAST);
         } else if error.is_disk_full() {
