@@ -311,7 +311,7 @@ fn of_the_sequencer() {
 }
 
 #[test]
-fn an_engine_stands_aside_if_a_program_starts_only_on_others() {
+fn an_engine_leaves_only_the_calls_of_a_program_that_starts_on_others() {
     let (scratch, cluster) = (Scratch::new(), ManualCluster::new(&["--without-authentication"]));
     let library = scratch.path("library");
     fs::write(&library, "").unwrap();
@@ -332,25 +332,78 @@ fn an_engine_stands_aside_if_a_program_starts_only_on_others() {
         |node| nodes::find(&*store, Role::Engine, NodeId(node)).unwrap().unwrap().gateway.unwrap();
     let [lacking, sound] = [21, SOUND].map(gateway);
     cluster.succeed(&["deploy", &program, "--server", &sound.to_string()]);
+    cluster.succeed(&["deploy", &example("unruly"), "--server", &sound.to_string()]);
     block_on(async {
-        until("the engine to stand aside", async || {
-            post(lacking, "/v1/functions/speak/start", &[], "").await.unwrap();
-            tokio::time::sleep(Duration::from_millis(200)).await;
-            get(lacking, "/readyz").await.status == 503
-        })
-        .await;
-        until("the cause in the status", async || {
-            text(&get(sound, "/v1/status").await.body)
-                .contains("starts on another engine, but not here")
-        })
-        .await;
         // The function has one attempt.
-        let calls =
-            async |states| text(&get(sound, &format!("/v1/invocations?state={states}")).await.body);
-        until("the end of all calls", async || !calls("running,retrying").await.contains("speak"))
-            .await;
-        assert!(!calls("parked,failed").await.contains("speak"));
+        for _ in 0..3 {
+            let reply = post(lacking, "/v1/functions/speak/invoke", &[], "").await.unwrap();
+            assert_eq!(reply.status, 200, "{}", text(&reply.body));
+        }
+        let status = text(&get(sound, "/v1/status").await.body);
+        for words in ["engine 21 cannot start the program of speak", "on engine 22", "starting {"] {
+            assert!(status.contains(words), "{status}");
+        }
+        assert!(!status.contains("cannot start functions"), "{status}");
+
+        let reply = post(lacking, "/v1/functions/count/invoke", &[], "calls").await.unwrap();
+        assert_eq!((reply.status.as_u16(), &*text(&reply.body)), (200, "1"));
     });
+}
+
+/// Makes a control group with this much memory and no swap. Returns `None` if this machine cannot do that.
+fn memory_group(mib: u64) -> Option<PathBuf> {
+    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
+    let of_version_1 = own.lines().find_map(|line| line.split_once(":memory:"));
+    let (parent, [limit, swap]) = match of_version_1 {
+        Some((_, own)) => (format!("memory{own}"), ["memory.limit_in_bytes", "memory.swappiness"]),
+        None => (String::new(), ["memory.max", "memory.swap.max"]),
+    };
+    let group = format!("/sys/fs/cgroup/{parent}/halfmoon-test-{}", std::process::id());
+    let group = PathBuf::from(group);
+    fs::create_dir(&group).ok()?;
+    fs::write(group.join(swap), "0").ok();
+    let is_limited = fs::write(group.join(limit), (mib << 20).to_string()).is_ok();
+    if !is_limited {
+        fs::remove_dir(&group).ok();
+    }
+    is_limited.then_some(group)
+}
+
+#[test]
+fn calls_that_the_kernel_kills_for_memory_lose_no_attempt_and_the_status_names_that() {
+    let Some(group) = memory_group(300) else {
+        return skip("kills for memory", "this user cannot make a control group");
+    };
+    let is_removed = async || fs::remove_dir(&group).is_ok();
+    let _group = taken(|| block_on(until("an empty control group", is_removed)));
+
+    let (scratch, cluster) = (Scratch::new(), ManualCluster::new(&["--without-authentication"]));
+    let flags = ["-w", "-DTAKES_MIB=120"];
+    let program = compile("cc", "tests/cluster/functions/mistakes.c", &flags, &scratch);
+    let start = |(role, node): &(Role, u32)| cluster.node((role.name(), &node.to_string()), &[]);
+    let _others = Vec::from_iter(NODES[..4].iter().map(start));
+    let enter = format!("echo $$ > '{}/cgroup.procs' && exec \"$0\" \"$@\"", group.display());
+    let (run, mut shell) = (cluster.run("engine", "21", &HTTP), Command::new("sh"));
+    shell.args(["-c", &enter]).arg(run.get_program()).args(run.get_args());
+    let mut engine = shell.stdin(Stdio::null()).spawn().unwrap();
+    let _engine = taken(|| drop(engine.kill().and_then(|()| engine.wait())));
+
+    let store = halfmoon_meta::open_existing(&cluster.path("meta")).unwrap();
+    let find = || nodes::find(&*store, Role::Engine, NodeId(21)).unwrap()?.gateway;
+    block_on(until("a published engine", async || find().is_some()));
+    let gateway = find().unwrap();
+    cluster.succeed(&["deploy", &program, "--server", &gateway.to_string()]);
+
+    // Each call has one attempt. The rounds go on until some calls have met.
+    block_on(until("a kill in the status", async || {
+        let calls =
+            [(); 4].map(|()| tokio::spawn(post(gateway, "/v1/functions/take/invoke", &[], "")));
+        for call in calls {
+            let reply = call.await.unwrap().unwrap();
+            assert_eq!(reply.status, 200, "{}", text(&reply.body));
+        }
+        text(&get(gateway, "/v1/status").await.body).contains("engine 21 lacks memory")
+    }));
 }
 
 #[test]

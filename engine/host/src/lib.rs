@@ -11,6 +11,7 @@ pub mod budget;
 pub mod counts;
 pub mod ids;
 pub mod metrics;
+pub mod offers;
 pub mod operation;
 pub mod recent;
 pub mod shares;
@@ -35,6 +36,7 @@ use halfmoon_transport::{Memory, RegionId};
 pub use halfmoon_wire::limits::DEPTH_MAX;
 use halfmoon_wire::{FunctionName, InstanceId};
 
+use crate::offers::{Heard, Offers};
 use crate::operation::Message;
 use crate::value::Value;
 
@@ -50,6 +52,16 @@ pub trait Host {
     /// Begins a check whether this machine can store binaries. Returns the error of the last check.
     fn check(&self) -> Result<(), String> {
         Ok(())
+    }
+
+    /// What the host lacks for single programs. Each text follows the engine's name in a sentence.
+    fn problems(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Passes offers on to the other engines. Returns what they have last told.
+    fn exchange(&self, _offers: Offers) -> Heard {
+        Heard::default()
     }
 }
 
@@ -111,7 +123,13 @@ pub enum AcquireError {
     /// The function's binary cannot be fetched now, or it is not known yet why it does not start.
     #[error("{0}")]
     NoBinary(String),
-    /// This engine's machine cannot store or start the binary. Another machine may.
+    /// The binary does not start here, but on another engine. The text names the program and the engines.
+    #[error("the host cannot start {0}")]
+    Declined(String),
+    /// This engine's machine lacks something that the binary needs. No other engine is known to start it.
+    #[error("{0}")]
+    Lacks(String),
+    /// This engine's machine starts no worker, whatever its binary. Another machine may.
     #[error("{0}")]
     Machine(String),
     /// This engine begins no more attempts.
@@ -232,6 +250,9 @@ pub enum WorkerLost {
     /// The function has not begun, because the host has refused its worker a thread.
     #[error("the host refuses a further thread; raise its limit of tasks")]
     NoThread,
+    /// The kernel has killed the worker, and the engine's host is to blame. Another one may have more memory.
+    #[error("the worker died: {0}")]
+    NoMemory(String),
     /// The worker's process is gone.
     #[error("the worker died: {0}")]
     Died(String),

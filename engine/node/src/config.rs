@@ -52,6 +52,10 @@ pub struct Config {
     pub pool: PoolConfig,
     /// Memory that one worker may take, in MiB; 0 means no limit.
     pub worker_memory_mib: u32,
+    /// The memory of this engine's host or container, in MiB.
+    pub host_memory_mib: u32,
+    /// The file in which the kernel counts the processes that it has killed there for lack of memory.
+    pub kills_file: PathBuf,
     /// Whether workers poll for a while before they sleep.
     pub workers_poll: bool,
     /// The memory for values that were fetched from storage nodes, in bytes.
@@ -110,6 +114,8 @@ impl Config {
             forward: None,
             pool: PoolConfig::for_cores(cores),
             worker_memory_mib: 0,
+            host_memory_mib: u32::MAX,
+            kills_file: "/proc/vmstat".into(),
             workers_poll: true,
             cache_bytes: 32 << 20,
             call_memory_bytes: 512 << 20,

@@ -2,6 +2,7 @@
 
 pub(crate) mod admission;
 pub(crate) mod checking;
+mod declines;
 pub(crate) mod health;
 pub mod history;
 pub(crate) mod listing;
@@ -35,6 +36,7 @@ use crate::base::growth::Growth;
 use crate::base::{Base, Fullness};
 use crate::tables::scans::Scans;
 use admission::{Admission, Kind, Next, Queued};
+use declines::Declines;
 use health::Health;
 use history::Trails;
 use messages::{Invoke, Wait};
@@ -97,6 +99,8 @@ pub(crate) struct Calls {
     /// An engine that goes on with roots of this one, once this engine is evicted.
     pub(crate) heir: Cell<Option<NodeId>>,
     pub(crate) health: Health,
+    /// The roots that move because a program starts only on some engines.
+    declines: Declines,
     /// What this engine has taken over from evicted engines.
     pub(crate) takeovers: RefCell<Takeovers>,
 }
@@ -139,6 +143,7 @@ impl Calls {
             rest_table: RestTable::default(),
             heir: Cell::new(None),
             health: Health::default(),
+            declines: Declines::default(),
             takeovers: RefCell::default(),
             ended_roots: RefCell::default(),
             unsuccessful: RefCell::default(),

@@ -1,31 +1,50 @@
-//! Finds out whose fault it is if a program does not start: its own, or this engine's.
+//! Finds out where a program starts, if it does not start here.
 //!
-//! No list of errors can tell. So the engine *asks* the others to start the program. If one of them can, the
-//! trouble is this engine's. Until they have answered, a failure counts against nobody.
+//! No list of errors can tell whose fault that is. So the engine *asks* the others to start the program.
+//!
+//! - B1. Until they have answered, a failure counts against nobody.
+//! - B2. If one of them can, this engine *declines* the program. That says nothing about other programs.
+//! - B3. An engine that has started the program counts until it denies that, or has been silent for long. So
+//!   its restart fails no call.
+//! - B4. The engine tries a declined program again now and then, so that it notices a repair.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::broken;
+use halfmoon_wire::{FunctionName, NodeId, broken};
 use serde::{Deserialize, Serialize};
 
 /// How long the others may take to answer. After that, the program is blamed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// How long a question stands. A later failure asks again, and the old verdict holds meanwhile.
+/// How long a question stands. Then it is asked anew, and the old verdict holds meanwhile.
 const ASKED_FOR: Duration = Duration::from_secs(60);
-/// The most programs that are asked about at once. Further ones are blamed themselves.
-const QUESTIONS_MAX: usize = 16;
-/// The most questions of others that are answered at once.
-const ANSWERS_MAX: usize = 64;
+/// How long an engine that has started a program may be silent (B3). A host reboots in this time.
+const TRUSTED_FOR: Duration = Duration::from_secs(600);
+/// How long a failed start is remembered after the last call that has needed the program.
+const KEPT_FOR: Duration = Duration::from_secs(120);
+/// The same if the program is deployed, and the fault is this host's.
+const DECLINED_KEPT_FOR: Duration = Duration::from_secs(3600);
+/// The first pause between two tries (B4). It doubles up to [`ASKED_FOR`].
+const TRY_AFTER: Duration = Duration::from_secs(4);
+/// The most programs that are asked about at once. A host may lack the runtime of all bundles. Further
+/// programs are blamed themselves.
+const QUESTIONS_MAX: usize = 256;
 
-/// What one engine asks and answers.
+/// What one engine tells the others about its workers.
 #[derive(Clone, Default, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Starts {
     questions: Vec<Question>,
     /// For the id of each question of others, whether its program has started.
     answers: Vec<(u64, bool)>,
+    /// The roots that it [offers](halfmoon_host::offers), each with the engine that should attempt it.
+    pub(crate) offered: Vec<(u128, u32)>,
+    pub(crate) returned: Vec<u128>,
+    /// Whether it takes no offers.
+    pub(crate) is_away: bool,
+    /// The memory of its host or container.
+    pub(crate) memory_mib: u32,
 }
 
 /// The question whether a program starts.
@@ -36,26 +55,43 @@ pub(crate) struct Question {
     pub(crate) namespace: String,
 }
 
-/// Whose fault a failed start is.
+/// Where a program starts that does not start here.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Verdict {
     Open,
-    Program,
-    Engine,
+    Nowhere,
+    Elsewhere,
+}
+
+/// A start that has failed, and that a call has needed.
+#[derive(Clone)]
+pub(crate) struct Failure {
+    pub(crate) function: FunctionName,
+    pub(crate) why: String,
+    /// Whether the error itself shows that the host lacks something.
+    pub(crate) is_of_host: bool,
 }
 
 struct Asked {
     question: Question,
     since: Duration,
+    failure: Failure,
     verdict: Verdict,
+    /// The engines that have started the program, and when one of them has last said so.
+    starters: (Vec<NodeId>, Duration),
+    /// When a call has last needed the program.
+    needed_at: Duration,
+    /// When the program was last tried here, and the pause until the next try.
+    tried: (Duration, Duration),
 }
 
 /// The questions of this engine, and its answers.
 #[derive(Default)]
 pub(crate) struct Blame {
     asked: BTreeMap<Version, Asked>,
-    /// The questions of others by their ids, each with its program and its answer.
-    tried: BTreeMap<u64, (Version, Option<bool>)>,
+    /// The questions of others by their ids, each with its answer.
+    tried: BTreeMap<u64, (Question, Option<bool>)>,
+    deployed: BTreeSet<Version>,
     has_others: bool,
 }
 
@@ -64,26 +100,40 @@ impl Blame {
     pub(crate) fn judge(
         &mut self,
         version: Version,
-        namespace: &str,
+        failure: Failure,
         id: u64,
         now: Duration,
     ) -> Verdict {
-        self.asked.retain(|_, asked| now < asked.since + 2 * ASKED_FOR);
+        self.forget_unneeded(now);
         let is_full = self.asked.len() >= QUESTIONS_MAX && !self.asked.contains_key(&version);
-        if !self.has_others || is_full || broken!(ProgramAlwaysBlamed) {
-            return Verdict::Program;
+        if is_full || broken!(ProgramAlwaysBlamed) {
+            return Verdict::Nowhere;
         }
 
-        let question = Question { id, version, namespace: namespace.to_owned() };
-        let new = Asked { question: question.clone(), since: now, verdict: Verdict::Open };
-        let asked = self.asked.entry(version).or_insert(new);
-        if asked.verdict == Verdict::Open && now >= asked.since + ANSWER_WITHIN {
-            asked.verdict = Verdict::Program;
-        }
-        if now >= asked.since + ASKED_FOR {
-            (asked.question, asked.since) = (question, now);
-        }
+        let asked = self.asked.entry(version).or_insert_with(|| Asked {
+            question: Question { id, version, namespace: failure.function.namespace().to_owned() },
+            since: now,
+            failure: failure.clone(),
+            verdict: if self.has_others { Verdict::Open } else { Verdict::Nowhere },
+            starters: (Vec::new(), now),
+            needed_at: now,
+            tried: (now, TRY_AFTER),
+        });
+        (asked.failure, asked.needed_at) = (failure, now);
+        asked.age(now);
         asked.verdict
+    }
+
+    /// Says why a program is declined, if it is. A call needs it now.
+    pub(crate) fn decline(&mut self, version: Version, now: Duration) -> Option<String> {
+        let asked = self.asked.get_mut(&version).filter(|it| it.verdict == Verdict::Elsewhere)?;
+        asked.needed_at = now;
+        Some(asked.describe())
+    }
+
+    /// The engines that start a declined program.
+    pub(crate) fn starters(&self, version: Version) -> &[NodeId] {
+        self.asked.get(&version).map_or(&[], |asked| &asked.starters.0)
     }
 
     /// Notes whether a worker of a program has started.
@@ -91,43 +141,116 @@ impl Blame {
         if has_started {
             self.asked.remove(&version);
         }
-        for (_, answer) in self.tried.values_mut().filter(|(tried, _)| *tried == version) {
-            answer.get_or_insert(has_started);
+        self.answer(version, has_started);
+    }
+
+    /// Answers the others' questions about a program.
+    pub(crate) fn answer(&mut self, version: Version, starts: bool) {
+        for (_, answer) in self.tried.values_mut().filter(|(it, _)| it.version == version) {
+            answer.get_or_insert(starts);
         }
     }
 
-    /// Takes what all other engines say. Returns the programs that this one has to try now.
-    pub(crate) fn hear(&mut self, others: &[Starts]) -> Vec<Question> {
+    /// Notes which programs are deployed now, and forgets those that were replaced.
+    pub(crate) fn note_deployed(&mut self, deployed: &BTreeSet<Version>) {
+        self.asked.retain(|it, _| deployed.contains(it) || !self.deployed.contains(it));
+        self.deployed.clone_from(deployed);
+    }
+
+    /// Takes what all other engines say. Returns their questions that have no answer yet.
+    pub(crate) fn hear(&mut self, others: &[(NodeId, Starts)], now: Duration) -> Vec<Question> {
         self.has_others = !others.is_empty();
-        for Asked { question, verdict, .. } in self.asked.values_mut() {
-            let says = |other: &Starts, answer| other.answers.contains(&(question.id, answer));
-            if others.iter().any(|other| says(other, true)) {
-                *verdict = Verdict::Engine;
-            } else if others.iter().all(|other| says(other, false)) {
-                *verdict = Verdict::Program;
-            }
+        self.forget_unneeded(now);
+        for asked in self.asked.values_mut() {
+            asked.hear(others, now);
+            asked.age(now);
         }
 
-        let questions = || others.iter().flat_map(|other| &other.questions).take(ANSWERS_MAX);
-        self.tried.retain(|id, _| questions().any(|question| question.id == *id));
-        let mut new = Vec::new();
-        for question in questions() {
-            self.tried.entry(question.id).or_insert_with(|| {
-                new.push(question.clone());
-                (question.version, None)
-            });
-        }
-        new
+        let questions = others.iter().flat_map(|(_, it)| it.questions.iter().take(QUESTIONS_MAX));
+        let before = std::mem::take(&mut self.tried);
+        let with_answer = |it: &Question| (it.clone(), before.get(&it.id).and_then(|it| it.1));
+        self.tried = questions.map(|question| (question.id, with_answer(question))).collect();
+        let open = self.tried.values().filter(|(_, answer)| answer.is_none());
+        open.map(|(question, _)| question.clone()).collect()
     }
 
-    /// What this engine says.
-    pub(crate) fn say(&self, now: Duration) -> Starts {
-        let standing = self.asked.values().filter(|asked| now < asked.since + ASKED_FOR);
+    /// The programs that have to be tried here again now (B4).
+    pub(crate) fn take_due(&mut self, now: Duration) -> Vec<Question> {
+        let is_due = |it: &&mut Asked| it.is_of_host() && now >= it.tried.0 + it.tried.1;
+        let due = self.asked.values_mut().filter(is_due).filter(|_| !broken!(DeclinedForEver));
+        let take = |asked: &mut Asked| {
+            asked.tried = (now, ASKED_FOR.min(2 * asked.tried.1));
+            asked.question.clone()
+        };
+        due.map(take).collect()
+    }
+
+    /// What this engine asks and answers.
+    pub(crate) fn say(&self) -> Starts {
         let answers = self.tried.iter().filter_map(|(id, (_, answer))| Some((*id, (*answer)?)));
         Starts {
-            questions: standing.map(|it| it.question.clone()).collect(),
+            questions: self.asked.values().map(|it| it.question.clone()).collect(),
             answers: answers.collect(),
+            ..Starts::default()
         }
+    }
+
+    /// A text for each program that this host is to blame for. It follows the engine's name in a sentence.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        let of_host = self.asked.values().filter(|asked| asked.is_of_host());
+        of_host.map(|asked| format!("cannot start {}", asked.describe()))
+    }
+
+    fn forget_unneeded(&mut self, now: Duration) {
+        self.asked.retain(|version, asked| {
+            let stays = asked.is_of_host() && self.deployed.contains(version);
+            now < asked.needed_at + if stays { DECLINED_KEPT_FOR } else { KEPT_FOR }
+        });
+    }
+}
+
+impl Asked {
+    fn hear(&mut self, others: &[(NodeId, Starts)], now: Duration) {
+        let saying = |answer| {
+            let says =
+                |(_, it): &&(NodeId, Starts)| it.answers.contains(&(self.question.id, answer));
+            Vec::from_iter(others.iter().filter(says).map(|(node, _)| *node))
+        };
+        let (able, unable) = (saying(true), saying(false));
+        if !able.is_empty() {
+            (self.starters, self.verdict) = ((able, now), Verdict::Elsewhere);
+            return;
+        }
+
+        let is_trusted = now < self.starters.1 + TRUSTED_FOR && !broken!(StarterForgotten);
+        self.starters.0.retain(|starter| is_trusted && !unable.contains(starter));
+        let is_open = self.verdict == Verdict::Open && unable.len() < others.len();
+        if self.starters.0.is_empty() && !is_open {
+            self.verdict = Verdict::Nowhere;
+        }
+    }
+
+    fn age(&mut self, now: Duration) {
+        if self.verdict == Verdict::Open && now >= self.since + ANSWER_WITHIN {
+            self.verdict = Verdict::Nowhere;
+        }
+        if now >= self.since + ASKED_FOR {
+            (self.question.id, self.since) = (self.question.id.wrapping_add(1), now);
+        }
+    }
+
+    fn is_of_host(&self) -> bool {
+        self.verdict == Verdict::Elsewhere || self.failure.is_of_host
+    }
+
+    fn describe(&self) -> String {
+        let (Failure { function, why, .. }, version) = (&self.failure, self.question.version);
+        let starters = Vec::from_iter(self.starters.0.iter().map(|it| format!("engine {it}")));
+        let place = match starters.is_empty() {
+            true => String::new(),
+            false => format!(", which starts on {}", starters.join(" and ")),
+        };
+        format!("the program of {function} (version {:.12}){place}: {why}", version.to_string())
     }
 }
 
@@ -140,46 +263,4 @@ impl Starts {
 }
 
 #[cfg(test)]
-mod tests {
-    use halfmoon_wire::broken::assert_found;
-
-    use super::*;
-
-    const PROGRAM: Version = Version([1; 32]);
-
-    /// The verdicts of an engine at these seconds. After each, two others hear it, and answer if they do.
-    fn verdicts(answers: [Option<bool>; 2], seconds: &[u64]) -> Vec<Verdict> {
-        let (mut own, mut others) = (Blame::default(), [Blame::default(), Blame::default()]);
-        own.hear(&[Starts::default(), Starts::default()]);
-        let judge = |second: &u64| {
-            let now = Duration::from_secs(*second);
-            let verdict = own.judge(PROGRAM, "shop", *second, now);
-            for (other, answer) in others.iter_mut().zip(answers) {
-                if let ([question], Some(answer)) = (&other.hear(&[own.say(now)])[..], answer) {
-                    other.note_start(question.version, answer);
-                }
-                assert!(!other.say(now).has_questions(), "a try asks nobody");
-            }
-            own.hear(&others.each_ref().map(|other| other.say(now)));
-            verdict
-        };
-        seconds.iter().map(judge).collect()
-    }
-
-    #[test]
-    fn the_engine_is_blamed_if_any_other_starts_the_program() {
-        use Verdict::{Engine, Open, Program};
-        assert_eq!(verdicts([None, Some(true)], &[0, 1, 61, 125]), [Open, Engine, Engine, Engine]);
-        assert_eq!(verdicts([Some(false); 2], &[0, 1, 61, 500]), [Open, Program, Program, Open]);
-        assert_eq!(verdicts([Some(false), None], &[0, 19, 20]), [Open, Open, Program]);
-        assert_eq!(Blame::default().judge(PROGRAM, "shop", 1, Duration::ZERO), Program);
-    }
-
-    #[test]
-    fn each_planted_bug_is_found() {
-        assert_found(&[(
-            "ProgramAlwaysBlamed",
-            the_engine_is_blamed_if_any_other_starts_the_program,
-        )]);
-    }
-}
+mod tests;

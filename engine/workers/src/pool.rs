@@ -28,8 +28,11 @@
 //!   there may run for long. So until that worker is gone, the function's trees share workers only with each
 //!   other. The further workers that it spoils then count towards its own share.
 //! - P11. A deferred invocation lets the others of its function go first, except once in a while.
+//! - P12. If the kernel kills a worker for lack of memory, its function is *curbed*: half as many of its
+//!   invocations run at once. Otherwise, they would go on killing each other. The curb is eased as they end.
 
 mod assignments;
+mod curbs;
 mod queues;
 mod schedule;
 mod spread;
@@ -46,6 +49,7 @@ use halfmoon_wire::{FunctionName, broken};
 use litemap::LiteMap;
 
 use assignments::{Assigned, Assignments, Capacity};
+use curbs::Curb;
 use queues::{QueueKey, Queues, Waiting};
 
 /// Sizes of an engine's pool.
@@ -128,6 +132,7 @@ pub struct Pool {
     spoiled: BTreeSet<(WorkerId, FunctionName)>,
     /// The binaries whose async functions are spread, each with the time until which they are (P8).
     full_until: BTreeMap<Version, Duration>,
+    curbs: BTreeMap<FunctionName, Curb>,
     actions: VecDeque<Action>,
     last_worker: u64,
     now: Duration,
@@ -171,6 +176,7 @@ impl Pool {
             running: RunningCounts::default(),
             spoiled: BTreeSet::new(),
             full_until: BTreeMap::new(),
+            curbs: BTreeMap::new(),
             actions: VecDeque::new(),
             last_worker: 0,
             now: Duration::ZERO,
@@ -191,6 +197,9 @@ impl Pool {
         self.now = now.max(self.now);
         if self.now >= self.first_overdue {
             self.stop_overdue();
+        }
+        if !self.curbs.is_empty() {
+            self.end_old_curbs();
         }
     }
 
@@ -281,11 +290,13 @@ impl Pool {
         else {
             return false;
         };
-        if let Some(Assigned { function, .. }) = assigned.remove(ticket, &mut self.worker_shares) {
+        let removed = assigned.remove(ticket, &mut self.worker_shares);
+        let (is_empty, is_unfit) = (assigned.is_empty(), assigned.capacity.is_unfit());
+        if let Some(Assigned { function, .. }) = removed {
             self.running.remove(&function, 1);
+            self.ease_curb(&function);
         }
 
-        let (is_empty, is_unfit) = (assigned.is_empty(), assigned.capacity.is_unfit());
         if is_empty && !is_unfit {
             self.make_idle(id);
         }
@@ -399,6 +410,12 @@ impl Pool {
     #[must_use]
     pub fn namespace_of(&self, id: WorkerId) -> Option<&str> {
         self.workers.get(&id).map(|worker| worker.namespace.as_str())
+    }
+
+    /// Whether a worker of this binary is starting.
+    #[must_use]
+    pub fn is_starting(&self, version: Version) -> bool {
+        self.workers.values().any(|it| it.version == version && it.state == WorkerState::Starting)
     }
 
     /// The number of worker processes. Those that start and those that end count, too.

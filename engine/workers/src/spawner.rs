@@ -17,6 +17,7 @@ use std::ffi::OsString;
 use std::io;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
@@ -32,7 +33,7 @@ use crate::bundles;
 use crate::descendants::WorkerMarker;
 use crate::pool::WorkerId;
 use census::Census;
-use child::Child;
+use child::{Child, End};
 pub use output::Label;
 use path_watch::PathWatch;
 
@@ -104,6 +105,8 @@ pub enum Event {
     HasDescendant(WorkerId),
     /// The worker's process is gone. `how` says how it ended.
     Exited { id: WorkerId, how: String },
+    /// The kernel has killed the worker's process for lack of memory. It had about `mib` of that.
+    KilledForMemory { id: WorkerId, mib: u64 },
     /// The answer to [`Spawner::store`].
     Stored { version: Version, outcome: Result<(), StoreError> },
     /// The answer to [`Spawner::check_disk`].
@@ -111,12 +114,14 @@ pub enum Event {
 }
 
 /// What each worker may take of its machine.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct Rations {
     /// A worker that takes more memory with its descendants is killed; 0 means no limit.
     pub memory_mib: u32,
     /// Whether it may poll for messages before it sleeps.
     pub may_poll: bool,
+    /// The file in which the kernel counts its kills for lack of memory, in a line `oom_kill N`.
+    pub kills_file: PathBuf,
 }
 
 /// The handle to the spawner thread.
@@ -373,9 +378,10 @@ impl SpawnerThread {
             environment.push((name.into(), value.into()));
         }
 
+        let kills_before = child::count_kills(&self.rations.kills_file);
         let (process, outputs) =
             program.start(&self.sandbox, &self.binaries.runtimes, &environment, &channel.fds)?;
-        Child::new(process, outputs, label, program.start_within(within))
+        Child::new(process, outputs, label, program.start_within(within), kills_before)
     }
 
     /// Waits for an order, for something that a worker prints, or for the end of a worker. If there are
@@ -407,20 +413,24 @@ impl SpawnerThread {
     fn look_after_children(&mut self) {
         let mut ended = Vec::new();
         for (id, child) in &mut self.children {
-            let how = child.reap();
+            let end = child.reap(&self.rations.kills_file);
             // This comes second, so that the last lines of a process are read, too.
             child.outputs.read();
-            ended.extend(how.map(|how| (*id, child.outputs.with_summary(how))));
+            let event = end.map(|end| match end {
+                End::ForMemory { mib } => Event::KilledForMemory { id: *id, mib },
+                End::Other(how) => Event::Exited { id: *id, how: child.outputs.with_summary(how) },
+            });
+            ended.extend(event.map(|event| (*id, event)));
         }
 
-        for (id, how) in ended {
+        for (id, event) in ended {
             let child = self.children.remove(&id);
             self.census.kill_descendants_of(id);
             self.marker.kill_descendants_of(id);
             // Dropping the child removes its directory for temporary files, which the descendants may have
             // used until now.
             drop(child);
-            self.report(Event::Exited { id, how });
+            self.report(event);
         }
 
         if self.children.is_empty() {
@@ -445,10 +455,9 @@ impl SpawnerThread {
 
         let mut events = Vec::new();
         for (id, child) in &mut self.children {
-            if self.rations.memory_mib > 0
-                && let Some(excess) =
-                    self.census.excess_of(*id, child.pid(), self.rations.memory_mib.into())
-            {
+            let (mib, excess) = self.census.weigh(*id, child.pid(), self.rations.memory_mib.into());
+            child.note_memory(mib);
+            if let Some(excess) = excess {
                 child.kill_for(excess);
             }
             if let Some(within) = child.used_up_start(Instant::now()) {

@@ -10,7 +10,8 @@
 //!
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
 //! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
-//! other. `machine` notices the troubles of this machine. `views` lets workers read large values in place.
+//! other. `machine` notices the troubles of this machine, and `memory` its lack of memory. `others` compares
+//! it with other engines. `views` lets workers read large values in place.
 
 mod acquired;
 mod arena;
@@ -21,7 +22,9 @@ mod end;
 mod held_up;
 mod long_value;
 mod machine;
+mod memory;
 mod message;
+mod others;
 mod process;
 mod start;
 mod values;
@@ -29,7 +32,6 @@ mod views;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::hash::{BuildHasher as _, RandomState};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -45,7 +47,7 @@ use halfmoon_wire::FunctionName;
 use litemap::LiteMap;
 use tokio::sync::oneshot;
 
-use crate::blame::{Blame, Starts, Verdict};
+use crate::blame::Blame;
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
@@ -53,6 +55,8 @@ use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
 use held_up::AsyncThread;
 use machine::DiskChecks;
+use memory::HostMemory;
+use others::Others;
 use process::WorkerProcess;
 use start::SlowStarts;
 use views::AllViews;
@@ -122,6 +126,8 @@ pub struct Workers {
     /// For each binary, how often its start or its fetch has taken too long.
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
     blame: RefCell<Blame>,
+    others: RefCell<Others>,
+    memory: RefCell<HostMemory>,
     disk_checks: RefCell<DiskChecks>,
     /// Binaries with a function that seems to have failed because it could not use a file. The operator is
     /// warned once for each binary.
@@ -173,6 +179,8 @@ impl Workers {
             start_errors: RefCell::default(),
             slow_starts: RefCell::default(),
             blame: RefCell::default(),
+            others: RefCell::default(),
+            memory: RefCell::default(),
             disk_checks: RefCell::default(),
             missed_files: RefCell::default(),
             abandoned: RefCell::default(),
@@ -251,6 +259,7 @@ impl Workers {
             Event::Outdated(id) => self.pool.borrow_mut().retire(id),
             Event::HasDescendant(id) => self.kill_for_descendant(id),
             Event::Exited { id, how } => self.handle_exit(id, how),
+            Event::KilledForMemory { id, mib } => self.handle_memory_kill(id, mib),
             Event::Stored { version, outcome } => {
                 self.start_waiting(version, outcome.map_err(|error| machine::not_stored(&error)));
             }
@@ -357,32 +366,8 @@ impl Workers {
         let request = self.requests.borrow_mut().remove(&ticket);
         let Some(PendingRequest { version, function, answer, .. }) = request else { return };
         let error = self.start_errors.borrow().get(&version).cloned();
-        let mut error = error.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()));
-        if let AcquireError::DoesNotStart(why) = &error {
-            let (id, now) = (RandomState::new().hash_one(ticket), self.now.get());
-            error = match self.blame.borrow_mut().judge(version, function.namespace(), id, now) {
-                Verdict::Program => error,
-                Verdict::Open => {
-                    AcquireError::NoBinary(format!("{error}; other engines are trying it"))
-                }
-                Verdict::Engine => AcquireError::Machine(format!(
-                    "{function} starts on another engine, but not here: {why}"
-                )),
-            };
-        }
-        answer.send(Err(error)).ok();
-    }
-
-    /// What this engine asks the others about the starts of programs, and answers them.
-    pub fn starts(&self) -> Starts {
-        self.blame.borrow().say(self.now.get())
-    }
-
-    /// Takes what all other engines ask and answer, and tries the programs that they ask about.
-    pub fn hear_of_starts(&self, others: &[Starts]) {
-        for question in self.blame.borrow_mut().hear(others) {
-            self.pool.borrow_mut().spawn(question.version, &question.namespace);
-        }
+        let error = error.unwrap_or_else(|| AcquireError::DoesNotStart(String::new()));
+        answer.send(Err(self.judge_start(version, function, error))).ok();
     }
 
     /// Sets the number of processors that the workers count on.

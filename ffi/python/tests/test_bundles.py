@@ -239,9 +239,10 @@ def test_an_engine_without_the_runtime_refuses_a_deployment_and_leaves_calls(tmp
         with subprocess.Popen(command) as engine:
             try:
                 late = until(lambda: gateway_of(cluster, 30))
-                with pytest.raises(hm.Unavailable, match=r'needs the runtime "python3\.99"'):
-                    hm.Client(late, retry_for=0).call("shop.answer", None, key="once")
-                assert cluster.client("shop").call("answer", None, key="once") == 7
+                assert hm.Client(late, retry_for=0).call("shop.answer", None, key="once") == 7
+                status = halfmoon("status", f"--server={late}").stdout
+                assert "engine 30 cannot start the program of shop.answer" in status
+                assert 'needs the runtime "python3.99"' in status
 
                 refusal = halfmoon("deploy", bundle, f"--server={cluster.engines[0]}").stderr
                 assert 'needs the runtime "python3.99", and engine 30 has' in refusal

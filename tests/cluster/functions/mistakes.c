@@ -93,6 +93,18 @@ FUNCTION(fill) {
 
 FUNCTION(nap) { return usleep(200000); }
 
+#ifdef TAKES_MIB
+FUNCTION(take) {
+    volatile char *bytes = malloc(TAKES_MIB << 20);
+    for (size_t at = 0; at < TAKES_MIB << 20; at += 4096) {
+        bytes[at] = 1;
+    }
+    usleep(500000);
+    free((void *)bytes);
+    return HM_OK;
+}
+#endif
+
 #ifdef THREADS_MAX
 /* Plays a host that gives each process only so many threads. */
 int pthread_create(pthread_t *thread, const pthread_attr_t *options, void *(*run)(void *), void *user) {
@@ -116,6 +128,9 @@ int main(void) {
     hm_app_table(app, "t", HM_PROTOCOL_HALFMOON_READ, false, true);
     ADD(speak), ADD(null), ADD(callback), ADD(asserts), ADD(recurses), ADD(heap), ADD(pointer);
     ADD(freed), ADD(past_value), ADD(past_input), ADD(past_draft), ADD(fill);
+#ifdef TAKES_MIB
+    ADD(take);
+#endif
     hm_app_thread_safe(app, true);
     ADD(nap);
     int status = hm_serve(app);

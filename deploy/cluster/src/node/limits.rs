@@ -39,7 +39,7 @@ pub fn lowest(read: Read<'_>, controller: &str, files: &[&str]) -> Option<u64> {
 }
 
 /// The directories of this process's group and of the groups above it, as far as its mounts show them.
-fn groups(read: Read<'_>, controller: &str) -> Vec<PathBuf> {
+pub(crate) fn groups(read: Read<'_>, controller: &str) -> Vec<PathBuf> {
     let (own, mounts) = (read("/proc/self/cgroup".as_ref()), read("/proc/self/mountinfo".as_ref()));
     mounts.lines().filter_map(|mount| groups_in(mount, &own, controller)).flatten().collect()
 }

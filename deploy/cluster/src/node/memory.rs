@@ -1,5 +1,9 @@
 //! How much memory a node may use: that of its machine, or less in a container or a service with a limit.
 
+use std::path::PathBuf;
+
+use halfmoon_wire::broken;
+
 use crate::node::limits::{self, Read};
 
 /// The memory that is assumed if a machine does not tell how much it has, in bytes.
@@ -16,7 +20,7 @@ pub(crate) fn for_calls_bytes() -> usize {
     ((available_mib() / CALLS_PART).clamp(CALLS_MIBS.0, CALLS_MIBS.1) as usize) << 20
 }
 
-/// The machine's memory in MiB, or the limit of this process's control group if that is lower.
+/// The machine's memory in MiB, or the lowest limit of this process if that is lower.
 pub(crate) fn available_mib() -> u32 {
     let bytes = available_bytes(&limits::read_file);
     u32::try_from(bytes >> 20).unwrap_or(u32::MAX)
@@ -27,8 +31,30 @@ fn available_bytes(read: Read<'_>) -> u64 {
         line.strip_prefix("MemTotal:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok()
     });
 
-    let limit = limits::lowest(read, "memory", &["memory.max", "memory.limit_in_bytes"]);
-    total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024).min(limit.unwrap_or(u64::MAX))
+    // Above `memory.high`, the kernel kills nothing, but lets the processes stand still.
+    let files = ["memory.max", "memory.limit_in_bytes", "memory.high"];
+    let files = &files[..files.len() - usize::from(broken!(MemoryHighIgnored))];
+    let of_groups = limits::lowest(read, "memory", files);
+    // Version 1 also tells the limit of the groups that a container does not see.
+    let stats = limits::groups(read, "memory").into_iter().map(|it| read(&it.join("memory.stat")));
+    let of_hidden = stats.filter_map(|stat| number_after("hierarchical_memory_limit", &stat));
+    let own = read("/proc/self/limits".as_ref());
+    let of_process = ["Max address space", "Max data size"].map(|name| number_after(name, &own));
+
+    let all = of_hidden.chain(of_groups).chain(of_process.into_iter().flatten());
+    all.fold(total_kib.map_or(ASSUMED_BYTES, |kib| kib * 1024), u64::min)
+}
+
+/// The file in which the kernel counts its kills in this process's control group.
+pub(crate) fn kills_file(read: Read<'_>) -> Option<PathBuf> {
+    let groups = limits::groups(read, "memory").into_iter();
+    let mut files = groups.flat_map(|it| [it.join("memory.events"), it.join("memory.oom_control")]);
+    files.find(|file| number_after("oom_kill ", &read(file)).is_some())
+}
+
+/// The number that follows a name at the beginning of a line.
+fn number_after(name: &str, text: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse().ok())
 }
 
 #[cfg(test)]
@@ -70,6 +96,36 @@ mod tests {
             available(VERSION_1, groups, &[("/c/memory/memory.limit_in_bytes", "4000\n")]),
             4000
         );
+    }
+
+    #[test]
+    fn each_kind_of_limit_counts() {
+        let limits = [("/c/a/memory.max", "3000\n"), ("/c/a/memory.high", "2000\n")];
+        assert_eq!(available(VERSION_2, "0::/a\n", &limits), 2000);
+
+        let hidden = [("/c/memory/memory.stat", "cache 5\nhierarchical_memory_limit 4000\n")];
+        assert_eq!(available(VERSION_1, "4:memory:/docker/a\\x2db\n", &hidden), 4000);
+
+        let own =
+            "Max data size  unlimited  unlimited  bytes\nMax address space  5000  6000  bytes\n";
+        assert_eq!(available("", "", &[("/proc/self/limits", own)]), 5000);
+    }
+
+    #[test]
+    fn kills_are_counted_in_the_own_group() {
+        let read = |path: &Path| match path.to_str().unwrap() {
+            "/proc/self/mountinfo" => VERSION_2.to_owned(),
+            "/proc/self/cgroup" => "0::/a/b\n".to_owned(),
+            "/c/a/b/memory.events" | "/c/a/memory.events" => "oom 2\noom_kill 1\n".to_owned(),
+            _ => String::new(),
+        };
+        assert_eq!(kills_file(&read), Some("/c/a/b/memory.events".into()));
+        assert_eq!(kills_file(&|_| String::new()), None);
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        broken::assert_found(&[("MemoryHighIgnored", each_kind_of_limit_counts)]);
     }
 
     #[test]

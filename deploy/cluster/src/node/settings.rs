@@ -339,6 +339,10 @@ impl NodeSettings {
         config.drain = Duration::from_secs(self.drain_s.into());
         config.versions_kept = self.keep_versions.into();
         config.worker_memory_mib = self.worker_memory_mib;
+        config.host_memory_mib = memory::available_mib();
+        if let Some(file) = memory::kills_file(&limits::read_file) {
+            config.kills_file = file;
+        }
         config.workers_poll =
             self.polling != PollingName::Sleeping || !limits::has_processor_quota();
         // A large host has many engines, and one storage node.

@@ -109,7 +109,7 @@ fn lacks_files() -> bool {
 }
 
 /// Whether the process is at its limit of address space. At the limit of a control group, the kernel ends a
-/// process instead, a worker first.
+/// process instead. An engine names that itself, if it was a worker.
 fn lacks_memory() -> bool {
     let Some(limit) = getrlimit(Resource::As).current else { return false };
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Exchanges notes with the other engines, in the metadata store: which processors each one uses, and which
-//! programs start there. A thread of its own asks the store.
+//! Exchanges notes with the other engines, in the metadata store: which processors each one uses, which
+//! programs start there, and which roots it offers. A thread of its own asks the store.
 
 use std::io;
 use std::sync::Arc;
@@ -36,10 +36,11 @@ impl Note for EngineNote {
 
 /// The thread, which ends when this is dropped.
 pub(super) struct Neighbours {
+    me: NodeId,
     to_say: SyncSender<Starts>,
     said: Starts,
     /// How many other engines share this one's processors, and what all others say.
-    heard: Receiver<(usize, Vec<Starts>)>,
+    heard: Receiver<(usize, Vec<(NodeId, Starts)>)>,
 }
 
 impl Neighbours {
@@ -57,14 +58,14 @@ impl Neighbours {
         thread::Builder::new()
             .name("neighbours".to_owned())
             .spawn(move || run(&*meta, me, &said, tell))?;
-        Ok(Self { to_say, said: Starts::default(), heard })
+        Ok(Self { me, to_say, said: Starts::default(), heard })
     }
 
     /// Passes the news on, both ways. `processors` is the number of those that this process may use.
     pub(super) fn exchange(&mut self, workers: &Workers, processors: usize) {
         if let Ok((sharing, others)) = self.heard.try_recv() {
             workers.use_processors(processors.div_ceil(1 + sharing));
-            workers.hear_of_starts(&others);
+            workers.hear_of_starts(self.me, &others);
         }
         let starts = workers.starts();
         if starts != self.said && self.to_say.try_send(starts.clone()).is_ok() {
@@ -77,7 +78,7 @@ fn run(
     meta: &dyn MetaStore,
     me: NodeId,
     said: &Receiver<Starts>,
-    tell: impl Fn((usize, Vec<Starts>)),
+    tell: impl Fn((usize, Vec<(NodeId, Starts)>)),
 ) {
     let mut own = EngineNote { processors: machine::processors_id(), starts: Starts::default() };
     let (mut writer, mut soon_until) = (Writer::new(Role::Engine, me), Instant::now() + SOON_FOR);
@@ -88,7 +89,7 @@ fn run(
                     writer.forget();
                 }
                 let sharing = all.iter().filter(|(.., it)| it.processors == own.processors).count();
-                tell((sharing, all.into_iter().map(|(.., note)| note.starts).collect()));
+                tell((sharing, all.into_iter().map(|(_, node, it)| (node, it.starts)).collect()));
             }
             Err(error) => tracing::debug!(%error, "cannot exchange notes with other engines"),
         }

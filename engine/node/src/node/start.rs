@@ -239,6 +239,7 @@ fn make_workers(
     let spawner = start_spawner(config, machine, waker)?;
     let workers = Workers::new(config.pool, spawner, doorbell.clone(), Arc::clone(metrics));
     workers.limit_views(config.cache_bytes);
+    workers.use_memory(config.host_memory_mib);
     Ok(workers)
 }
 
@@ -250,7 +251,11 @@ fn start_spawner(
 ) -> Result<Box<ThreadedSpawner>, RunError> {
     let (binaries, sandbox, marker) = (binaries.clone(), Arc::clone(sandbox), marker.clone());
     let wake = move || waker.wake();
-    let rations = Rations { memory_mib: config.worker_memory_mib, may_poll: config.workers_poll };
+    let rations = Rations {
+        memory_mib: config.worker_memory_mib,
+        may_poll: config.workers_poll,
+        kills_file: config.kills_file.clone(),
+    };
     ThreadedSpawner::start(binaries, sandbox, marker, rations, wake)
         .map(Box::new)
         .map_err(system("start the thread that starts workers"))

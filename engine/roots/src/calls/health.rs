@@ -4,6 +4,8 @@
 //! whether the other engines have one, too. If they do, this engine goes on as well as it can. Otherwise it
 //! *stands aside*: it is not ready, begins no calls, and wakes no roots. If it still holds something up, the
 //! sequencer evicts it. The engine goes on checking, and so comes back by itself.
+//!
+//! A single program that does not start is no trouble of the engine: see [`declines`].
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -14,7 +16,7 @@ use halfmoon_wire::health::{CHECK_EVERY_NS, EngineCheck, Fitness, Setting};
 use halfmoon_wire::version::TROUBLES;
 use halfmoon_wire::{InstanceId, NodeId, broken};
 
-use super::Calls;
+use super::{Calls, declines};
 use crate::base::Base;
 use crate::base::tree::Awaited;
 
@@ -93,7 +95,9 @@ impl Health {
         let gone = base.log.members_without_lane();
         let stalls = findings.stalls.iter().filter(|(node, _)| !gone.contains(node));
         let stalls = stalls.map(|(node, stall)| describe_stall(me, *node, *stall));
-        let standstills = self.troubles(me).chain(stalls).filter(|_| !broken!(StandstillUnnamed));
+        let of_programs = base.host.problems().into_iter().map(|it| format!("engine {me} {it}"));
+        let standstills = self.troubles(me).chain(of_programs).chain(stalls);
+        let standstills = standstills.filter(|_| !broken!(StandstillUnnamed));
         standstills.chain(findings.differences.iter().cloned()).collect()
     }
 }
@@ -107,6 +111,7 @@ pub(crate) async fn watch(calls: Rc<Calls>) {
     loop {
         base.executor.sleep(CHECK_EVERY_NS).await;
         health.machine.borrow_mut().failed_check = base.host.check().err();
+        declines::exchange_offers(&calls);
         if base.log.lane_version() >= TROUBLES {
             health.findings.replace(base.log.check_nodes());
             base.log.tell_fitness(EngineCheck {
@@ -168,6 +173,7 @@ fn fitness(calls: &Calls) -> Fitness {
         (Some(_), None) if findings.needs_other_sequencer => Fitness::Stranded,
         (Some(_), _) => Fitness::Stuck,
         (None, Some(_)) if holds_up_root() => Fitness::Stuck,
+        (None, _) if calls.declines.is_stuck() => Fitness::Stuck,
         (None, Some(_)) => Fitness::Unfit,
         (None, None) if base.is_caught_up() && !base.is_draining() => Fitness::Fit,
         (None, None) => Fitness::Undecided,

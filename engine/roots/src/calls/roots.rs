@@ -5,6 +5,7 @@ mod attempts;
 mod dismiss;
 mod ended;
 mod gates;
+mod hand_on;
 mod journals;
 mod keep;
 pub(crate) mod life;

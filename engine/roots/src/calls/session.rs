@@ -90,6 +90,8 @@ pub(crate) enum AttemptLost {
     /// The worker failed while it ran this many invocations. Another invocation may be to blame. So the
     /// function is attempted again in a worker with fewer others.
     SharedWorker { why: String, invocations: usize },
+    /// The engine's host has no memory for the function. Another one may.
+    NoMemory(String),
     /// The function wants another attempt, after at least `after_ns` if that is set.
     Retry { error: String, after_ns: Option<u64> },
     /// `Failed` or `Retry`, once it is noted in the tree's [blame](crate::base::blame).
@@ -120,6 +122,7 @@ impl AttemptLost {
             Self::OtherVersion => "another version goes on with the call".to_owned(),
             Self::TooEarly(_) => "the call waits for the rate of its queue".to_owned(),
             Self::Outage(why)
+            | Self::NoMemory(why)
             | Self::Blamed(why)
             | Self::Failed(why)
             | Self::SharedWorker { why, .. }
@@ -225,6 +228,7 @@ impl From<WorkerLost> for AttemptLost {
     fn from(lost: WorkerLost) -> Self {
         match lost {
             WorkerLost::Shared { why, invocations } => Self::SharedWorker { why, invocations },
+            WorkerLost::NoMemory(_) => Self::NoMemory(lost.to_string()),
             WorkerLost::NoThread => Self::Outage(lost.to_string()),
             WorkerLost::Died(_) | WorkerLost::Broke(_) => Self::Failed(lost.to_string()),
         }

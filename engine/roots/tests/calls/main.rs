@@ -18,6 +18,7 @@ mod cancelled;
 mod causes;
 mod contention;
 mod corrections;
+mod declines;
 mod effects;
 mod equivalence;
 mod failing;
@@ -141,6 +142,12 @@ struct WorkerControl {
     lack_views: Cell<bool>,
     /// The versions that have other code than the engine's app.
     apps: RefCell<BTreeMap<Version, App>>,
+    /// The versions whose workers end before they say hello.
+    failing: RefCell<BTreeSet<Version>>,
+    /// The workers that were started.
+    started: RefCell<Vec<WorkerId>>,
+    /// A worker that the kernel kills now, with its memory in MiB.
+    killed_for_memory: Cell<Option<(WorkerId, u64)>>,
 }
 
 /// A gate at which functions wait until the test opens it.
@@ -199,6 +206,10 @@ impl Spawner for ThreadWorkers {
             return events.send(Event::NoBinary(id)).unwrap();
         };
         events.send(Event::Started { id, pid: 1 }).unwrap();
+        self.control.started.borrow_mut().push(id);
+        if self.control.failing.borrow().contains(&version) {
+            return events.send(Event::Exited { id, how: "exit status: 127".to_owned() }).unwrap();
+        }
         let within = program.start_within(within);
         if within <= self.control.start_takes.get() {
             return events.send(Event::StartIsOver { id, within }).unwrap();
@@ -244,7 +255,10 @@ impl Spawner for ThreadWorkers {
     }
 
     fn poll(&self) -> Option<Event> {
-        self.events.try_recv().ok()
+        let killed = self.control.killed_for_memory.take();
+        killed
+            .map(|(id, mib)| Event::KilledForMemory { id, mib })
+            .or_else(|| self.events.try_recv().ok())
     }
 
     fn restricts_files(&self) -> bool {

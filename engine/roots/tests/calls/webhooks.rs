@@ -14,7 +14,7 @@ use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 impl TestEngine {
     /// A delivery of the event `key` to the webhook `f`.
-    fn delivery(&mut self, key: &str, signature: &str, body: &str) -> Invoke {
+    pub(super) fn delivery(&mut self, key: &str, signature: &str, body: &str) -> Invoke {
         let headers = vec![("signature".to_owned(), signature.to_owned())];
         let request =
             Request { method: "POST".into(), headers, body: body.into(), query: String::new() };

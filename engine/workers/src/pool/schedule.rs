@@ -206,8 +206,8 @@ impl Pool {
     /// Finds a worker for an invocation, if it may have one now.
     fn find_placement(&self, plan: &Plan, key: &QueueKey, waiting: &Waiting) -> Option<Placement> {
         let Waiting { version, concurrency, .. } = *waiting;
-        let is_limited = concurrency > 0 && !key.recursive;
-        if is_limited && self.running.of(&key.function) >= concurrency as usize {
+        let is_at_limit = concurrency > 0 && self.running.of(&key.function) >= concurrency as usize;
+        if (is_at_limit || self.is_curbed(&key.function)) && !key.recursive {
             return None;
         }
 

@@ -121,9 +121,10 @@ impl Census {
         self.descendants.retain(|_, descendant| descendant.worker != worker);
     }
 
-    /// Says how much memory a worker and its descendants take, if that is more than `max_mib`. Files, and
-    /// memory that they share with the engine, are not counted.
-    pub(super) fn excess_of(&self, worker: WorkerId, pid: Pid, max_mib: u64) -> Option<String> {
+    /// The memory that a worker and its descendants take, in MiB, and a sentence if that is more than
+    /// `max_mib`; 0 means no limit. Files, and memory that they share with the engine, are not counted.
+    pub(super) fn weigh(&self, worker: WorkerId, pid: Pid, max_mib: u64) -> (u64, Option<String>) {
+        let max_mib = if max_mib == 0 { u64::MAX } else { max_mib };
         let others = self.of(worker).filter(|it| !it.borrows_memory()).map(|it| it.pid);
         let processes: Vec<Pid> = others.chain([pid]).collect();
         let whole_kib = |pid| process_stat::sum_kib(pid, "status", ["RssAnon", "VmSwap"]);
@@ -140,11 +141,12 @@ impl Census {
         }
 
         let who = if processes.len() > 1 { "it and its processes" } else { "it" };
-        (mib > max_mib).then(|| {
+        let excess = (mib > max_mib).then(|| {
             format!(
                 "{who} used {mib} MiB of memory, but the limit is {max_mib} (worker_memory_mib)"
             )
-        })
+        });
+        (mib, excess)
     }
 }
 

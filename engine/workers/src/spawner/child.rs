@@ -1,11 +1,13 @@
 //! One worker process, as the thread that has started it sees it.
 
 use std::os::fd::OwnedFd;
+use std::os::unix::process::ExitStatusExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use halfmoon_sandbox::{Process, Snapshot};
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal};
 
 use super::Label;
 use super::output::Outputs;
@@ -16,6 +18,19 @@ use crate::own_time::OwnTime;
 /// rather than a node.
 const OOM_SCORE: &str = "500";
 
+/// A process frees its memory before it is gone. So an earlier measure counts on, less one part in so many
+/// for each later one.
+const FADING_PART: u64 = 8;
+
+/// How a process has ended.
+pub(super) enum End {
+    /// The kernel has killed it for lack of memory. It had about this much.
+    ForMemory {
+        mib: u64,
+    },
+    Other(String),
+}
+
 pub(super) struct Child {
     process: Process,
     /// Becomes readable when the process ends. Without it, the end is noticed at the next check.
@@ -24,6 +39,10 @@ pub(super) struct Child {
     start: Option<(OwnTime, Duration)>,
     /// Why the spawner thread has killed the process, if the process has broken a limit.
     fault: Option<String>,
+    /// The memory that the process has had lately.
+    mib: u64,
+    /// How many processes the kernel had killed for lack of memory when this one started.
+    kills_before: u64,
     pub(super) outputs: Outputs,
 }
 
@@ -34,11 +53,13 @@ impl Child {
         pipes: [OwnedFd; 2],
         label: Label,
         start_within: Duration,
+        kills_before: u64,
     ) -> io::Result<Self> {
         let pidfd = descendants::open(process.pid());
         let start = Some((OwnTime::new(process.pid(), Instant::now()), start_within));
         raise_oom_score(process.pid());
-        Ok(Self { process, pidfd, start, fault: None, outputs: Outputs::new(label, pipes)? })
+        let outputs = Outputs::new(label, pipes)?;
+        Ok(Self { process, pidfd, start, fault: None, mib: 0, kills_before, outputs })
     }
 
     pub(super) const fn pid(&self) -> Pid {
@@ -55,6 +76,11 @@ impl Child {
     pub(super) fn kill_for(&mut self, fault: String) {
         self.fault.get_or_insert(fault);
         self.kill();
+    }
+
+    /// Notes how much memory the process has now.
+    pub(super) fn note_memory(&mut self, mib: u64) {
+        self.mib = mib.max(self.mib - self.mib.div_ceil(FADING_PART));
     }
 
     /// Returns the time for the start once: when the process has used it up.
@@ -75,7 +101,7 @@ impl Child {
     }
 
     /// If the process has ended, says how, and kills the rest of its process group.
-    pub(super) fn reap(&mut self) -> Option<String> {
+    pub(super) fn reap(&mut self, kills_file: &Path) -> Option<End> {
         // The process stays a zombie. So the number of its group cannot be reused before the group is killed
         // below.
         match self.process.has_ended() {
@@ -87,13 +113,25 @@ impl Child {
         descendants::kill_group(self.pid());
         let status = self.process.wait();
         if let Some(fault) = self.fault.take() {
-            return Some(fault);
+            return Some(End::Other(fault));
         }
+        // The kernel counts a kill before it sends the signal. It does not tell whom it has killed.
+        let is_for_memory =
+            |signal| signal == Signal::KILL.as_raw() && count_kills(kills_file) > self.kills_before;
         Some(match status {
-            Ok(status) => status.to_string(),
-            Err(error) => error.to_string(),
+            Ok(status) if status.signal().is_some_and(is_for_memory) => {
+                End::ForMemory { mib: self.mib }
+            }
+            Ok(status) => End::Other(status.to_string()),
+            Err(error) => End::Other(error.to_string()),
         })
     }
+}
+
+/// How many processes the kernel has killed for lack of memory, by the file in which it counts them.
+pub(super) fn count_kills(file: &Path) -> u64 {
+    let text = fs::read_to_string(file).unwrap_or_default();
+    text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.parse().ok()).unwrap_or(0)
 }
 
 /// Makes the kernel kill a worker rather than a node when memory is short.

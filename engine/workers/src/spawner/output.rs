@@ -19,6 +19,12 @@ use crate::lines::{Author, Lines, lock};
 const LINE_MAX_BYTES: usize = 2048;
 /// The most bytes of the summary of a crash that become part of an error.
 const SUMMARY_MAX_BYTES: usize = 512;
+/// How many of the last lines become part of the error of a failed start.
+const LAST_LINES: usize = 4;
+/// So many of the first lines do, too, because a backtrace may follow the cause.
+const FIRST_LINES: usize = 2;
+/// The most characters of each.
+const QUOTED_MAX_CHARS: usize = 240;
 /// Bytes read from a pipe at a time.
 const READ_BYTES: usize = 16 * 1024;
 /// The most bytes of one worker that wait for the spawner thread. Both of its pipes hold less.
@@ -59,6 +65,8 @@ struct Printed {
     grants: [Grant; 2],
     unread: VecDeque<Chunk>,
     unread_bytes: usize,
+    /// The first and the last lines that belong to no function. An ellipsis stands for those between them.
+    quoted: Vec<String>,
 }
 
 /// What new invocations add to the bytes that a pipe may still take.
@@ -161,6 +169,21 @@ impl Label {
         }
     }
 
+    /// Adds to the error of a failed start what the worker has printed last.
+    pub(crate) fn with_last_lines(&self, error: String) -> String {
+        let lines = &lock(&self.shared).quoted;
+        if lines.is_empty() { error } else { format!("{error}; it printed: {}", lines.join(" | ")) }
+    }
+
+    fn note_last_line(&self, text: &str) {
+        let lines = &mut lock(&self.shared).quoted;
+        if lines.len() > FIRST_LINES + LAST_LINES {
+            lines.splice(FIRST_LINES..FIRST_LINES + 2, ["…".to_owned()]);
+        }
+        let readable = text.trim().chars().filter(|it| !it.is_control());
+        lines.push(readable.take(QUOTED_MAX_CHARS).collect());
+    }
+
     /// Takes what the worker has printed so far.
     pub(crate) fn read(&self) {
         lock(&self.shared).read();
@@ -253,12 +276,12 @@ impl Outputs {
         drop(printed);
 
         for chunk in chunks {
-            self.outputs[chunk.pipe].take(chunk, &self.label.lines);
+            self.outputs[chunk.pipe].take(chunk, &self.label);
         }
         // A line ends with its invocation.
         for output in &mut self.outputs {
             if is_whole && (is_idle || source.ends_line_of(&output.source)) {
-                output.log_line(&self.label.lines);
+                output.log_line(&self.label);
             }
         }
     }
@@ -275,9 +298,9 @@ impl Outputs {
 }
 
 impl Output {
-    fn take(&mut self, Chunk { grant, source, is_replayed, bytes, .. }: Chunk, lines: &Lines) {
+    fn take(&mut self, Chunk { grant, source, is_replayed, bytes, .. }: Chunk, label: &Label) {
         if bytes.is_empty() || source.ends_line_of(&self.source) {
-            self.log_line(lines);
+            self.log_line(label);
         }
         (self.source, self.is_replayed) = (source, is_replayed);
         if grant.begun > 0 {
@@ -288,7 +311,7 @@ impl Output {
 
         for byte in bytes {
             if byte == b'\n' {
-                self.log_line(lines);
+                self.log_line(label);
             } else if self.line.len() < LINE_MAX_BYTES {
                 self.line.push(byte);
             }
@@ -296,7 +319,11 @@ impl Output {
     }
 
     /// Logs the line, unless the function has printed too much.
-    fn log_line(&mut self, lines: &Lines) {
+    fn log_line(&mut self, label: &Label) {
+        let lines = label.lines();
+        if matches!(self.source, Source::Unknown) && !self.line.is_empty() {
+            label.note_last_line(&String::from_utf8_lossy(&self.line));
+        }
         if let Some(summary) = self.line.strip_prefix(SUMMARY.as_bytes()) {
             let summary = String::from_utf8_lossy(&summary[..summary.len().min(SUMMARY_MAX_BYTES)]);
             self.summary = Some((self.source.clone(), summary.trim_end().to_owned()));
@@ -397,6 +424,19 @@ mod tests {
 
         label.begin(&Arc::new(attempt("f", 2)), 0);
         assert_eq!(outputs.with_summary("signal: 9".to_owned()), "signal: 9");
+    }
+
+    #[test]
+    fn the_error_of_a_failed_start_quotes_the_first_and_the_last_lines() {
+        let ((out, _open), (error, mut worker)) = (io::pipe().unwrap(), io::pipe().unwrap());
+        let label = Label::default();
+        let mut outputs = Outputs::new(label.clone(), [out.into(), error.into()]).unwrap();
+        assert_eq!(label.with_last_lines("gone".to_owned()), "gone");
+
+        (1..=20).for_each(|number| writeln!(worker, " \x07{number}").unwrap());
+        outputs.read();
+        let quoted = "gone; it printed: 1 | 2 | … | 17 | 18 | 19 | 20";
+        assert_eq!(label.with_last_lines("gone".to_owned()), quoted);
     }
 
     #[test]

@@ -43,7 +43,11 @@ impl Fixture {
             binaries.clone(),
             sandbox,
             marker,
-            Rations { memory_mib: MEMORY_MIB, may_poll: true },
+            Rations {
+                memory_mib: MEMORY_MIB,
+                may_poll: true,
+                kills_file: directory.path().join("kills"),
+            },
             wake,
         )
         .unwrap();
@@ -305,4 +309,25 @@ fn a_worker_leads_a_process_group_of_its_own() {
     fixture.spawn_script(1, "exec sleep 1000");
     let worker = fixture.started();
     assert_eq!(rustix::process::getpgid(Some(worker)).unwrap(), worker);
+}
+
+#[test]
+fn a_kill_is_for_memory_only_if_the_kernel_has_counted_one_since_the_start() {
+    let fixture = Fixture::new();
+    let set_kills = |count| {
+        let text = format!("oom_kill_disable 0\noom_kill {count}\n");
+        fs::write(fixture.directory.path().join("kills"), text).unwrap();
+    };
+    let kill = |id, kills| {
+        fixture.spawn_script(id, "exec sleep 600");
+        let pid = fixture.started();
+        set_kills(kills);
+        rustix::process::kill_process(pid, rustix::process::Signal::KILL).unwrap();
+    };
+
+    set_kills(3);
+    kill(1, 3);
+    assert!(fixture.exited(1).contains("SIGKILL"));
+    kill(2, 4);
+    assert!(matches!(fixture.next_event(), Event::KilledForMemory { id: WorkerId(2), .. }));
 }

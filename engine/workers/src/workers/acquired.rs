@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use halfmoon_channel::{AllocError, Data, Invoke, Outcome, RunsAs, SendError, Slot};
+use halfmoon_host::offers::{Heard, Offers};
 use halfmoon_host::operation::{Message, Operation};
 use halfmoon_host::sync::Notify;
 use halfmoon_host::value::Value;
@@ -69,7 +70,16 @@ impl Host for Workers {
         self.check_disk()
     }
 
+    fn problems(&self) -> Vec<String> {
+        self.blame.borrow().problems().chain(self.memory_problem()).collect()
+    }
+
+    fn exchange(&self, offers: Offers) -> Heard {
+        self.exchange_offers(offers)
+    }
+
     fn deployed(&self, binaries: &BTreeSet<Version>) {
+        self.blame.borrow_mut().note_deployed(binaries);
         self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
         let processes = self.processes.borrow();
         let running = processes.values().map(|process| process.version);
@@ -91,6 +101,7 @@ impl Workers {
             Admission::CalleesOnly if !is_root => {}
             Admission::CalleesOnly | Admission::Nothing => return Err(AcquireError::Stopping),
         }
+        self.check_not_declined(version)?;
 
         let ticket = Ticket(self.next_ticket.get());
         self.next_ticket.set(ticket.0 + 1);
@@ -282,7 +293,9 @@ impl Worker for AcquiredWorker {
         started.map_err(|lost| match lost {
             // The worker died before it got this invocation, so the invocation is not to blame. `usize::MAX`
             // lets it share its next worker with any number of others.
-            WorkerLost::Died(why) => WorkerLost::Shared { why, invocations: usize::MAX },
+            WorkerLost::Died(why) | WorkerLost::NoMemory(why) => {
+                WorkerLost::Shared { why, invocations: usize::MAX }
+            }
             lost @ (WorkerLost::Shared { .. } | WorkerLost::Broke(_) | WorkerLost::NoThread) => {
                 lost
             }

@@ -75,7 +75,7 @@ impl Workers {
     /// Reports a process that has ended though the engine still needed it.
     fn report_death(&self, process: &WorkerProcess, why: &str) {
         if process.channel.lacks_thread(Slot::FIRST) {
-            let error = AcquireError::Machine(WorkerLost::NoThread.to_string());
+            let error = AcquireError::Lacks(WorkerLost::NoThread.to_string());
             self.start_errors.borrow_mut().insert(process.version, error);
             return;
         }
@@ -85,8 +85,12 @@ impl Workers {
         tracing::warn!(pid = process.pid, running, invocations, "a worker died: {why}");
 
         if !process.channel.is_greeted() {
-            let error = format!("it ended before it said hello: {why}");
-            let error = AcquireError::DoesNotStart(error);
+            let why =
+                process.label.with_last_lines(format!("it ended before it said hello: {why}"));
+            let error = match process.lost_for_memory {
+                Some(_) => AcquireError::Lacks(why),
+                None => AcquireError::DoesNotStart(why),
+            };
             self.start_errors.borrow_mut().insert(process.version, error);
         }
     }
@@ -101,7 +105,7 @@ impl Workers {
             if !process.is_killed {
                 let has_thread = !process.channel.lacks_thread(Slot::FIRST);
                 let why = if has_thread { WorkerLost::Died(why) } else { WorkerLost::NoThread };
-                self.tell_sessions(id, &process, why);
+                self.tell_sessions(id, &process, process.lost_for_memory.clone().unwrap_or(why));
             }
         }
         self.pool.borrow_mut().exited(id);

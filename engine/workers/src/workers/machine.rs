@@ -3,6 +3,7 @@
 use std::io;
 
 use halfmoon_host::AcquireError;
+use halfmoon_wire::broken;
 use rustix::io::Errno;
 
 use super::Workers;
@@ -13,18 +14,12 @@ use crate::bundles::BundleError;
 /// fewer.
 const UNANSWERED_MAX: u32 = 20;
 
-/// The errors that say nothing about the binary.
-const OF_MACHINE: [Errno; 9] = [
-    Errno::ROFS,
-    Errno::NOSPC,
-    Errno::DQUOT,
-    Errno::IO,
-    Errno::ACCESS,
-    Errno::MFILE,
-    Errno::NFILE,
-    Errno::NOMEM,
-    Errno::AGAIN,
-];
+/// The errors with which a host refuses any process. Nothing of the binary has run by then.
+const OF_ANY_START: [Errno; 4] = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::AGAIN];
+
+/// The errors of a disk. They may hit only one binary, such as a large one. The trial writes tell if they hit
+/// all.
+const OF_DISK: [Errno; 5] = [Errno::ROFS, Errno::NOSPC, Errno::DQUOT, Errno::IO, Errno::ACCESS];
 
 /// The trial writes to the disk that has the binaries.
 #[derive(Default)]
@@ -66,20 +61,28 @@ pub(super) fn not_stored(error: &StoreError) -> AcquireError {
 
 /// Why an invocation gets no worker if no process was started.
 pub(super) fn not_started(error: &io::Error) -> AcquireError {
+    if is_among(&OF_ANY_START, error) {
+        return AcquireError::Machine(error.to_string());
+    }
     let of_bundle = error.get_ref().and_then(|inner| inner.downcast_ref());
-    blame(is_of_machine(error) || of_bundle.is_some_and(is_bundle_sound), error.to_string())
+    blame(is_among(&OF_DISK, error) || of_bundle.is_some_and(is_bundle_sound), error.to_string())
 }
 
 fn blame(is_of_machine: bool, why: String) -> AcquireError {
-    if is_of_machine { AcquireError::Machine(why) } else { AcquireError::DoesNotStart(why) }
+    match is_of_machine {
+        true if broken!(LackStopsEngine) => AcquireError::Machine(why),
+        true => AcquireError::Lacks(why),
+        false => AcquireError::DoesNotStart(why),
+    }
 }
 
-fn is_of_machine(error: &io::Error) -> bool {
-    Errno::from_io_error(error).is_some_and(|errno| OF_MACHINE.contains(&errno))
+fn is_among(numbers: &[Errno], error: &io::Error) -> bool {
+    Errno::from_io_error(error).is_some_and(|errno| numbers.contains(&errno))
 }
 
 /// Whether another machine may be able to run a bundle that has met this error.
 fn is_bundle_sound(error: &BundleError) -> bool {
+    let is_of_machine = |error| is_among(&OF_DISK, error) || is_among(&OF_ANY_START, error);
     matches!(error, BundleError::Runtime { .. } | BundleError::Platform(_))
         || matches!(error, BundleError::Io(error) if is_of_machine(error))
 }
@@ -100,5 +103,23 @@ mod tests {
         assert!(!counts(not_stored(&unpacking(Errno::ROFS))));
         assert!(!counts(not_started(&Errno::MFILE.into())));
         assert!(!counts(not_started(&platform)));
+    }
+
+    #[test]
+    fn only_what_would_stop_any_worker_is_a_trouble_of_the_engine() {
+        let is_trouble = |error| matches!(error, AcquireError::Machine(_));
+        let (wanted, found) = ("python3.12".to_owned(), Default::default());
+        let runtime = io::Error::other(BundleError::Runtime { wanted, engine: None, found });
+
+        assert!(is_trouble(not_started(&Errno::AGAIN.into())));
+        assert!(!is_trouble(not_started(&runtime)));
+        assert!(!is_trouble(not_started(&Errno::ACCESS.into())));
+        assert!(!is_trouble(not_stored(&StoreError::Bundle(BundleError::Io(Errno::NOSPC.into())))));
+    }
+
+    #[test]
+    fn each_planted_bug_is_found() {
+        let test = only_what_would_stop_any_worker_is_a_trouble_of_the_engine;
+        broken::assert_found(&[("LackStopsEngine", test)]);
     }
 }

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use halfmoon_api::logs::LineLevel;
 use halfmoon_channel::{EndReason, EngineSide, Inbox, Level, Outcome, Request, SendError, Slot};
-use halfmoon_host::TreeNotes;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::sync::Notify;
+use halfmoon_host::{TreeNotes, WorkerLost};
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::RegionId;
 use halfmoon_wire::broken;
@@ -78,6 +78,8 @@ pub(super) struct WorkerProcess {
     pub(super) is_killed: bool,
     /// Whether the process has ended by itself.
     pub(super) has_exited: bool,
+    /// What its sessions learn, if the kernel has killed the process and they are not to blame.
+    pub(super) lost_for_memory: Option<WorkerLost>,
 }
 
 /// An invocation in a worker process.
@@ -179,6 +181,7 @@ impl WorkerProcess {
             doomed_for: None,
             is_killed: false,
             has_exited: false,
+            lost_for_memory: None,
         }
     }
 

@@ -160,8 +160,9 @@ impl Workers {
 
     /// Kills a worker that should have said hello by now.
     pub(super) fn kill_silent(&self, id: WorkerId, within: Duration) {
-        let of_process = |process: &WorkerProcess| (process.version, process.slow_hellos);
-        let Some((version, slow_hellos)) = self.processes.borrow().get(&id).map(of_process) else {
+        let of_process = |it: &WorkerProcess| (it.version, it.slow_hellos, it.label.clone());
+        let Some((version, slow_hellos, label)) = self.processes.borrow().get(&id).map(of_process)
+        else {
             return;
         };
         let mut slow_starts = self.slow_starts.borrow_mut();
@@ -169,7 +170,7 @@ impl Workers {
         *hellos = HELLO_DOUBLINGS_MAX.min(slow_hellos + 1).max(*hellos);
         drop(slow_starts);
 
-        let why = format!("it sent no hello within {} s", within.as_secs());
+        let why = label.with_last_lines(format!("it sent no hello within {} s", within.as_secs()));
         tracing::warn!(worker = id.0, %version, why, "a worker is killed");
         self.start_errors.borrow_mut().insert(version, AcquireError::DoesNotStart(why));
         self.kill(id);

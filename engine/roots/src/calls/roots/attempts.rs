@@ -27,6 +27,7 @@ use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
 use super::gates::{Arrival, Gate};
+use super::hand_on::{Prospect, hand_on};
 use super::life::{Event, Past, Setback};
 use super::moves::{self, Pressed, wait_until_pressed};
 use super::rest::wait_for_forced_cancel;
@@ -263,7 +264,10 @@ async fn after_loss(
         }
         AttemptLost::OtherVersion => Next::After(Setback::StartOver),
         AttemptLost::TooEarly(at_ns) => Next::After(Setback::TooEarly(at_ns)),
-        AttemptLost::Elsewhere => Next::Left(hand_over_callers(calls, root)),
+        AttemptLost::Elsewhere => {
+            calls.declines.give_back(root.id);
+            Next::Left(hand_over_callers(calls, root))
+        }
         AttemptLost::Declined(ended) => {
             root.answer_ended(ended, root.horizon.get(), calls.base.now_ns());
             Next::Left(Exit::Done)
@@ -271,7 +275,8 @@ async fn after_loss(
         AttemptLost::Refused => {
             Next::After(Setback::QueueFull(Crowds::why_refused(&root.function_name())))
         }
-        AttemptLost::NoWorker(error) => after_no_worker(&error),
+        AttemptLost::NoWorker(error) => after_no_worker(calls, root, &error).await,
+        AttemptLost::NoMemory(why) => Box::pin(hand_on(calls, root, why, Prospect::Good)).await,
         AttemptLost::Outage(why) => Next::After(Setback::Outage(why)),
         AttemptLost::SharedWorker { why, invocations } => {
             Next::After(Setback::SharedWorker { why, invocations })
@@ -565,6 +570,10 @@ async fn run(
         true => Box::pin(find_cancel(&calls.base, root, &mut attempt)).await?,
         false => Cancel::Ignored,
     };
+    if calls.declines.is_offered(root.id) && !broken!(RivalNeverOwns) {
+        // That makes this engine the root's owner, which may send its side effects.
+        attempt.want_checkpoint();
+    }
     let round = attempt.identity().lineage.round;
     let plan = Plan { slot, round, debt, ..plan_of(&calls.base, root, function, cancel, watch) };
 
@@ -837,7 +846,7 @@ async fn append_finish(
 }
 
 /// Decides what follows if the protocols have stopped an attempt.
-async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
+pub(super) async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Next {
     match stop {
         Stop::RunLost => {
             turns::follow_new_keys(&calls.base, root);
@@ -960,17 +969,19 @@ fn after_finding_asleep(calls: &Calls, root: &Root, init: &Init) -> Next {
 }
 
 /// Decides what follows if an attempt has found no worker.
-fn after_no_worker(error: &AcquireError) -> Next {
+async fn after_no_worker(calls: &Rc<Calls>, root: &Root, error: &AcquireError) -> Next {
     let why = error.to_string();
     match error {
         AcquireError::Refused(halfmoon_host::Refused::QueueFull { .. }) => {
             Next::After(Setback::QueueFull(why))
         }
         AcquireError::NoBinary(_) => Next::After(Setback::Outage(why)),
-        AcquireError::Machine(_) if broken!(OwnTroubleIsFailure) => {
+        AcquireError::Machine(_) | AcquireError::Declined(_) if broken!(OwnTroubleIsFailure) => {
             Next::After(Setback::failed(why))
         }
         AcquireError::Machine(_) => Next::After(Setback::Machine(why)),
+        AcquireError::Declined(_) => Box::pin(hand_on(calls, root, why, Prospect::Good)).await,
+        AcquireError::Lacks(_) => Box::pin(hand_on(calls, root, why, Prospect::Unknown)).await,
         AcquireError::Stopping => Next::After(Setback::Stopping),
         AcquireError::Refused(halfmoon_host::Refused::TooDeep) | AcquireError::DoesNotStart(_) => {
             Next::After(Setback::failed(why))

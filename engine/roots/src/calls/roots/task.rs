@@ -182,9 +182,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
                 break calls.refusals.borrow_mut().note(why, calls.base.now_ns());
             }
             Action::TurnAway(why) => {
-                break Invoked::Unavailable(format!(
-                    "this engine cannot start the function: {why}"
-                ));
+                break Invoked::Unavailable(format!("this engine cannot run the function: {why}"));
             }
             Action::Stop => break answer_when_leaving(&calls.base, root, "the engine is stopping"),
         }

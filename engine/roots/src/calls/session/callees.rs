@@ -329,12 +329,16 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the callees that still run, if the attempt is lost by a failure or to another version.
-    /// Otherwise, one callee would end the side effects of all others, and they would be sent again.
+    /// Waits for the callees that still run, if the attempt is lost by a failure, or to another version or
+    /// engine. Otherwise, one callee would end the side effects of all others, and they would be sent again.
     pub(super) async fn let_callees_end(&mut self, lost: AttemptLost) -> AttemptLost {
         let may_wait = matches!(
             lost,
-            AttemptLost::Blamed(_) | AttemptLost::SharedWorker { .. } | AttemptLost::OtherVersion
+            AttemptLost::Blamed(_)
+                | AttemptLost::SharedWorker { .. }
+                | AttemptLost::OtherVersion
+                | AttemptLost::NoMemory(_)
+                | AttemptLost::NoWorker(AcquireError::Declined(_) | AcquireError::Lacks(_))
         );
         if !may_wait || broken!(CalleesNotAwaited) {
             return lost;

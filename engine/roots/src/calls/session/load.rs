@@ -6,7 +6,7 @@ use std::rc::Rc;
 use halfmoon_host::budget::{Account, LONG_BYTES};
 use halfmoon_host::sync::{Either, first_of};
 use halfmoon_host::{AcquireError, Worker};
-use halfmoon_wire::InstanceId;
+use halfmoon_wire::{InstanceId, broken};
 
 use super::{AttemptLost, Plan, Session, acquire, worker_request};
 use crate::base::tree::{Precedence, Tree};
@@ -27,6 +27,12 @@ pub(super) async fn wait_for_worker(
     let no_worker = |error: AcquireError| {
         if let AcquireError::Machine(why) = &error {
             calls.health.note_failed_start(root, worker_request(plan), why.clone());
+        }
+        if let AcquireError::Declined(why) = &error {
+            if broken!(ProgramStopsEngine) {
+                calls.health.note_failed_start(root, worker_request(plan), why.clone());
+            }
+            calls.declines.note_declined(root, plan.function.version);
         }
         AttemptLost::NoWorker(error)
     };

@@ -188,7 +188,8 @@ fn room_in(calls: &Calls, hash: u64, names: &mut Names) -> usize {
 
 /// How many more roots of a function may be woken now.
 pub(super) fn room_for(calls: &Calls, function: &FunctionName) -> usize {
-    calls.admission.borrow().wakes(function)
+    let is_left = calls.declines.leaves(function, calls.base.now_ns());
+    if is_left { 0 } else { calls.admission.borrow().wakes(function) }
 }
 
 async fn fill(calls: Rc<Calls>, topic: Topic, from: Vec<u8>, end: Vec<u8>) {
