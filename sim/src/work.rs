@@ -5,6 +5,7 @@ mod book;
 mod caller;
 pub(crate) mod functions;
 pub(crate) mod log;
+mod offers;
 mod operations;
 mod payroll;
 mod programs;

@@ -103,14 +103,25 @@ pub(crate) enum EngineTrouble {
     ReadOnly,
     /// No worker starts. Only an attempt shows that.
     NoProcesses,
+    /// The programs start only on other engines. On every second engine, only those of callees do not start.
+    NoLibrary,
+    /// It is the kernel that kills workers.
+    NoMemory,
 }
 
 impl EngineTrouble {
+    /// Whether the engine must not stand aside for it.
+    pub(crate) const fn is_of_programs(self) -> bool {
+        matches!(self, Self::NoLibrary | Self::NoMemory)
+    }
+
     /// The error that the engine gets.
     pub(crate) const fn error(self) -> &'static str {
         match self {
             Self::ReadOnly => "Read-only file system",
             Self::NoProcesses => "Resource temporarily unavailable",
+            Self::NoLibrary => "cannot start the program: no library",
+            Self::NoMemory => "lacks memory",
         }
     }
 }

@@ -30,6 +30,7 @@ use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use super::caller::MostTries;
+use super::offers::Board;
 use super::programs::{self, BANK, OWN_TABLES, Program};
 use super::sagas::Provider;
 use super::store::{Connections, Database};
@@ -143,6 +144,7 @@ pub(crate) struct FunctionWork {
     /// A client closes the [gate](super::caller::Gate) by a clone of this.
     gate: Rc<()>,
     provider: Rc<Provider>,
+    board: Rc<Board>,
     /// How many times an engine has begun to check what is stored at the end.
     checks: Cell<usize>,
     is_verified: Cell<bool>,
@@ -187,6 +189,7 @@ impl FunctionWork {
             most_tries: MostTries::default(),
             gate: Rc::new(()),
             provider: Rc::default(),
+            board: Rc::default(),
             checks: Cell::new(0),
             is_verified: Cell::new(false),
         })
@@ -467,7 +470,8 @@ impl Client {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }
             Invoked::Retrying(Retry { error, .. }) | Invoked::GaveUp { error } => {
-                if error.contains(EngineTrouble::NoProcesses.error()) {
+                let of_engine = [EngineTrouble::NoProcesses, EngineTrouble::NoLibrary, EngineTrouble::NoMemory];
+                if of_engine.iter().any(|trouble| error.contains(trouble.error())) {
                     self.work.report(OWN_TROUBLE, format!("{root} has failed: {error}"));
                 }
             }
@@ -644,7 +648,9 @@ impl Work for FunctionWork {
         let cache_bytes = [8 << 10, 1 << 20, 1 << 20][usize::from(seed[0]) % 3];
         let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
         let (judge, provider) = (self.judge.clone(), Rc::clone(&self.provider));
-        let workers = Workers::new(process.clone(), judge, most_tries, gate, provider, random);
+        let board = Rc::clone(&self.board);
+        let workers =
+            Workers::new(process.clone(), judge, most_tries, gate, provider, board, random);
 
         let (shared, clock) = (self.shared.clone(), process.wall_clock.clone());
         let engine = Engine::new(Parts {

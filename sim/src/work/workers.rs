@@ -9,6 +9,7 @@ use std::task::{Context, Poll};
 
 use halfmoon_channel::Outcome;
 use halfmoon_client::{Sleep, StateError};
+use halfmoon_host::offers::{Heard, Offers};
 use halfmoon_host::operation::{Finished, Message};
 use halfmoon_host::value::Value;
 use halfmoon_host::{
@@ -18,6 +19,7 @@ use halfmoon_host::{
 use halfmoon_registry::manifest::Version;
 
 use super::caller::{Answer, Caller, Gate, MostTries, Stopped, copy_answer};
+use super::offers::Board;
 use super::programs;
 use super::sagas::Provider;
 use crate::check::Judge;
@@ -52,6 +54,7 @@ pub(super) struct Workers {
     most_tries: MostTries,
     gate: Gate,
     provider: Rc<Provider>,
+    board: Rc<Board>,
     random: RefCell<Random>,
     /// Binaries that were fetched.
     binaries: RefCell<BTreeSet<Version>>,
@@ -81,15 +84,21 @@ impl Workers {
         most_tries: MostTries,
         gate: Gate,
         provider: Rc<Provider>,
+        board: Rc<Board>,
         random: Random,
     ) -> Rc<Self> {
         let (random, binaries) = (RefCell::new(random), RefCell::default());
-        Rc::new(Self { process, judge, most_tries, gate, provider, random, binaries })
+        Rc::new(Self { process, judge, most_tries, gate, provider, board, random, binaries })
+    }
+
+    fn has(&self, trouble: EngineTrouble) -> bool {
+        self.process.trouble.get() == Some(trouble)
     }
 
     /// Fetches a binary when this engine runs it for the first time.
     async fn fetch(&self, version: Version) -> Result<(), AcquireError> {
-        match (self.process.trouble.get(), self.binaries.borrow().contains(&version)) {
+        let trouble = self.process.trouble.get().filter(|trouble| !trouble.is_of_programs());
+        match (trouble, self.binaries.borrow().contains(&version)) {
             (None | Some(EngineTrouble::ReadOnly), true) => return Ok(()),
             (Some(trouble), _) => return Err(AcquireError::Machine(trouble.error().to_owned())),
             (None, false) => {}
@@ -126,6 +135,9 @@ impl Host for Workers {
     fn acquire(self: Rc<Self>, request: WorkerRequest) -> Acquiring {
         Box::pin(async move {
             self.fetch(request.version).await?;
+            if self.has(EngineTrouble::NoLibrary) && request.depth >= self.process.number % 2 {
+                return Err(AcquireError::Declined(EngineTrouble::NoLibrary.error().to_owned()));
+            }
             let (dies_after_ns, until_retry) = {
                 let mut random = self.random.borrow_mut();
                 let retries =
@@ -151,6 +163,17 @@ impl Host for Workers {
     fn check(&self) -> Result<(), String> {
         let shown = self.process.trouble.get().filter(|it| *it == EngineTrouble::ReadOnly);
         shown.map_or(Ok(()), |trouble| Err(trouble.error().to_owned()))
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let trouble = self.process.trouble.get().filter(|trouble| trouble.is_of_programs());
+        trouble.iter().map(|trouble| trouble.error().to_owned()).collect()
+    }
+
+    fn exchange(&self, offers: Offers) -> Heard {
+        let trouble = self.process.trouble.get();
+        let starts_all = trouble.is_none_or(|trouble| trouble == EngineTrouble::NoMemory);
+        self.board.exchange(self.process.node, offers, starts_all)
     }
 
     fn deployed(&self, binaries: &BTreeSet<Version>) {
@@ -188,7 +211,10 @@ impl Worker for SimWorker {
         if let Some(until_death) = &mut *self.until_death.borrow_mut()
             && Pin::new(until_death).poll(context).is_ready()
         {
-            return Poll::Ready(Err(WorkerLost::Died("killed by the simulator".to_owned())));
+            return Poll::Ready(Err(match self.workers.has(EngineTrouble::NoMemory) {
+                true => WorkerLost::NoMemory(EngineTrouble::NoMemory.error().to_owned()),
+                false => WorkerLost::Died("killed by the simulator".to_owned()),
+            }));
         }
 
         let mut running = self.running.borrow_mut();

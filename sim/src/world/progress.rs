@@ -27,6 +27,7 @@ const NAMED: &str = "the status names the node and the cause of what stands stil
 const NO_BLAME: &str = "without faults, the status names no node";
 const EVICTS_NOBODY: &str = "a trouble that all engines share evicts nobody";
 const STANDS_ASIDE: &str = "an engine with a trouble of its own is not ready";
+const DECLINES: &str = "an engine does not stand aside for a program, or for a kill";
 const SETTLES: &str = "sequencers do not depose each other for their engines";
 
 /// The troubles of a run, and how the cluster has got on since they began.
@@ -120,6 +121,13 @@ impl World {
         self.judge_no_false_alarm();
         if troubles.is_empty() {
             self.judge_no_blame();
+        }
+        let is_of_programs =
+            |it: &Trouble| matches!(it, Trouble::Engine(_, it) if it.is_of_programs());
+        if troubles.iter().all(is_of_programs)
+            && self.problems().iter().any(|it| it.contains("cannot start functions"))
+        {
+            self.report(DECLINES, troubles);
         }
         // The state is small, so a copy that takes this long stands still.
         let copy_stands_still = now >= began_at + STANDSTILL_NS

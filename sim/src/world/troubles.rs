@@ -67,7 +67,7 @@ impl World {
         let members = self.some_of((0..self.size()).map(|place| self.member(place)).collect());
         let engines = self.some_of(self.plan.engine_machines().collect());
 
-        match self.chaos.below(8) {
+        match self.chaos.below(10) {
             0 => self.draw_cuts(engines[0], &members),
             1 => self.draw_cuts(active, &engines),
             2 => self.draw_cuts(active, &members),
@@ -82,8 +82,12 @@ impl World {
                 members.into_iter().map(|member| Trouble::Disk(member, trouble)).collect()
             }
             kind => {
-                let trouble =
-                    if kind == 6 { EngineTrouble::ReadOnly } else { EngineTrouble::NoProcesses };
+                let trouble = match kind {
+                    6 => EngineTrouble::ReadOnly,
+                    7 => EngineTrouble::NoProcesses,
+                    8 if self.chaos.chance(500_000) => EngineTrouble::NoMemory,
+                    _ => EngineTrouble::NoLibrary,
+                };
                 engines.into_iter().map(|engine| Trouble::Engine(engine, trouble)).collect()
             }
         }
