@@ -7,6 +7,7 @@
 mod driver;
 mod guard;
 mod lasting;
+mod lone;
 mod net;
 mod nodes;
 mod plan;
@@ -44,7 +45,7 @@ pub(crate) struct Arguments {
     /// Test this program instead of an optimized build of the workspace
     #[arg(long, requires = "functions")]
     halfmoon: Option<PathBuf>,
-    /// Deploy this build of the example `programs` with --programs, and the example `orders` beside it
+    /// Deploy this build of the example `programs`, and with --programs the example `orders` beside it
     #[arg(long)]
     functions: Option<PathBuf>,
     /// Deploy this bundle of ffi/python/tests/apps/random_orders.py with --programs, instead of packing one

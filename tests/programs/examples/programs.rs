@@ -1,6 +1,7 @@
 //! The functions that carry out a [`Program`].
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::io::Write as _;
 use std::time::{Duration, SystemTime};
 
 use halfmoon::limits::KEY_MAX_BYTES;
@@ -388,7 +389,25 @@ fn toil(_: &mut Ctx, ms: u64) -> Result<()> {
     Ok(())
 }
 
+/// Serves a program that starts only on the host with this address.
+fn serve_only_at(address: &str) -> ! {
+    if let Err(error) = std::net::TcpListener::bind((address, 0)) {
+        writeln!(std::io::stderr(), "cannot listen at {address}: {error}").ok();
+        std::process::exit(1);
+    }
+    let count = |ctx: &mut Ctx, key: String| {
+        ctx.side_effect(Vec::new)?;
+        ctx.update("counts", key, |old| [old.unwrap_or_default(), b"."].concat())
+            .map(|count| count.len())
+    };
+    let app = App::new().table(halfmoon::Table::new("counts").transactional());
+    halfmoon::serve(app.function("count", halfmoon::json(count)))
+}
+
 fn main() {
+    if let Ok(address) = std::env::var(halfmoon_programs::ONLY_AT) {
+        serve_only_at(&address);
+    }
     let app = Table::ALL.into_iter().map(declare).fold(App::new(), App::table);
     let app = app
         .table(halfmoon::Table::new(BOOKS).transactional())

@@ -18,6 +18,10 @@ const MARK_LEN: usize = 72;
 /// is another one does not, and runs on releases without waits.
 pub static WAITS: [u8; 24] = *b"the programs may wait: 1";
 
+/// If this variable has an address, the function binary starts only on the host that has it. It then has one
+/// function, `count`.
+pub const ONLY_AT: &str = "ONLY_AT";
+
 /// Whether a file has the value of an object.
 #[must_use]
 pub fn has_value(file: &[u8]) -> bool {

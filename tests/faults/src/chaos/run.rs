@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 
 use super::driver::Driver;
+use super::lone::WithLoneProgram;
 use super::net::{self, Net};
 use super::nodes::{self, Nodes, SEGMENT_MIB, Setup};
 use super::plan::{Capabilities, ENGINES, ETCD, STORAGE};
@@ -38,6 +39,9 @@ pub(super) fn run(options: &Options, built: &Built) -> anyhow::Result<bool> {
         true => {
             let programs = Programs::new(seed, options, built, &data)?;
             (programs.settings(), Box::new(programs))
+        }
+        false if matches!(scenario, Scenario::Random { .. }) => {
+            (Vec::new(), Box::new(WithLoneProgram::new(Travel::default(), &built.functions)?))
         }
         false => (Vec::new(), Box::new(Travel::default())),
     };
