@@ -625,6 +625,16 @@ impl Client {
     }
 }
 
+impl FunctionWork {
+    fn workers(&self, process: &EngineProcess, random: Random) -> Rc<Workers> {
+        let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
+        let (judge, provider) = (self.judge.clone(), Rc::clone(&self.provider));
+        let board = Rc::clone(&self.board);
+
+        Workers::new(process.clone(), judge, most_tries, gate, provider, board, random)
+    }
+}
+
 impl Work for FunctionWork {
     fn begin(self: Rc<Self>, process: &EngineProcess, scratch: Scratch) -> Option<Rc<Engine>> {
         let (work, last_applied) = (Rc::clone(&self), Cell::new(None));
@@ -646,11 +656,7 @@ impl Work for FunctionWork {
         let awake_max = if random.chance(CROWDED_CHANCE) || has_backlog { 1 } else { AWAKE_MAX };
         // The small cache has room for a few values only.
         let cache_bytes = [8 << 10, 1 << 20, 1 << 20][usize::from(seed[0]) % 3];
-        let (most_tries, gate) = (self.most_tries.clone(), Rc::downgrade(&self.gate));
-        let (judge, provider) = (self.judge.clone(), Rc::clone(&self.provider));
-        let board = Rc::clone(&self.board);
-        let workers =
-            Workers::new(process.clone(), judge, most_tries, gate, provider, board, random);
+        let workers = self.workers(process, random);
 
         let (shared, clock) = (self.shared.clone(), process.wall_clock.clone());
         let engine = Engine::new(Parts {

@@ -253,7 +253,7 @@ fn memory_that_forked_processes_share_counts_once() {
     let mut census = Census::new();
     // A process that was only forked counts from the second update on.
     (0..2).for_each(|_| census.update(&[(pid.as_raw_nonzero().get(), id)].into(), &marker));
-    let excesses = [4, 48].map(|max_mib| census.excess_of(id, pid, max_mib));
+    let excesses = [4, 48].map(|max_mib| census.weigh(id, pid, max_mib).1);
 
     crate::descendants::kill_group(pid);
     worker.wait().unwrap();
