@@ -470,7 +470,8 @@ impl Client {
                 self.work.report(NO_FAULT, format!("{root} is answered {outcome:?}"));
             }
             Invoked::Retrying(Retry { error, .. }) | Invoked::GaveUp { error } => {
-                let of_engine = [EngineTrouble::NoProcesses, EngineTrouble::NoLibrary, EngineTrouble::NoMemory];
+                use EngineTrouble::{NoLibrary, NoMemory, NoProcesses};
+                let of_engine = [NoProcesses, NoLibrary, NoMemory];
                 if of_engine.iter().any(|trouble| error.contains(trouble.error())) {
                     self.work.report(OWN_TROUBLE, format!("{root} has failed: {error}"));
                 }

@@ -23,8 +23,8 @@ struct Note {
 }
 
 impl Board {
-    /// Takes the note of an engine, and returns what the others tell it. All offers go to the first engine that
-    /// starts all programs.
+    /// Takes the note of an engine, and returns what the others tell it. All offers go to the first engine
+    /// that starts all programs.
     pub(super) fn exchange(&self, me: NodeId, offers: Offers, starts_all: bool) -> Heard {
         self.written.update(|written| written + 1);
         let (mut notes, number) = (self.notes.borrow_mut(), self.written.get());

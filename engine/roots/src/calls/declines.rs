@@ -5,7 +5,7 @@
 //!   need the program, because that may be a callee's.
 //! - D3. A root that cannot be suspended, such as an inherited one, is [offered](halfmoon_host::offers). The
 //!   other engine attempts it as a rival, and becomes its owner by a checkpoint.
-//! - D4. A rival must not send side effects (A3 in the protocols), and a callee can make no checkpoint. So the
+//! - D4. A rival must not send side effects (A3 in the protocols), and a callee makes no checkpoint. So the
 //!   rival *returns* a root that stands at a callee's side effect. Only an eviction moves that one.
 
 use std::cell::{Cell, RefCell};

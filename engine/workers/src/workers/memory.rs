@@ -1,10 +1,10 @@
 //! Workers that the kernel kills because the engine's host or container lacks memory.
 //!
 //! - M1. Such a kill counts against no function, and the status names it.
-//! - M2. If the function had several invocations here, fewer of them run at once (P12 in the pool). Otherwise,
-//!   the root is left to other engines.
-//! - M3. An invocation that fits nowhere must not be attempted for ever. So the kill counts if M2 does not help,
-//!   the worker had most of the memory, and no other engine has more.
+//! - M2. If the function had several invocations here, fewer of them run at once (P12 in the pool).
+//!   Otherwise, the root is left to other engines.
+//! - M3. An invocation that fits nowhere must not be attempted for ever. So the kill counts if M2 does not
+//!   help, the worker had most of the memory, and no other engine has more.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! What the workers have to do with other engines: where a program [starts](crate::blame), and which roots are
-//! [offered](halfmoon_host::offers).
+//! What the workers have to do with other engines: where a program [starts](crate::blame), and which roots
+//! are [offered](halfmoon_host::offers).
 
 use std::hash::{BuildHasher as _, RandomState};
 
