@@ -371,14 +371,14 @@ fn memory_group(mib: u64) -> Option<PathBuf> {
 
 #[test]
 fn calls_that_the_kernel_kills_for_memory_lose_no_attempt_and_the_status_names_that() {
-    let Some(group) = memory_group(300) else {
+    let Some(group) = memory_group(400) else {
         return skip("kills for memory", "this user cannot make a control group");
     };
     let is_removed = async || fs::remove_dir(&group).is_ok();
     let _group = taken(|| block_on(until("an empty control group", is_removed)));
 
     let (scratch, cluster) = (Scratch::new(), ManualCluster::new(&["--without-authentication"]));
-    let flags = ["-w", "-DTAKES_MIB=120"];
+    let flags = ["-w", "-s", "-DTAKES_MIB=120"];
     let program = compile("cc", "tests/cluster/functions/mistakes.c", &flags, &scratch);
     let start = |(role, node): &(Role, u32)| cluster.node((role.name(), &node.to_string()), &[]);
     let _others = Vec::from_iter(NODES[..4].iter().map(start));

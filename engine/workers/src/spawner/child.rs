@@ -14,9 +14,9 @@ use super::output::Outputs;
 use crate::descendants;
 use crate::own_time::OwnTime;
 
-/// The `oom_score_adj` of workers; the maximum is 1000. When memory is short, the kernel should kill a worker
-/// rather than a node.
-const OOM_SCORE: &str = "500";
+/// The `oom_score_adj` of workers, which is the maximum. When memory is short, the kernel should kill a
+/// worker rather than a node, even if the node has most of a small container.
+const OOM_SCORE: &str = "1000";
 
 /// A process frees its memory before it is gone. So an earlier measure counts on, less one part in so many
 /// for each later one.
