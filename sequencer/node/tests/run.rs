@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use halfmoon_meta::{Durability, FileStore, MetaStore, NodeEntry, cluster, disks, nodes};
 use halfmoon_reactor::{Options, Reactor};
@@ -61,7 +61,7 @@ fn run_storage_counting(
                     Message::Health(Health::ProbeAnswer(Box::new(ProbeAnswer {
                         epoch: probe.epoch,
                         asked_ns: probe.asked_ns,
-                        clock_ns: probe.asked_ns,
+                        clock_ns: u64::try_from(UNIX_EPOCH.elapsed().unwrap().as_nanos()).unwrap(),
                         log_time_ns: None,
                         keep_results_ns: None,
                         settings: Vec::new(),
