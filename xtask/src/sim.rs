@@ -10,6 +10,8 @@ use crate::{build, git};
 /// The core runs the same first seeds each time, and some that follow from the commit.
 const FIRST_SEEDS: u64 = 200;
 const NEW_SEEDS: u64 = 100;
+/// It runs this many twice, and compares the results.
+const REPEATED_SEEDS: u64 = 20;
 /// The stage of the ledger runs this many after those.
 const LONG_SEEDS: u64 = 3000;
 
@@ -83,7 +85,19 @@ pub(crate) fn all_mutants() -> anyhow::Result<Tally> {
 pub(crate) fn short() -> anyhow::Result<Tally> {
     let mut tally = seeds(1, FIRST_SEEDS)?;
     tally.add(seeds(seed_of(&git::head(root())?)?, NEW_SEEDS)?);
+    tally.add(Tally::of("a seed runs the same way twice", counts()? == counts()?));
     Ok(tally)
+}
+
+/// All that the simulator counts in the first seeds, down to single events.
+fn counts() -> anyhow::Result<serde_json::Value> {
+    let mut command = Command::new(build::released()?.join("halfmoon-sim"));
+    command.args([&format!("--seeds={REPEATED_SEEDS}"), "--jobs=2", "--json"]);
+    let mut report: serde_json::Value = serde_json::from_slice(&command.output()?.stdout)?;
+    for of_this_machine in ["wall_s", "appends_per_s"] {
+        report[of_this_machine].take();
+    }
+    Ok(report)
 }
 
 pub(crate) fn long() -> anyhow::Result<Tally> {

@@ -143,12 +143,19 @@ const IN_LEDGER: &[Stage] = &[
     stage(AllTests, "exhaustive tests", 90, Tests(Group::Exhaustive))
         .due_by(&["engine/protocol", "transport/wire"]),
     stage(AllTests, "tests of benchmarks", 90, Tests(Group::Benchmarks)).due_by(&["bench"]),
-    stage(AllTests, "new projects", 90, Tests(Group::Projects)).due_by(&[
+    stage(AllTests, "new projects and C++", 90, Tests(Group::Projects)).due_by(&[
         "ffi/c",
         "src/commands/new*",
         "src/commands/dev*",
     ]),
     stage(AllTests, "the web page", 90, Tests(Group::Browser)).due_by(&["engine/gateway/page"]),
+    stage(AllTests, "archived clusters", 90, Tests(Group::Archives)).due_by(&[
+        "tests/cluster/formats*",
+        "docs/formats",
+        "transport/wire",
+        "storage/core",
+    ]),
+    stage(AllTests, "tests of the simulator", 90, Tests(Group::Simulator)).due_by(&["sim"]),
     stage(AllTests, "monitoring", 90, Faults(&["monitoring"])).due_by(&["deploy/monitoring"]),
     stage(AllTests, "hosts", 120, Faults(&["hosts"])).due_by(PLAYBOOKS),
     stage(AllTests, "the other tests over Soft-RoCE", 120, Faults(&["rdma-rest"])).due_by(RDMA),

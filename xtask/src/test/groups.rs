@@ -8,9 +8,13 @@ pub(crate) enum Group {
     Exhaustive,
     /// The benchmarks, and the demo's other applications.
     Benchmarks,
-    /// Projects of `halfmoon new` that are built.
+    /// Projects of `halfmoon new` that are built, and the long compilations of C++.
     Projects,
     Browser,
+    /// The archived clusters between the first release and the last one.
+    Archives,
+    /// Simulated clusters without optimizations. The core has them with optimizations.
+    Simulator,
     /// Clusters under kills and shortages, the demo, and long unit tests.
     Slow,
     /// All other tests.
@@ -18,11 +22,13 @@ pub(crate) enum Group {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 6] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Exhaustive,
         Self::Benchmarks,
         Self::Projects,
         Self::Browser,
+        Self::Archives,
+        Self::Simulator,
         Self::Slow,
         Self::Quick,
     ];
@@ -41,11 +47,25 @@ impl Group {
             Self::Projects => &[
                 "a_new_project_builds_the_library_with_cargo",
                 "new_projects_build_with_the_installed_library",
+                "the_header_for_cpp_passes_its_test",
+                "so_does_a_book_in_cpp",
             ],
             Self::Browser => &[
                 "the_page_shows_text_as_text",
                 "a_person_follows_starts_finds_and_repairs_calls",
                 "the_command_and_the_page_show_who_runs",
+            ],
+            Self::Archives => &[
+                "_of_the_second_release_",
+                "_of_the_third_release_",
+                "_of_the_fourth_release_",
+                "_of_the_fifth_release_",
+                "_of_the_sixth_release_",
+            ],
+            Self::Simulator => &[
+                "a_seed_runs_the_same_way_twice",
+                "different_seeds_are_different_runs",
+                "plans_have_every_size",
             ],
             Self::Slow | Self::Quick => &[],
         }
@@ -68,10 +88,6 @@ impl Group {
 /// A test outside of `tests/cluster` is slow if its name has one of these parts.
 const SLOW_UNIT_TESTS: &[&str] = &[
     "each_planted_bug",
-    // Simulated clusters.
-    "a_seed_runs_the_same_way_twice",
-    "different_seeds_are_different_runs",
-    "plans_have_every_size",
     // These try many cases.
     "a_crash_at_any_point_of_a_fold",
     "a_function_that_is_stopped_undoes_all",
