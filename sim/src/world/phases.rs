@@ -28,6 +28,7 @@ impl World {
             Phase::Faults { .. } | Phase::Over => {}
             Phase::Calm { until } => self.advance_calm(until),
             Phase::Recovery { until, upto, next_check_at } => {
+                self.end_wait_for_clocks(until - self.plan.calm_ns);
                 self.advance_recovery(upto, next_check_at);
                 if self.phase != Phase::Over && now >= until {
                     let what = format!("the log reached {upto}; {}", self.describe());
