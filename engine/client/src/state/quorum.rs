@@ -121,8 +121,8 @@ impl State {
     }
 
     /// Calls `write` for every member, and ends when a quorum has the write. The other members still carry
-    /// out what they were sent by then. If the members change meanwhile, new ones get the write, too, and
-    /// those that left do not count.
+    /// out what they were sent by then. If another epoch begins meanwhile, its members all get the write
+    /// anew. One that has had it may have lost its disk since, and copied the state from two that lacked it.
     pub(super) async fn on_quorum<F: Future<Output = Result<(), StateError>>>(
         &self,
         write: impl Fn(NodeId) -> F,
@@ -138,10 +138,17 @@ impl State {
         write: impl Fn(NodeId) -> F,
     ) -> Result<(), StateError> {
         self.known_nodes().await?;
+        let mut epoch = self.0.epoch();
         let mut done: Vec<NodeId> = Vec::new();
         let mut running: Vec<(NodeId, Pin<Box<F>>)> = Vec::new();
 
         poll_fn(|context| {
+            if epoch != self.0.epoch() && !broken!(EarlierEpochCounts) {
+                epoch = self.0.epoch();
+                done.clear();
+                running.clear();
+            }
+
             // Begins the writes to new members, and ends those to members that have left.
             let members = self.0.storage_nodes();
             running.retain(|(node, _)| members.contains(node));

@@ -57,6 +57,36 @@ fn a_deleted_cell_is_forgotten_only_once_every_member_has_the_tombstone() {
 }
 
 #[test]
+fn a_write_does_not_count_on_a_member_that_has_had_it_only_in_an_earlier_epoch() {
+    let mut world = World::new();
+    world.ready();
+    (world.node(1).failing, world.node(2).failing) = (true, true);
+    let (state, deadline) = (world.driver.state(), world.deadline(600_000));
+    let put = world
+        .start(async move { state.put_cell("t", b"k", rank(3), Some(bytes("v")), deadline).await });
+    world.until("the first copy", |world| !world.node(0).store.cells.is_empty());
+    world.rounds(5);
+
+    // The node's disk comes back from a snapshot. It copies what the others have, in a new epoch.
+    world.node(0).store.cells.clear();
+    let epochs = world.driver.metrics().epochs;
+    world.kill_sequencer();
+    world.start_sequencer();
+    world.until("the next epoch", |world| world.driver.metrics().epochs > epochs);
+
+    world.node(1).failing = false;
+    world.until("the end of the write", |_| put.borrow().is_some());
+    assert_eq!(*put.borrow(), Some(Ok(())));
+    assert!((0..2).all(|node| world.node(node).store.cells.contains_key(&key())));
+}
+
+#[test]
+fn a_quorum_from_two_epochs_is_found() {
+    let test: fn() = a_write_does_not_count_on_a_member_that_has_had_it_only_in_an_earlier_epoch;
+    assert_found(&[("EarlierEpochCounts", test)]);
+}
+
+#[test]
 fn a_list_is_not_sure_of_a_key_whose_deletion_a_node_has_missed() {
     let mut world = World::new();
     world.ready();
