@@ -21,6 +21,9 @@ use crate::base::ops::Halt;
 use crate::base::{Base, Look};
 use crate::calls::queues;
 
+/// How long a wake waits for a timer at the most, in ns. Other wakes may wait behind it.
+const TIMER_RUNS_MAX_NS: u64 = 250_000_000;
+
 /// An engine looks at its pages this long after a correction, in ns. By then, no engine writes wrong times
 /// any more, and the roots that were moving have been woken.
 pub(super) const LOOK_AFTER_NS: u64 = MOVE_WITHIN_NS;
@@ -53,6 +56,22 @@ pub(super) fn timer_now(base: &Base, asleep: &Asleep) -> Option<Timer> {
     asleep.image.carried.timer.map(|timer| timer.after(slept_ns))
 }
 
+/// Lets some more of a root's timer run out, if the timer decides and the root is due already. It counts only
+/// from the moment at which this engine has seen the root suspended. If a commit takes longer than the rest
+/// of the timer, the root would else be woken and suspended for ever.
+pub(super) async fn let_timer_run(base: &Base, asleep: &Asleep) {
+    let both = timer_now(base, asleep).zip(base.log.sequencer_time_ns());
+    if let Some(run_ns) = both.and_then(|(timer, now_ns)| further_run_ns(timer, now_ns)) {
+        base.executor.sleep(run_ns).await;
+    }
+}
+
+/// For how long a wake lets a timer run, if the log has the time `now_ns`.
+fn further_run_ns(timer: Timer, now_ns: u64) -> Option<u64> {
+    let at_ns = timer.runs_out_ns(now_ns).filter(|_| timer.left_ns > 0)?;
+    (!broken!(TimerStandsStill)).then_some((at_ns - now_ns).min(TIMER_RUNS_MAX_NS))
+}
+
 /// How long a root still has to wait if its time is wrong, and the log has the time `now_ns`.
 fn pause_of(base: &Base, asleep: &Asleep, now_ns: u64) -> Option<u64> {
     let image = &asleep.image;
@@ -72,5 +91,31 @@ fn pause_of(base: &Base, asleep: &Asleep, now_ns: u64) -> Option<u64> {
         Rest::Queued { since_ns } => (since_ns > now_ns + 2 * MOVE_WITHIN_NS).then_some(0),
         Rest::Delayed { .. } => (image.init.lineage.round > 0).then_some(0),
         Rest::Parked | Rest::SetAside | Rest::Failed | Rest::InLine { .. } => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use halfmoon_wire::broken::assert_found;
+
+    use super::*;
+
+    const SECOND_NS: u64 = 1_000_000_000;
+
+    #[test]
+    fn a_timer_runs_out_even_if_its_root_is_due_whenever_it_is_suspended() {
+        let until_ns = 3600 * SECOND_NS;
+        let mut timer = Timer { named_ns: until_ns, until_ns, left_ns: 2 * SECOND_NS };
+        assert_eq!(further_run_ns(timer, until_ns), None, "the time of the log decides");
+        for wake in 0..10 {
+            timer = timer.after(further_run_ns(timer, wake * 3 * SECOND_NS).unwrap_or(0));
+        }
+        assert_eq!(timer.left_ns, 0);
+    }
+
+    #[test]
+    fn a_timer_that_stands_still_is_found() {
+        let test: fn() = a_timer_runs_out_even_if_its_root_is_due_whenever_it_is_suspended;
+        assert_found(&[("TimerStandsStill", test)]);
     }
 }

@@ -351,6 +351,9 @@ impl Look {
             take_deployed_version(base, &mut asleep.image, self.at());
         }
 
+        if matches!(reason, Reason::Due) {
+            corrections::let_timer_run(base, &asleep).await;
+        }
         asleep.image.carried.timer = corrections::timer_now(base, &asleep);
         let woke = Box::pin(suspend::wake(&self.ops, asleep, reason)).await?;
         if woke == Woke::Yes {
