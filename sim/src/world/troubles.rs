@@ -170,12 +170,24 @@ impl World {
             nodes.iter().all(|one| is_sound(one) && nodes.iter().all(|it| are_linked(*one, *it)))
         };
 
+        // An engine that only declines programs keeps the sequencer that it works with. A program that
+        // starts only on engines which do not reach this one has to wait.
+        let keeps = |sequencer: usize| {
+            self.sequencers[sequencer - self.plan.sequencer_machines().start].is_active()
+                && troubles.iter().any(|it| {
+                    matches!(it, Trouble::Engine(engine, trouble)
+                        if trouble.is_of_programs() && are_linked(*engine, sequencer))
+                })
+        };
+        let kept = self.plan.sequencer_machines().find(|sequencer| keeps(*sequencer));
+
         let mut quorums =
             (0..1_u32 << self.size()).filter(|set| set.count_ones() as usize > self.size() / 2);
         quorums.any(|set| {
             let places = (0..self.size()).filter(|place| set & (1 << place) != 0);
             let members: Vec<_> = places.map(|place| self.member(place)).collect();
-            self.plan.sequencer_machines().any(|sequencer| {
+            let sequencers = self.plan.sequencer_machines();
+            sequencers.filter(|it| kept.is_none_or(|kept| kept == *it)).any(|sequencer| {
                 let mut engines = self.plan.engine_machines();
                 engines.any(|engine| work_together(&[&members[..], &[sequencer, engine]].concat()))
             })
