@@ -282,7 +282,10 @@ fn delete_value_or_pieces<S: StoreContents>(
 
 /// Whether something in the store names the stored value with this key. A value of an object can be named by
 /// the object's base. A value of a root can be named by the root's kept result.
-pub(crate) fn is_named<S: StoreContents>(store: &S, key: &[u8]) -> Result<bool, S::Error> {
+///
+/// # Errors
+/// If the store cannot be read.
+pub fn is_named<S: StoreContents>(store: &S, key: &[u8]) -> Result<bool, S::Error> {
     // A key that does not parse is kept.
     let Some((object, Some(id))) = key::parse_object(key) else { return Ok(true) };
 

@@ -53,7 +53,7 @@ mod sweep;
 mod task;
 mod value;
 
-pub use delete::Delete;
+pub use delete::{Delete, is_named};
 pub use fold::{DecodedSlice, Fold, Slice};
 pub use key::Key;
 pub use packed::Names;

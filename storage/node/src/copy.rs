@@ -30,8 +30,11 @@
 //!   the other sources alone, and C6 then counts only them. Any other hole may hide an acknowledged write. So
 //!   its source fails there, and another node is asked.
 //! - C10. The old store may be freed to make room, but only while enough other members answer.
+//! - C11. If no source can send a damaged stored value, it is left out once nothing names it: no base and no
+//!   result of a source, and no record that this source has not folded.
 
 pub(crate) mod feed;
+mod garbage;
 mod holes;
 pub(crate) mod mend;
 
@@ -52,6 +55,7 @@ use crate::patience::Patience;
 use crate::state::{Hole, PageDigest, Pair, Put};
 use feed::Feed;
 pub use feed::PageError;
+use garbage::Inquiry;
 
 /// The state of a copy.
 #[derive(Debug)]
@@ -88,6 +92,10 @@ pub(crate) struct StateCopy {
     obstacle: Option<(Hole, usize)>,
     /// What this node has at the last such hole.
     own_value: Option<Pair>,
+    /// Whether this node's log is searched for the copy (C11).
+    has_log: bool,
+    /// Finds out whether the hole at which the copy stands is garbage.
+    inquiry: Option<Inquiry>,
     /// Lanes that are no longer needed.
     unused_lanes: Vec<LaneId>,
     /// The token of the last request.
@@ -170,6 +178,8 @@ impl StateCopy {
             log_start: SeqNum::ZERO,
             obstacle: None,
             own_value: None,
+            has_log: false,
+            inquiry: None,
             unused_lanes: Vec::new(),
             last_token: 0,
         }
@@ -369,7 +379,9 @@ impl StateCopy {
     /// Returns the next step that is due. The caller calls this until there is none.
     pub(crate) fn next_step(&mut self, now: Instant) -> Option<CopyStep> {
         self.avoid_holes(now);
-        let step = (0..self.sources.len()).find_map(|index| self.next_step_with(index, now));
+        let step = (0..self.sources.len()).find_map(|index| {
+            self.next_question(index, now).or_else(|| self.next_step_with(index, now))
+        });
         step.or_else(|| self.unused_lanes.pop().map(CopyStep::Close))
     }
 
@@ -407,8 +419,13 @@ impl StateCopy {
         let Some(index) = self.sources.iter().position(|source| source.stage == asked) else {
             return Ok(0);
         };
+        let is_of_inquiry = self.take_answer(token, reply);
         let source = &mut self.sources[index];
         source.stage = Stage::Ready(route);
+        if is_of_inquiry {
+            source.due = now;
+            return Ok(0);
+        }
 
         let offered = std::mem::take(&mut source.offered);
         let result = if let StateReply::Page { items, end, folded } = reply {
@@ -451,9 +468,11 @@ impl StateCopy {
             let key = self.next_key()?.clone();
             self.folded = self.folded.min(self.folded_at(&key)?);
             self.obstacle = None;
+            let put = self.merge(key);
+            self.end_inquiry(put.is_none());
             // The end of a hole need not be a key that any source has.
-            if let Some(put) = self.merge(key) {
-                return Some(put);
+            if put.is_some() {
+                return put;
             }
         }
     }

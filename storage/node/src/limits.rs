@@ -279,6 +279,9 @@ pub const COPY_LOG_EVERY: Duration = Duration::from_secs(1);
 
 /// A copy that has not got on for this long counts as standing still. By then, a silent source was given up.
 pub const COPY_STILL_AFTER: Duration = Duration::from_secs(20);
+/// A copy leaves out no garbage for this long after its first hole. A value that was stored just before the
+/// copy began gets its record in far less time.
+pub const GARBAGE_LEFT_OUT_AFTER: Duration = Duration::from_secs(3);
 /// How often a node looks for damaged values, and whether its copy gets on and has room.
 pub const DAMAGE_WATCH_EVERY: Duration = Duration::from_millis(100);
 /// The most damaged values that wait to be mended. That is eight lost segments, and at most 24 MiB of keys.

@@ -1,4 +1,4 @@
-//! Reads the log, for peers and for folding. Records in memory are returned at once. Others are read from
+//! Reads the log, for peers and for this node. Records in memory are returned at once. Others are read from
 //! disk, a few reads at a time.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,6 +25,8 @@ pub(crate) enum Requester {
     Peer(RequestId),
     /// This node, to fold the records.
     Fold,
+    /// This node, to search the records for its copy of the state.
+    Copy,
 }
 
 /// A request for records.
@@ -40,9 +42,9 @@ pub(crate) struct ReadRequest {
     pub(crate) max_bytes: u32,
 }
 
-/// The answer to the request for records to fold.
+/// The answer to a request of this node.
 #[derive(Debug)]
-pub(crate) enum FoldAnswer {
+pub(crate) enum OwnAnswer {
     Records(Vec<u8>),
     /// The epoch has ended, or too many reads wait for the disk. The request has to be repeated.
     Refused,
@@ -57,7 +59,9 @@ pub(crate) struct Reads {
     last_number: u64,
     free_buffers: Vec<AlignedBuffer>,
     /// The answer to the request for records to fold, once there is one.
-    fold_answer: Option<FoldAnswer>,
+    fold_answer: Option<OwnAnswer>,
+    /// The same for the records to search.
+    copy_answer: Option<OwnAnswer>,
 }
 
 /// A read from disk that is under way.
@@ -104,13 +108,18 @@ impl Reads {
     pub(crate) fn lane_down(&mut self, lane: LaneId) {
         self.waiting.retain(|request| match request.requester {
             Requester::Peer(id) => id.lane != lane,
-            Requester::Fold => true,
+            Requester::Fold | Requester::Copy => true,
         });
     }
 
     /// Takes the answer to the request for records to fold.
-    pub(crate) fn take_fold_answer(&mut self) -> Option<FoldAnswer> {
+    pub(crate) fn take_fold_answer(&mut self) -> Option<OwnAnswer> {
         self.fold_answer.take()
+    }
+
+    /// Takes the answer to the request for records to search.
+    pub(crate) fn take_copy_answer(&mut self) -> Option<OwnAnswer> {
+        self.copy_answer.take()
     }
 
     /// Begins as many reads from disk as may run at the same time.
@@ -191,7 +200,8 @@ impl Reads {
                 let records = &records;
                 lanes.send(lane, &Message::LogChunk { token, epoch, first, end, records });
             }
-            Requester::Fold => self.fold_answer = Some(FoldAnswer::Records(records)),
+            Requester::Fold => self.fold_answer = Some(OwnAnswer::Records(records)),
+            Requester::Copy => self.copy_answer = Some(OwnAnswer::Records(records)),
         }
     }
 
@@ -199,13 +209,15 @@ impl Reads {
     /// differs from the peer's, and epoch 0 otherwise.
     fn refuse(&mut self, request: &ReadRequest, replica: &Replica, lanes: &mut Lanes) {
         let ReadRequest { requester, epoch, from: first, .. } = *request;
-        let Requester::Peer(RequestId { lane, token }) = requester else {
-            self.fold_answer = Some(FoldAnswer::Refused);
-            return;
-        };
-        let epoch = replica.epoch().filter(|current| *current != epoch).unwrap_or_default();
-        let end = SeqNum::ZERO;
-        lanes.send(lane, &Message::LogChunk { token, epoch, first, end, records: &[] });
+        match requester {
+            Requester::Peer(RequestId { lane, token }) => {
+                let epoch = replica.epoch().filter(|current| *current != epoch).unwrap_or_default();
+                let end = SeqNum::ZERO;
+                lanes.send(lane, &Message::LogChunk { token, epoch, first, end, records: &[] });
+            }
+            Requester::Fold => self.fold_answer = Some(OwnAnswer::Refused),
+            Requester::Copy => self.copy_answer = Some(OwnAnswer::Refused),
+        }
     }
 }
 
@@ -231,16 +243,16 @@ impl ReadRequest {
             Requester::Peer(_) => {
                 answer_max.saturating_mul(DISK_BYTES_PER_REQUESTED_BYTE).min(READ_MAX_BYTES)
             }
-            Requester::Fold => answer_max,
+            Requester::Fold | Requester::Copy => answer_max,
         }
     }
 
-    /// The most bytes of records that are taken out of what was read from disk. For folding, all are taken,
+    /// The most bytes of records that are taken out of what was read from disk. This node takes all,
     /// so that no part of the log is read twice.
     fn extract_max(&self) -> usize {
         match self.requester {
             Requester::Peer(_) => self.answer_max(),
-            Requester::Fold => usize::MAX,
+            Requester::Fold | Requester::Copy => usize::MAX,
         }
     }
 }

@@ -40,6 +40,7 @@ impl StateCopy {
         let Some(key) = self.next_key().filter(|key| self.folded_at(key).is_none()) else { return };
         let hole_of = |(index, source)| Some((index, self.unfilled_hole(source, key)?.clone()));
         let holes: Vec<_> = self.sources.iter().enumerate().filter_map(hole_of).collect();
+        self.inquire(key.clone());
 
         let tries = self.obstacle.take().map_or(1, |(_, tries)| tries + 1);
         for (index, hole) in holes {
@@ -53,6 +54,7 @@ impl StateCopy {
     fn unfilled_hole<'a>(&self, source: &'a Source, key: &[u8]) -> Option<&'a Hole> {
         let of_sources = self.sources.iter().filter_map(|other| other.feed.front());
         let mut intact = of_sources.chain(&self.own_value);
-        source.feed.hole_at(key).filter(|hole| !intact.any(|pair| hole.is_filled_by(pair)))
+        let hole = source.feed.hole_at(key).filter(|hole| !self.is_garbage(hole));
+        hole.filter(|hole| !intact.any(|pair| hole.is_filled_by(pair)))
     }
 }

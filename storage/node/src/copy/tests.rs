@@ -1,5 +1,6 @@
 //! Tests copies whose sources fail, change while they are read, or send damaged pages.
 
+mod garbage;
 mod holes;
 
 use std::collections::BTreeMap;
@@ -63,6 +64,10 @@ impl TestSource {
         let object = ObjectKey { table: "t", key: &[key] };
         let key = key::value(object, ValueId(1)).to_vec();
         self.stored.insert(key.clone(), key);
+    }
+
+    fn damage(&mut self, key: &[u8]) {
+        self.holes.push(Hole::of_large(key.into(), &self.stored[key]));
     }
 
     /// Answers the last request with a page.

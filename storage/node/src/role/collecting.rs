@@ -59,7 +59,7 @@ use crate::limits::{
     FOLD_TURN_BYTES, SWEEP_VALUES,
 };
 use crate::metrics::{add, set};
-use crate::reads::{FoldAnswer, ReadRequest, Requester};
+use crate::reads::{OwnAnswer, ReadRequest, Requester};
 use crate::stagger::Stagger;
 
 /// The state of garbage collection.
@@ -546,7 +546,7 @@ impl<D: Disk> Core<D> {
             let Some(answer) = self.reads.take_fold_answer() else { return false };
             cycle.is_reading = false;
             // After a refusal, the node asks again in a later turn.
-            let FoldAnswer::Records(records) = answer else { return false };
+            let OwnAnswer::Records(records) = answer else { return false };
             self.collecting.add_records(&records);
             return true;
         }

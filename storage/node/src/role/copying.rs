@@ -221,7 +221,7 @@ impl<D: Disk> Core<D> {
 
     /// Starts a copy of the state where the last process has left it.
     fn go_on_with(&mut self, copy: StateCopy) {
-        let copy = copy.with_bookmark(&self.state.take_bookmark());
+        let copy = copy.with_bookmark(&self.state.take_bookmark()).with_log();
         if copy.is_resumed() {
             tracing::info!(node = %self.config.node, bytes = copy.merged_bytes(),
                 "the copy of the state goes on where it was");
@@ -336,6 +336,7 @@ impl<D: Disk> Core<D> {
 
         self.watch_damage()?;
         self.mend_next();
+        self.search_log();
         self.read_old_database();
         self.write_copied();
         let now = self.now;

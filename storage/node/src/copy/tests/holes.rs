@@ -6,12 +6,6 @@ use halfmoon_wire::broken::assert_found;
 use super::*;
 use crate::copy::mend::Mend;
 
-impl TestSource {
-    fn damage(&mut self, key: &[u8]) {
-        self.holes.push(Hole::of_large(key.into(), &self.stored[key]));
-    }
-}
-
 /// Each of three nodes lacks a cell, or has an old or a new one, which may be damaged. The third node was
 /// replaced, and is gone in half of the cases.
 #[test]

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use halfmoon_fold::Key;
+use halfmoon_log::LogState;
 use halfmoon_wire::Shortage;
 
 use super::{Copying, Core, Stage};
@@ -11,8 +12,10 @@ use crate::NodeError;
 use crate::copy::mend::Mend;
 use crate::disk::Disk;
 use crate::limits::{
-    COPY_STILL_AFTER, DAMAGE_WATCH_EVERY, MEND_GIVEN_UP_AFTER, OLD_STORE_REMOVED_AFTER,
+    COPY_STILL_AFTER, COPY_TURN_BYTES, DAMAGE_WATCH_EVERY, GARBAGE_LEFT_OUT_AFTER,
+    MEND_GIVEN_UP_AFTER, OLD_STORE_REMOVED_AFTER,
 };
+use crate::reads::{OwnAnswer, ReadRequest, Requester};
 use crate::state::hole::describe;
 
 /// What the node has found at its last look.
@@ -24,6 +27,10 @@ pub(super) struct Watch {
     progress: Option<(Progress, Instant)>,
     stands_still: bool,
     old_store: OldStore,
+    /// When the copy has first wanted the log searched.
+    first_search_at: Option<Instant>,
+    /// Whether records are being read for that.
+    is_reading: bool,
 }
 
 /// How much is left of a store that was set aside.
@@ -131,6 +138,32 @@ impl<D: Disk> Core<D> {
             && let Some(own) = self.state.read_own_value(key)
         {
             copy.note_own_value(own);
+        }
+    }
+
+    /// Shows the copy the records that may name a stored value which no source can send (C11).
+    pub(super) fn search_log(&mut self) {
+        let Copying { stage: Stage::Copy(copy), watch, .. } = &mut self.copying else { return };
+        let Some((from, (epoch, end))) = copy.next_to_search().zip(self.replica.watermark()) else {
+            return;
+        };
+        if from <= end && !std::mem::replace(&mut watch.is_reading, true) {
+            let (requester, log_state) = (Requester::Copy, LogState::Following);
+            let max_bytes = u32::try_from(COPY_TURN_BYTES).unwrap_or(u32::MAX);
+            let request = ReadRequest { requester, epoch, log_state, from, max_bytes };
+            self.reads.ask(request, &self.replica, &mut self.lanes, &self.metrics);
+        }
+        let answer = self.reads.take_copy_answer();
+        watch.is_reading &= answer.is_none();
+        if let Some(OwnAnswer::Records(records)) = answer {
+            copy.search(&records);
+        }
+
+        let has_waited =
+            self.now >= *watch.first_search_at.get_or_insert(self.now) + GARBAGE_LEFT_OUT_AFTER;
+        let has_caught_up = self.collecting.tail().is_some_and(|tail| end >= tail);
+        if has_waited && has_caught_up && copy.next_to_search().is_some_and(|next| next > end) {
+            copy.end_search(self.now);
         }
     }
 
