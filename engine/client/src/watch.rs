@@ -4,7 +4,7 @@
 //! At each *check*, the engine asks all members and sequencers how far they are, and judges their answers to
 //! earlier checks. Checks are counted, and not timed. So an engine that was paused blames nobody for that.
 
-use halfmoon_wire::health::{EngineCheck, Standing};
+use halfmoon_wire::health::{EngineCheck, Fitness, Standing};
 use halfmoon_wire::{Message, NodeId, NodeStatus, SeqNum, broken};
 
 use crate::core::Member;
@@ -78,6 +78,8 @@ pub(crate) struct Watch {
     applied: Position,
     /// What the sequencer knows to be committed. The trimming of the log waits for that.
     committed: Position,
+    /// Whether a member answers this engine, and not the sequencer.
+    has_better_link: Streak,
 }
 
 /// What an engine knows of the progress of a member.
@@ -133,6 +135,13 @@ impl Watch {
         }
     }
 
+    /// What the standbys are told of an engine with this fitness. If the engine reaches a member that the
+    /// sequencer has lost, they have to find out whether the log waits for that member.
+    pub(crate) fn for_standbys(&self, fitness: Fitness) -> Fitness {
+        let asks = self.has_better_link.is_long() && !broken!(LostMemberUntold);
+        if asks && !fitness.has_trouble() { Fitness::Stranded } else { fitness }
+    }
+
     /// Counts a check.
     fn count(&mut self, members: &mut [Member], applied: SeqNum, safe_point: SeqNum) {
         self.unanswered.count(true);
@@ -145,12 +154,14 @@ impl Watch {
         self.applied.count(applied, tail.unwrap_or(SeqNum::MAX));
         let open = standing.filter(|standing| standing.tail.is_some());
         self.committed.count(open.map_or(applied, |open| open.committed), applied);
-        for Member { node, watch, .. } in members {
+        for Member { node, watch, .. } in &mut *members {
             watch.unanswered.count(true);
             watch.lost.count(standing.is_some_and(|standing| standing.lost.contains(node)));
             watch.durable.count(watch.status.durable, tail.unwrap_or_default());
             watch.folded.count(watch.status.folded, safe_point.prev());
         }
+        let is_better = |it: &Member| it.watch.lost.0 > 0 && !it.watch.unanswered.is_long();
+        self.has_better_link.count(members.iter().any(is_better));
     }
 
     fn findings(&self, members: &[Member]) -> Findings {
@@ -160,7 +171,9 @@ impl Watch {
         let needs_other_sequencer = blockage.is_some_and(|it| it != Blockage::NoQuorum)
             && (self.standing.is_none() || members.iter().any(has_better_link));
 
-        let is_trimmed = has_quorum_without(members, MemberWatch::does_not_fold);
+        // The sequencer learns of no fold of a member that it has lost.
+        let is_trimmed =
+            has_quorum_without(members, |it| it.folded.still.is_long() || it.lost.is_long());
         let mut stalls = Vec::new();
         for Member { node, watch, .. } in members {
             let mut add = |is_so: bool, stall| stalls.extend(is_so.then_some((*node, stall)));

@@ -227,6 +227,12 @@ impl OpenEpoch {
         self.window.drop_up_to(start.min(self.folds.by_all()));
     }
 
+    /// The start of the log, if there are records to be trimmed. Safe points at the end do not count.
+    pub(crate) fn untrimmed_after(&self) -> Option<SeqNum> {
+        let start = self.order.latest_safe_point().start;
+        (self.collect && start < self.order.last_non_safe_point().prev()).then_some(start)
+    }
+
     /// Returns the progress that storage nodes must be told now, if there is some.
     pub(crate) fn next_progress(&mut self, now: Now) -> Option<Message<'static>> {
         let progress = self.progress();

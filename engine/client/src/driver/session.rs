@@ -11,7 +11,7 @@ use std::rc::Rc;
 
 use halfmoon_index::Outcome;
 use halfmoon_transport::{Endpoint, Event, LaneId, SendError, Source, Transport};
-use halfmoon_wire::health::Health;
+use halfmoon_wire::health::{EngineCheck, Health};
 use halfmoon_wire::version::{APPEND_BATCHES, CLOCKS, LEAVING, TROUBLES};
 use halfmoon_wire::{Message, NodeId, Refusal, Role, SeqNum, broken};
 
@@ -371,14 +371,17 @@ impl<D: Directory> Session<D> {
     /// Tells all sequencers whether this engine can work, if that is due.
     fn tell_fitness<T: Transport>(&self, endpoint: &mut Endpoint<T>) {
         let Some(check) = self.core.watch.borrow_mut().untold.take() else { return };
+        let for_standbys = self.core.watch.borrow().for_standbys(check.fitness);
         for (_, lane) in self.sequencers.lanes() {
+            let is_active = self.sequencers.active() == Some(lane);
+            let fitness = if is_active { check.fitness } else { for_standbys };
             let message = Message::Health(match endpoint.version(lane) {
                 ..TROUBLES => continue,
-                TROUBLES..CLOCKS => Health::Fitness(check.fitness),
-                CLOCKS.. => Health::EngineCheck(Box::new(check.clone())),
+                TROUBLES..CLOCKS => Health::Fitness(fitness),
+                CLOCKS.. => Health::EngineCheck(Box::new(EngineCheck { fitness, ..check.clone() })),
             });
             // Appends may fill the lane to the active sequencer. Its outbox goes before them.
-            if self.sequencers.active() == Some(lane) {
+            if is_active {
                 self.core.say(Peer::Sequencer, &message);
             } else {
                 endpoint.send(lane, &[&message.to_bytes()]).ok();

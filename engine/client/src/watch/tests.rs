@@ -17,6 +17,11 @@ struct Troubles {
 }
 
 fn findings(troubles: &Troubles) -> Findings {
+    let (watch, members) = watch(troubles);
+    watch.findings(&members)
+}
+
+fn watch(troubles: &Troubles) -> (Watch, [Member; 3]) {
     let (mut watch, mut members) = (Watch::default(), [1, 2, 3].map(NodeId).map(Member::new));
     for seq in (1..10).map(SeqNum) {
         let standing = Standing {
@@ -36,7 +41,7 @@ fn findings(troubles: &Troubles) -> Findings {
         }
         watch.count(&mut members, seq, SeqNum(1));
     }
-    watch.findings(&members)
+    (watch, members)
 }
 
 #[test]
@@ -64,8 +69,27 @@ fn a_sequencer_that_misses_a_member_has_to_go_only_if_it_learns_of_no_commit() {
 }
 
 #[test]
+fn an_engine_that_works_asks_the_standbys_only_for_a_member_that_the_sequencer_alone_has_lost() {
+    for (silent, lost_by_sequencer, fitness, told) in [
+        (None, None, Fitness::Fit, Fitness::Fit),
+        (Some(1), Some(1), Fitness::Fit, Fitness::Fit),
+        (None, Some(1), Fitness::Unfit, Fitness::Unfit),
+        (None, Some(1), Fitness::Fit, Fitness::Stranded),
+    ] {
+        let (watch, _) = watch(&Troubles { silent, lost_by_sequencer, ..Troubles::default() });
+        assert_eq!(watch.for_standbys(fitness), told);
+    }
+}
+
+#[test]
 fn each_planted_bug_is_found() {
     let engine: fn() = a_late_store_blocks_only_the_engine_that_alone_misses_another_member;
     let sequencer: fn() = a_sequencer_that_misses_a_member_has_to_go_only_if_it_learns_of_no_commit;
-    assert_found(&[("CutEngineKeepsCalls", engine), ("DeafSequencerStays", sequencer)]);
+    let standbys =
+        an_engine_that_works_asks_the_standbys_only_for_a_member_that_the_sequencer_alone_has_lost;
+    assert_found(&[
+        ("CutEngineKeepsCalls", engine),
+        ("DeafSequencerStays", sequencer),
+        ("LostMemberUntold", standbys),
+    ]);
 }

@@ -1,7 +1,8 @@
-//! What a sequencer does about engines that cannot work. [`halfmoon_order::fitness`] and
+//! What a sequencer does about engines that cannot work, and about a log that it cannot trim.
+//! [`halfmoon_order::fitness`] and
 //! [`halfmoon_order::desertion`] have the rules.
 
-use halfmoon_order::desertion::{Desertion, Petition};
+use halfmoon_order::desertion::{Condition, Desertion, Petition};
 use halfmoon_wire::health::{CHECK_EVERY_NS, Fitness, Health, Standing};
 use halfmoon_wire::version::{CLOCKS, TROUBLES};
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
@@ -30,12 +31,17 @@ impl Core {
         }
 
         self.health.next_check_ns = now.mono_ns.saturating_add(CHECK_EVERY_NS);
-        let has_working_engine = match &self.stage {
+        let has_lost_member = self.heartbeats.iter().any(|it| !it.lost().is_empty());
+        let condition = match &self.stage {
             Stage::Standby(_) => return,
-            Stage::Recovering(_) => false,
-            Stage::Open(open) => open.leases.has_working_engine(now.mono_ns),
+            Stage::Recovering(_) => Condition { has_lost_member, ..Condition::default() },
+            Stage::Open(open) => Condition {
+                has_working_engine: open.leases.has_working_engine(now.mono_ns),
+                has_lost_member,
+                untrimmed_after: open.untrimmed_after(),
+            },
         };
-        if self.health.desertion.check(now.mono_ns, self.epoch, has_working_engine) {
+        if self.health.desertion.check(now.mono_ns, self.epoch, condition) {
             self.tell_members(Health::Deserted(self.epoch));
         }
         self.compare_nodes(now);
@@ -83,12 +89,13 @@ impl Core {
     /// Notes the answer of a member to a standby. Takes over if the active sequencer is deserted.
     pub(super) fn note_deserted(&mut self, now: Now, member: NodeId, deserted: Epoch) {
         let Stage::Standby(standby) = &self.stage else { return };
-        let petition = &mut self.health.petition;
+        let OwnHealth { petition, desertion, .. } = &mut self.health;
         petition.note_answer(now.mono_ns, member, deserted);
-        if petition.is_granted(standby.epoch(), self.storage_lanes.all().count())
+        let member_count = self.storage_lanes.all().count();
+        if petition.is_granted(now.mono_ns, standby.epoch(), member_count, desertion)
             && !standby.is_taking_epoch()
         {
-            self.take_over(now, "no engine can work with it");
+            self.take_over(now, "no engine can work with it, or it cannot trim the log");
         }
     }
 
