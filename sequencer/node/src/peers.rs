@@ -9,6 +9,7 @@ use halfmoon_order::comparison::NodeReport;
 use halfmoon_order::window::Span;
 use halfmoon_transport::lanes::LaneMap;
 use halfmoon_transport::{Carrier, Endpoint, LaneId, PeerLane, SendError, Shared, Transport};
+use halfmoon_wire::health::Setting;
 use halfmoon_wire::limits::MESSAGE_MAX_BYTES;
 use halfmoon_wire::{Epoch, Hello, Incarnation, Message, NodeId, Role, SeqNum};
 
@@ -213,6 +214,12 @@ impl StreamMessages {
 }
 
 impl Peer {
+    /// Notes what the peer has said about its clock and its settings.
+    pub(crate) fn note_report(&mut self, clock_ahead_ns: i64, settings: Vec<Setting>) {
+        let (role, node) = (self.role, self.node);
+        self.report = Some(Box::new(NodeReport { role, node, clock_ahead_ns, settings }));
+    }
+
     /// Whether the sender of `hello` is this node, in whatever incarnation.
     fn is_same_node(&self, hello: &Hello) -> bool {
         (self.role, self.node) == (hello.role, hello.node)

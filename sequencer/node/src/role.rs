@@ -5,6 +5,7 @@ mod failover;
 mod health;
 mod heartbeats;
 mod messages;
+mod stage;
 mod trust;
 
 use std::collections::VecDeque;
@@ -12,7 +13,7 @@ use std::sync::Arc;
 
 use halfmoon_meta::marks::Mark;
 use halfmoon_order::comparison::NodeReport;
-use halfmoon_order::{LearnError, Recovered, Recovery, RecoveryError};
+use halfmoon_order::{LearnError, Recovered, RecoveryError};
 use halfmoon_transport::{
     DialError, Endpoint, EndpointOptions, Event, LaneId, ListenError, PeerLane, Traffic, Transport,
 };
@@ -29,9 +30,8 @@ use crate::metrics::{Metrics, Snapshot};
 use crate::peers::{Delivery, Peers, StreamMessages};
 use crate::standby::{Standby, TakeoverBackoff};
 use crate::storage_lanes::StorageLanes;
-use clocks::Clocks;
 use health::OwnHealth;
-use heartbeats::Heartbeats;
+use stage::{HeldEpoch, Phase, Stage};
 
 /// How long a storage node may take to send records of the log during a takeover, in ns. The time doubles
 /// whenever a node is late, so that a slow disk or a long way does not keep the epoch from opening.
@@ -61,25 +61,11 @@ pub struct Role<T> {
 #[derive(Debug)]
 struct Core {
     options: Options,
-    /// The epoch that this sequencer holds; 0 for a standby.
-    epoch: Epoch,
-    /// The member set that the epoch opens with.
-    members: Vec<NodeId>,
     /// The active version of the cluster, as of the last epoch of this sequencer; 0 before the first one.
     version: u16,
     stage: Stage,
-    /// `None` for a standby.
-    heartbeats: Option<Heartbeats>,
     health: OwnHealth,
-    clocks: Clocks,
-    /// The time at which the epoch may open, once the number of epochs in the log is known.
-    opens_at_ns: Option<u64>,
     backoff: TakeoverBackoff,
-    pending_read: Option<PendingRead>,
-    /// How long a storage node may take to send records in this takeover, in ns.
-    read_timeout_ns: u64,
-    /// The storage nodes that had not promised the epoch before this sequencer asked them.
-    unpromised: Vec<NodeId>,
     /// The disk marks of the storage nodes, as they were read last.
     marks: Vec<(NodeId, Mark)>,
     storage_lanes: StorageLanes,
@@ -92,25 +78,6 @@ struct Core {
     failure: Option<RoleError>,
     counts: Snapshot,
     metrics: Arc<Metrics>,
-}
-
-/// What the sequencer does at the moment.
-#[derive(Debug)]
-enum Stage {
-    Standby(Box<Standby>),
-    /// The sequencer has taken an epoch, and reads the log.
-    Recovering(Box<Recovery>),
-    /// The sequencer is active.
-    Open(Box<OpenEpoch>),
-}
-
-/// A storage node that has to send records of the log during a takeover.
-#[derive(Clone, Copy, Debug)]
-struct PendingRead {
-    node: NodeId,
-    lane: LaneId,
-    /// The time by which the records have to be here.
-    deadline_ns: u64,
 }
 
 /// A lane that has come up, with what its peer says about itself.
@@ -153,18 +120,10 @@ impl<T: Transport> Role<T> {
         let standby = new_standby(&options, options.waits_for_first_heartbeat);
 
         let core = Core {
-            epoch: Epoch(0),
-            members: Vec::new(),
             version: 0,
             stage: Stage::Standby(Box::new(standby)),
-            heartbeats: None,
             health: OwnHealth::default(),
-            clocks: Clocks::default(),
-            opens_at_ns: None,
             backoff: TakeoverBackoff::default(),
-            pending_read: None,
-            read_timeout_ns: READ_TIMEOUT_NS,
-            unpromised: Vec::new(),
             marks: Vec::new(),
             storage_lanes: StorageLanes::new(),
             options,
@@ -203,9 +162,9 @@ impl<T: Transport> Role<T> {
         self.endpoint.flush();
         core.publish_metrics();
 
-        let has_more_to_forget =
-            matches!(&core.stage, Stage::Open(open) if open.has_more_to_forget);
-        let more = polled.more || has_dialled || has_more_to_forget || core.clocks.has_answers();
+        let has_more_to_forget = core.stage.open().is_some_and(|open| open.has_more_to_forget);
+        let has_answers = core.stage.held().is_some_and(|held| held.clocks.has_answers());
+        let more = polled.more || has_dialled || has_more_to_forget || has_answers;
         Ok(Turn { more, deadline_ns: core.deadline_ns(now) })
     }
 
@@ -258,7 +217,7 @@ impl<T: Transport> Role<T> {
     /// Notes that some sequencer has taken the epoch `taken`. If this sequencer holds an older epoch, it
     /// becomes a standby. Returns whether that has happened.
     pub fn note_taken_epoch(&mut self, taken: Epoch) -> bool {
-        let is_over = Epoch(0) < self.core.epoch && self.core.epoch < taken;
+        let is_over = self.core.stage.held().is_some_and(|held| held.epoch < taken);
         if is_over {
             self.stand_by();
         }
@@ -300,10 +259,7 @@ impl<T: Transport> Role<T> {
 
     /// Lists the members of the log, as this sequencer sees them. A standby has none.
     pub fn members(&self) -> impl Iterator<Item = Member> {
-        let members = match &self.core.stage {
-            Stage::Open(open) => open.commit.members(),
-            Stage::Standby(_) | Stage::Recovering(_) => &[],
-        };
+        let members = self.core.stage.open().map_or(&[][..], |open| open.commit.members());
         members.iter().map(|member| Member {
             node: member.node,
             durable: member.reached,
@@ -315,13 +271,13 @@ impl<T: Transport> Role<T> {
     /// none.
     #[must_use]
     pub fn clocks(&self) -> &[NodeReport] {
-        &self.core.clocks.reports
+        self.core.stage.held().map_or(&[], |held| &held.clocks.reports)
     }
 
     /// What this sequencer has to say about clocks and settings, in the words of the cluster's status.
     #[must_use]
     pub fn problems(&self) -> &[String] {
-        &self.core.clocks.problems
+        self.core.stage.held().map_or(&[], |held| &held.clocks.problems)
     }
 
     /// The status of this sequencer.
@@ -329,7 +285,7 @@ impl<T: Transport> Role<T> {
     pub fn status(&self) -> Status {
         let core = &self.core;
         let unopened = Status {
-            epoch: core.epoch,
+            epoch: core.stage.epoch(),
             is_open: false,
             standby: None,
             reading: None,
@@ -339,12 +295,21 @@ impl<T: Transport> Role<T> {
             engines: Vec::new(),
         };
 
-        match &core.stage {
+        let held = match &core.stage {
             Stage::Standby(standby) => {
-                Status { epoch: standby.epoch(), standby: Some(standby.status()), ..unopened }
+                return Status {
+                    epoch: standby.epoch(),
+                    standby: Some(standby.status()),
+                    ..unopened
+                };
             }
-            Stage::Recovering(recovery) => Status { reading: recovery.progress(), ..unopened },
-            Stage::Open(open) => Status {
+            Stage::Holding(held) => held,
+        };
+        match &held.phase {
+            Phase::Recovering(takeover) => {
+                Status { reading: takeover.recovery.progress(), ..unopened }
+            }
+            Phase::Open(open) => Status {
                 is_open: true,
                 tail: open.order.tail(),
                 committed: open.commit.committed(),
@@ -407,7 +372,7 @@ impl Core {
             self.sequencer_up(now, lane);
         }
 
-        if let Stage::Open(open) = &mut self.stage {
+        if let Some(open) = self.stage.open_mut() {
             if hello.role == WireRole::Engine {
                 open.note_connected(now, hello.node, hello.incarnation);
             }
@@ -419,8 +384,8 @@ impl Core {
     /// Notes that the lane to a storage node is up.
     fn storage_up(&mut self, now: Now, node: NodeId, lane: LaneId) {
         self.storage_lanes.note_up(node, lane);
-        if let Some(heartbeats) = &mut self.heartbeats {
-            heartbeats.note_answer(node);
+        if let Stage::Holding(held) = &mut self.stage {
+            held.heartbeats.note_answer(node);
             self.probe(now, lane);
             self.seal(lane);
         } else if matches!(&self.stage, Stage::Standby(standby) if standby.has_suspicion()) {
@@ -473,7 +438,7 @@ impl Core {
 
     fn lane_down(&mut self, now: Now, lane: LaneId) {
         self.peers.remove(lane);
-        if let Stage::Open(open) = &mut self.stage {
+        if let Some(open) = self.stage.open_mut() {
             open.tails.forget(|asker| asker.lane == lane);
             open.sources.remove(lane);
         }
@@ -481,16 +446,16 @@ impl Core {
         self.active_lane_down(now, lane);
         let Some(node) = self.storage_lanes.node_on(lane) else { return };
         self.storage_lanes.note_failure(now.mono_ns, node);
-        match &mut self.stage {
-            Stage::Recovering(recovery) => {
-                if let Err(error) = recovery.note_lost(node) {
+        let Stage::Holding(held) = &mut self.stage else { return };
+        match &mut held.phase {
+            Phase::Recovering(takeover) => {
+                if let Err(error) = takeover.recovery.note_lost(node) {
                     self.failure.get_or_insert(RoleError::Recovery(error));
                 }
             }
             // The node may lose some of its state before it comes back. So its last report of what it has
             // folded no longer counts.
-            Stage::Open(open) => open.folds.note_folded(node, SeqNum::ZERO),
-            Stage::Standby(_) => {}
+            Phase::Open(open) => open.folds.note_folded(node, SeqNum::ZERO),
         }
     }
 
@@ -517,32 +482,35 @@ impl Core {
 
         self.send_heartbeats(now);
         self.check_health(now);
-        match &mut self.stage {
-            Stage::Standby(_) => self.watch(now),
-            Stage::Recovering(_) => self.recover(now),
-            Stage::Open(_) => self.serve(now),
+        match self.stage.held().map(|held| &held.phase) {
+            None => self.watch(now),
+            Some(Phase::Recovering(_)) => self.recover(now),
+            Some(Phase::Open(_)) => self.serve(now),
         }
     }
 
     /// Does what is due at this time in an open epoch.
     fn serve(&mut self, now: Now) {
-        let Stage::Open(open) = &mut self.stage else { return };
+        let Some(HeldEpoch { epoch, clocks, phase: Phase::Open(open), .. }) = self.stage.held_mut()
+        else {
+            return;
+        };
         open.pass_time(now, &mut self.counts);
         if let Some(token) = open.tails.end_round() {
-            let confirm = Message::Confirm { epoch: self.epoch, token };
+            let confirm = Message::Confirm { epoch: *epoch, token };
             for lane in self.storage_lanes.sealed_lanes() {
                 self.peers.tell(lane, &confirm);
             }
         }
 
         // An answer to a probe may change the time that comes with the tail.
-        while !self.clocks.has_answers()
+        while !clocks.has_answers()
             && let Some((TailAsker { lane, token }, seq)) = open.tails.next_answer()
         {
             // An observer may be older than the active version.
             let version = self.peers.find(lane).map_or(0, |peer| peer.version).min(self.version);
             let time_ns = (version >= SEEDS).then_some(open.time_ns);
-            let doubt_ns = if version >= TIMERS { self.clocks.log.doubt_ns() } else { 0 };
+            let doubt_ns = if version >= TIMERS { clocks.log.doubt_ns() } else { 0 };
             self.peers.tell(lane, &Message::Tail { token, seq, time_ns, doubt_ns });
         }
 
@@ -560,33 +528,37 @@ impl Core {
 
     /// The time at which something is due although no message arrives, in ns.
     fn deadline_ns(&self, now: Now) -> Option<u64> {
-        let stage_deadline = match &self.stage {
-            Stage::Standby(standby) => standby.deadline_ns(),
-            Stage::Recovering(_) => None,
-            Stage::Open(open) => open.next_progress_at_ns(),
+        let [first, second, third] = match &self.stage {
+            Stage::Standby(standby) => [standby.deadline_ns(), None, None],
+            Stage::Holding(held) => {
+                let heartbeat = Some(held.heartbeats.deadline_ns());
+                match &held.phase {
+                    Phase::Recovering(takeover) => [
+                        heartbeat,
+                        takeover.pending_read.map(|read| read.deadline_ns),
+                        takeover.opens_at_ns.filter(|at_ns| *at_ns > now.mono_ns),
+                    ],
+                    Phase::Open(open) => [heartbeat, open.next_progress_at_ns(), None],
+                }
+            }
         };
-        let deadlines = [
-            stage_deadline,
-            self.storage_lanes.next_lookup_ns(),
-            self.heartbeats.as_ref().map(Heartbeats::deadline_ns),
-            self.pending_read.map(|read| read.deadline_ns),
-            self.opens_at_ns.filter(|at_ns| *at_ns > now.mono_ns),
-        ];
+        let deadlines = [first, second, third, self.storage_lanes.next_lookup_ns()];
         deadlines.into_iter().flatten().min()
     }
 
     /// Opens the epoch, and welcomes all nodes that are connected.
     fn open(&mut self, now: Now, recovered: Recovered) {
+        let Stage::Holding(held) = &mut self.stage else { return };
         tracing::info!(
-            epoch = self.epoch.0,
+            epoch = held.epoch.0,
             opening = recovered.opening.0,
             source = recovered.source.0,
             learned = recovered.known_before.0,
             "epoch open"
         );
-        let mut open = OpenEpoch::new(recovered, self.members.clone(), &self.options, now);
+        let mut open = OpenEpoch::new(recovered, held.members.clone(), &self.options, now);
         open.use_version(self.version);
-        open.keep_ns = self.clocks.keep.agreed_ns();
+        open.keep_ns = held.clocks.keep.agreed_ns();
         let welcome = open.welcome();
 
         for lane in self.peers.lanes().to_vec() {
@@ -601,23 +573,18 @@ impl Core {
             }
         }
 
-        if let Some(heartbeats) = &mut self.heartbeats {
-            heartbeats.note_open(&self.members);
-        }
-        self.stage = Stage::Open(Box::new(open));
+        held.heartbeats.note_open(&held.members);
+        held.phase = Phase::Open(Box::new(open));
         self.apply_marks();
         self.requests.push_back(Request::Publish);
     }
 
     /// Sends each peer the messages and the records that wait for it.
     fn send_to_peers<T: Transport>(&mut self, endpoint: &mut Endpoint<T>) {
-        let open = match &self.stage {
-            Stage::Open(open) => Some(open),
-            Stage::Standby(_) | Stage::Recovering(_) => None,
-        };
+        let open = self.stage.open();
         let window = open.map(|open| &open.window);
 
-        self.stream.begin(self.epoch);
+        self.stream.begin(self.stage.epoch());
         let mut follows_storage = false;
         for index in 0..self.peers.lanes().len() {
             let lane = self.peers.lanes()[index];
@@ -643,9 +610,9 @@ impl Core {
     }
 
     fn publish_metrics(&mut self) {
-        if let Stage::Open(open) = &self.stage {
+        if let Some(open) = self.stage.open() {
             let SafePoint { safe_point, start, .. } = open.order.latest_safe_point();
-            self.counts.epoch = self.epoch.0;
+            self.counts.epoch = open.order.epoch().0;
             self.counts.tail = open.order.tail().0;
             self.counts.committed = open.commit.committed().0;
             self.counts.safe_point = safe_point.0;

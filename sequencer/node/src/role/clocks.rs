@@ -5,13 +5,13 @@ use halfmoon_order::clock::{LogClock, Now, Reading};
 use halfmoon_order::comparison::{Comparison, NodeReport, describe_wait};
 use halfmoon_order::retention::KeepSettings;
 use halfmoon_transport::LaneId;
-use halfmoon_wire::health::{Health, Probe, ProbeAnswer, Setting};
+use halfmoon_wire::health::{Health, Probe, ProbeAnswer};
 use halfmoon_wire::limits::CLOCK_TOLERANCE_NS;
 use halfmoon_wire::version::CLOCKS;
 use halfmoon_wire::{Message, NodeId, Role as WireRole};
 
 use super::heartbeats::PROBE_TOKEN;
-use super::{Core, Stage};
+use super::{Core, HeldEpoch, Phase};
 
 /// What the sequencer that holds an epoch knows of clocks and settings.
 #[derive(Debug, Default)]
@@ -56,24 +56,27 @@ impl Clocks {
 impl Core {
     /// Finds the time of the log for this turn.
     pub(super) fn keep_time(&mut self, now: Now) {
-        if self.clocks.has_answers() {
+        if self.stage.held().is_some_and(|held| held.clocks.has_answers()) {
             self.judge_answers(now);
         }
-        let Stage::Open(open) = &mut self.stage else { return };
-        open.time_ns = self.clocks.log.time_ns(now.mono_ns).unwrap_or(open.time_ns);
-        open.doubt = open.doubt.then(self.clocks.log.doubt_ns() > 0);
+        let Some(HeldEpoch { clocks, phase: Phase::Open(open), .. }) = self.stage.held_mut() else {
+            return;
+        };
+        open.time_ns = clocks.log.time_ns(now.mono_ns).unwrap_or(open.time_ns);
+        open.doubt = open.doubt.then(clocks.log.doubt_ns() > 0);
 
         // If this clock has stepped, all machines may have slept. The log must not lag for long then.
-        if self.clocks.own.run_on_to(now.mono_ns).abs_diff(now.wall_ns) > CLOCK_TOLERANCE_NS {
-            self.clocks.own = now;
+        if clocks.own.run_on_to(now.mono_ns).abs_diff(now.wall_ns) > CLOCK_TOLERANCE_NS {
+            clocks.own = now;
             self.probe_all(now, WireRole::Storage);
         }
     }
 
     #[cold]
     fn judge_answers(&mut self, now: Now) {
-        for (lane, answer) in std::mem::take(&mut self.clocks.answers) {
-            let (Some(peer), clocks) = (self.peers.find(lane), &mut self.clocks) else { continue };
+        let Some(HeldEpoch { clocks, phase, .. }) = self.stage.held_mut() else { return };
+        for (lane, answer) in std::mem::take(&mut clocks.answers) {
+            let Some(peer) = self.peers.find_mut(lane) else { continue };
             let ProbeAnswer { asked_ns, clock_ns, log_time_ns, keep_results_ns, .. } = answer;
             let reading = Reading { asked_ns, heard_ns: now.mono_ns, clock_ns };
             if peer.role == WireRole::Storage {
@@ -84,31 +87,18 @@ impl Core {
 
             let wall_ns = clocks.log.time_ns(now.mono_ns);
             let ahead_ns = wall_ns.map_or(0, |wall_ns| reading.ahead_of(Now { wall_ns, ..now }));
-            self.note_report(lane, ahead_ns, answer.settings);
+            peer.note_report(ahead_ns, answer.settings);
         }
 
-        if let Stage::Open(open) = &mut self.stage {
-            open.keep_ns = self.clocks.keep.agreed_ns();
-        }
-    }
-
-    /// Notes what a peer has said about its clock and its settings.
-    pub(super) fn note_report(
-        &mut self,
-        lane: LaneId,
-        clock_ahead_ns: i64,
-        settings: Vec<Setting>,
-    ) {
-        if let Some(peer) = self.peers.find_mut(lane) {
-            let (role, node) = (peer.role, peer.node);
-            peer.report = Some(Box::new(NodeReport { role, node, clock_ahead_ns, settings }));
+        if let Phase::Open(open) = phase {
+            open.keep_ns = clocks.keep.agreed_ns();
         }
     }
 
     /// Asks a member or a standby for its clock. A member's answer also shows that it is there.
     pub(super) fn probe(&mut self, now: Now, lane: LaneId) {
-        let Some(peer) = self.peers.find_mut(lane) else { return };
-        let (epoch, log_time_ns) = (self.epoch, self.clocks.log.time_ns(now.mono_ns));
+        let Some((held, peer)) = self.stage.held().zip(self.peers.find_mut(lane)) else { return };
+        let (epoch, log_time_ns) = (held.epoch, held.clocks.log.time_ns(now.mono_ns));
         if peer.version >= CLOCKS {
             let probe = Probe { epoch, asked_ns: now.mono_ns, log_time_ns };
             peer.outbox.push(&Message::Health(Health::Probe(probe)));
@@ -129,17 +119,19 @@ impl Core {
 
     /// Notes the answer to a probe, unless that was of another epoch.
     pub(super) fn note_probe_answer(&mut self, lane: LaneId, answer: &ProbeAnswer) {
-        if answer.epoch == self.epoch && self.heartbeats.is_some() {
-            self.clocks.answers.push((lane, answer.clone()));
+        if let Some(held) = self.stage.held_mut().filter(|held| held.epoch == answer.epoch) {
+            held.clocks.answers.push((lane, answer.clone()));
         }
     }
 
     /// Notes that a member has answered which may be too old to tell its clock. It then counts as if it had
     /// the clock of this sequencer. Otherwise, no epoch could open during an upgrade.
     pub(super) fn note_old_member(&mut self, now: Now, lane: LaneId) {
-        if let Some(peer) = self.peers.find(lane).filter(|peer| peer.version < CLOCKS) {
-            self.clocks.log.note_reading(peer.node, Reading::of_own(now), None);
-            self.clocks.log.adjust(now);
+        if let Some(peer) = self.peers.find(lane).filter(|peer| peer.version < CLOCKS)
+            && let Some(HeldEpoch { clocks, .. }) = self.stage.held_mut()
+        {
+            clocks.log.note_reading(peer.node, Reading::of_own(now), None);
+            clocks.log.adjust(now);
         }
     }
 
@@ -158,7 +150,7 @@ impl Core {
 
     /// Compares all nodes, logs what is new, and asks the standbys again.
     pub(super) fn compare_nodes(&mut self, now: Now) {
-        let clocks = &mut self.clocks;
+        let Some(HeldEpoch { clocks, .. }) = self.stage.held_mut() else { return };
         let agreement = clocks.log.adjust(now);
         let Some(wall_ns) = clocks.log.time_ns(now.mono_ns) else {
             let problems = clocks.log.disagreement(now).iter().map(describe_wait).collect();

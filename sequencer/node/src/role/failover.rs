@@ -6,11 +6,14 @@ use halfmoon_transport::{Endpoint, LaneId, Transport};
 use halfmoon_wire::health::Health;
 use halfmoon_wire::limits::HISTORY_MAX;
 use halfmoon_wire::version::CONTACTS;
-use halfmoon_wire::{Epoch, Message, Role as WireRole, SeqNum};
+use halfmoon_wire::{Message, Role as WireRole, SeqNum};
 
+use super::clocks::Clocks;
+use super::heartbeats::Heartbeats;
+use super::stage::{PendingRead, Takeover};
 use super::{
-    Clocks, Core, EPOCHS_WITHOUT_WAIT_MAX, Heartbeats, NewLane, PendingRead, READ_TIMEOUT_MAX_NS,
-    READ_TIMEOUT_NS, Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
+    Core, EPOCHS_WITHOUT_WAIT_MAX, HeldEpoch, NewLane, Phase, READ_TIMEOUT_MAX_NS, READ_TIMEOUT_NS,
+    Stage, Violation, WAIT_PER_EPOCH_NS, new_standby,
 };
 use crate::host::{ClusterView, NewEpoch, Now, Request};
 use crate::peers::Peers;
@@ -33,51 +36,58 @@ impl Core {
             // This sequencer holds an epoch already, and closes all lanes. So no message of the old epoch is
             // read in the new one, and all nodes learn of the new epoch on a new lane, as they would from
             // another sequencer.
-            Stage::Recovering(_) | Stage::Open(_) => self.abandon_epoch(),
+            Stage::Holding(_) => self.abandon_epoch(),
         }
 
-        self.epoch = epoch;
-        self.clocks = Clocks::new(&members);
-        self.members = members;
         self.version = version;
         for lane in self.storage_lanes.set_nodes(&recovery.nodes()) {
             self.close_lane(lane);
         }
 
-        self.stage = Stage::Recovering(Box::new(recovery));
-        self.unpromised.clear();
+        let phase = Phase::Recovering(Box::new(Takeover {
+            recovery,
+            opens_at_ns: None,
+            pending_read: None,
+            read_timeout_ns: READ_TIMEOUT_NS,
+            unpromised: Vec::new(),
+        }));
+        let clocks = Clocks::new(&members);
+        self.stage =
+            Stage::Holding(Box::new(HeldEpoch { epoch, members, heartbeats, clocks, phase }));
         for lane in self.storage_lanes.unsealed_lanes() {
             self.seal(lane);
         }
-        self.heartbeats = Some(heartbeats);
-        (self.opens_at_ns, self.pending_read, self.read_timeout_ns) = (None, None, READ_TIMEOUT_NS);
     }
 
     /// Reads the log that the new epoch continues. A storage node may hang while its lane is up. If the node
     /// sends nothing in time, another one is asked.
     fn read_log(&mut self, now: Now) {
-        let Stage::Recovering(recovery) = &mut self.stage else { return };
+        let Some(Takeover { recovery, pending_read, read_timeout_ns, .. }) =
+            self.stage.takeover_mut()
+        else {
+            return;
+        };
         if recovery.progress().is_some_and(|progress| progress.read >= progress.end) {
-            self.pending_read = None;
+            *pending_read = None;
         }
 
         if let Some((node, request)) = recovery.next_request()
             && let Some(lane) = self.storage_lanes.sealed_lane_to(node)
         {
             self.peers.tell(lane, &request);
-            let deadline_ns = now.mono_ns.saturating_add(self.read_timeout_ns);
-            self.pending_read = Some(PendingRead { node, lane, deadline_ns });
+            let deadline_ns = now.mono_ns.saturating_add(*read_timeout_ns);
+            *pending_read = Some(PendingRead { node, lane, deadline_ns });
             return;
         }
 
         let is_late = |read: &mut PendingRead| read.deadline_ns <= now.mono_ns;
-        let Some(late) = self.pending_read.take_if(is_late) else { return };
-        let may_wait = self.read_timeout_ns < READ_TIMEOUT_MAX_NS;
-        self.read_timeout_ns = (2 * self.read_timeout_ns).min(READ_TIMEOUT_MAX_NS);
+        let Some(late) = pending_read.take_if(is_late) else { return };
+        let may_wait = *read_timeout_ns < READ_TIMEOUT_MAX_NS;
+        *read_timeout_ns = (2 * *read_timeout_ns).min(READ_TIMEOUT_MAX_NS);
         if may_wait && !recovery.can_do_without(late.node) {
             // No other node could be asked instead, so a late answer counts.
-            let deadline_ns = now.mono_ns.saturating_add(self.read_timeout_ns);
-            self.pending_read = Some(PendingRead { deadline_ns, ..late });
+            let deadline_ns = now.mono_ns.saturating_add(*read_timeout_ns);
+            *pending_read = Some(PendingRead { deadline_ns, ..late });
             return;
         }
 
@@ -90,14 +100,18 @@ impl Core {
     pub(super) fn recover(&mut self, now: Now) {
         self.read_log(now);
         let is_too_early = self.opens_at_ns(now).is_none_or(|at_ns| at_ns > now.mono_ns);
-        let Stage::Recovering(recovery) = &mut self.stage else { return };
-        let (clock, is_log_empty) = (&mut self.clocks.log, recovery.epoch_count() == Some(0));
+        let Some(HeldEpoch { clocks, phase: Phase::Recovering(takeover), .. }) =
+            self.stage.held_mut()
+        else {
+            return;
+        };
+        let recovery = &mut takeover.recovery;
+        let (clock, is_log_empty) = (&mut clocks.log, recovery.epoch_count() == Some(0));
         if is_too_early || !clock.may_open(now, is_log_empty) {
             return;
         }
 
         if let Some(recovered) = recovery.open(|last_ns| clock.open(now, last_ns)) {
-            (self.pending_read, self.opens_at_ns) = (None, None);
             self.open(now, recovered);
         }
     }
@@ -105,9 +119,9 @@ impl Core {
     /// Returns the time at which the epoch may open, in ns. A log with very many epochs delays the opening.
     /// `None` until the recovery has chosen a log.
     fn opens_at_ns(&mut self, now: Now) -> Option<u64> {
-        let Stage::Recovering(recovery) = &self.stage else { return None };
-        let epochs = recovery.epoch_count()?;
-        if let Some(at_ns) = self.opens_at_ns {
+        let takeover = self.stage.takeover_mut()?;
+        let epochs = takeover.recovery.epoch_count()?;
+        if let Some(at_ns) = takeover.opens_at_ns {
             return Some(at_ns);
         }
 
@@ -121,8 +135,8 @@ impl Core {
                  before it serves. The logs of the earlier sequencers say why they have ended"
             );
         }
-        self.opens_at_ns = Some(now.mono_ns.saturating_add(wait_ns));
-        self.opens_at_ns
+        takeover.opens_at_ns = Some(now.mono_ns.saturating_add(wait_ns));
+        takeover.opens_at_ns
     }
 
     pub(super) fn use_version(&mut self, version: u16) {
@@ -131,7 +145,7 @@ impl Core {
         }
 
         self.version = version;
-        if let Stage::Open(open) = &mut self.stage {
+        if let Some(open) = self.stage.open_mut() {
             open.use_version(version);
         }
 
@@ -145,7 +159,7 @@ impl Core {
     }
 
     pub(super) fn stand_by(&mut self) {
-        tracing::info!(epoch = self.epoch.0, "the epoch is over, standing by");
+        tracing::info!(epoch = self.stage.epoch().0, "the epoch is over, standing by");
         self.abandon_epoch();
         // Another sequencer has taken over, and needs time to send its first heartbeat.
         let waits_for_first_heartbeat = true;
@@ -155,8 +169,6 @@ impl Core {
 
     /// Closes all lanes, and forgets what was to be done in this epoch.
     fn abandon_epoch(&mut self) {
-        (self.epoch, self.clocks) = (Epoch(0), Clocks::default());
-        (self.heartbeats, self.pending_read) = (None, None);
         self.closing.extend(self.storage_lanes.set_nodes(&[]));
         self.closing.extend_from_slice(self.peers.lanes());
         self.peers = Peers::new();
@@ -184,7 +196,7 @@ impl Core {
             Stage::Standby(standby) => {
                 standby.lane() == Some(lane) && standby.active() == Some(hello.node)
             }
-            Stage::Recovering(_) | Stage::Open(_) => false,
+            Stage::Holding(_) => false,
         }
     }
 
@@ -195,9 +207,7 @@ impl Core {
                 standby.note_lane_up(now.mono_ns, lane);
             }
             Stage::Standby(_) => {}
-            Stage::Recovering(_) | Stage::Open(_) => {
-                self.heartbeats.iter_mut().for_each(Heartbeats::note_standby);
-            }
+            Stage::Holding(held) => held.heartbeats.note_standby(),
         }
     }
 }

@@ -8,7 +8,7 @@ use halfmoon_wire::version::{CLOCKS, TROUBLES};
 use halfmoon_wire::{Epoch, Message, NodeId, SeqNum};
 
 use super::messages::Sender;
-use super::{Core, Heartbeats, Stage};
+use super::{Core, Phase, Stage};
 use crate::host::Now;
 use crate::stalls::Stalls;
 
@@ -31,18 +31,18 @@ impl Core {
         }
 
         self.health.next_check_ns = now.mono_ns.saturating_add(CHECK_EVERY_NS);
-        let has_lost_member = self.heartbeats.iter().any(|it| !it.lost().is_empty());
-        let condition = match &self.stage {
-            Stage::Standby(_) => return,
-            Stage::Recovering(_) => Condition { has_lost_member, ..Condition::default() },
-            Stage::Open(open) => Condition {
+        let Stage::Holding(held) = &self.stage else { return };
+        let has_lost_member = !held.heartbeats.lost().is_empty();
+        let condition = match &held.phase {
+            Phase::Recovering(_) => Condition { has_lost_member, ..Condition::default() },
+            Phase::Open(open) => Condition {
                 has_working_engine: open.leases.has_working_engine(now.mono_ns),
                 has_lost_member,
                 untrimmed_after: open.untrimmed_after(),
             },
         };
-        if self.health.desertion.check(now.mono_ns, self.epoch, condition) {
-            self.tell_members(Health::Deserted(self.epoch));
+        if self.health.desertion.check(now.mono_ns, held.epoch, condition) {
+            self.tell_members(Health::Deserted(held.epoch));
         }
         self.compare_nodes(now);
     }
@@ -50,33 +50,37 @@ impl Core {
     /// Answers an engine that has told its fitness. A standby asks the members instead, if the engine needs
     /// another sequencer.
     pub(super) fn note_fitness(&mut self, now: Now, sender: Sender, fitness: Fitness) {
-        let Sender { lane, node, incarnation } = sender;
-        let has_clocks = self.peers.find(lane).is_some_and(|peer| peer.version >= CLOCKS);
-        let mut standing = Standing {
-            epoch: self.epoch,
-            tail: None,
-            committed: SeqNum::ZERO,
-            lost: self.heartbeats.as_ref().map(Heartbeats::lost).unwrap_or_default(),
-            awaited: Vec::new(),
-            is_slow: self.health.stalls.is_slow(),
-            must_stand_aside: false,
-            problems: if has_clocks { self.clocks.problems.clone() } else { Vec::new() },
-        };
-
-        match &mut self.stage {
+        let held = match &mut self.stage {
             Stage::Standby(_) if fitness == Fitness::Stranded => {
                 return self.tell_members(Health::AskDeserted);
             }
             Stage::Standby(_) => return,
-            Stage::Recovering(_) => {
+            Stage::Holding(held) => held,
+        };
+
+        let Sender { lane, node, incarnation } = sender;
+        let has_clocks = self.peers.find(lane).is_some_and(|peer| peer.version >= CLOCKS);
+        let mut standing = Standing {
+            epoch: held.epoch,
+            tail: None,
+            committed: SeqNum::ZERO,
+            lost: held.heartbeats.lost(),
+            awaited: Vec::new(),
+            is_slow: self.health.stalls.is_slow(),
+            must_stand_aside: false,
+            problems: if has_clocks { held.clocks.problems.clone() } else { Vec::new() },
+        };
+
+        match &mut held.phase {
+            Phase::Recovering(takeover) => {
                 let is_awaited = |member: &NodeId| {
                     self.storage_lanes.sealed_lane_to(*member).is_none()
-                        || self.pending_read.is_some_and(|read| read.node == *member)
+                        || takeover.pending_read.is_some_and(|read| read.node == *member)
                 };
                 let members = self.storage_lanes.all().map(|(member, _)| member);
                 standing.awaited = members.filter(is_awaited).collect();
             }
-            Stage::Open(open) => {
+            Phase::Open(open) => {
                 standing.tail = Some(open.order.tail());
                 standing.committed = open.commit.committed();
                 standing.must_stand_aside =

@@ -6,7 +6,7 @@ use halfmoon_order::takeover::{MESSAGES_PER_TIMEOUT, Probes};
 use halfmoon_wire::version::CONTACTS;
 use halfmoon_wire::{Message, NodeId, Role as WireRole, SeqNum};
 
-use super::{Core, Stage};
+use super::{Core, HeldEpoch, Phase};
 use crate::host::Now;
 
 /// The shortest and the longest time between two heartbeats to a standby, in ns. It gets twice as many as a
@@ -89,7 +89,9 @@ impl Heartbeats {
 impl Core {
     /// Sends the heartbeats and probes that are due. They show that the main thread still runs.
     pub(super) fn send_heartbeats(&mut self, now: Now) {
-        let Some(heartbeats) = &mut self.heartbeats else { return };
+        let Some(HeldEpoch { epoch, heartbeats, phase, .. }) = self.stage.held_mut() else {
+            return;
+        };
         if heartbeats.deadline_ns() > now.mono_ns {
             return;
         }
@@ -103,11 +105,11 @@ impl Core {
         let are_standbys_due =
             heartbeats.next_to_standbys_ns.take_if(|at_ns| *at_ns <= now.mono_ns).is_some();
 
-        let committed = match &self.stage {
-            Stage::Open(open) => open.commit.committed(),
-            Stage::Standby(_) | Stage::Recovering(_) => SeqNum::ZERO,
+        let committed = match phase {
+            Phase::Open(open) => open.commit.committed(),
+            Phase::Recovering(_) => SeqNum::ZERO,
         };
-        let heartbeat = Message::Heartbeat { epoch: self.epoch, committed };
+        let heartbeat = Message::Heartbeat { epoch: *epoch, committed };
         for index in 0..self.peers.lanes().len() {
             let lane = self.peers.lanes()[index];
             let Some(peer) = self.peers.find_mut(lane) else { continue };

@@ -9,7 +9,7 @@ use halfmoon_wire::{
     append_views,
 };
 
-use super::{Core, Stage, Violation};
+use super::{Core, HeldEpoch, Phase, Stage, Violation};
 use crate::epoch::{EngineReport, TailAsker};
 use crate::host::{Now, Request, RoleError};
 
@@ -46,7 +46,7 @@ impl Core {
 
         match (role, Message::parse(bytes)?) {
             (WireRole::Engine, Message::Report { applied, least_horizon, answered }) => {
-                if let Stage::Open(open) = &mut self.stage {
+                if let Some(open) = self.stage.open_mut() {
                     let report = EngineReport { applied, least_horizon, answered };
                     open.note_report(now, node, incarnation, report);
                 }
@@ -56,13 +56,13 @@ impl Core {
                 self.engine_health(now, Sender { lane, node, incarnation }, health)
             }
             (WireRole::Engine, Message::Leave) => {
-                if let Stage::Open(open) = &mut self.stage {
+                if let Some(open) = self.stage.open_mut() {
                     open.leases.note_leaving(now.mono_ns, node, incarnation);
                 }
                 Ok(())
             }
             (WireRole::Engine | WireRole::Observer, Message::AskTail { token }) => {
-                let Stage::Open(open) = &mut self.stage else { return Ok(()) };
+                let Some(open) = self.stage.open_mut() else { return Ok(()) };
                 Ok(open.tails.ask(TailAsker { lane, token }, open.order.tail())?)
             }
             (WireRole::Observer, Message::AskPace) => {
@@ -70,7 +70,7 @@ impl Core {
                 Ok(())
             }
             (WireRole::Engine, Message::AskSource { forwards_at }) => {
-                if let Stage::Open(open) = &mut self.stage {
+                if let Some(open) = self.stage.open_mut() {
                     let own = forwards_at.map(|at| Forwarder { node, address: at.to_owned() });
                     open.sources.add(lane, own);
                 }
@@ -94,7 +94,9 @@ impl Core {
             self.note_fitness(now, sender, fitness);
         } else if let Health::EngineCheck(check) = health {
             self.note_fitness(now, sender, check.fitness);
-            self.note_report(sender.lane, check.clock_ahead_ns, check.settings);
+            if let Some(peer) = self.peers.find_mut(sender.lane) {
+                peer.note_report(check.clock_ahead_ns, check.settings);
+            }
         } else {
             return Err(Violation::NotAllowed { role: WireRole::Engine });
         }
@@ -103,8 +105,8 @@ impl Core {
 
     /// Judges an append, and tells the engine if it is refused.
     fn append(&mut self, sender: Sender, epoch: Epoch, append: &AppendView<'_>) {
-        let Stage::Open(open) = &mut self.stage else { return };
-        if epoch != self.epoch {
+        let Some(open) = self.stage.open_mut() else { return };
+        if epoch != open.order.epoch() {
             self.counts.misdirected += 1;
             return;
         }
@@ -119,7 +121,7 @@ impl Core {
 
     /// Sends the stream to a peer from now on, beginning with the record `from`.
     fn follow(&mut self, lane: LaneId, from: SeqNum) -> Result<(), Violation> {
-        let Stage::Open(open) = &self.stage else { return Ok(()) };
+        let Some(open) = self.stage.open() else { return Ok(()) };
         if from == SeqNum::ZERO {
             let what = "the position from which it asked for the stream";
             return Err(DecodeError::Value { what, value: 0 }.into());
@@ -141,50 +143,64 @@ impl Core {
         node: NodeId,
         message: &Message<'_>,
     ) -> Result<(), Violation> {
-        let own = self.epoch;
-        if let (Message::Confirmed { epoch, .. }, Some(heartbeats)) =
-            (message, &mut self.heartbeats)
-        {
-            heartbeats.note_answer(node);
+        if let (Message::Confirmed { epoch, .. }, Some(held)) = (message, self.stage.held_mut()) {
+            held.heartbeats.note_answer(node);
             self.note_confirmed(node, *epoch);
             self.note_old_member(now, lane);
         }
-        let is_doubtful =
-            matches!(message, Message::Sealed { .. }) && self.may_have_promised_another(node);
 
         match (message, &mut self.stage) {
             (&Message::Contact { epoch, silence_ns }, Stage::Standby(standby)) => {
                 standby.note_contact(now.mono_ns, node, Contact { epoch, silence_ns });
             }
             (Message::Health(Health::Deserted(epoch)), _) => self.note_deserted(now, node, *epoch),
-            (Message::Health(Health::ProbeAnswer(answer)), _) => {
-                self.heartbeats.iter_mut().for_each(|heartbeats| heartbeats.note_answer(node));
+            (Message::Health(Health::ProbeAnswer(answer)), Stage::Holding(held)) => {
+                held.heartbeats.note_answer(node);
                 self.note_probe_answer(lane, answer);
             }
+            (Message::Health(Health::ProbeAnswer(_)), Stage::Standby(_)) => {}
             (message, Stage::Standby(_)) => self.learn_from_storage(now, message)?,
+            (message, Stage::Holding(_)) => self.message_of_epoch(now, lane, node, message)?,
+        }
+        Ok(())
+    }
 
+    /// Handles what a storage node says about the log of the epoch that this sequencer holds.
+    fn message_of_epoch(
+        &mut self,
+        now: Now,
+        lane: LaneId,
+        node: NodeId,
+        message: &Message<'_>,
+    ) -> Result<(), Violation> {
+        let is_doubtful =
+            matches!(message, Message::Sealed { .. }) && self.may_have_promised_another(node);
+        let Stage::Holding(held) = &mut self.stage else { return Ok(()) };
+        let own = held.epoch;
+
+        match (message, &mut held.phase) {
             (Message::Sealed { promised, .. }, _) if *promised > own || is_doubtful => {
                 self.failure = Some(RoleError::Deposed { own, promised: *promised });
             }
-            (Message::Sealed { promised, history, end }, Stage::Recovering(recovery)) => {
+            (Message::Sealed { promised, history, end }, Phase::Recovering(takeover)) => {
                 self.storage_lanes.note_sealed(lane);
                 let log = SealedLog { history: history.clone(), end: *end };
-                recovery.note_sealed(node, *promised, log)?;
+                takeover.recovery.note_sealed(node, *promised, log)?;
             }
-            (Message::Sealed { end, .. }, Stage::Open(_)) => {
+            (Message::Sealed { end, .. }, Phase::Open(_)) => {
                 self.welcome_storage_node(now, lane, *end)
             }
 
-            (Message::LogChunk { token, records, .. }, Stage::Recovering(recovery)) => {
-                recovery.add_records(node, *token, records)?;
+            (Message::LogChunk { token, records, .. }, Phase::Recovering(takeover)) => {
+                takeover.recovery.add_records(node, *token, records)?;
             }
-            (Message::Durable { epoch, seq }, Stage::Open(_)) if *epoch == own => {
+            (Message::Durable { epoch, seq }, Phase::Open(_)) if *epoch == own => {
                 self.note_watermark(node, *seq);
             }
-            (Message::Folded { epoch, seq }, Stage::Open(open)) if *epoch == own => {
+            (Message::Folded { epoch, seq }, Phase::Open(open)) if *epoch == own => {
                 open.folds.note_folded(node, *seq);
             }
-            (Message::Confirmed { epoch, token }, Stage::Open(open)) if *epoch == own => {
+            (Message::Confirmed { epoch, token }, Phase::Open(open)) if *epoch == own => {
                 open.tails.note_confirmed(node, *token);
             }
 
@@ -211,28 +227,32 @@ impl Core {
         if self.refuse_shrunk_log(now, lane, end) {
             return;
         }
-        let Stage::Open(open) = &mut self.stage else { return };
+        let Some(open) = self.stage.open_mut() else { return };
         self.storage_lanes.note_sealed(lane);
         open.repeat_progress();
         self.peers.tell(lane, &open.welcome());
         if let Some(token) = open.tails.unanswered_round() {
-            self.peers.tell(lane, &Message::Confirm { epoch: self.epoch, token });
+            self.peers.tell(lane, &Message::Confirm { epoch: open.order.epoch(), token });
         }
     }
 
     /// Notes how far a storage node has flushed the log of this epoch.
     fn note_watermark(&mut self, node: NodeId, watermark: SeqNum) {
-        let Stage::Open(open) = &mut self.stage else { return };
+        let Some(HeldEpoch { epoch, members, phase: Phase::Open(open), .. }) =
+            self.stage.held_mut()
+        else {
+            return;
+        };
         self.storage_lanes.note_success(node);
         let is_opening_committed = open.note_watermark(node, watermark);
         if !is_opening_committed {
             return;
         }
 
-        tracing::info!(epoch = self.epoch.0, "the opening record is committed");
-        self.requests.push_back(Request::MarkMembersCommitted(self.epoch));
+        tracing::info!(epoch = epoch.0, "the opening record is committed");
+        self.requests.push_back(Request::MarkMembersCommitted(*epoch));
         // A quorum of the new members now has the whole log, so the lanes to former members are closed.
-        for lane in self.storage_lanes.set_nodes(&self.members) {
+        for lane in self.storage_lanes.set_nodes(members) {
             self.close_lane(lane);
         }
     }

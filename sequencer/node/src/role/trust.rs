@@ -6,8 +6,8 @@ use halfmoon_meta::recover;
 use halfmoon_transport::LaneId;
 use halfmoon_wire::{Epoch, Incarnation, Message, NodeId, SeqNum, broken};
 
+use super::Core;
 use super::heartbeats::PROBE_TOKEN;
-use super::{Core, Stage};
 use crate::host::{Now, Request};
 
 /// The disk marks of storage nodes ([`halfmoon_meta::marks`]).
@@ -28,7 +28,7 @@ impl Core {
 
     /// Tells the open epoch how far the marks cover the folds of its members.
     pub(super) fn apply_marks(&mut self) {
-        if let Stage::Open(open) = &mut self.stage {
+        if let Some(open) = self.stage.open_mut() {
             let marks = self.marks.iter();
             open.folds.note_marks(marks.map(|(node, mark)| (*node, SeqNum(mark.progress.folded))));
         }
@@ -44,7 +44,7 @@ impl Core {
     /// Turns a member away whose log ends at `end`, if it has reported more in this epoch. Its disk has gone
     /// back, perhaps by less than its mark shows. Returns whether it has.
     pub(super) fn refuse_shrunk_log(&mut self, now: Now, lane: LaneId, end: SeqNum) -> bool {
-        let (Stage::Open(open), Some(peer)) = (&self.stage, self.peers.find(lane)) else {
+        let (Some(open), Some(peer)) = (self.stage.open(), self.peers.find(lane)) else {
             return false;
         };
         let (node, incarnation) = (peer.node, peer.incarnation);
@@ -84,29 +84,32 @@ impl Core {
     /// Asks a storage node to promise the epoch. A node confirms the epoch before only if it has promised no
     /// later one, and it answers in order.
     pub(super) fn seal(&mut self, lane: LaneId) {
-        if matches!(self.stage, Stage::Recovering(_)) {
+        if self.stage.takeover().is_some() {
             let epoch = self.epoch_before();
             self.peers.tell(lane, &Message::Confirm { epoch, token: PROBE_TOKEN });
         }
-        self.peers.tell(lane, &Message::Seal { epoch: self.epoch });
+        self.peers.tell(lane, &Message::Seal { epoch: self.stage.epoch() });
     }
 
     /// Notes that a storage node has confirmed an epoch.
     pub(super) fn note_confirmed(&mut self, node: NodeId, epoch: Epoch) {
-        if epoch == self.epoch_before() && !self.unpromised.contains(&node) {
-            self.unpromised.push(node);
+        if epoch == self.epoch_before()
+            && let Some(takeover) = self.stage.takeover_mut()
+            && !takeover.unpromised.contains(&node)
+        {
+            takeover.unpromised.push(node);
         }
     }
 
     /// Whether another sequencer may have got this node's promise of the epoch. That is also so if the node's
     /// first answer was lost. The price of that doubt is one more epoch.
     pub(super) fn may_have_promised_another(&self, node: NodeId) -> bool {
-        let Stage::Recovering(recovery) = &self.stage else { return false };
-        let has_quorum = recovery.progress().is_some();
-        !has_quorum && !self.unpromised.contains(&node) && !broken!(UsedEpochBegun)
+        let Some(takeover) = self.stage.takeover() else { return false };
+        let has_quorum = takeover.recovery.progress().is_some();
+        !has_quorum && !takeover.unpromised.contains(&node) && !broken!(UsedEpochBegun)
     }
 
-    const fn epoch_before(&self) -> Epoch {
-        Epoch(self.epoch.0.saturating_sub(1))
+    fn epoch_before(&self) -> Epoch {
+        Epoch(self.stage.epoch().0.saturating_sub(1))
     }
 }
