@@ -44,7 +44,11 @@ pub(super) fn findings(files: &Files, has_rdma: bool) -> Vec<Finding> {
         kernel(&text("proc/sys/kernel/osrelease")),
         locked_memory(limit(&limits, "Max locked memory"), has_rdma),
         open_files(limit(&limits, "Max open files")),
-        huge_pages(&text("sys/kernel/mm/transparent_hugepage/enabled"), &text("proc/meminfo")),
+        huge_pages(
+            &text("sys/kernel/mm/transparent_hugepage/enabled"),
+            &text("sys/kernel/mm/transparent_hugepage/shmem_enabled"),
+            &text("proc/meminfo"),
+        ),
         clock(&text("sys/devices/system/clocksource/clocksource0/current_clocksource")),
         governor(slowest_governor(files).as_deref()),
         sleep_states(files),
@@ -127,19 +131,31 @@ fn open_files(limit: Option<u64>) -> Finding {
     }
 }
 
-fn huge_pages(transparent: &str, meminfo: &str) -> Finding {
-    let mode = transparent.split_once('[').and_then(|(_, rest)| Some(rest.split_once(']')?.0));
+/// Judges the settings for transparent huge pages. The rings of lanes follow `private`. The arenas of workers
+/// are shared memory, and follow `shared`.
+fn huge_pages(private: &str, shared: &str, meminfo: &str) -> Finding {
+    fn mode(modes: &str) -> Option<&str> {
+        Some(modes.split_once('[')?.1.split_once(']')?.0)
+    }
     let pool = meminfo.lines().find_map(|line| line.strip_prefix("HugePages_Total:"));
     let pool = pool.map_or("unknown", str::trim);
-
     let found = |mode: &str| format!("transparent: {mode}; reserved pool: {pool} pages (not used)");
-    match mode {
-        Some(mode @ ("always" | "madvise")) => Finding::ok("huge pages", found(mode)),
-        Some(mode) => {
-            let change = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
-            Finding::note("huge pages", found(mode), change)
-        }
-        None => Finding::note("huge pages", found("the kernel has none"), ""),
+    let Some(private) = mode(private) else {
+        return Finding::note("huge pages", found("the kernel has none"), "");
+    };
+
+    let shared = mode(shared).unwrap_or("unknown");
+    let found = found(&format!("{private}, for the arenas of workers: {shared}"));
+    let mut changes = Vec::new();
+    if !matches!(private, "always" | "madvise") {
+        changes.push("echo madvise > /sys/kernel/mm/transparent_hugepage/enabled");
+    }
+    if matches!(shared, "never" | "deny") {
+        changes.push("echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    }
+    match changes.is_empty() {
+        true => Finding::ok("huge pages", found),
+        false => Finding::note("huge pages", found, changes.join("; ")),
     }
 }
 
@@ -324,16 +340,19 @@ mod tests {
 
     #[test]
     fn settings_of_memory_clock_and_processors_are_judged() {
-        let huge =
-            huge_pages("always [madvise] never", "MemTotal: 1 kB\nHugePages_Total:      16\n");
+        let (private, shared) = ("always [madvise] never", "always within_size [advise] never");
+        let huge = huge_pages(private, shared, "MemTotal: 1 kB\nHugePages_Total:      16\n");
         assert_eq!(huge.grade, Fine);
         assert!(
             huge.found.contains("madvise") && huge.found.contains("16 pages"),
             "{}",
             huge.found
         );
-        assert_eq!(huge_pages("always madvise [never]", "").grade, Note);
-        assert_eq!(huge_pages("[", "").grade, Note);
+        assert_eq!(huge_pages("always madvise [never]", shared, "").grade, Note);
+        assert_eq!(huge_pages("[", "", "").grade, Note);
+        let of_arenas = huge_pages(private, "always within_size advise [never] deny", "");
+        assert_eq!(of_arenas.grade, Note);
+        assert!(of_arenas.lines().concat().contains("shmem_enabled"));
 
         assert_eq!((clock("tsc").grade, clock("hpet").grade), (Fine, Note));
         assert_eq!((governor(None).grade, governor(Some("powersave")).grade), (Fine, Note));
