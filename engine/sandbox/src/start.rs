@@ -16,6 +16,9 @@ use crate::temporary::TemporaryDirectory;
 use crate::view::{self, Step};
 use crate::{FileProtection, Part, Process, Sandbox, Snapshot, calls, paths, rules, wait};
 
+/// The limit for core dumps, with which Linux makes none. It ignores a limit of 0 if it pipes cores to a
+/// program, such as `systemd-coredump`.
+const CORE_BYTES_MAX: u64 = 1;
 /// The most descriptors that the functions of a worker may have open. The limit is high, because thousands of
 /// async functions may each have a connection to another service.
 const OPEN_FILES_MAX: u64 = 16 * 1024;
@@ -194,7 +197,7 @@ impl Sandbox {
 
     /// The restrictions that are the same for every program.
     fn restrictions(&self, snapshot: &Snapshot) -> io::Result<Restrictions> {
-        let mut limits = vec![(Resource::Core, 0), (Resource::Nofile, OPEN_FILES_MAX)];
+        let mut limits = vec![(Resource::Core, CORE_BYTES_MAX), (Resource::Nofile, OPEN_FILES_MAX)];
         if self.user.is_some() {
             limits.push((Resource::Nproc, PROCESSES_MAX));
         }

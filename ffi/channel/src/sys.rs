@@ -4,6 +4,10 @@
 //! The memory is *sealed*: neither side can change its size. Otherwise, a worker could shrink the memory, and
 //! the engine would crash when it touches what is gone. The memory of views is also sealed against
 //! writes, once the engine has mapped it. So no other mapping of it can ever be made writable.
+//!
+//! Whatever reads a page that was never used makes the system allocate it, for as long as the memory exists.
+//! So core dumps leave all of this memory out. And a worker has access to the memory of views only up to the
+//! last view that it has got, because `mlockall` reads all that it can.
 
 use std::ffi::c_void;
 use std::io;
@@ -12,12 +16,12 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use halfmoon_wire::broken;
 use rustix::fs::{MemfdFlags, SealFlags};
 use rustix::io::FdFlags;
-use rustix::mm::{MapFlags, ProtFlags};
+use rustix::mm::{Advice, MapFlags, MprotectFlags, ProtFlags};
 
 use crate::layout::WORD;
 
@@ -30,7 +34,11 @@ pub(crate) struct Mapping {
 
 /// Shared memory that this process cannot write to.
 #[derive(Debug)]
-pub(crate) struct ReadOnlyMapping(Mapping);
+pub(crate) struct ReadOnlyMapping {
+    mapping: Mapping,
+    /// The memory can be read up to here.
+    readable_bytes: AtomicUsize,
+}
 
 // SAFETY: the address and the length of a mapping never change. Its content is only reached as atomics
 // (`words`, `sleep_flag`), or through `bytes` and `bytes_mut`, whose callers rule out conflicts.
@@ -84,6 +92,9 @@ impl Mapping {
             rustix::mm::mmap(std::ptr::null_mut(), bytes, protection, MapFlags::SHARED, fd, 0)?
         };
         let first = NonNull::new(base.cast::<AtomicU64>()).ok_or(io::ErrorKind::OutOfMemory)?;
+        // SAFETY: the range was just mapped, and the advice does not change its content. The memory works
+        // without the advice, too.
+        _ = unsafe { rustix::mm::madvise(base, bytes, Advice::LinuxDontDump) };
         Ok(Self { first, words: bytes / WORD })
     }
 
@@ -140,22 +151,43 @@ impl Mapping {
 }
 
 impl ReadOnlyMapping {
-    /// Maps the memory behind `fd`. It must be sealed as by [`Mapping::create`].
+    /// Maps the memory behind `fd`. It must be sealed as by [`Mapping::create`]. Nothing can be read yet.
     pub(crate) fn open(fd: BorrowedFd<'_>) -> io::Result<Self> {
-        Mapping::open_with(fd, ProtFlags::READ).map(Self)
+        let protection =
+            if broken!(UnusedViewsReadable) { ProtFlags::READ } else { ProtFlags::empty() };
+        Ok(Self {
+            mapping: Mapping::open_with(fd, protection)?,
+            readable_bytes: AtomicUsize::new(0),
+        })
+    }
+
+    /// Makes the memory readable up to `end`.
+    ///
+    /// # Panics
+    /// If the memory is shorter.
+    pub(crate) fn open_upto(&self, end: usize) -> io::Result<()> {
+        if end > self.readable_bytes.load(Ordering::Acquire) {
+            self.mapping.check(0, end);
+            // SAFETY: the range begins where the mapping does, and was checked. No access is taken away.
+            unsafe {
+                rustix::mm::mprotect(self.mapping.first.as_ptr().cast(), end, MprotectFlags::READ)?
+            };
+            self.readable_bytes.fetch_max(end, Ordering::Release);
+        }
+        Ok(())
     }
 
     pub(crate) const fn len_bytes(&self) -> usize {
-        self.0.words * WORD
+        self.mapping.words * WORD
     }
 
     /// Bytes of the memory, as a plain slice.
     ///
     /// # Safety
-    /// As for [`Mapping::bytes`].
+    /// As for [`Mapping::bytes`]. Also, [`Self::open_upto`] has succeeded for the end of the range.
     pub(crate) unsafe fn bytes(&self, offset: usize, len: usize) -> &[u8] {
         // SAFETY: the caller promises the same.
-        unsafe { self.0.bytes(offset, len) }
+        unsafe { self.mapping.bytes(offset, len) }
     }
 }
 

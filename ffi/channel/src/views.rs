@@ -116,6 +116,7 @@ mod tests {
     use rustix::fs::FallocateFlags;
 
     use super::*;
+    use crate::sys::ReadOnlyMapping;
 
     #[test]
     fn no_worker_can_change_the_memory_with_its_descriptor() {
@@ -128,8 +129,34 @@ mod tests {
     }
 
     #[test]
+    fn neither_a_core_dump_nor_a_lock_of_all_memory_reaches_what_was_never_used() {
+        const MIB: usize = 1 << 20;
+        let memory = ViewMemory::create(8 * MIB).unwrap();
+        let of_worker = ReadOnlyMapping::open(memory.fd.as_fd()).unwrap();
+        [2 * MIB, MIB].into_iter().for_each(|end| of_worker.open_upto(end).unwrap());
+
+        let file = format!(" {} ", rustix::fs::fstat(&memory.fd).unwrap().st_ino);
+        let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let (mut lines, mut found) = (maps.lines(), Vec::new());
+        while let Some(head) = lines.find(|it| it.contains("halfmoon-views") && it.contains(&file))
+        {
+            let mut field = |name| lines.find_map(|line| line.strip_prefix(name)).unwrap().trim();
+            found.push((head.split(' ').nth(1).unwrap(), field("Size:")));
+            assert!(field("VmFlags:").split(' ').any(|flag| flag == "dd"), "{head} is dumped");
+        }
+        found.sort_unstable();
+        assert_eq!(found, [("---s", "6144 kB"), ("r--s", "2048 kB"), ("rw-s", "8192 kB")]);
+    }
+
+    #[test]
     fn each_planted_bug_is_found() {
-        assert_found(&[("ViewsWritable", no_worker_can_change_the_memory_with_its_descriptor)]);
+        assert_found(&[
+            ("ViewsWritable", no_worker_can_change_the_memory_with_its_descriptor),
+            (
+                "UnusedViewsReadable",
+                neither_a_core_dump_nor_a_lock_of_all_memory_reaches_what_was_never_used,
+            ),
+        ]);
     }
 
     #[test]

@@ -50,6 +50,7 @@ impl WorkerBuffers {
         let is_allowed = match &self.views {
             Some(views) if buffer.is_view() => {
                 buffer.lies_in(FIRST_OFFSET, FIRST_OFFSET + views.len_bytes())
+                    && views.open_upto(buffer.start() - FIRST_OFFSET + buffer.len_bytes()).is_ok()
             }
             Some(_) | None => buffer.lies_in(0, self.layout.engine_bytes()),
         };
@@ -102,7 +103,7 @@ impl Deref for ArenaValue {
     fn deref(&self) -> &[u8] {
         if let Some(views) = self.buffers.views.as_ref().filter(|_| self.buffer.is_view()) {
             // SAFETY: only the engine can write to this memory. It leaves the range alone until `drop`
-            // releases it, and the slice is borrowed from `self`.
+            // releases it, and the slice is borrowed from `self`. `engine_value` has made it readable.
             return unsafe {
                 views.bytes(self.buffer.start() - FIRST_OFFSET, self.buffer.len_bytes())
             };
