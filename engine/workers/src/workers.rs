@@ -148,7 +148,7 @@ pub struct Workers {
     withdrawn_regions: RefCell<Vec<RegionId>>,
     /// See [`Self::limit_locked_arenas`].
     locked_max_bytes: Cell<Option<usize>>,
-    views: RefCell<AllViews>,
+    views: Rc<AllViews>,
 
     inbox: RefCell<Inbox>,
     spawner: Box<dyn Spawner>,
@@ -190,7 +190,7 @@ impl Workers {
             exited_with_messages: RefCell::default(),
             withdrawn_regions: RefCell::default(),
             locked_max_bytes: Cell::new(None),
-            views: RefCell::new(AllViews::new(Arc::clone(&metrics))),
+            views: AllViews::new(Arc::clone(&metrics)),
             inbox: RefCell::new(Inbox::default()),
             spawner,
             doorbell,
@@ -229,6 +229,7 @@ impl Workers {
             self.tend_abandoned(now);
         }
         self.stop_cancelled(now);
+        self.tend_views(now);
     }
 
     /// Removes the processes that were kept for their last messages.

@@ -63,8 +63,7 @@ impl Workers {
         let label = Label::new(Arc::clone(&self.lines));
         let mut process = WorkerProcess::new(channel, region, version, label, self.now.get());
 
-        let views =
-            self.pool.borrow().namespace_of(id).and_then(|it| self.views.borrow_mut().of(it));
+        let views = self.pool.borrow().namespace_of(id).and_then(|it| self.views.of(it));
         if let Some(views) = views {
             process.channel.share_views(views.borrow().memory());
             process.views = Some(views);

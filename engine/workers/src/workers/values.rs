@@ -3,18 +3,17 @@
 //! A stored value becomes a [view](super::views), and any other is copied into the worker's arena. Each takes
 //! the other way if its own has no room. If neither has, the answer waits for other functions to make some.
 
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use halfmoon_channel::{AllocError, Data, SendError, Slot};
+use halfmoon_channel::{AllocError, Data, SendError, Slot, View};
 use halfmoon_host::ValueAnswer;
 use halfmoon_host::metrics::Metrics;
 use halfmoon_host::value::{StoredValue, Value};
-use halfmoon_wire::patch::Patch;
 
 use super::buffers::count_if_large;
 use super::process::WorkerProcess;
+use super::views::Views;
 
 /// An answer with a value.
 pub(super) struct ValueReply {
@@ -34,7 +33,7 @@ impl WorkerProcess {
         metrics: &Arc<Metrics>,
     ) -> Result<bool, SendError> {
         if let Value::Stored(stored, patch) = value
-            && let Some(view) = self.place_view(stored, patch.as_ref())
+            && let Some(view) = self.place_view(|views| views.view_of(stored, patch.as_ref()))
         {
             return self.reply(*slot, *operation_id, &kind.with(view)).map(|()| true);
         }
@@ -46,7 +45,8 @@ impl WorkerProcess {
                 Some(data)
             }
             Err(AllocError::Full { .. } | AllocError::TooMany) => {
-                self.place_view(&StoredValue::new(bytes.clone(), metrics), None)
+                let stored = StoredValue::new(bytes.clone(), metrics);
+                self.place_view(|views| views.needed_view_of(&stored))
             }
             Err(error) => return Err(error.into()),
         };
@@ -56,11 +56,10 @@ impl WorkerProcess {
 
     fn place_view(
         &mut self,
-        stored: &Rc<StoredValue>,
-        patch: Option<&Rc<Patch>>,
+        make: impl FnOnce(&mut Views) -> Option<View>,
     ) -> Option<Data<'static>> {
         let views = self.views.as_ref().filter(|_| self.channel.takes_views())?;
-        let view = views.borrow_mut().view_of(stored, patch)?;
+        let view = make(&mut views.borrow_mut())?;
         self.channel.place_view(view).ok()
     }
 

@@ -14,6 +14,23 @@ fn stored(bytes: Vec<u8>) -> Rc<StoredValue> {
     StoredValue::new(bytes.into(), &Arc::default())
 }
 
+/// Views of which a namespace may have this many bytes.
+fn all_views(capacity: usize) -> Rc<AllViews> {
+    let all = AllViews::new(Arc::default());
+    all.capacity.set(capacity);
+    all
+}
+
+/// A value whose place has 1 MiB.
+fn large() -> Rc<StoredValue> {
+    stored(vec![0; MIB - GROWTH_BYTES])
+}
+
+/// Takes views of new values for as long as there is room.
+fn fill(views: &RefCell<Views>) -> Vec<View> {
+    Vec::from_iter(std::iter::from_fn(|| views.borrow_mut().view_of(&large(), None)))
+}
+
 /// The memory of these views, as a worker gets it.
 fn inherited(views: &RefCell<Views>) -> File {
     let mut side =
@@ -33,8 +50,7 @@ fn read(memory: &File, view: &View) -> Vec<u8> {
 fn each_view_has_its_version_for_as_long_as_it_is_held() {
     for seed in 0..20 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let all = AllViews::new(Arc::default());
-        let views = AllViews { capacity: 8 * GROWTH_BYTES, ..all }.of("a").unwrap();
+        let views = all_views(8 * GROWTH_BYTES).of("a").unwrap();
         let (memory, mut held, mut shown) = (inherited(&views), Vec::new(), 0);
         let mut versions = Vec::from_iter((0..3).map(|it| (stored(vec![it; 999]), vec![it; 999])));
 
@@ -80,7 +96,7 @@ fn a_value_that_changes_while_it_is_read_is_copied_twice_in_all() {
 
 #[test]
 fn a_namespace_sees_nothing_of_another() {
-    let mut all = AllViews::new(Arc::default());
+    let all = AllViews::new(Arc::default());
     let [own, other] = ["a", "b"].map(|namespace| all.of(namespace).unwrap());
     let view = own.borrow_mut().view_of(&stored(vec![7; 100]), None).unwrap();
     assert_eq!(read(&inherited(&all.of("a").unwrap()), &view), [7; 100]);
@@ -89,21 +105,53 @@ fn a_namespace_sees_nothing_of_another() {
 
 #[test]
 fn the_memory_is_bounded_for_each_namespace_and_for_all_until_their_workers_are_gone() {
-    let metrics = Arc::<Metrics>::default();
-    let mut all = AllViews { capacity: 4 * MIB, ..AllViews::new(Arc::clone(&metrics)) };
-    let mut fill = |namespace| {
+    let all = all_views(4 * MIB);
+    let fill = |namespace| {
         let views = all.of(namespace).unwrap();
-        let next = || views.borrow_mut().view_of(&stored(vec![0; MIB - GROWTH_BYTES]), None);
-        let held = Vec::from_iter(std::iter::from_fn(next));
-        (held.len(), views)
+        (fill(&views).len(), views)
     };
 
-    let filled = ["a", "b", "c"].map(&mut fill);
+    let filled = ["a", "b", "c"].map(fill);
     assert_eq!(filled.each_ref().map(|(count, _)| *count), [4, 4, 0]);
     assert_eq!(fill("a").0, 4, "released views make room");
     drop(filled);
-    assert_eq!(metrics.snapshot().view_bytes, 0);
+    assert_eq!(all.metrics.snapshot().view_bytes, 0);
     assert_eq!(fill("c").0, 4);
+}
+
+#[test]
+fn an_idle_namespace_gives_its_memory_to_one_that_lacks_room() {
+    let all = all_views(4 * MIB);
+    let [idle, busy, new] = ["a", "b", "c"].map(|namespace| all.of(namespace).unwrap());
+    fill(&idle);
+    all.now.set(IDLE_AFTER);
+    fill(&busy);
+    assert!(!idle.borrow().is_retired, "nobody lacks room so far");
+
+    assert_eq!(fill(&new).len(), 4);
+    assert_eq!([&idle, &busy].map(|it| it.borrow().is_retired), [true, false]);
+    assert!(!Rc::ptr_eq(&idle, &all.of("a").unwrap()), "new workers get new memory");
+    assert_eq!(fill(&idle).len(), 4, "the calls that run keep their room");
+    drop(idle);
+    assert_eq!((all.metrics.snapshot().view_bytes, all.retired_bytes.get()), (8 * MIB as u64, 0));
+}
+
+#[test]
+fn a_call_without_other_room_gets_the_memory_that_no_call_holds_within_a_bound() {
+    let all = all_views(4 * MIB);
+    let [holding, other, third, fourth] = ["a", "b", "c", "d"].map(|it| all.of(it).unwrap());
+    let need = |views: &RefCell<Views>| {
+        Vec::from_iter(std::iter::from_fn(|| views.borrow_mut().needed_view_of(&large())))
+    };
+    let _held = fill(&holding);
+    fill(&other);
+
+    assert_eq!(need(&third).len(), 4);
+    assert_eq!([&holding, &other].map(|it| it.borrow().is_retired), [false, true]);
+    assert_eq!(need(&fourth).len(), 0, "too much memory is retired, and not gone");
+    drop(other);
+    assert_eq!(need(&fourth).len(), 4);
+    assert!(!holding.borrow().is_retired);
 }
 
 #[test]
@@ -112,5 +160,10 @@ fn each_planted_bug_is_found() {
     assert_found(&[
         ("ViewChangesUnderReader", held),
         ("NamespacesShareViews", a_namespace_sees_nothing_of_another),
+        ("ViewsNeverGoBack", an_idle_namespace_gives_its_memory_to_one_that_lacks_room),
+        (
+            "BusyNamespaceLosesViews",
+            the_memory_is_bounded_for_each_namespace_and_for_all_until_their_workers_are_gone,
+        ),
     ]);
 }
