@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use halfmoon::{App, AsyncCtx, Ctx, Function, Result, Table};
 use halfmoon_client::testing::World;
-use halfmoon_roots::command::Invoke;
+use halfmoon_registry::manifest::{Manifest, Version};
+use halfmoon_roots::command::{Command, DeployBinary, Invoke};
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::version::PATCHES;
 
-use super::{Gate, TestEngine, keyed, returned};
+use super::{BINARY, Gate, TestEngine, keyed, returned};
 
 const LEN: usize = 300_000;
 const MIB: usize = 1 << 20;
@@ -253,6 +254,39 @@ fn calls_that_hold_values_do_not_wait_for_each_other() {
     }
     assert_eq!(books.engine.counted(|m| &m.attempts_total), 1 + CALLS as u64);
     assert_eq!(books.fetches_and_copies().0, 2, "one read lands in the worker, and one is kept");
+}
+
+/// Each call holds more than a third of the memory that all views together may take.
+#[test]
+fn a_third_namespace_gets_the_memory_for_views_from_the_workers_of_another() {
+    const ALL_VIEWS_BYTES: u64 = 96 * MIB as u64;
+    let app = App::new().table(Table::new("t").transactional()).function("hold", |ctx, _| {
+        let values: Result<Vec<_>> = (0..54).map(|_| ctx.read("t", "large")).collect();
+        Ok(vec![values?.iter().flatten().count() as u8])
+    });
+    let app = app.function("fill", |ctx, _| {
+        ctx.write("t", "large", vec![0; 1_000_000]).map(|()| Vec::new())
+    });
+    let mut engine = TestEngine::new(app);
+
+    for namespace in ["a", "b", "c"] {
+        let deploy = DeployBinary {
+            namespace: namespace.to_owned(),
+            protocol: None,
+            reach: None,
+            manifest: Manifest::parse(engine.app.manifest().as_bytes()).unwrap(),
+            version: Version::of(BINARY),
+            binary: BINARY.into(),
+            prune: false,
+        };
+        engine.ask(|reply| Command::Deploy(Box::new(deploy), reply)).unwrap();
+        engine.call(new_call(&format!("{namespace}.fill"), b""));
+        let held = engine.call(new_call(&format!("{namespace}.hold"), b""));
+        assert_eq!(returned(&held), Some(&[54][..]), "{namespace}");
+    }
+    assert_eq!(engine.counted(|m| &m.attempts_total), 6);
+    engine.until("the end of a worker", |it| it.counted(|m| &m.view_bytes) <= ALL_VIEWS_BYTES);
+    assert!(engine.counted(|m| &m.view_bytes) > ALL_VIEWS_BYTES * 2 / 3, "only one gives way");
 }
 
 #[test]
