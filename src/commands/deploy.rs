@@ -202,6 +202,7 @@ pub(super) fn describe(deployment: &Deployment) -> Vec<String> {
             .map(|name| line(name, "left behind, with its old code; --prune removes it")),
     );
     lines.extend(deployment.env.iter().map(|(name, value)| format!("with {name}={value:?}")));
+    lines.extend(deployment.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines
 }
 

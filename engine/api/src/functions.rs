@@ -81,6 +81,51 @@ pub struct Deployment {
     /// The environment variables of the deployment's workers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub env: BTreeMap<String, String>,
+    /// A sentence for each engine that has not started the program, and for each library that is no part of
+    /// the version.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// The query with which one engine lets another start the workers of a version.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct StartQuery {
+    /// The namespace. Without one, it is `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub namespace: Option<String>,
+    /// The version, with all of its digits.
+    pub version: String,
+    /// The versions that it replaces, separated by commas.
+    pub replaces: String,
+}
+
+/// How far an engine is with the workers of a version.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(tag = "status", rename_all = "snake_case")]
+pub enum Start {
+    /// Further workers start, if the request is sent again.
+    Starting {
+        /// The number of workers that are ready.
+        ready: u64,
+    },
+    /// The workers are ready.
+    Ready {
+        /// The shared libraries that they have loaded, apart from those of the host's packages.
+        libraries: Vec<String>,
+    },
+    /// The program has ended, or has not got ready in time.
+    Failed {
+        /// The reason, with the program's last lines.
+        why: String,
+    },
+    /// The engine or its host cannot start the program now.
+    Unable {
+        /// The reason.
+        why: String,
+    },
 }
 
 /// What a program would make of the unfinished calls of its functions.

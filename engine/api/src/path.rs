@@ -34,6 +34,8 @@ pub const RETRY: &str = "/v1/invocations/{id}/retry";
 pub const DEPLOY: &str = "/v1/deploy";
 /// `POST`: tries the unfinished calls on a binary, and deploys nothing.
 pub const DEPLOY_CHECK: &str = "/v1/deploy/check";
+/// `POST`: starts workers of a version that is about to be deployed. Engines send this to each other.
+pub const DEPLOY_START: &str = "/v1/deploy/start";
 /// `POST`: deploys an earlier version again.
 pub const ROLLBACK: &str = "/v1/rollback";
 /// `POST`: removes a function.

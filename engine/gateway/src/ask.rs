@@ -104,7 +104,8 @@ pub(super) fn ask_ahead<T, C: FnOnce(oneshot::Sender<T>) -> Command>(
     Ok(async move { answer_until(&mut answer, Instant::now() + ANSWER_WITHIN).await })
 }
 
-fn send<T>(
+/// Sends a command to the main thread. Returns the channel of its answer.
+pub(super) fn send<T>(
     context: &Context,
     command: impl FnOnce(oneshot::Sender<T>) -> Command,
 ) -> Result<oneshot::Receiver<T>, Unanswered> {
@@ -113,7 +114,8 @@ fn send<T>(
     Ok(answer)
 }
 
-async fn answer_until<T>(
+/// Waits for an answer of the main thread.
+pub(super) async fn answer_until<T>(
     answer: &mut oneshot::Receiver<T>,
     deadline: Instant,
 ) -> Result<T, Unanswered> {

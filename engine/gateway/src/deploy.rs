@@ -15,18 +15,18 @@ use halfmoon_api::functions::{DeployQuery, ProgramQuery};
 use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_registry::variables;
-use halfmoon_roots::command::{Command, DeployBinary, NotDone, Released};
-use halfmoon_roots::describe_deployment;
-use halfmoon_workers::binaries::Unpacked;
+use halfmoon_roots::command::{Command, DeployBinary, NotDone, Release};
+use halfmoon_workers::binaries::{StoreError, Unpacked};
 use halfmoon_workers::bundles::{self, BundleError, Runnable};
+use halfmoon_workers::libraries;
 use halfmoon_workers::manifest_reader::ReadManifestError;
 
 use super::access::Caller;
 use super::answer::{self, Problem};
-use super::ask::{Unanswered, ask_until};
+use super::ask::ask_until;
 use super::room::{ReceivedBody, Room};
 use super::tokens::Right;
-use super::{Context, runtimes};
+use super::{Context, runtimes, starts};
 
 /// The largest function binary, in bytes.
 pub(super) const BINARY_MAX_BYTES: usize = 256 * 1024 * 1024;
@@ -59,7 +59,8 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
     let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     caller.check_namespace(&namespace)?;
 
-    let deadline = Instant::now() + DEPLOY_WITHIN;
+    let requested = Instant::now();
+    let deadline = requested + DEPLOY_WITHIN;
     let parameters =
         Query::<Vec<(String, String)>>::try_from_uri(request.uri()).unwrap_or_default();
     let headers = request.headers().clone();
@@ -101,17 +102,25 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
     if ONLY_CHECKS {
         return check(&context, deploy, unpacked, deadline).await;
     }
-    let command = |reply| Command::Deploy(Box::new(deploy), reply);
-    let released = ask_until(&context, deadline, command).await.map_err(Unanswered::of_change)?;
-    let released = released.map_err(not_deployed)?;
-    if let Some(unpacked) = unpacked {
-        let binaries = context.binaries.clone();
-        if let Ok(Err(error)) = blocking(move || binaries.store_unpacked(version, &unpacked)).await
-        {
-            tracing::warn!(%error, "a bundle is not kept, so its first call fetches it");
-        }
+    if let Err(error) = store_here(&context, &deploy, unpacked).await? {
+        tracing::warn!(%error, "a binary is not kept, so its first worker fetches it");
     }
-    Ok(answer_with(released))
+    starts::release(context, Release::Deploy(deploy), headers, requested).await
+}
+
+/// Puts a binary on this engine's disk.
+async fn store_here(
+    context: &Context,
+    deploy: &DeployBinary,
+    unpacked: Option<Unpacked>,
+) -> Result<Result<(), StoreError>, Problem> {
+    let (binaries, version, binary) =
+        (context.binaries.clone(), deploy.version, Arc::clone(&deploy.binary));
+    blocking(move || match unpacked {
+        Some(unpacked) => binaries.store_unpacked(version, &unpacked),
+        None => binaries.store(version, &binary),
+    })
+    .await
 }
 
 /// Lets the engine try its unfinished calls on a binary, which only this engine's disk gets.
@@ -127,25 +136,12 @@ async fn check(
         .await
         .map_err(|_| Problem::overloaded("other checks are under way here"))?;
 
-    let (binaries, version, binary) =
-        (context.binaries.clone(), deploy.version, Arc::clone(&deploy.binary));
-    let store = move || match unpacked {
-        Some(unpacked) => binaries.store_unpacked(version, &unpacked),
-        None => binaries.store(version, &binary),
-    };
-    blocking(store).await?.map_err(|error| Problem::unavailable(error.to_string()))?;
+    let stored = store_here(context, &deploy, unpacked).await?;
+    stored.map_err(|error| Problem::unavailable(error.to_string()))?;
 
     let checked =
         ask_until(context, deadline, |reply| Command::CheckDeploy(Box::new(deploy), reply)).await?;
     Ok(answer::document(StatusCode::OK, &checked.map_err(not_deployed)?))
-}
-
-/// The answer to a deployment or a rollback that is made.
-pub(super) fn answer_with(released: Released) -> Response {
-    let cursor = released.cursor;
-    let mut response = answer::document(StatusCode::OK, &describe_deployment(released));
-    response.headers_mut().insert(answer::CURSOR, cursor.0.into());
-    response
 }
 
 pub(super) fn not_deployed(why: NotDone) -> Problem {
@@ -194,7 +190,14 @@ async fn describe_executable(context: &Context, binary: Arc<[u8]>) -> Result<Vec
         if error.is_of_machine() {
             return Problem::unavailable(error.to_string());
         }
-        Problem::bad_request(format!("the binary does not describe itself: {error}")).hint(HINT)
+        let why = error.to_string();
+        match libraries::advice(&why) {
+            Some(advice) => {
+                Problem::bad_request(format!("the program does not start: {why}")).hint(advice)
+            }
+            None => Problem::bad_request(format!("the binary does not describe itself: {why}"))
+                .hint(HINT),
+        }
     })
 }
 
@@ -218,11 +221,11 @@ async fn describe_bundle(
     let read = move || Ok((reader.read_manifest_of_bundle(&runnable, variables)?, unpacked));
     blocking(read).await?.map_err(|error| match error {
         _ if error.is_of_machine() => Problem::unavailable(error.to_string()),
-        ReadManifestError::Failed { status, stderr } => {
-            Problem::bad_request(format!("the bundle ended with {status}:\n{stderr}"))
+        ReadManifestError::Failed { status, printed } => {
+            Problem::bad_request(format!("the bundle ended with {status}:\n{printed}"))
         }
         ReadManifestError::Start(_)
-        | ReadManifestError::Timeout(_)
+        | ReadManifestError::Timeout { .. }
         | ReadManifestError::Overloaded(_)
         | ReadManifestError::NoThread(_) => {
             Problem::bad_request(format!("the bundle does not start: {error}"))

@@ -37,6 +37,7 @@ mod runtimes;
 mod secrets;
 pub mod secure;
 mod sites;
+mod starts;
 mod tables;
 pub mod tokens;
 mod webhooks;

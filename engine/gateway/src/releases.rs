@@ -6,20 +6,20 @@ use std::time::Instant;
 use axum::Extension;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use halfmoon_api::functions::{RollbackQuery, Undeployed, VersionsQuery};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_roots::command::{Command, Rollback};
+use halfmoon_roots::command::{Command, Release, Rollback};
 use halfmoon_wire::FunctionName;
 
-use super::Context;
 use super::access::Caller;
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask_for_list, ask_until};
-use super::deploy::{DEPLOY_WITHIN, answer_with, not_deployed};
+use super::deploy::{DEPLOY_WITHIN, not_deployed};
 use super::routes::InPath;
 use super::tokens::Right;
+use super::{Context, starts};
 
 /// How many hexadecimal digits may name a version.
 const VERSION_DIGITS: std::ops::RangeInclusive<usize> = 4..=64;
@@ -42,6 +42,7 @@ pub(super) async fn versions(
 pub(super) async fn rollback(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
+    headers: HeaderMap,
     query: Result<Query<RollbackQuery>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let wrong =
@@ -60,10 +61,7 @@ pub(super) async fn rollback(
 
     let may_publish = caller.check_right(Right::Publish).is_ok();
     let rollback = Rollback { namespace, version, reach: caller.reach(), may_publish };
-    let answer = ask_until(&context, Instant::now() + DEPLOY_WITHIN, |reply| {
-        Command::Rollback(rollback, reply)
-    });
-    Ok(answer_with(answer.await.map_err(Unanswered::of_change)?.map_err(not_deployed)?))
+    starts::release(context, Release::Rollback(rollback), headers, Instant::now()).await
 }
 
 pub(super) async fn undeploy(

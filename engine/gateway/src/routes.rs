@@ -58,7 +58,7 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 43] = [
+pub(super) const ROUTES: [Route; 44] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
@@ -78,6 +78,7 @@ pub(super) const ROUTES: [Route; 43] = [
     route(POST, path::RETRY, InNamespace(Right::Admin), || post(invocations::retry)),
     route(POST, path::DEPLOY, InNamespace(Right::Deploy), || post(deploy::deploy::<false>)),
     route(POST, path::DEPLOY_CHECK, InNamespace(Right::Deploy), || post(deploy::deploy::<true>)),
+    route(POST, path::DEPLOY_START, InNamespace(Right::Deploy), || post(super::starts::start)),
     route(POST, path::ROLLBACK, InNamespace(Right::Deploy), || post(releases::rollback)),
     route(POST, path::UNDEPLOY, InNamespace(Right::Deploy), || post(releases::undeploy)),
     route(GET, path::VERSIONS, InNamespace(Right::Deploy), || get(releases::versions)),

@@ -40,7 +40,10 @@ impl ManifestReader for FakeManifestReader {
     fn read_manifest(&self, path: &Path, _: Variables) -> Result<Vec<u8>, ReadManifestError> {
         let binary = std::fs::read(path).map_err(ReadManifestError::Start)?;
         if binary.ends_with(b"mute") {
-            return Err(ReadManifestError::Timeout(Duration::from_secs(5)));
+            return Err(ReadManifestError::Timeout {
+                within: Duration::from_secs(5),
+                printed: String::new(),
+            });
         }
         Ok(br#"{"functions":[{"name":"hello"}]}"#.to_vec())
     }
@@ -50,7 +53,7 @@ impl ManifestReader for FakeManifestReader {
         _: &Runnable,
         _: Variables,
     ) -> Result<Vec<u8>, ReadManifestError> {
-        Err(ReadManifestError::Timeout(Duration::from_secs(60)))
+        Err(ReadManifestError::Timeout { within: Duration::from_secs(60), printed: String::new() })
     }
 }
 

@@ -49,6 +49,11 @@ pub trait Host {
     /// binaries. As long as a root needs one of those, the host can fetch it again.
     fn deployed(&self, _binaries: &BTreeSet<Version>) {}
 
+    /// Starts workers of a version that is about to be deployed. Ask again and again, until that has ended.
+    fn start_ahead(&self, _next: &NextVersion) -> Readiness {
+        Readiness::Ready { pid: None }
+    }
+
     /// Begins a check whether this machine can store binaries. Returns the error of the last check.
     fn check(&self) -> Result<(), String> {
         Ok(())
@@ -63,6 +68,34 @@ pub trait Host {
     fn exchange(&self, _offers: Offers) -> Heard {
         Heard::default()
     }
+}
+
+/// A version that is about to be deployed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NextVersion {
+    /// The namespace of its functions.
+    pub namespace: String,
+    /// The hash of its binary.
+    pub version: Version,
+    /// The versions that these functions have now.
+    pub replaces: BTreeSet<Version>,
+}
+
+/// How far an engine is with the workers of a [`NextVersion`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Readiness {
+    /// Further workers have yet to start.
+    Starting {
+        /// The number of those that are ready.
+        ready: usize,
+    },
+    /// The workers are ready.
+    Ready {
+        /// The process of one of them.
+        pid: Option<u32>,
+    },
+    /// No worker has started.
+    Failed(AcquireError),
 }
 
 /// The wait for a worker.

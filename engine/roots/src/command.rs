@@ -10,6 +10,7 @@ use halfmoon_api::queues::{Queues, QueuesQuery};
 use halfmoon_api::secrets::{SecretChanged, Secrets};
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
+use halfmoon_host::{NextVersion, Readiness};
 use halfmoon_wire::transition::LoggingPolicy;
 use halfmoon_wire::{FunctionName, InstanceId};
 use tokio::sync::oneshot;
@@ -29,7 +30,9 @@ use crate::calls::{
 use crate::engine::Engine;
 use crate::status;
 use crate::tables::data::{self, DataCommand};
-pub use crate::tables::releasing::{DeployBinary, Deployed, Released, Rollback, Undeployed};
+pub use crate::tables::releasing::{
+    DeployBinary, Deployed, Gate, Release, Released, Rollback, Undeployed,
+};
 use crate::tables::{external, releasing, switching};
 pub use queue::{COMMANDS_MAX, Commands};
 
@@ -94,6 +97,10 @@ pub enum Command {
     CheckDeploy(Box<DeployBinary>, oneshot::Sender<Result<DeployCheck, NotDone>>),
     /// Deploy an earlier version again.
     Rollback(Rollback, oneshot::Sender<Deployed>),
+    /// Deploy or roll back, once the workers of the version have started.
+    Release(Box<Release>, Gate, oneshot::Sender<Deployed>),
+    /// Start workers of a version that is about to be deployed, and tell how far they are.
+    StartAhead(Box<NextVersion>, oneshot::Sender<Readiness>),
     /// Remove a function.
     Undeploy(FunctionName, oneshot::Sender<Undeployed>),
     /// Set or remove a secret.
@@ -206,13 +213,19 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut
             answer_later(engine, reply, adopt);
         }
         Command::Deploy(binary, reply) => {
-            answer_later(engine, reply, releasing::deploy(base, calls, *binary));
+            answer_later(engine, reply, releasing::deploy(base, calls, *binary, None));
         }
         Command::CheckDeploy(binary, reply) => {
             answer_later(engine, reply, checking::check(calls, *binary))
         }
         Command::Rollback(rollback, reply) => {
-            answer_later(engine, reply, releasing::roll_back(base, calls, rollback));
+            answer_later(engine, reply, releasing::roll_back(base, calls, rollback, None));
+        }
+        Command::Release(release, gate, reply) => {
+            answer_later(engine, reply, releasing::release_after(base, calls, *release, gate));
+        }
+        Command::StartAhead(next, reply) => {
+            reply.send(base.host.start_ahead(&next)).ok();
         }
         Command::Undeploy(function, reply) => {
             answer_later(engine, reply, releasing::undeploy(base, calls, function));

@@ -69,6 +69,7 @@ pub fn describe_deployment(released: Released) -> Deployment {
             .collect(),
         removed: deploy.removes,
         env: deploy.env,
+        warnings: Vec::new(),
     }
 }
 

@@ -1,7 +1,7 @@
 //! The worker processes of an engine: the [host](halfmoon_host) in which it runs functions.
 //!
 //! - [`binaries`] and [`bundles`] keep the programs on disk, and [`manifest_reader`] asks one what it
-//!   declares.
+//!   declares. [`libraries`] names what it needs besides.
 //! - [`pool`] decides which worker runs which invocation, and does no I/O.
 //! - [`spawner`] starts and ends processes, on a thread of its own.
 //! - [`workers`] talks to them, on the engine's main thread. [`lines`] keeps what they print.
@@ -18,6 +18,7 @@ pub mod binaries;
 pub mod blame;
 pub mod bundles;
 pub mod descendants;
+pub mod libraries;
 pub mod lines;
 pub mod manifest_reader;
 mod own_time;

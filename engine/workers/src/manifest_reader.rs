@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,7 @@ use halfmoon_sandbox::{Options, Process, Sandbox};
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::bundles::{self, Runnable, Runtimes};
+use crate::lines::lock;
 use crate::own_time::OwnTime;
 use crate::spawner::LEAKS_VARIABLE;
 use crate::{binaries, descendants};
@@ -28,10 +29,10 @@ const PRINT_WITHIN: Duration = Duration::from_secs(10);
 const WAIT_MAX: Duration = Duration::from_secs(100);
 /// The pause between two looks at the process.
 const LOOK_EVERY: Timespec = Timespec { tv_sec: 0, tv_nsec: 100_000_000 };
-/// The most bytes of the binary's error output that are passed on to the client.
-const ERRORS_MAX_BYTES: u64 = 1024;
-/// The same for a bundle. These are the last bytes, because a traceback comes after what the program prints.
-const TRACEBACK_MAX_BYTES: usize = 4096;
+/// How long a binary may go on after it has printed its manifest. It may wait for a thread that never ends.
+const END_WITHIN: Duration = Duration::from_secs(1);
+/// The most bytes of what the binary has printed that are passed on to the client. These are the last bytes.
+const QUOTED_MAX_BYTES: usize = 4096;
 
 /// Gets the manifests of binaries.
 pub trait ManifestReader: Send + Sync {
@@ -58,8 +59,13 @@ pub enum ReadManifestError {
     #[error("it cannot be run on this machine: {0}")]
     Start(io::Error),
     /// The binary took too long.
-    #[error("it did not describe itself within {0:?}")]
-    Timeout(Duration),
+    #[error("it did not describe itself within {within:?}{}", after_colon(printed))]
+    Timeout {
+        /// The time that it had.
+        within: Duration,
+        /// Its last lines.
+        printed: String,
+    },
     /// The machine did not let the binary get far enough.
     #[error("this machine is overloaded: the binary has waited {0:?} for processors or disks")]
     Overloaded(Duration),
@@ -67,12 +73,12 @@ pub enum ReadManifestError {
     #[error("this engine gets no further thread: {0}")]
     NoThread(io::Error),
     /// The binary ended with an error.
-    #[error("it ended with {status} when asked to describe itself{}", after_colon(stderr))]
+    #[error("it ended with {status} when asked to describe itself{}", after_colon(printed))]
     Failed {
         /// The exit status.
         status: std::process::ExitStatus,
-        /// The beginning of its error output.
-        stderr: String,
+        /// Its last lines.
+        printed: String,
     },
 }
 
@@ -85,9 +91,9 @@ impl ReadManifestError {
     }
 }
 
-/// The error output with a colon in front, or nothing if it is empty.
-fn after_colon(stderr: &str) -> String {
-    if stderr.is_empty() { String::new() } else { format!(": {stderr}") }
+/// The lines with a colon in front, or nothing if there are none.
+fn after_colon(printed: &str) -> String {
+    if printed.is_empty() { String::new() } else { format!(": {printed}") }
 }
 
 /// Runs each binary in a process of its own.
@@ -102,7 +108,7 @@ impl ManifestReader for SandboxedManifestReader {
     ) -> Result<Vec<u8>, ReadManifestError> {
         let started = binaries::start_executable(&self.0, path, &environment(variables), &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
-        collect(&process, output, read_on_thread(errors, ERRORS_MAX_BYTES), PRINT_WITHIN)
+        collect(&process, output, errors, PRINT_WITHIN)
     }
 
     fn read_manifest_of_bundle(
@@ -112,7 +118,7 @@ impl ManifestReader for SandboxedManifestReader {
     ) -> Result<Vec<u8>, ReadManifestError> {
         let started = bundle.start(&self.0, &environment(variables), &[]);
         let (process, [output, errors]) = started.map_err(ReadManifestError::Start)?;
-        collect(&process, output, read_end_on_thread(errors), bundles::START_WITHIN)
+        collect(&process, output, errors, bundles::START_WITHIN)
     }
 }
 
@@ -149,42 +155,65 @@ fn environment(variables: Variables) -> Vec<(OsString, OsString)> {
 }
 
 /// Waits for a process that describes itself. Returns its manifest, or else all of its output.
+///
+/// How it ends after its manifest does not matter. The `main` of a worker never gets that far.
 fn collect(
     process: &Process,
     output: OwnedFd,
-    errors: io::Result<JoinHandle<Vec<u8>>>,
+    errors: OwnedFd,
     within: Duration,
 ) -> Result<Vec<u8>, ReadManifestError> {
-    // A manifest that is cut here is still too long, and is refused later.
-    let output = read_on_thread(output, PRINTED_MAX_BYTES as u64);
+    let printed = Arc::default();
+    let readers = read_on_thread(output, Arc::clone(&printed))
+        .and_then(|output| Ok((output, read_end_on_thread(errors)?)))
+        .map_err(ReadManifestError::NoThread);
 
-    let readers =
-        output.and_then(|output| Ok([output, errors?])).map_err(ReadManifestError::NoThread);
-
-    let ended = readers.and_then(|readers| wait_for_end(process, within).map(|()| readers));
+    let ended = readers.and_then(|readers| Ok((wait_for_end(process, within, &printed)?, readers)));
     // Processes that the binary has started would keep its pipes open.
     process.kill();
     descendants::kill_group(process.pid());
     let status = process.wait().map_err(ReadManifestError::Start)?;
 
-    let [output, errors] = ended?.map(|reader| reader.join().unwrap_or_default());
-    if !status.success() {
-        let stderr = String::from_utf8_lossy(&errors).trim().to_owned();
-        return Err(ReadManifestError::Failed { status, stderr });
+    let (has_ended, (output, errors)) = ended?;
+    output.join().ok();
+    let (errors, output) = (errors.join().unwrap_or_default(), lock(&printed));
+    if let Some(manifest) = manifest::find(&output) {
+        return Ok(manifest.to_vec());
     }
-    Ok(manifest::find(&output).unwrap_or(&output).to_vec())
+
+    let end_of_output = &output[output.len().saturating_sub(QUOTED_MAX_BYTES)..];
+    let last = if errors.trim_ascii().is_empty() { end_of_output } else { &errors };
+    let printed = String::from_utf8_lossy(last).trim().to_owned();
+    match has_ended {
+        true if status.success() => Ok(output.clone()),
+        true => Err(ReadManifestError::Failed { status, printed }),
+        false => Err(ReadManifestError::Timeout { within, printed }),
+    }
 }
 
-/// Waits for the end of the process, unless that takes too long.
-fn wait_for_end(process: &Process, within: Duration) -> Result<(), ReadManifestError> {
+/// Waits for the end of the process, unless that takes too long. Returns whether it has ended.
+fn wait_for_end(
+    process: &Process,
+    within: Duration,
+    printed: &Mutex<Vec<u8>>,
+) -> Result<bool, ReadManifestError> {
     let began = Instant::now();
     let mut own_time = OwnTime::new(process.pid(), began);
     let pidfd = descendants::open(process.pid());
     let mut fds: Vec<_> = pidfd.iter().map(|pidfd| PollFd::new(pidfd, PollFlags::IN)).collect();
+    let (mut searched_bytes, mut described_at) = (0, None);
 
     while !process.has_ended().map_err(ReadManifestError::Start)? {
-        if own_time.measure(Instant::now()) >= within {
-            return Err(ReadManifestError::Timeout(within));
+        let printed = lock(printed);
+        if described_at.is_none() && printed.len() > searched_bytes {
+            (searched_bytes, described_at) =
+                (printed.len(), manifest::find(&printed).map(|_| Instant::now()));
+        }
+        drop(printed);
+
+        let stays = described_at.is_some_and(|at| at.elapsed() >= END_WITHIN);
+        if stays || own_time.measure(Instant::now()) >= within {
+            return Ok(false);
         }
         if began.elapsed() >= WAIT_MAX {
             return Err(ReadManifestError::Overloaded(WAIT_MAX));
@@ -192,27 +221,35 @@ fn wait_for_end(process: &Process, within: Duration) -> Result<(), ReadManifestE
         // If the poll is interrupted, the loop simply runs once more.
         rustix::event::poll(&mut fds, Some(&LOOK_EVERY)).ok();
     }
-    Ok(())
+    Ok(true)
 }
 
-/// Reads a pipe to its end, and keeps the first `limit` bytes.
-fn read_on_thread(pipe: OwnedFd, limit: u64) -> io::Result<JoinHandle<Vec<u8>>> {
+/// Reads a pipe to its end, and adds its first [`PRINTED_MAX_BYTES`] to `printed` as they come. A manifest
+/// that is cut here is still too long, and is refused later.
+fn read_on_thread(pipe: OwnedFd, printed: Arc<Mutex<Vec<u8>>>) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new().spawn(move || {
-        let (mut bytes, mut pipe) = (Vec::new(), File::from(pipe));
-        // If reading fails, what was read before still counts.
-        pipe.by_ref().take(limit).read_to_end(&mut bytes).ok();
-        io::copy(&mut pipe, &mut io::sink()).ok();
-        bytes
+        let (mut bytes, mut pipe) = ([0; QUOTED_MAX_BYTES], File::from(pipe));
+        loop {
+            match pipe.read(&mut bytes) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                // If reading fails, what was read before still counts.
+                Ok(0) | Err(_) => return,
+                Ok(len) => {
+                    let mut printed = lock(&printed);
+                    let len = len.min(PRINTED_MAX_BYTES - printed.len());
+                    printed.extend(&bytes[..len]);
+                }
+            }
+        }
     })
 }
 
-/// Reads a pipe to its end, and keeps the last [`TRACEBACK_MAX_BYTES`].
+/// Reads a pipe to its end, and keeps the last [`QUOTED_MAX_BYTES`].
 fn read_end_on_thread(pipe: OwnedFd) -> io::Result<JoinHandle<Vec<u8>>> {
     std::thread::Builder::new().spawn(move || {
         let (mut bytes, pipe) = (Vec::new(), File::from(pipe));
-        while (&pipe).take(TRACEBACK_MAX_BYTES as u64).read_to_end(&mut bytes).is_ok_and(|n| n > 0)
-        {
-            bytes.drain(..bytes.len().saturating_sub(TRACEBACK_MAX_BYTES));
+        while (&pipe).take(QUOTED_MAX_BYTES as u64).read_to_end(&mut bytes).is_ok_and(|n| n > 0) {
+            bytes.drain(..bytes.len().saturating_sub(QUOTED_MAX_BYTES));
         }
         bytes
     })
@@ -256,6 +293,26 @@ mod tests {
         let (_directory, path) = write_script("echo no such thing >&2; exit 3");
         let error = reader().read_manifest(&path, Variables::new()).unwrap_err().to_string();
         assert!(error.contains("no such thing") && error.contains('3'), "{error}");
+    }
+
+    #[test]
+    fn what_a_binary_does_after_its_manifest_does_not_count() {
+        for rest in ["kill -ABRT $$", "exec sleep 1000"] {
+            let (_directory, path) = write_script(&format!("echo '{{\"functions\":[]}}'; {rest}"));
+            let manifest = reader().read_manifest(&path, Variables::new()).unwrap();
+            assert_eq!(manifest, br#"{"functions":[]}"#, "{rest}");
+        }
+    }
+
+    #[test]
+    fn the_error_has_the_last_lines_of_either_output() {
+        for script in
+            ["seq 9999 >&2; echo no licence >&2; exit 1", "seq 9999; echo no licence; exit 1"]
+        {
+            let (_directory, path) = write_script(script);
+            let error = reader().read_manifest(&path, Variables::new()).unwrap_err().to_string();
+            assert!(error.ends_with("9999\nno licence") && error.len() < 5000, "{error}");
+        }
     }
 
     #[test]

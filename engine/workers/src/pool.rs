@@ -23,14 +23,18 @@
 //! - P8. An interpreter uses one processor. So the invocations of a bundle are spread over a worker for each
 //!   processor. None of them waits for the start of a worker while it could share another one. The same holds
 //!   for the async functions of any binary, for some time after they have filled their thread.
-//! - P9. Of one bundle, only one worker for each processor starts at a time. More would slow each other down.
+//! - P9. Of one binary, only one worker for each processor starts at a time, or two of an executable. More
+//!   would slow each other down, and a burst of short invocations is over before they are ready.
 //! - P10. A function *spoils* a worker if that has to end because of it, as after a time limit. The others
 //!   there may run for long. So until that worker is gone, the function's trees share workers only with each
 //!   other. The further workers that it spoils then count towards its own share.
 //! - P11. A deferred invocation lets the others of its function go first, except once in a while.
 //! - P12. If the kernel kills a worker for lack of memory, its function is *curbed*: half as many of its
 //!   invocations run at once. Otherwise, they would go on killing each other. The curb is eased as they end.
+//! - P13. Before a version is deployed, it gets as many workers as those that it replaces have in use. Only
+//!   the first of them may take the place of another worker.
 
+mod ahead;
 mod assignments;
 mod curbs;
 mod queues;

@@ -313,13 +313,7 @@ impl SpawnerThread {
                         child.kill();
                     }
                 }
-                Order::Store { version, binary } if bundles::is_bundle(&binary) => {
-                    self.unpack(version, binary);
-                }
-                Order::Store { version, binary } => {
-                    let outcome = self.binaries.store(version, &binary);
-                    self.report(Event::Stored { version, outcome });
-                }
+                Order::Store { version, binary } => self.store(version, binary),
                 Order::CheckDisk => self.report(Event::DiskChecked(self.binaries.check_disk())),
                 Order::Keep(binaries) => {
                     if let Err(error) = self.binaries.keep(&binaries) {
@@ -332,17 +326,25 @@ impl SpawnerThread {
         true
     }
 
-    /// Stores a bundle on a thread of its own, because that takes seconds. Each such thread has a worker that
-    /// waits for it, so the pool bounds their number.
-    fn unpack(&self, version: Version, bundle: Vec<u8>) {
+    /// Stores a binary on a thread of its own, because that may take seconds. Each such thread has a worker
+    /// that waits for it, so the pool bounds their number.
+    fn store(&self, version: Version, binary: Vec<u8>) {
         let (binaries, events) = (self.binaries.clone(), self.events.clone());
-        let wake = Arc::clone(&self.wake);
-        let unpack = move || {
-            events.send(Event::Stored { version, outcome: binaries.store(version, &bundle) }).ok();
+        let (wake, binary) = (Arc::clone(&self.wake), Arc::new(binary));
+        let is_bundle = bundles::is_bundle(&binary);
+        let store = move || {
+            events.send(Event::Stored { version, outcome: binaries.store(version, &binary) }).ok();
             wake();
         };
-        if let Err(error) = std::thread::Builder::new().name("bundle".to_owned()).spawn(unpack) {
-            self.report(Event::Stored { version, outcome: Err(StoreError::Bundle(error.into())) });
+        match std::thread::Builder::new().name("binary".to_owned()).spawn(store.clone()) {
+            Ok(_) => {}
+            Err(_) if !is_bundle => store(),
+            Err(error) => {
+                self.report(Event::Stored {
+                    version,
+                    outcome: Err(StoreError::Bundle(error.into())),
+                });
+            }
         }
     }
 

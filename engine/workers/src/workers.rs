@@ -11,9 +11,11 @@
 //! The module `start` starts processes, and `end` handles their end. `departure` handles invocations that
 //! leave their worker, and `cancelled` those that have to. `held_up` notes when invocations wait for each
 //! other. `machine` notices the troubles of this machine, and `memory` its lack of memory. `others` compares
-//! it with other engines. `views` lets workers read large values in place.
+//! it with other engines. `views` lets workers read large values in place. `ahead` starts the workers of a
+//! version before it is deployed.
 
 mod acquired;
+mod ahead;
 mod arena;
 mod buffers;
 mod cancelled;
@@ -51,6 +53,7 @@ use crate::blame::Blame;
 use crate::lines::{Author, Lines};
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
+use ahead::Ahead;
 use departure::AbandonedInvocation;
 use end::{ExitedProcess, LostWorker};
 use held_up::AsyncThread;
@@ -125,6 +128,7 @@ pub struct Workers {
     start_errors: RefCell<BTreeMap<Version, AcquireError>>,
     /// For each binary, how often its start or its fetch has taken too long.
     slow_starts: RefCell<BTreeMap<Version, SlowStarts>>,
+    ahead: RefCell<Vec<Ahead>>,
     blame: RefCell<Blame>,
     others: RefCell<Others>,
     memory: RefCell<HostMemory>,
@@ -178,6 +182,7 @@ impl Workers {
             missing_binaries: RefCell::default(),
             start_errors: RefCell::default(),
             slow_starts: RefCell::default(),
+            ahead: RefCell::default(),
             blame: RefCell::default(),
             others: RefCell::default(),
             memory: RefCell::default(),

@@ -500,6 +500,16 @@ fn add_deployments(document: &mut Document) {
         .errors(&[DeployRefused, Overloaded])
         .add();
     document
+        .request(
+            ("post", path::DEPLOY_START),
+            "deploy_start",
+            "deploy",
+            "Start workers for a release",
+        )
+        .query::<crate::functions::StartQuery>()
+        .answer::<crate::functions::Start>(200, "How far they are. Only engines need this request.")
+        .add();
+    document
         .request(("post", path::ROLLBACK), "rollback", "deploy", "Deploy an earlier version again")
         .query::<RollbackQuery>()
         .answer::<Deployment>(200, "The deployment is durable.")

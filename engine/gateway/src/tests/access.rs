@@ -44,7 +44,7 @@ impl TokenFile {
 /// The path of a request about the namespace `shop`.
 fn path(route: &Route) -> String {
     let path = route.path.replace("{name}", "shop.f").replace("{id}", "7");
-    if ["/v1/deploy", "/v1/rollback"].contains(&&*path) {
+    if ["/v1/deploy", "/v1/deploy/start", "/v1/rollback"].contains(&&*path) {
         format!("{path}?namespace=shop")
     } else if ["/v1/invocations/resume", "/v1/invocations/cancel"].contains(&&*path) {
         format!("{path}?function=shop.f")

@@ -4,7 +4,7 @@ use halfmoon_api::functions::Functions;
 use halfmoon_api::status::Status;
 use halfmoon_api::tables::Tables;
 use halfmoon_registry::Changes;
-use halfmoon_roots::command::Released;
+use halfmoon_roots::command::{Release, Released};
 
 use super::*;
 
@@ -201,7 +201,8 @@ fn a_start_that_is_not_answered_in_time_is_unknown() {
 #[test]
 fn a_binary_is_deployed_with_its_manifest() {
     let fixture = Fixture::new(|command| {
-        let Command::Deploy(binary, reply) = command else { panic!("{command:?}") };
+        let Command::Release(release, _, reply) = command else { panic!("{command:?}") };
+        let Release::Deploy(binary) = *release else { panic!("{release:?}") };
         if binary.namespace == "full" {
             let refused = NotDone::Refused("the cluster is full".into());
             return reply.send(Err(refused)).unwrap();

@@ -5,16 +5,19 @@
 //! again, because only such a record can name the binary as unused.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use halfmoon_client::{AppendRequest, Appended};
+use halfmoon_host::NextVersion;
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
 use halfmoon_registry::{Changes, Claim, Record, Registry, names, variables};
 use halfmoon_wire::limits::CONDITIONS_MAX;
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS, TROUBLES};
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
+use tokio::sync::oneshot;
 
 use super::external;
 use crate::base::growth::Growth;
@@ -23,6 +26,9 @@ use crate::tables::{switching, walls};
 
 /// How long storing a binary may take, in ns.
 const BINARY_WITHIN_NS: u64 = 60_000_000_000;
+/// How long a stored binary is held while its workers start, in ns. That keeps the log from being trimmed, so
+/// after a longer start, the binary is stored again.
+const HELD_FOR_NS: u64 = 10_000_000_000;
 /// The most tries to append a record. A try fails if another record of the registry gets into the log first.
 const TRIES_MAX: u32 = 16;
 
@@ -86,6 +92,39 @@ pub struct Rollback {
     pub may_publish: bool,
 }
 
+/// A change of the version that functions have.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Release {
+    /// A binary is deployed.
+    Deploy(DeployBinary),
+    /// An earlier version is deployed again.
+    Rollback(Rollback),
+}
+
+/// Holds a release back while the engines start its workers. Until it opens, the release has changed nothing.
+#[derive(Debug)]
+pub struct Gate {
+    /// Gets the version, once all engines can fetch its binary.
+    pub stored: oneshot::Sender<NextVersion>,
+    /// Lets the release go on. If the sender is dropped, the release is given up.
+    pub opened: oneshot::Receiver<()>,
+}
+
+impl Gate {
+    /// Names the version of a deployment, and waits.
+    async fn pass(self, base: &Base, deploy: &Deploy) -> Result<(), NotDone> {
+        let current = |name: &str| {
+            let name = FunctionName::new(&deploy.namespace, name).ok()?;
+            base.registry.borrow().function(&name, SeqNum::MAX).map(|function| function.version)
+        };
+        let replaces =
+            deploy.manifest.functions.iter().filter_map(|it| current(&it.name)).collect();
+        let (namespace, version) = (deploy.namespace.clone(), deploy.version);
+        self.stored.send(NextVersion { namespace, version, replaces }).ok();
+        self.opened.await.map_err(|_| NotDone::unavailable("its workers have not started"))
+    }
+}
+
 /// The answer to a deployment.
 pub type Deployed = Result<Released, NotDone>;
 
@@ -104,11 +143,31 @@ pub struct Released {
 /// function is removed. `None` if there has never been such a function.
 pub type Undeployed = Result<Option<SeqNum>, NotDone>;
 
+/// Makes a release once its gate has opened.
+pub(crate) async fn release_after(
+    base: Rc<Base>,
+    backlog: Rc<dyn Backlog>,
+    release: Release,
+    gate: Gate,
+) -> Deployed {
+    let (own, gate) = (Rc::clone(&base), Some(gate));
+    let deployed = match release {
+        Release::Deploy(binary) => Box::pin(deploy(own, backlog, binary, gate)).await,
+        Release::Rollback(rollback) => Box::pin(roll_back(own, backlog, rollback, gate)).await,
+    };
+    if deployed.is_err() && base.deployments.are_known() {
+        // The host may delete its copy of the binary.
+        base.host.deployed(&base.registry.borrow().binaries());
+    }
+    deployed
+}
+
 /// Makes a binary's functions available: stores the binary, and then appends the deployment to the log.
 pub(crate) async fn deploy(
     base: Rc<Base>,
     backlog: Rc<dyn Backlog>,
     binary: DeployBinary,
+    gate: Option<Gate>,
 ) -> Deployed {
     let DeployBinary { version, prune, .. } = binary;
     base.check_room(Growth::Binary).map_err(NotDone::Busy)?;
@@ -117,17 +176,38 @@ pub(crate) async fn deploy(
     }
 
     let wanted = binary.record(&base.registry.borrow());
-    prepare_for(&base, &wanted, prune).await?;
-
     // Once the safe point has passed the position at which a binary was stored, storage nodes may delete the
     // binary, unless it is deployed. The hold fails if the engine is evicted. The log then refuses the
     // deployment.
-    let held = base.hold(base.log.applied());
-    let deadline_ns = base.now_ns() + BINARY_WITHIN_NS;
-    base.state
-        .put_binary(version.0, &binary.binary, held.get(), deadline_ns)
-        .await
-        .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))?;
+    let store = async || {
+        let held = base.hold(base.log.applied());
+        let deadline_ns = base.now_ns() + BINARY_WITHIN_NS;
+        let stored =
+            base.state.put_binary(version.0, &binary.binary, held.get(), deadline_ns).await;
+        stored
+            .map(|()| held)
+            .map_err(|error| NotDone::unavailable(format!("cannot store the binary: {error}")))
+    };
+
+    let mut held = None;
+    if let Some(gate) = gate {
+        held = Some(store().await?);
+        let mut passed = pin!(gate.pass(&base, &wanted));
+        match base.executor.timeout_at(base.now_ns() + HELD_FOR_NS, &mut passed).await {
+            Ok(passed) => passed?,
+            Err(_) => {
+                held = None;
+                passed.await?;
+            }
+        }
+    }
+
+    held.take_if(|_| may_wait_for_safe_point(&base, &wanted));
+    prepare_for(&base, &wanted, prune).await?;
+    let held = match held {
+        Some(held) => held,
+        None => store().await?,
+    };
 
     // Beyond the horizon, storage nodes may have deleted the binary.
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
@@ -156,10 +236,14 @@ pub(crate) async fn roll_back(
     base: Rc<Base>,
     backlog: Rc<dyn Backlog>,
     rollback: Rollback,
+    gate: Option<Gate>,
 ) -> Deployed {
     // Deployments that went through another engine a moment ago count, too.
     tail_lease::renew(&base).await?;
     let wanted = kept_deployment(&base.registry.borrow(), &rollback)?;
+    if let Some(gate) = gate {
+        gate.pass(&base, &wanted).await?;
+    }
     prepare_for(&base, &wanted, true).await?;
 
     let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
@@ -213,6 +297,14 @@ pub(crate) async fn log_claim(base: &Base, claim: &Claim) -> Result<(), NotDone>
         Ok((Record::Claim(claim.clone()), Vec::new()))
     });
     appended.await.map(drop)
+}
+
+/// Whether [`prepare_for`] may have to switch or claim a table.
+fn may_wait_for_safe_point(base: &Base, deploy: &Deploy) -> bool {
+    deploy.manifest.tables.iter().any(|table| {
+        let name = names::table(&deploy.namespace, &table.name);
+        table.store.is_some() || table.transactional && switching::needs_switch_back(base, &name)
+    })
 }
 
 /// Makes the cluster ready for a deployment.

@@ -317,8 +317,7 @@ async fn try_set(
 /// Makes sure that transactions can use a table, which needs `halfmoon-read` for that. If the system has
 /// chosen another protocol, this switches the table back, and waits until that is done.
 pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Result<(), NotDone> {
-    let needs_switch_back = |state: TableState| state.is_by_system() && state.phase != Phase::Read;
-    if !table_state(base, table).is_some_and(needs_switch_back) {
+    if !needs_switch_back(base, table) {
         return Ok(());
     }
 
@@ -333,6 +332,11 @@ pub(crate) async fn ready_for_transactions(base: &Rc<Base>, table: &str) -> Resu
         base.executor.sleep(CHECK_SOON_NS).await;
     }
     Ok(())
+}
+
+/// Whether a table has to be switched before transactions can use it.
+pub(crate) fn needs_switch_back(base: &Base, table: &str) -> bool {
+    table_state(base, table).is_some_and(|state| state.is_by_system() && state.phase != Phase::Read)
 }
 
 /// Why the protocol of a table cannot change.

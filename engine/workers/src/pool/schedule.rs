@@ -121,10 +121,7 @@ impl Pool {
 
         self.queues.forget_gone_functions();
         for (version, function, interpreted) in missing {
-            match interpreted {
-                true => self.spawn_in_turn(version, &function),
-                false => self.spawn(version, function.namespace()),
-            }
+            self.spawn_in_turn(version, function.namespace(), interpreted);
         }
     }
 

@@ -1,17 +1,19 @@
-//! Rules P8 and P9, for functions whose worker uses only one processor.
+//! Rule P8, for functions whose worker uses only one processor, and rule P9.
 
 use std::time::Duration;
 
 use halfmoon_channel::RunsAs;
 use halfmoon_host::DEPTH_MAX;
 use halfmoon_registry::manifest::Version;
-use halfmoon_wire::FunctionName;
+use halfmoon_wire::broken;
 
 use super::queues::QueueKey;
 use super::{Pool, Worker, WorkerId, WorkerState};
 
 /// For how long async functions are spread after a thread of theirs was full.
 const SPREAD_FOR: Duration = Duration::from_secs(5);
+/// So many workers of an executable may start at a time on one processor. One that hangs holds up no other.
+const STARTING_MIN: usize = 2;
 
 impl Pool {
     /// Notes that the async functions of a binary leave their thread no rest.
@@ -64,15 +66,18 @@ impl Pool {
     pub(super) fn spawn_ahead(&mut self, key: &QueueKey, version: Version) {
         let has_room = self.workers.len() + DEPTH_MAX < self.config.workers_max;
         if has_room && self.workers_for(key, version).count() < self.config.processors {
-            self.spawn_in_turn(version, &key.function);
+            self.spawn_in_turn(version, key.function.namespace(), key.interpreted);
         }
     }
 
     /// By P9, starts a worker unless enough are starting. When one of them is ready, `schedule` runs again.
-    pub(super) fn spawn_in_turn(&mut self, version: Version, function: &FunctionName) {
+    pub(super) fn spawn_in_turn(&mut self, version: Version, namespace: &str, interpreted: bool) {
         let is_starting = |it: &&Worker| it.version == version && it.state == WorkerState::Starting;
-        if self.workers.values().filter(is_starting).count() < self.config.processors {
-            self.spawn(version, function.namespace());
+        let starting_max = self.config.processors.max(if interpreted { 1 } else { STARTING_MIN });
+        if self.workers.values().filter(is_starting).count() < starting_max
+            || broken!(AllStartAtOnce)
+        {
+            self.spawn(version, namespace);
         }
     }
 }

@@ -1,8 +1,9 @@
-//! Tests of the rules P1 to P9, one by one. `model` tests all of them together.
+//! Tests of the rules P1 to P9 and P13, one by one. `model` tests all of them together.
 
 mod model;
 
 use halfmoon_channel::limits::THREADS_MAX;
+use halfmoon_host::NextVersion;
 
 use super::*;
 
@@ -508,17 +509,52 @@ fn invocations_of_a_bundle_are_spread_over_the_processors_and_wait_for_no_start(
 }
 
 #[test]
-fn workers_of_a_bundle_start_one_for_each_processor_at_a_time() {
-    let mut pool = Pool::new(LARGER);
-    let request = WorkerRequest { interpreted: true, ..root("a") };
-    (0..6).for_each(|ticket| pool.request(Ticket(ticket), request.clone()).unwrap());
-    let [Action::Spawn(first, _), Action::Spawn(second, _)] = take_actions(&mut pool)[..] else {
-        panic!("two workers start");
-    };
+fn workers_start_one_for_each_processor_at_a_time() {
+    for interpreted in [true, false] {
+        let mut pool = Pool::new(LARGER);
+        let request = WorkerRequest { interpreted, ..root("a") };
+        (0..6).for_each(|ticket| pool.request(Ticket(ticket), request.clone()).unwrap());
+        let [Action::Spawn(first, _), Action::Spawn(second, _)] = take_actions(&mut pool)[..]
+        else {
+            panic!("two workers start");
+        };
 
-    pool.ready(first);
-    pool.ready(second);
-    assert_eq!(settle(&mut pool).len(), 6);
+        pool.ready(first);
+        pool.ready(second);
+        assert_eq!(settle(&mut pool).len(), 6);
+    }
+}
+
+#[test]
+fn the_next_version_gets_as_many_workers_as_the_last_one_has_in_use() {
+    let mut pool = Pool::new(PoolConfig { workers_min: 9, ..LARGER });
+    (0..6).for_each(|ticket| pool.request(Ticket(ticket), root("a")).unwrap());
+    let running = settle(&mut pool);
+    leave(&mut pool, running[0]);
+    pool.tick(Duration::from_secs(30));
+    leave(&mut pool, running[1]);
+
+    let (version, replaces) = (Version([2; 32]), [Version([1; 32])].into());
+    let next = NextVersion { namespace: "ns".to_owned(), version, replaces };
+    assert_eq!(pool.needed_by(&NextVersion { namespace: "other".to_owned(), ..next.clone() }), 1);
+    assert_eq!(pool.needed_by(&next), 5);
+    for count in [2, 4, 5, 5] {
+        pool.start_ahead(&next, 5);
+        assert_eq!((settle(&mut pool).len(), pool.workers_of(&next).len()), (0, count));
+    }
+
+    (6..11)
+        .for_each(|it| pool.request(Ticket(it), WorkerRequest { version, ..root("a") }).unwrap());
+    let actions = take_actions(&mut pool);
+    assert!(actions.len() == 5 && actions.iter().all(|it| matches!(it, Action::Assign(..))));
+}
+
+#[test]
+fn each_planted_bug_of_starts_is_found() {
+    broken::assert_found(&[
+        ("AllStartAtOnce", workers_start_one_for_each_processor_at_a_time),
+        ("ReleaseGetsOneWorker", the_next_version_gets_as_many_workers_as_the_last_one_has_in_use),
+    ]);
 }
 
 #[test]

@@ -15,8 +15,8 @@ use halfmoon_host::operation::{Message, Operation};
 use halfmoon_host::sync::Notify;
 use halfmoon_host::value::Value;
 use halfmoon_host::{
-    AcquireError, Acquiring, Arena, Host, Invocation, ROOM_WITHIN_NS, ValueAnswer, Worker,
-    WorkerLost, WorkerRequest, arena_full,
+    AcquireError, Acquiring, Arena, Host, Invocation, NextVersion, ROOM_WITHIN_NS, Readiness,
+    ValueAnswer, Worker, WorkerLost, WorkerRequest, arena_full,
 };
 use halfmoon_registry::manifest::Version;
 use halfmoon_transport::{Memory, memory};
@@ -66,6 +66,10 @@ impl Host for Workers {
         })
     }
 
+    fn start_ahead(&self, next: &NextVersion) -> Readiness {
+        self.start_next(next)
+    }
+
     fn check(&self) -> Result<(), String> {
         self.check_disk()
     }
@@ -80,6 +84,7 @@ impl Host for Workers {
 
     fn deployed(&self, binaries: &BTreeSet<Version>) {
         self.blame.borrow_mut().note_deployed(binaries);
+        self.forget_start_errors(binaries);
         self.slow_starts.borrow_mut().retain(|version, _| binaries.contains(version));
         let processes = self.processes.borrow();
         let running = processes.values().map(|process| process.version);
