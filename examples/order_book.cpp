@@ -162,7 +162,7 @@ int main() {
 
     halfmoon::App app;
     // The functions share no variables, so one process can run many of them.
-    hm_app_thread_safe(app.handle(), true);
+    app.thread_safe(true);
     app.transactional_table(BOOKS).function("open", open_book).function("order", enter_order);
     return app.function("audit", audit, reading).serve();
 }

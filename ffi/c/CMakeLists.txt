@@ -16,10 +16,10 @@ add_custom_target(halfmoon_cargo
     BYPRODUCTS "${library}"
     USES_TERMINAL VERBATIM)
 
-add_library(Halfmoon::halfmoon STATIC IMPORTED GLOBAL)
+add_library(Halfmoon::halfmoon INTERFACE IMPORTED GLOBAL)
 add_dependencies(Halfmoon::halfmoon halfmoon_cargo)
+# The library has its own copies of some functions of libm. So the host's libm comes first.
 set_target_properties(Halfmoon::halfmoon PROPERTIES
-    IMPORTED_LOCATION "${library}"
     INTERFACE_INCLUDE_DIRECTORIES "${CMAKE_CURRENT_SOURCE_DIR}/include"
-    INTERFACE_LINK_LIBRARIES "m;pthread;dl"
+    INTERFACE_LINK_LIBRARIES "-Wl,--push-state,--no-as-needed,-lm,--pop-state;${library};m;pthread;dl"
     INTERFACE_LINK_OPTIONS "LINKER:--gc-sections")

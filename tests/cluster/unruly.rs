@@ -61,6 +61,8 @@ fn a_worker_that_always_crashes_is_given_up_and_its_caller_is_told() {
     let message = expect_error(&unruly.dev, &["crash"]);
     assert!(message.contains("SIGABRT") && message.contains("no effect"), "{message}");
     assert!(message.contains("in unruly::crash"), "{message}");
+    let message = expect_error(&unruly.dev, &["recurse"]);
+    assert!(message.contains("in unruly::recurse"), "{message}");
     unruly.check_others();
 }
 

@@ -13,7 +13,8 @@
  * - An int32_t result is one of the HM_ statuses below, except that of hm_serve. If it is not
  *   HM_OK, the output parameters are undefined, unless the comment says otherwise.
  * - No hm_ function unwinds or jumps over its caller: a fault inside aborts the process, and the
- *   engine attempts the invocation again. Callbacks must not unwind or jump over this library.
+ *   engine attempts the invocation again. Callbacks must not unwind or jump over this library,
+ *   except over hm_watch_throws.
  *
  * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
@@ -152,6 +153,9 @@ typedef int32_t (*hm_try_effect)(hm_output *output, void *user);
 /* The body of a transaction. HM_OK commits, any other status drops its writes. It may run again. */
 typedef int32_t (*hm_body)(hm_txn *txn, void *user);
 
+/* Code that may throw an exception of C++. */
+typedef int32_t (*hm_throwing)(void *user);
+
 /* Makes an app without functions and tables. Never returns null. */
 hm_app *hm_app_new(void);
 
@@ -164,8 +168,8 @@ void hm_app_free(hm_app *app);
 int32_t hm_app_table(hm_app *app, const char *name, int32_t protocol, bool relaxed,
     bool transactional);
 
-/* Keeps tables in PostgreSQL. The secret with this name has the address. This applies to tables
- * that hm_app_table adds after this call. Null, the default, keeps them in the cluster. */
+/* Keeps tables in PostgreSQL or MongoDB. The secret with this name has the address. This applies to
+ * tables that hm_app_table adds after this call. Null, the default, keeps them in the cluster. */
 int32_t hm_app_store(hm_app *app, const char *secret);
 
 /* Adds a watched table: functions can wait on its objects. It is transactional, too. */
@@ -231,8 +235,9 @@ int32_t hm_app_function(hm_app *app, const char *name, hm_function function, voi
 /* Serves the functions of `app` to the engine that started this process, until the engine ends
  * the process. Frees `app`. Returns the exit status for the process. Names of functions and
  * tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
- * other names is refused here, with an error that says why. From now on, stdout has no buffer, and a
- * crash prints a backtrace. */
+ * other names is refused here, with an error that says why. From now on, stdout has no buffer, and
+ * SIGPIPE does not end the process. A deployment first runs the program only for its declarations.
+ * Then this returns at once, and what `main` does afterwards does not count. */
 int32_t hm_serve(hm_app *app);
 
 /* The bytes of a value. They begin at a multiple of 64 bytes, and stay valid until the value is freed.
@@ -244,6 +249,15 @@ size_t hm_value_len(const hm_value *value);
 
 /* Frees a value. Null is allowed. */
 void hm_value_free(hm_value *value);
+
+/* From now on, the bytes that hm_value_data gives outlive the value: they are valid until your function
+ * returns, as those of hm_keep are. They may be a copy. halfmoon.hpp does this for temporaries. */
+void hm_value_keep(const hm_value *value);
+
+/* Gives a copy of bytes that is valid until your function returns, or outside of functions until the
+ * thread ends. It begins at a multiple of 64 bytes. A function keeps its last 64 MiB of such copies,
+ * and a use of an older one is a crash. halfmoon.hpp does this for temporaries. */
+const uint8_t *hm_keep(const uint8_t *data, size_t len);
 
 /* The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first. */
 uint8_t *hm_draft_data(hm_draft *draft);
@@ -496,9 +510,10 @@ void hm_test_free(hm_test *test);
 /* Like hm_error_text, for the hm_test_ functions. */
 const char *hm_test_error_text(const hm_test *test);
 
-/* Runs a function to its end, with all that it starts. Sleeps and deadlines take no time. Returns HM_OK
- * and the result, or HM_FAILED for the function's error. Returns HM_REFUSED if the call has no end,
- * for example because each attempt fails. `out` may be null. */
+/* Runs a function to its end. While it waits, the clock moves on from deadline to deadline. What it starts
+ * runs until that ends or waits, and a later start waits for hm_test_advance. Returns HM_OK and the
+ * result, or HM_FAILED for the function's error. Returns HM_REFUSED if the call has no end, for example
+ * because each attempt fails, or because it is a loop. `out` may be null. */
 int32_t hm_test_call(hm_test *test, const char *function, const uint8_t *input, size_t input_len,
     hm_value **out);
 
@@ -507,6 +522,25 @@ int32_t hm_test_call(hm_test *test, const char *function, const uint8_t *input, 
  * operations, objects or results. Afterwards, the objects are as after one call. */
 int32_t hm_test_call_with_crashes(hm_test *test, const char *function, const uint8_t *input,
     size_t input_len, hm_value **out);
+
+/* Runs a function, and all that it starts, until each has ended or waits. No time passes. `call` gets a
+ * number for hm_test_result and hm_test_cancel, and may be null. Returns HM_OK or HM_REFUSED. */
+int32_t hm_test_start(hm_test *test, const char *function, const uint8_t *input, size_t input_len,
+    uint64_t *call);
+
+/* Gives the end of a call of hm_test_start, as hm_test_call does. Returns HM_ABSENT while it has none. */
+int32_t hm_test_result(hm_test *test, uint64_t call, hm_value **out);
+
+/* Moves the clock on by `ms` milliseconds. Each sleep, deadline and later start in that time goes on, the
+ * earliest first. Schedules do not run: call their functions yourself. Returns HM_OK or HM_REFUSED. */
+int32_t hm_test_advance(hm_test *test, uint64_t ms);
+
+/* Gives a promise a value, unless it has one. The functions that wait for it go on. */
+int32_t hm_test_resolve(hm_test *test, const char *table, const uint8_t *key, size_t key_len,
+    const uint8_t *data, size_t len);
+
+/* Cancels a call of hm_test_start. A function that waits gets HM_CANCELLED, and goes on. */
+int32_t hm_test_cancel(hm_test *test, uint64_t call);
 
 /* Reads an object of the engine in memory. Returns HM_OK and a value, or HM_ABSENT. `out` may be null. */
 int32_t hm_test_read(hm_test *test, const char *table, const uint8_t *key, size_t key_len,
@@ -518,6 +552,14 @@ int32_t hm_test_write(hm_test *test, const char *table, const uint8_t *key, size
 
 /* Sets a secret of the engine in memory. */
 int32_t hm_test_set_secret(hm_test *test, const char *name, const uint8_t *data, size_t len);
+
+/* Returns `run(user)`. An exception passes through this function, and leaves its backtrace for
+ * hm_report_throw. halfmoon.hpp does this for all of your code that it calls. */
+int32_t hm_watch_throws(hm_throwing run, void *user);
+
+/* Prints `what`, and the backtrace of the exception that has last passed through hm_watch_throws on this
+ * thread. Returns `what` with the place of the throw, as UTF-8, and valid as the bytes of hm_keep are. */
+const char *hm_report_throw(const char *what);
 
 #ifdef __cplusplus
 }

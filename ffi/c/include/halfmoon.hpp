@@ -5,10 +5,14 @@
 //
 // Errors are returned, and never thrown. If an exception leaves your function, the body of a transaction or a
 // side effect, it is caught here and counts as HM_RETRY: nothing of that is recorded, and the function is
-// attempted again.
+// attempted again. The error names the place of the throw, and the call's lines have its backtrace.
+//
+// Bytes and views that come from a temporary, as in `txn.read(…)->view<T>()`, are valid until your function
+// returns. That may take a copy (see hm_keep), so give a large value a name.
 #ifndef HALFMOON_HPP
 #define HALFMOON_HPP
 
+#include <array>
 #include <cstdio>
 #include <cstdlib>
 #include <exception>
@@ -23,7 +27,30 @@
 
 #include "halfmoon.h"
 
+// Returns from your function with the status of an operation or a result, unless that is HM_OK.
+#define HALFMOON_TRY(...) \
+    do { \
+        if (const ::halfmoon::Status halfmoon_status = (__VA_ARGS__); !halfmoon_status) { \
+            return halfmoon_status; \
+        } \
+    } while (false)
+
 namespace halfmoon {
+
+class Value;
+template <class T> class Draft;
+
+namespace detail {
+
+// From gcc 13 on, only the new library sets up std::cout by itself. The host may have an older one.
+static const std::ios_base::Init streams; // NOLINT(cert-err58-cpp)
+
+// What `->` gives for a temporary result with a T. Without a specialization, the compiler warns.
+template <class T> struct Temporary {};
+template <class T, class = void> inline constexpr bool outlives = false;
+template <class T> inline constexpr bool outlives<T, std::void_t<decltype(&Temporary<T>::of)>> = true;
+
+} // namespace detail
 
 // How an operation has ended: one of the HM_ statuses. If it is false and you cannot go on, return it.
 class [[nodiscard]] Status {
@@ -45,13 +72,35 @@ template <class T> class [[nodiscard]] Result : public Status {
 public:
     Result(int32_t code, T value) : Status(code), value_(std::move(value)) {}
 
-    T &operator*() & { return *operator->(); }
-    const T &operator*() const & { return *operator->(); }
-    T operator*() && { return std::move(*operator->()); }
-    T *operator->() { return expect_value(), &value_; }
-    const T *operator->() const { return expect_value(), &value_; }
+    T &operator*() & { return expect_value(), value_; }
+    const T &operator*() const & { return expect_value(), value_; }
+    T operator*() && { return keep_parts(), std::move(value_); }
+    const T &operator*() const && { return keep(), value_; }
+
+    T *operator->() & { return &**this; }
+    const T *operator->() const & { return &**this; }
+    template <class U = T, std::enable_if_t<detail::outlives<U>, int> = 0> auto operator->() && {
+        return detail::Temporary<U>::of(**this);
+    }
+    template <class U = T, std::enable_if_t<detail::outlives<U>, int> = 0> auto operator->() const && {
+        return detail::Temporary<U>::of(const_cast<U &>(**this));
+    }
+    template <class U = T, std::enable_if_t<!detail::outlives<U>, int> = 0>
+    [[deprecated("this result ends at the semicolon; give it a name")]] U *operator->() && {
+        return &**this;
+    }
 
 private:
+    void keep() const {
+        expect_value();
+        if constexpr (detail::outlives<T>) {
+            (void)detail::Temporary<T>::of(const_cast<T &>(value_));
+        }
+    }
+
+    // A value knows by itself when it is a temporary. The values in a vector do not.
+    void keep_parts() const { std::is_same_v<T, Value> ? expect_value() : keep(); }
+
     void expect_value() const {
         if (code() != HM_OK) {
             std::cerr << "halfmoon: a result with the status " << code() << " has no value\n";
@@ -67,6 +116,9 @@ template <class T> class Span {
 public:
     constexpr Span() = default;
     constexpr Span(T *data, size_t size) : data_(data), size_(size) {}
+    template <class U = T>
+    [[deprecated("this draft ends at the semicolon; give it a name")]] Span(Draft<std::common_type_t<U>> &&draft)
+        : Span(draft.data(), draft.size()) {}
 
     constexpr T *data() const { return data_; }
     constexpr size_t size() const { return size_; }
@@ -79,6 +131,35 @@ private:
     size_t size_ = 0;
 };
 
+namespace detail {
+
+template <class T> struct OptionalSpan : Span<T> {
+    using Span<T>::Span;
+    constexpr OptionalSpan(Span<T> span = {}) : Span<T>(span) {}
+};
+
+} // namespace detail
+} // namespace halfmoon
+
+// A temporary optional gives out a copy of its span. With a reference, `for (… : *value.views<T>())` would
+// loop over a span that has ended.
+template <class T>
+class std::optional<halfmoon::Span<T>> : public std::optional<halfmoon::detail::OptionalSpan<T>> { // NOLINT(cert-dcl58-cpp)
+    using Base = std::optional<halfmoon::detail::OptionalSpan<T>>;
+
+public:
+    using value_type = halfmoon::Span<T>;
+    using Base::Base;
+
+    constexpr value_type &operator*() & { return Base::operator*(); }
+    constexpr const value_type &operator*() const & { return Base::operator*(); }
+    constexpr value_type operator*() const && { return Base::operator*(); }
+    constexpr value_type &value() & { return Base::value(); }
+    constexpr const value_type &value() const & { return Base::value(); }
+    constexpr value_type value() const && { return Base::value(); }
+};
+
+namespace halfmoon {
 namespace detail {
 
 template <class T> constexpr void expect_plain() {
@@ -102,13 +183,13 @@ template <auto Free> struct Deleter {
 template <class Run, class Caught> int32_t guard(Run run, [[maybe_unused]] Caught caught) noexcept {
 #if defined(__cpp_exceptions)
     try {
-        return Status(run()).code();
+        return hm_watch_throws([](void *user) { return Status((*static_cast<Run *>(user))()).code(); }, &run);
     } catch (const std::exception &error) {
         char text[512];
         (void)std::snprintf(text, sizeof text, "an exception: %s", error.what());
-        return caught(text);
+        return caught(hm_report_throw(text));
     } catch (...) {
-        return caught("an exception that is no std::exception");
+        return caught(hm_report_throw("an exception that is no std::exception"));
     }
 #else
     return Status(run()).code();
@@ -123,6 +204,7 @@ public:
     using Span::Span;
     Bytes(std::string_view text) : Span(reinterpret_cast<const uint8_t *>(text.data()), text.size()) {}
     Bytes(const std::string &text) : Bytes(std::string_view(text)) {}
+    Bytes(const std::string &&text) : Bytes(Bytes(text).kept()) {}
     Bytes(const char *text) : Bytes(std::string_view(text)) {}
 
     // The bytes of a plain struct. Give it no padding, because that differs between attempts.
@@ -130,6 +212,7 @@ public:
         detail::expect_plain<T>();
         return {reinterpret_cast<const uint8_t *>(&plain), sizeof plain};
     }
+    template <class T> static Bytes of(const T &&plain) { return of<T>(plain).kept(); }
 
     std::string_view text() const { return {reinterpret_cast<const char *>(data()), size()}; }
 
@@ -143,6 +226,9 @@ public:
     template <class T> std::optional<Span<const T>> views() const {
         return detail::cast<const T>(data(), size());
     }
+
+private:
+    Bytes kept() const { return {hm_keep(data(), size()), size()}; }
 };
 
 // A value from the engine. Its bytes and views are valid for as long as it lives.
@@ -150,11 +236,15 @@ class Value {
 public:
     // Takes over a handle, which may be null.
     explicit Value(hm_value *handle = nullptr) : handle_(handle) {}
-    const hm_value *handle() const { return handle_.get(); }
+    const hm_value *handle() const & { return handle_.get(); }
+    [[deprecated("this value ends at the semicolon; give it a name")]] const hm_value *handle() const && {
+        return handle();
+    }
 
     // Whether the object exists. Only read_many gives values for those that do not.
     explicit operator bool() const { return handle_ != nullptr; }
-    operator Bytes() const { return {hm_value_data(handle()), hm_value_len(handle())}; }
+    operator Bytes() const & { return {hm_value_data(handle()), hm_value_len(handle())}; }
+    operator Bytes() const && { return hm_value_keep(handle()), Bytes(*this); }
 
     size_t size() const { return hm_value_len(handle()); }
     std::string_view text() const & { return Bytes(*this).text(); }
@@ -178,6 +268,17 @@ public:
         detail::expect_plain<T>();
     }
 
+    T *data() const & { return Span<T>::data(); }
+    T *begin() const & { return Span<T>::begin(); }
+    T *end() const & { return Span<T>::end(); }
+    T &operator[](size_t index) const & { return data()[index]; }
+
+    // These outlive their draft.
+    [[deprecated("give the draft a name")]] T *data() const && { return data(); }
+    [[deprecated("give the draft a name")]] T *begin() const && { return begin(); }
+    [[deprecated("give the draft a name")]] T *end() const && { return end(); }
+    [[deprecated("give the draft a name")]] T &operator[](size_t index) const && { return data()[index]; }
+
     hm_draft *release() { return handle_.release(); }
 
 private:
@@ -185,6 +286,44 @@ private:
 };
 
 namespace detail {
+
+template <> struct Temporary<Value> {
+    static Temporary of(const Value &value) { return hm_value_keep(value.handle()), Temporary(value); }
+    const Temporary *operator->() const { return this; }
+
+    size_t size() const { return value_.size(); }
+    std::string_view text() const { return value_.text(); }
+    template <class T> const T *view() const { return value_.view<T>(); }
+    template <class T> std::optional<Span<const T>> views() const { return value_.views<T>(); }
+    [[deprecated("this result ends at the semicolon; give it a name")]] const hm_value *handle() const {
+        return value_.handle();
+    }
+
+private:
+    explicit Temporary(const Value &value) : value_(value) {}
+    const Value &value_;
+};
+
+template <> struct Temporary<std::vector<Value>> {
+    static std::vector<Value> *of(std::vector<Value> &values) {
+        for (const Value &value : values) {
+            hm_value_keep(value.handle());
+        }
+        return &values;
+    }
+};
+
+// What a wait has found.
+struct Change {
+    // The first of its conditions that holds.
+    size_t index;
+    // The new value of that object. It is false if the object was deleted.
+    Value value;
+};
+
+template <> struct Temporary<Change> {
+    static Change *of(Change &change) { return hm_value_keep(change.value.handle()), &change; }
+};
 
 // Calls an hm_ function whose last argument gets a value, a draft, a number, or several values.
 template <class F, class... Args> Result<Value> value_of(F function, Args... arguments) {
@@ -218,11 +357,6 @@ Result<std::vector<Value>> values_of(F function, Handle handle, const char *tabl
     std::vector<hm_value *> values(keys.size());
     const int32_t status = function(handle, table, starts.data(), lens.data(), keys.size(), values.data());
     return {status, std::vector<Value>(values.begin(), values.end())};
-}
-
-// Asks for another attempt. The text of an exception may not be UTF-8.
-inline int32_t retry(hm_ctx *ctx, const char *why) {
-    return hm_retry(ctx, why, 0) == HM_RETRY ? HM_RETRY : hm_retry(ctx, "an exception", 0);
 }
 
 } // namespace detail
@@ -268,6 +402,27 @@ private:
 // The operations of a function.
 class Ctx {
 public:
+    // A condition of `wait`: an object of a watched table has another value than the function has seen.
+    class Until {
+    public:
+        // The object does not exist yet, as for a promise.
+        Until(const char *table, Bytes key) : until_{table, key.data(), key.size(), nullptr, nullptr} {}
+        Until(const char *table, Bytes key, const Value &seen) : Until(table, key) { until_.seen = seen.handle(); }
+        // `seen` comes from a read that has returned HM_OK or HM_ABSENT.
+        Until(const char *table, Bytes key, const Result<Value> &seen) : Until(table, key) {
+            until_.seen = seen.is_absent() ? nullptr : seen->handle();
+        }
+        Until(const char *, Bytes, const Value &&) = delete;
+        Until(const char *, Bytes, const Result<Value> &&) = delete;
+
+    private:
+        friend class Ctx;
+        hm_until until_;
+    };
+    // It has the `index` of the first condition that holds, and the new `value` of its object.
+    using Change = detail::Change;
+    enum class Level : int32_t { error = 1, warning, info, debug };
+
     explicit Ctx(hm_ctx *handle) : ctx_(handle) {}
     hm_ctx *handle() const { return ctx_; }
     const char *error_text() const { return hm_error_text(ctx_); }
@@ -280,6 +435,9 @@ public:
 
     Result<Value> read(const char *table, Bytes key) {
         return detail::value_of(hm_read, ctx_, table, key.data(), key.size());
+    }
+    Result<Value> read_latest(const char *table, Bytes key) {
+        return detail::value_of(hm_read_latest, ctx_, table, key.data(), key.size());
     }
     Result<std::vector<Value>> read_many(const char *table, const std::vector<Bytes> &keys) {
         return detail::values_of(hm_read_many, ctx_, table, keys);
@@ -301,16 +459,56 @@ public:
     Status spawn(const char *function, Bytes input) {
         return hm_spawn(ctx_, function, input.data(), input.size(), nullptr);
     }
+    Status spawn_at(uint64_t at_ns, const char *function, Bytes input) {
+        return hm_spawn_at(ctx_, at_ns, function, input.data(), input.size(), nullptr);
+    }
+    Status undo(const char *function, Bytes input) { return hm_undo(ctx_, function, input.data(), input.size()); }
+
     Status sleep(uint64_t ms) { return hm_sleep(ctx_, ms); }
+    // A deadline for `wait` or a time for `spawn_at`, in ns since 1970.
+    Result<uint64_t> after(uint64_t ms) {
+        return detail::number_of([ms](hm_ctx *ctx, uint64_t *out) { return hm_after(ctx, ms, out); }, ctx_);
+    }
+    // The result is absent at the deadline. Zero: there is none.
+    Result<Change> wait(const std::vector<Until> &conditions, uint64_t deadline_ns = 0) {
+        std::vector<hm_until> all(conditions.size());
+        for (size_t at = 0; at < all.size(); at++) {
+            all[at] = conditions[at].until_;
+        }
+        size_t index = 0;
+        hm_value *value = nullptr;
+        const int32_t status = hm_wait(ctx_, all.data(), all.size(), deadline_ns, &index, &value);
+        return {status, Change{index, Value(value)}};
+    }
+    // The status is absent if the promise keeps another value.
+    Status resolve(const char *table, Bytes key, Bytes value) {
+        return hm_resolve(ctx_, table, key.data(), key.size(), value.data(), value.size());
+    }
+    // Return its status.
+    Status next_round(Bytes input) { return hm_next_round(ctx_, input.data(), input.size()); }
+
     Result<uint64_t> now_ns() { return detail::number_of(hm_now_ns, ctx_); }
     Result<uint64_t> random() { return detail::number_of(hm_random, ctx_); }
+    // As text, such as "f47ac10b-58cc-4372-a567-0e02b2c3d479".
+    Result<std::string> uuid() {
+        std::array<uint8_t, 16> bytes{};
+        const int32_t status = hm_uuid(ctx_, bytes.data());
+        std::string text(36, '-');
+        for (size_t digit = 0, at = 0; digit < 32; digit++, at++) {
+            at += at == 8 || at == 13 || at == 18 || at == 23 ? 1 : 0;
+            text[at] = "0123456789abcdef"[digit % 2 == 0 ? bytes[digit / 2] / 16 : bytes[digit / 2] % 16];
+        }
+        return {status, std::move(text)};
+    }
+    Result<Value> secret(const char *name) { return detail::value_of(hm_secret, ctx_, name); }
+    Status log(Level level, const std::string &line) { return hm_log(ctx_, static_cast<int32_t>(level), line.c_str()); }
 
     // `body` takes a Txn&, and returns a Status.
     template <class Body> Status transaction(Body body) {
         auto run = [&](hm_txn *handle) {
             Txn txn(handle);
             return detail::guard([&] { return body(txn); },
-                                 [&](const char *why) { return detail::retry(ctx_, why); });
+                                 [&](const char *why) { return hm_retry(ctx_, why, 0); });
         };
         const auto call = [](hm_txn *txn, void *user) { return (*static_cast<decltype(run) *>(user))(txn); };
         return hm_transaction(ctx_, call, &run);
@@ -319,7 +517,10 @@ public:
     // hm_try_side_effect. `effect` takes nothing, and returns its result as a std::string.
     template <class Effect> Result<Value> side_effect(Effect effect) {
         const hm_try_effect call = [](hm_output *output, void *user) {
-            const auto set = [&](Bytes bytes) { return hm_output_set(output, bytes.data(), bytes.size()); };
+            const auto set = [&](const auto &result) {
+                const Bytes bytes = result;
+                return hm_output_set(output, bytes.data(), bytes.size());
+            };
             return detail::guard([&] { return set((*static_cast<Effect *>(user))()); },
                                  [&](const char *why) { return set(why), HM_RETRY; });
         };
@@ -330,26 +531,66 @@ private:
     hm_ctx *ctx_;
 };
 
-// The functions and tables of a program. If a declaration has failed, the program does not serve.
+// A declaration on a temporary App gives a new App, so that no reference outlives the old one.
+#define HALFMOON_ON_TEMPORARY(name) \
+    template <class... Args> App name(Args &&...arguments) && { return std::move(name(arguments...)); }
+
+// The functions and tables of a program: hm_app_table and so on. If a declaration has failed, the program does
+// not serve.
 class App {
 public:
     hm_app *handle() const { return app_.get(); }
 
-    App &table(const char *name) { return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, false)); }
-    App &transactional_table(const char *name) {
+    App &table(const char *name) & { return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, false)); }
+    App &transactional_table(const char *name) & {
         return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, true));
+    }
+    App &watched_table(const char *name) & { return note(hm_app_watched_table(handle(), name)); }
+
+    // These apply to all functions that are added later.
+    App &thread_safe(bool is_so) & { return note(hm_app_thread_safe(handle(), is_so)); }
+    App &waits(bool is_so) & { return note(hm_app_waits(handle(), is_so)); }
+    App &private_functions(bool is_so) & { return note(hm_app_private(handle(), is_so)); }
+    App &retry_for(uint64_t time_ms) & { return note(hm_app_retry_for(handle(), time_ms)); }
+
+    // These apply to the function that is added next.
+    App &schedule(const char *cron, const char *zone) & { return note(hm_app_schedule(handle(), cron, zone)); }
+    App &queue(const char *name, const char *by, uint32_t at_once, uint32_t rate_calls = 0,
+               uint64_t rate_period_ms = 0) & {
+        return note(hm_app_queue(handle(), name, by, at_once, rate_calls, rate_period_ms));
+    }
+
+    // Takes the status of any other declaration, as in `app.note(hm_app_batched(app.handle(), true))`.
+    App &note(int32_t status) & {
+        if (status != HM_OK) {
+            app_.reset();
+        }
+        return *this;
     }
 
     // `run` takes a Ctx& and the input as Bytes, and returns a Status.
-    template <class Run> App &function(const char *name, Run run, const hm_options &options = {}) {
+    template <class Run> App &function(const char *name, Run run, const hm_options &options = {}) & {
         const hm_function call = [](hm_ctx *handle, const uint8_t *input, size_t len, void *user) {
             Ctx ctx(handle);
             return detail::guard([&] { return (*static_cast<Run *>(user))(ctx, Bytes(input, len)); },
-                                 [&](const char *why) { return detail::retry(handle, why); });
+                                 [&](const char *why) { return hm_retry(handle, why, 0); });
         };
         functions_.push_back(std::make_shared<Run>(std::move(run)));
         return note(hm_app_function(handle(), name, call, functions_.back().get(), &options));
     }
+
+    template <class Run> App function(const char *name, Run run, const hm_options &options = {}) && {
+        return std::move(function(name, std::move(run), options));
+    }
+    HALFMOON_ON_TEMPORARY(table)
+    HALFMOON_ON_TEMPORARY(transactional_table)
+    HALFMOON_ON_TEMPORARY(watched_table)
+    HALFMOON_ON_TEMPORARY(thread_safe)
+    HALFMOON_ON_TEMPORARY(waits)
+    HALFMOON_ON_TEMPORARY(private_functions)
+    HALFMOON_ON_TEMPORARY(retry_for)
+    HALFMOON_ON_TEMPORARY(schedule)
+    HALFMOON_ON_TEMPORARY(queue)
 
     // Returns the exit status for `main`. From now on, std::cout has no buffer either.
     int serve() {
@@ -360,16 +601,11 @@ public:
 private:
     friend class Test;
 
-    App &note(int32_t status) {
-        if (status != HM_OK) {
-            app_.reset();
-        }
-        return *this;
-    }
-
     std::vector<std::shared_ptr<void>> functions_;
     std::unique_ptr<hm_app, detail::Deleter<hm_app_free>> app_{hm_app_new()};
 };
+
+#undef HALFMOON_ON_TEMPORARY
 
 // An engine in memory: hm_test_call and so on.
 class Test {
@@ -384,11 +620,28 @@ public:
     Result<Value> call_with_crashes(const char *function, Bytes input) {
         return detail::value_of(hm_test_call_with_crashes, handle(), function, input.data(), input.size());
     }
+    // The number is for `result` and `cancel`.
+    Result<uint64_t> start(const char *function, Bytes input) {
+        uint64_t call = 0;
+        const int32_t status = hm_test_start(handle(), function, input.data(), input.size(), &call);
+        return {status, call};
+    }
+    // It is absent while the call has not ended.
+    Result<Value> result(uint64_t call) { return detail::value_of(hm_test_result, handle(), call); }
+    Status advance(uint64_t ms) { return hm_test_advance(handle(), ms); }
+    Status resolve(const char *table, Bytes key, Bytes value) {
+        return hm_test_resolve(handle(), table, key.data(), key.size(), value.data(), value.size());
+    }
+    Status cancel(uint64_t call) { return hm_test_cancel(handle(), call); }
+
     Result<Value> read(const char *table, Bytes key) {
         return detail::value_of(hm_test_read, handle(), table, key.data(), key.size());
     }
     Status write(const char *table, Bytes key, Bytes value) {
         return hm_test_write(handle(), table, key.data(), key.size(), value.data(), value.size());
+    }
+    Status set_secret(const char *name, Bytes value) {
+        return hm_test_set_secret(handle(), name, value.data(), value.size());
     }
 
 private:

@@ -5,10 +5,12 @@ use std::time::Duration;
 
 use halfmoon::webhook::{Request, Webhook};
 use halfmoon::{App, Ctx, DESCRIBE_ENV, Function, Order, Prefer, Protocol, ServeError, Table};
+use halfmoon_channel::CHANNEL_FD_ENV;
 
 use crate::buffers::{HeapBytes, has_sanitizer};
 use crate::ctx::hm_ctx;
 use crate::errors::{Handle, check, context, in_words_of_c, invalid};
+use crate::kept;
 use crate::pointers::{UserData, take};
 
 /// The operation has succeeded.
@@ -167,8 +169,8 @@ pub unsafe extern "C" fn hm_app_table(
     HM_OK
 }
 
-/// Keeps tables in PostgreSQL. The secret with this name has the address. This applies to tables
-/// that hm_app_table adds after this call. Null, the default, keeps them in the cluster.
+/// Keeps tables in PostgreSQL or MongoDB. The secret with this name has the address. This applies to
+/// tables that hm_app_table adds after this call. Null, the default, keeps them in the cluster.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_store(app: *mut hm_app, secret: *const c_char) -> i32 {
     let secret = check!(app, text_or_null(secret));
@@ -325,7 +327,7 @@ pub unsafe extern "C" fn hm_app_function(
     let run = move |handle: &mut hm_ctx<'_>, input: &[u8]| {
         // SAFETY: by the header's rules `function` is a function of this type. What it is given lives until
         // it returns.
-        unsafe { function(handle, input.as_ptr(), input.len(), user.pointer()) }
+        kept::during(|| unsafe { function(handle, input.as_ptr(), input.len(), user.pointer()) })
     };
     let mut added = match app.webhook.take() {
         Some(webhook) => {
@@ -387,19 +389,34 @@ pub unsafe extern "C" fn hm_app_function(
 /// Serves the functions of `app` to the engine that started this process, until the engine ends
 /// the process. Frees `app`. Returns the exit status for the process. Names of functions and
 /// tables have 1 to 64 letters, digits, '_' and '-', and begin with a letter or '_'. An app with
-/// other names is refused here, with an error that says why. From now on, stdout has no buffer, and a
-/// crash prints a backtrace.
+/// other names is refused here, with an error that says why. From now on, stdout has no buffer, and
+/// SIGPIPE does not end the process. A deployment first runs the program only for its declarations.
+/// Then this returns at once, and what `main` does afterwards does not count.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_serve(app: *mut hm_app) -> i32 {
     // SAFETY: by the header's rules `app` came from `hm_app_new` and is not used again.
     let Some(app) = (unsafe { take(app) }) else { return HM_INVALID };
     print_at_once();
+    halfmoon_crash::note_allocator();
+    halfmoon_crash::survive_broken_pipes();
     match halfmoon::serve_worker(&app.app, concat!("c ", env!("CARGO_PKG_VERSION"))) {
         Ok(()) => 0,
         Err(error) => {
             print_error(&error);
             error.exit_code()
         }
+    }
+}
+
+/// The loader calls this before `main`.
+#[used]
+#[unsafe(link_section = ".init_array")]
+static BEFORE_MAIN: extern "C" fn() = before_main;
+
+/// Gives a crash of `main` its place, if an engine runs the program.
+extern "C" fn before_main() {
+    if [DESCRIBE_ENV, CHANNEL_FD_ENV].iter().any(|name| std::env::var_os(name).is_some()) {
+        halfmoon_crash::report_crashes_of_start();
     }
 }
 

@@ -6,16 +6,55 @@
 use std::alloc::{self, Layout};
 use std::ops::{Deref, DerefMut};
 use std::ptr::{self, NonNull};
-use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{LazyLock, OnceLock};
 
 use halfmoon::{Draft, Value};
+use halfmoon_channel::Buffer;
 use halfmoon_channel::limits::BUFFER_ALIGN_BYTES;
 
 use crate::app::{HM_INVALID, HM_OK};
-use crate::pointers::{status_of_write, take, write_to};
+use crate::kept::{self, KeptCopy};
+use crate::pointers::{self, status_of_write, take, write_to};
 
 /// A value that came from the engine. Free it with hm_value_free.
-pub struct hm_value(Bytes);
+pub struct hm_value {
+    bytes: Bytes,
+    is_to_be_kept: AtomicBool,
+    kept: OnceLock<Keeping>,
+}
+
+/// How the bytes of a value outlive it.
+enum Keeping {
+    InPlace,
+    Copied(KeptCopy),
+}
+
+/// Memory in a mapping of its own.
+pub(crate) struct Pages {
+    first: *mut u8,
+    len: usize,
+}
+
+// SAFETY: the mapping belongs to no thread. Each of its bytes is written once, before C learns of it.
+unsafe impl Send for Pages {}
+// SAFETY: as for `Send`.
+unsafe impl Sync for Pages {}
+
+// A static AddressSanitizer exports no symbol. This word has the address of its function, or else 0.
+std::arch::global_asm!(
+    ".weak __asan_init",
+    ".pushsection .data.rel.ro.halfmoon_asan_init, \"aw\"",
+    ".balign 8",
+    ".globl halfmoon_asan_init",
+    ".hidden halfmoon_asan_init",
+    "halfmoon_asan_init: .quad __asan_init",
+    ".popsection",
+);
+
+unsafe extern "C" {
+    safe static halfmoon_asan_init: usize;
+}
 
 /// Memory in which a function builds a value. Write it, or free it with hm_draft_free.
 pub struct hm_draft(Draft, Option<HeapBytes>);
@@ -35,7 +74,8 @@ pub(crate) struct HeapBytes {
 pub(crate) fn has_sanitizer() -> bool {
     static IS_THERE: LazyLock<bool> = LazyLock::new(|| {
         // SAFETY: the name ends with a NUL, and the symbol is not used.
-        !unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"__asan_init".as_ptr()) }.is_null()
+        let exported = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"__asan_init".as_ptr()) };
+        halfmoon_asan_init != 0 || !exported.is_null()
     });
     *IS_THERE
 }
@@ -78,21 +118,88 @@ impl Drop for HeapBytes {
     }
 }
 
+impl Pages {
+    pub(crate) fn map(len: usize) -> Self {
+        let (access, kind) =
+            (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
+        // SAFETY: a null hint lets the kernel choose the address, so no mapping of this process is replaced.
+        let first = unsafe { libc::mmap(ptr::null_mut(), len, access, kind, -1, 0) };
+        if first == libc::MAP_FAILED {
+            alloc::handle_alloc_error(HeapBytes::layout(len));
+        }
+        Self { first: first.cast(), len }
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) const fn at(&self, offset: usize) -> *const u8 {
+        self.first.wrapping_add(offset)
+    }
+
+    /// Writes to a range that nobody else has.
+    pub(crate) fn fill(&self, offset: usize, bytes: &[u8]) {
+        assert!(offset + bytes.len() <= self.len, "a range lies in its pages");
+        // SAFETY: the range is mapped, and Rust has no reference into the mapping.
+        unsafe { self.first.add(offset).copy_from(bytes.as_ptr(), bytes.len()) };
+    }
+
+    /// Frees the memory, but keeps its addresses. Any access then crashes.
+    pub(crate) fn close(&mut self) {
+        let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED | libc::MAP_NORESERVE;
+        // SAFETY: this replaces only the mapping of `map`, into which Rust has no reference.
+        unsafe { libc::mmap(self.first.cast(), self.len, libc::PROT_NONE, kind, -1, 0) };
+    }
+}
+
+impl Drop for Pages {
+    fn drop(&mut self) {
+        // SAFETY: as in `close`.
+        unsafe { libc::munmap(self.first.cast(), self.len) };
+    }
+}
+
 impl hm_value {
+    fn handle(bytes: Bytes) -> *mut Self {
+        Box::into_raw(Box::new(Self { bytes, is_to_be_kept: false.into(), kept: OnceLock::new() }))
+    }
+
+    /// The first byte, as C gets it.
+    fn first(&self) -> *const u8 {
+        let is_kept = self.is_to_be_kept.load(Ordering::Relaxed);
+        match is_kept.then(|| self.kept.get_or_init(|| self.keep())) {
+            Some(Keeping::Copied(copy)) => copy.first(),
+            Some(Keeping::InPlace) | None => self.bytes().as_ptr(),
+        }
+    }
+
+    fn keep(&self) -> Keeping {
+        let is_view = |offset| Buffer { offset, len: 0, generation: 0 }.is_view();
+        let may_stay = match &self.bytes {
+            Bytes::InPlace(value) => value.arena_offset().is_none_or(is_view),
+            Bytes::Copied(_) => true,
+        };
+        if may_stay && kept::reserve_place(self.bytes().len()) {
+            return Keeping::InPlace;
+        }
+        Keeping::Copied(KeptCopy::of(self.bytes()))
+    }
+
     /// The handle that C gets for a value.
     pub(crate) fn give(value: Value) -> *mut Self {
         if has_sanitizer() {
             return Self::give_copy(&value);
         }
-        Box::into_raw(Box::new(Self(Bytes::InPlace(value))))
+        Self::handle(Bytes::InPlace(value))
     }
 
     pub(crate) fn give_copy(bytes: &[u8]) -> *mut Self {
-        Box::into_raw(Box::new(Self(Bytes::Copied(HeapBytes::copy_of(bytes)))))
+        Self::handle(Bytes::Copied(HeapBytes::copy_of(bytes)))
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        match &self.0 {
+        match &self.bytes {
             Bytes::InPlace(value) => value,
             Bytes::Copied(bytes) => bytes,
         }
@@ -142,7 +249,7 @@ pub(crate) unsafe fn deliver_draft(draft: Draft, out: *mut *mut hm_draft) -> i32
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_value_data(value: *const hm_value) -> *const u8 {
     // SAFETY: by the header's rules `value` is null or was not freed.
-    unsafe { value.as_ref() }.map_or(ptr::null(), |value| value.bytes().as_ptr())
+    unsafe { value.as_ref() }.map_or(ptr::null(), hm_value::first)
 }
 
 /// The number of bytes of a value.
@@ -156,7 +263,29 @@ pub unsafe extern "C" fn hm_value_len(value: *const hm_value) -> usize {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_value_free(value: *mut hm_value) {
     // SAFETY: by the header's rules `value` came from this package and is not used again.
-    drop(unsafe { take(value) });
+    let value = unsafe { take(value) };
+    if let Some(value) = value.filter(|it| matches!(it.kept.get(), Some(Keeping::InPlace))) {
+        kept::hold(value);
+    }
+}
+
+/// From now on, the bytes that hm_value_data gives outlive the value: they are valid until your function
+/// returns, as those of hm_keep are. They may be a copy. halfmoon.hpp does this for temporaries.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_value_keep(value: *const hm_value) {
+    // SAFETY: as in `hm_value_data`.
+    if let Some(value) = unsafe { value.as_ref() } {
+        value.is_to_be_kept.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Gives a copy of bytes that is valid until your function returns, or outside of functions until the
+/// thread ends. It begins at a multiple of 64 bytes. A function keeps its last 64 MiB of such copies,
+/// and a use of an older one is a crash. halfmoon.hpp does this for temporaries.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_keep(data: *const u8, len: usize) -> *const u8 {
+    // SAFETY: by the header's rules there are so many bytes.
+    unsafe { pointers::bytes(data, len) }.map_or(ptr::null(), |bytes| KeptCopy::of(bytes).first())
 }
 
 /// The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first.

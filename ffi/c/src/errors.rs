@@ -1,22 +1,24 @@
-//! Errors as C gets them: a status, and a text.
+//! Errors as C gets them: a status, and a text. Also the places of the exceptions of C++.
 
-use std::ffi::{CString, c_char};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 
 use halfmoon::{Error, Refusal, Result};
 
 use crate::app::{
     HM_ABSENT, HM_CANCELLED, HM_ENDED, HM_FAILED, HM_IN_DOUBT, HM_INVALID, HM_REFUSED, HM_RETRY,
 };
+use crate::kept::KeptCopy;
 
 /// The engine and the SDK below this one give their advice for Rust, or for Rust and C.
-const WORDS_OF_C: [(&str, &str); 7] = [
+const WORDS_OF_C: [(&str, &str); 8] = [
     ("Function::waits, ", ""),
     ("Table::watched, ", ""),
     ("App::table, ", ""),
     ("App::function", "hm_app_function"),
     ("`update` and transactions", "transactions"),
     ("HalfmoonRead, or Auto", "HM_PROTOCOL_HALFMOON_READ, or HM_PROTOCOL_AUTO"),
-    ("use `start` and `resolve` for it", "give its promise a value with hm_test_write first"),
+    ("use `start` and `resolve` for it", "use hm_test_start and hm_test_resolve for it"),
+    ("use `start` and `advance`", "use hm_test_start and hm_test_advance"),
 ];
 
 /// The last error of a handle's operations.
@@ -110,6 +112,74 @@ pub(crate) const fn refusal(text: String) -> Error {
 pub(crate) fn invalid_argument(within: &str, why: &str) -> Error {
     let function = within.split("::").find(|part| part.starts_with("hm_"));
     refusal(format!("{}: {why}", function.unwrap_or("an operation")))
+}
+
+/// Code that may throw an exception of C++.
+pub type hm_throwing = Option<unsafe extern "C" fn(user: *mut c_void) -> i32>;
+
+/// Returns `run(user)`. An exception passes through this function, and leaves its backtrace for
+/// hm_report_throw. halfmoon.hpp does this for all of your code that it calls.
+#[unsafe(no_mangle)]
+#[unsafe(naked)]
+pub unsafe extern "C" fn hm_watch_throws(run: hm_throwing, user: *mut c_void) -> i32 {
+    // The unwinder searches for a handler before it unwinds anything, and asks each frame's personality.
+    macro_rules! with_personality {
+        ($($line:literal),+) => {
+            std::arch::naked_asm!(
+                ".pushsection .data.rel.ro.halfmoon_personality, \"aw\"",
+                ".balign 8",
+                ".Lhalfmoon_personality: .quad {}",
+                ".popsection",
+                ".cfi_startproc",
+                ".cfi_personality 0x9b, .Lhalfmoon_personality",
+                $($line,)+
+                ".cfi_endproc",
+                sym personality,
+            )
+        };
+    }
+    #[cfg(target_arch = "x86_64")]
+    with_personality!(
+        "push rax",
+        ".cfi_def_cfa_offset 16",
+        "xchg rdi, rsi",
+        "call rsi",
+        "pop rcx",
+        ".cfi_def_cfa_offset 8",
+        "ret"
+    );
+    #[cfg(target_arch = "aarch64")]
+    with_personality!(
+        "stp x29, x30, [sp, #-16]!",
+        ".cfi_def_cfa_offset 16",
+        ".cfi_offset x29, -16",
+        ".cfi_offset x30, -8",
+        "mov x2, x0",
+        "mov x0, x1",
+        "blr x2",
+        "ldp x29, x30, [sp], #16",
+        "ret"
+    );
+}
+
+/// The personality of [`hm_watch_throws`], by the Itanium ABI. It catches nothing.
+extern "C" fn personality(_version: c_int, actions: c_int) -> c_int {
+    const SEARCH_PHASE: c_int = 1;
+    const CONTINUE_UNWIND: c_int = 8;
+    if actions & SEARCH_PHASE != 0 {
+        halfmoon_crash::note_throw(personality as extern "C" fn(c_int, c_int) -> c_int as usize);
+    }
+    CONTINUE_UNWIND
+}
+
+/// Prints `what`, and the backtrace of the exception that has last passed through hm_watch_throws on this
+/// thread. Returns `what` with the place of the throw, as UTF-8, and valid as the bytes of hm_keep are.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_report_throw(what: *const c_char) -> *const c_char {
+    // SAFETY: by the header's rules a text ends with a NUL.
+    let what = if what.is_null() { c"" } else { unsafe { CStr::from_ptr(what) } }.to_string_lossy();
+    let place = halfmoon_crash::print_throw(&what).map(|place| format!(", {place}"));
+    KeptCopy::of(format!("{what}{}\0", place.unwrap_or_default()).as_bytes()).first().cast()
 }
 
 /// Turns a handle from C into a reference. If the handle is null, the calling function returns `HM_INVALID`.

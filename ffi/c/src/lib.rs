@@ -12,6 +12,7 @@ mod app;
 mod buffers;
 mod ctx;
 mod errors;
+mod kept;
 mod pointers;
 mod testing;
 mod txn;
@@ -19,6 +20,7 @@ mod txn;
 pub use app::*;
 pub use buffers::*;
 pub use ctx::*;
+pub use errors::*;
 pub use testing::*;
 pub use txn::*;
 

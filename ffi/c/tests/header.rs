@@ -21,7 +21,8 @@ const PREAMBLE: &str = "\
  * - An int32_t result is one of the HM_ statuses below, except that of hm_serve. If it is not
  *   HM_OK, the output parameters are undefined, unless the comment says otherwise.
  * - No hm_ function unwinds or jumps over its caller: a fault inside aborts the process, and the
- *   engine attempts the invocation again. Callbacks must not unwind or jump over this library.
+ *   engine attempts the invocation again. Callbacks must not unwind or jump over this library,
+ *   except over hm_watch_throws.
  *
  * Your functions may be attempted more than once. Each attempt must do the same operations with the
  * same arguments. Time, random numbers and results of side effects are the same in every attempt.
@@ -245,6 +246,7 @@ fn generate() -> String {
         include_str!("../src/ctx.rs"),
         include_str!("../src/txn.rs"),
         include_str!("../src/testing.rs"),
+        include_str!("../src/errors.rs"),
     ];
     let items: Vec<Item> = sources.iter().flat_map(|source| items(source)).collect();
     // In C, a name must be declared before it is used: constants, handles, callbacks, functions.

@@ -92,6 +92,51 @@ Status mistake(Ctx &ctx, Bytes input) {
                                 : Status(ctx.read("plain", "absent"));
 }
 
+// Counts the seconds. With an input, it never sleeps.
+Status loop(Ctx &ctx, Bytes input) {
+    const auto old = ctx.read_latest("plain", "seconds");
+    HALFMOON_TRY(ctx.write("plain", "seconds", Bytes::of(old ? *old->view<uint64_t>() + 1 : 0)));
+    HALFMOON_TRY(input.size() == 0 ? ctx.sleep(1000) : Status());
+    return ctx.next_round(input);
+}
+
+// Lets the feed change in an hour, and returns what it has then.
+Status follow(Ctx &ctx, Bytes) {
+    const auto seen = ctx.read("feeds", "k");
+    HALFMOON_TRY(ctx.spawn_at(*ctx.after(3'600'000), "publish", "news"));
+    const auto change = ctx.wait({{"feeds", "promise"}, {"feeds", "k", seen}});
+    HALFMOON_TRY(change);
+    return ctx.reply(std::to_string(change->index) + std::string(change->value.text()));
+}
+
+void expect_true(bool holds, const char *what, const Test &test) {
+    if (!holds) {
+        std::cout << what << ": " << test.error_text() << '\n';
+        failures += 1;
+    }
+}
+
+void test_clock() {
+    const auto publish = [](Ctx &ctx, Bytes news) { return ctx.write("feeds", "k", news); };
+    Test test(App().table("plain").watched_table("feeds").function("publish", publish).waits(true)
+                  .function("loop", loop).function("follow", follow));
+    const auto first = test.start("follow", "");
+    expect_true(test.advance(3'500'000) && test.result(*first).is_absent(), "before the hour", test);
+    expect_true(test.advance(200'000) && test.result(*first)->text() == "1news", "after the hour", test);
+    const auto second = test.start("follow", "");
+    expect_true(test.resolve("feeds", "promise", "kept") && test.result(*second)->text() == "0kept", "promise", test);
+
+    const auto looping = test.start("loop", "");
+    expect_true(test.advance(10'500) && *test.read("plain", "seconds")->view<uint64_t>() == 10, "rounds", test);
+    expect_true(test.cancel(*looping) && test.result(*looping).code() == HM_FAILED, "cancel", test);
+
+    uint64_t sum = 0;
+    for (const uint32_t half : *test.read("plain", "seconds")->views<uint32_t>()) {
+        sum += half;
+    }
+    expect_true(sum == 10, "a loop over a temporary", test);
+}
+
 App make_app() {
     App app;
     app.transactional_table("accounts").table("plain");
@@ -99,6 +144,12 @@ App make_app() {
     app.function("receipt", [prefix = std::string("receipt ")](Ctx &ctx, Bytes name) -> Status {
         const auto receipt = ctx.side_effect([&] { return prefix + std::string(name.text()); });
         return receipt ? ctx.reply(*receipt) : Status(receipt);
+    });
+    app.function("uuid", [](Ctx &ctx, Bytes) -> Status {
+        const auto uuid = ctx.uuid();
+        HALFMOON_TRY(uuid);
+        const std::string &id = *uuid;
+        return ctx.reply(std::string{id[8], id[13], id[14], id[18], id[23]});
     });
     app.function("forgetful", [attempts = 0](Ctx &ctx, Bytes) mutable {
         return ctx.write("plain", "k", std::to_string(++attempts));
@@ -124,7 +175,7 @@ int main() {
     expect_cents(test, "bob", 30);
     failures += test.read("accounts", "cy").is_absent() ? 0 : 1;
 
-    expect(test, "mistake", "throws", HM_REFUSED, "an exception: a bug");
+    expect(test, "mistake", "throws", HM_REFUSED, "an exception: a bug, in ");
     expect(test, "mistake", "throws no text", HM_REFUSED, "an exception");
     expect(test, "mistake", "effect", HM_REFUSED, "an exception: no answer");
     expect(test, "mistake", "key", HM_FAILED, "hm_write: `key` is null but has a length");
@@ -135,12 +186,15 @@ int main() {
     expect(test, "mistake", "table", HM_FAILED, "(hm_app_table)");
     expect(test, "mistake", "absent", HM_FAILED, "returned 1 (HM_ABSENT)");
     expect(test, "receipt", "7", HM_OK, "receipt 7");
+    expect(test, "uuid", "", HM_OK, "--4--");
     expect(test, "forgetful", "", HM_REFUSED, "operation");
 
     const Bytes bytes = Bytes::of(ann);
     const bool is_cast = bytes.view<int64_t>() != nullptr || Bytes(bytes.data() + 1, 8).views<int64_t>() ||
                          Bytes(bytes.data(), 9).views<int64_t>();
     failures += is_cast ? 1 : 0;
+
+    test_clock();
 
     App wrong;
     wrong.table(nullptr).function("credit", credit);

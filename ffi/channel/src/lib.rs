@@ -73,6 +73,15 @@ pub use worker_buffers::{ArenaValue, Draft};
 /// the used part of a stack takes memory.
 pub const STACK_BYTES: usize = 8 * 1024 * 1024;
 
+/// The size to ask for, so that a new thread has [`STACK_BYTES`]. The C library takes the program's
+/// thread-local data out of it.
+#[must_use]
+pub fn thread_bytes() -> usize {
+    static THREAD_LOCAL_BYTES: std::sync::LazyLock<usize> =
+        std::sync::LazyLock::new(sys::thread_local_bytes);
+    STACK_BYTES + *THREAD_LOCAL_BYTES
+}
+
 /// If this environment variable is `1`, the program prints its manifest and exits.
 pub const DESCRIBE_ENV: &str = "HALFMOON_DESCRIBE";
 /// Environment variable with the number of the descriptor of the shared memory.

@@ -231,3 +231,22 @@ pub(crate) fn take_inherited(number: RawFd) -> io::Result<OwnedFd> {
     rustix::io::fcntl_setfd(&fd, flags | FdFlags::CLOEXEC)?;
     Ok(fd)
 }
+
+/// The size of the thread-local data of the program and its libraries.
+pub(crate) fn thread_local_bytes() -> usize {
+    unsafe extern "C" fn add(file: *mut libc::dl_phdr_info, _: usize, sum: *mut c_void) -> i32 {
+        // SAFETY: the loader describes one of its files, and passes on the pointer from below.
+        let (file, sum) = unsafe { (&*file, &mut *sum.cast::<u64>()) };
+        for index in 0..file.dlpi_phnum.into() {
+            // SAFETY: the file has so many headers.
+            let header = unsafe { &*file.dlpi_phdr.add(index) };
+            *sum += if header.p_type == libc::PT_TLS { header.p_memsz + header.p_align } else { 0 };
+        }
+        0
+    }
+
+    let mut sum = 0_u64;
+    // SAFETY: `add` uses `sum` as what it is, and only during this call.
+    unsafe { libc::dl_iterate_phdr(Some(add), (&raw mut sum).cast()) };
+    sum as usize
+}

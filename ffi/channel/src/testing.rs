@@ -90,6 +90,12 @@ pub enum FakeError {
     /// The function waits for something that no time and no other function brings about.
     #[error("the function waits without a deadline; use `start` and `resolve` for it")]
     Waits,
+    /// The functions go on and on, as a loop of rounds does. Those that never wait are not run any more.
+    #[error(
+        "the calls have no end after {OPERATIONS_MAX} operations; for a loop that sleeps, use `start` and \
+         `advance`"
+    )]
+    Endless,
     /// The call is refused, as a cluster refuses it with 400 `bad_request`. Its function is in a queue, and
     /// its input has no key.
     #[error("{0}")]
@@ -101,6 +107,11 @@ pub enum FakeError {
 
 /// How long an attempt may take.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most operations after which further attempts begin, for one call or at one moment of the virtual
+/// clock. Those that are replayed count, too. So a test ends within seconds.
+const OPERATIONS_MAX: u64 = 500_000;
+/// The start and the end of an attempt count as so many operations.
+const OPERATIONS_OF_ATTEMPT: u64 = 2;
 /// How long the engine sleeps before it checks whether the worker still lives.
 const LIFE_CHECK_PAUSE: Timespec = Timespec { tv_sec: 0, tv_nsec: 50_000_000 };
 /// The time at the beginning of the log, in ns since 1970.
@@ -149,6 +160,8 @@ pub struct FakeEngine {
     conflicts: u32,
     /// The number of attempts so far.
     attempts: u32,
+    /// The number of operations so far, as [`OPERATIONS_MAX`] counts them.
+    operations: u64,
     /// The number of steps that a real engine would have logged so far.
     steps: u64,
     /// The time that has passed on the virtual clock, in ns.
@@ -340,6 +353,7 @@ impl FakeEngine {
             trial: None,
             conflicts: 0,
             attempts: 0,
+            operations: 0,
             steps: 0,
             passed_ns: 0,
             sleepers: Vec::new(),
@@ -395,10 +409,13 @@ impl FakeEngine {
     /// Runs a function to its end, and everything that it starts until that has ended or waits. If the
     /// function waits, or a queue holds it back, the virtual clock moves on from deadline to deadline.
     pub fn invoke(&mut self, function: &str, input: &[u8]) -> Result<Ended, FakeError> {
-        let id = self.start(function, input)?;
+        let (id, before) = (self.start(function, input)?, self.operations);
         loop {
             if let Some(ended) = self.results.remove(&id) {
                 return Ok(ended);
+            }
+            if self.operations - before > OPERATIONS_MAX {
+                return Err(FakeError::Endless);
             }
             self.move_clock(self.first_deadline_ns().ok_or(FakeError::Waits)?)?;
         }
@@ -536,6 +553,7 @@ impl FakeEngine {
         };
 
         self.inbox = inbox;
+        self.operations += attempt.operations as u64 + OPERATIONS_OF_ATTEMPT;
         match (attempt.transaction, &end_of_attempt, &mut caller.transaction) {
             (Some(open), AttemptEnd::Ended(_), Some(of_caller)) => {
                 (of_caller.reads, of_caller.writes) = (open.reads, open.writes);

@@ -68,7 +68,9 @@ impl ViewMemory {
 }
 
 impl Buffer {
-    pub(crate) fn is_view(self) -> bool {
+    /// Whether the buffer is a view, and so takes no room in the arena.
+    #[must_use]
+    pub fn is_view(self) -> bool {
         self.start() >= FIRST_OFFSET
     }
 }

@@ -3,6 +3,10 @@
 //!
 //! That takes more than is safe in a signal handler, but the process is lost anyway. The signal is printed
 //! first, with nothing but a write. If the rest crashes or hangs, the process still ends by that signal.
+//!
+//! The crash may have ruined the heap, or hold its lock. So a program with the [`Allocator`] reports with new
+//! memory. Any other one has a thread for that, the *reporter*, to which the C library gives a heap of its
+//! own.
 
 mod frames;
 mod memory;
@@ -12,10 +16,11 @@ use std::ffi::{c_int, c_void};
 use std::fmt;
 use std::io::{Cursor, Write as _};
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
 use std::{mem, ptr};
 
-use self::frames::Registers;
+use self::frames::{Located, Registers};
+pub use self::frames::{note_throw, print_throw};
 pub use self::memory::Allocator;
 
 /// The beginning of the line that sums up a crash. The sanitizers of gcc and clang begin theirs alike.
@@ -42,46 +47,183 @@ static EARLIER: OnceLock<[libc::sigaction; SIGNALS.len()]> = OnceLock::new();
 /// The signal that is being reported, or 0.
 static FIRST: AtomicI32 = AtomicI32::new(0);
 
+/// Whether the program has the [`Allocator`], and so needs no reporter.
+static HAS_ALLOCATOR: AtomicBool = AtomicBool::new(false);
+/// The process whose reporter waits, or 0. The child of a `fork` has none.
+static REPORTER_IN: AtomicI32 = AtomicI32::new(0);
+/// What the reporter waits for.
+static FOR_REPORTER: OnceLock<Located> = OnceLock::new();
+
 thread_local! {
     static IS_REPORTING: Cell<bool> = const { Cell::new(false) };
+    /// The instruction that has overflowed the stack, while an earlier handler has the signal. That of Rust
+    /// aborts.
+    static OVERFLOW_AT: Cell<Option<usize>> = const { Cell::new(None) };
 }
 
 type Handler = unsafe extern "C" fn(c_int, *mut libc::siginfo_t, *mut c_void);
 
+/// Reports crashes of a program that has the [`Allocator`], until it calls [`report_crashes`]. Handlers that
+/// it has, or sets meanwhile, take the place of this.
+pub fn report_crashes_of_start() {
+    for (signal, ..) in SIGNALS {
+        let earlier = action_of(signal);
+        if earlier.sa_sigaction == libc::SIG_DFL {
+            install(signal, handle_at_start, earlier);
+        }
+    }
+    frames::prepare();
+    give_signal_stack();
+}
+
+/// Notes that the program has the [`Allocator`].
+pub fn note_allocator() {
+    HAS_ALLOCATOR.store(true, Ordering::Relaxed);
+}
+
 /// Reports crashes of this process from now on. Handlers that it has already come first.
 pub fn report_crashes() {
-    let earlier = SIGNALS.map(|(signal, ..)| action_of(signal));
+    let earlier = SIGNALS.map(|(signal, ..)| match action_of(signal) {
+        own if own.sa_sigaction == handle_at_start as Handler as usize => {
+            libc::sigaction { sa_sigaction: libc::SIG_DFL, ..own }
+        }
+        other => other,
+    });
     if EARLIER.set(earlier).is_err() {
         return;
     }
     for ((signal, ..), earlier) in SIGNALS.into_iter().zip(earlier) {
         if earlier.sa_sigaction != libc::SIG_IGN {
-            let sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
-            let sa_sigaction = handle as Handler as usize;
-            set_action(signal, &libc::sigaction { sa_sigaction, sa_flags, ..earlier });
+            install(signal, handle, earlier);
         }
+    }
+    frames::prepare();
+}
+
+fn install(signal: c_int, handler: Handler, earlier: libc::sigaction) {
+    let sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
+    set_action(signal, &libc::sigaction { sa_sigaction: handler as usize, sa_flags, ..earlier });
+}
+
+/// Starts the reporter, if crashes are reported, and the program needs one. Without it, the thread that has
+/// crashed does its best.
+pub fn start_reporter(stack_bytes: usize) {
+    /// This allocates nothing before the crash. So the C library then chooses a heap that is not locked.
+    extern "C" fn wait(_: *mut c_void) -> *mut c_void {
+        IS_REPORTING.set(true);
+        SIGNALS.into_iter().for_each(|(signal, ..)| unblock(signal));
+        print_and_end(FOR_REPORTER.wait())
+    }
+
+    if EARLIER.get().is_none() || HAS_ALLOCATOR.load(Ordering::Relaxed) {
+        return;
+    }
+    // SAFETY: the calls only fill in and read these variables, and `wait` fits a thread. It inherits a mask
+    // with all signals, so it takes none that is meant for the program.
+    unsafe {
+        let (mut options, mut thread, mut all, mut before) = mem::zeroed();
+        libc::pthread_attr_init(&raw mut options);
+        libc::pthread_attr_setstacksize(&raw mut options, stack_bytes);
+        libc::sigfillset(&raw mut all);
+        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const all, &raw mut before);
+        if libc::pthread_create(&raw mut thread, &raw const options, wait, ptr::null_mut()) == 0 {
+            REPORTER_IN.store(libc::getpid(), Ordering::Relaxed);
+        }
+        libc::pthread_sigmask(libc::SIG_SETMASK, &raw const before, ptr::null_mut());
+        libc::pthread_attr_destroy(&raw mut options);
+    }
+}
+
+/// Lets a write to a closed socket or pipe fail with `EPIPE`, as it does in Rust and Python, unless the
+/// program has chosen otherwise. Unlike an ignored signal, a handler is not passed on to other programs.
+pub fn survive_broken_pipes() {
+    const extern "C" fn nothing(_: c_int) {}
+
+    let earlier = action_of(libc::SIGPIPE);
+    if earlier.sa_sigaction == libc::SIG_DFL {
+        let (sa_sigaction, sa_flags) = (nothing as extern "C" fn(c_int) as usize, libc::SA_RESTART);
+        set_action(libc::SIGPIPE, &libc::sigaction { sa_sigaction, sa_flags, ..earlier });
     }
 }
 
 /// Lets this thread report a crash even if its stack is full. That takes memory only then.
 pub fn prepare_thread() {
-    if EARLIER.get().is_some()
-        && let Some(first) = memory::map(STACK_BYTES)
-    {
+    if EARLIER.get().is_some() {
+        give_signal_stack();
+    }
+}
+
+fn give_signal_stack() {
+    if let Some(first) = memory::map(STACK_BYTES) {
         let stack = libc::stack_t { ss_sp: first.cast(), ss_flags: 0, ss_size: STACK_BYTES };
         // SAFETY: the memory is new, has this size, and is never unmapped.
         unsafe { libc::sigaltstack(&raw const stack, ptr::null_mut()) };
     }
 }
 
+/// What the kernel tells of a signal.
+struct Fault<'a> {
+    signal: c_int,
+    /// The address of an invalid access. The processor tells none for a pointer outside of the address space.
+    address: Option<usize>,
+    registers: Registers<'a>,
+}
+
+impl Fault<'_> {
+    /// # Safety
+    /// These are the arguments of a handler with `SA_SIGINFO` that has not ended.
+    unsafe fn new(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) -> Self {
+        // SAFETY: as the caller promises.
+        let (info, context) = unsafe { (&*info, &mut *context.cast::<libc::ucontext_t>()) };
+        let is_access = [libc::SIGSEGV, libc::SIGBUS].contains(&signal)
+            && info.si_code > 0
+            && info.si_code != libc::SI_KERNEL;
+        // SAFETY: the kernel has sent the signal for an access, so it has set the address.
+        let address = is_access.then(|| unsafe { info.si_addr() }.addr());
+        Self { signal, address, registers: Registers::of(context) }
+    }
+
+    /// The instruction, if it has overflowed the stack.
+    fn overflow_at(&self) -> Option<usize> {
+        let is_overflow = self.address.is_some_and(|it| self.registers.is_near_stack(it));
+        is_overflow.then(|| self.registers.instruction())
+    }
+}
+
+unsafe extern "C" fn handle_at_start(
+    signal: c_int,
+    info: *mut libc::siginfo_t,
+    context: *mut c_void,
+) {
+    // SAFETY: these are the arguments that the kernel has given to this handler.
+    report("program", unsafe { Fault::new(signal, info, context) })
+}
+
 unsafe extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, context: *mut c_void) {
     let index = SIGNALS.iter().position(|(known, ..)| *known == signal);
-    let Some((index, earlier)) = index.zip(EARLIER.get()).filter(|_| !IS_REPORTING.get()) else {
+    if let Some((index, earlier)) = index.zip(EARLIER.get()).filter(|_| !IS_REPORTING.get()) {
+        // SAFETY: these are the arguments that the kernel has given to this handler.
+        let before =
+            OVERFLOW_AT.replace(unsafe { Fault::new(signal, info, context) }.overflow_at());
+        // SAFETY: as above.
+        let is_handled = unsafe { is_handled_by(&earlier[index], signal, info, context) };
+        OVERFLOW_AT.set(before);
+        if is_handled {
+            return;
+        }
+    }
+    // SAFETY: as above.
+    report("function", unsafe { Fault::new(signal, info, context) })
+}
+
+fn report(what: &str, mut fault: Fault<'_>) -> ! {
+    let signal = fault.signal;
+    if IS_REPORTING.get() {
+        // An overwritten return address crashes the unwinder. The frames before that one are sound.
+        if frames::stop_unwinding() {
+            memory::on_new_stack(STACK_BYTES, &mut || hand_over());
+        }
         end(signal)
-    };
-    // SAFETY: these are the arguments that the kernel has given to this handler.
-    if unsafe { is_handled_by(&earlier[index], signal, info, context) } {
-        return;
     }
     // Another thread reports already, and then ends the process.
     while FIRST.compare_exchange(0, signal, Ordering::Relaxed, Ordering::Relaxed).is_err() {
@@ -90,30 +232,47 @@ unsafe extern "C" fn handle(signal: c_int, info: *mut libc::siginfo_t, context: 
     IS_REPORTING.set(true);
     limit_time();
 
-    // SAFETY: with `SA_SIGINFO`, the kernel passes both, and they stay until this handler ends.
-    let (info, context) = unsafe { (&*info, &mut *context.cast::<libc::ucontext_t>()) };
-    let is_access = info.si_code > 0 && [libc::SIGSEGV, libc::SIGBUS].contains(&signal);
-    // SAFETY: the kernel has sent the signal for an access, so it has set the address.
-    let address = is_access.then(|| unsafe { info.si_addr() }.addr());
-    let (mut registers, (_, name, cause)) = (Registers::of(context), SIGNALS[index]);
-
+    let Some((_, name, cause)) = SIGNALS.into_iter().find(|(known, ..)| *known == signal) else {
+        end(signal)
+    };
+    let overflow_at = fault.overflow_at().or(OVERFLOW_AT.get().filter(|_| signal == libc::SIGABRT));
     // The line break ends what the function has printed.
-    match address {
-        Some(address) if registers.is_near_stack(address) => {
-            print(format_args!("\nthe function crashed with {name}: a stack overflow"));
+    match (overflow_at, fault.address) {
+        (Some(_), _) => print(format_args!("\nthe {what} crashed with {name}: a stack overflow")),
+        (None, Some(address)) => {
+            print(format_args!("\nthe {what} crashed with {name}: {cause}, at {address:#x}"));
         }
-        Some(address) => {
-            print(format_args!("\nthe function crashed with {name}: {cause}, at {address:#x}"));
-        }
-        None => print(format_args!("\nthe function crashed with {name}: {cause}")),
+        (None, None) => print(format_args!("\nthe {what} crashed with {name}: {cause}")),
     }
-    if has_room() {
-        registers.undo_call_of(address);
-        if let Some(place) = frames::print_frames(registers.instruction()) {
-            print(format_args!("{SUMMARY}{place}"));
-        }
-    }
+
+    fault.registers.undo_call_of(fault.address);
+    let crashed_at =
+        overflow_at.filter(|_| signal == libc::SIGABRT).unwrap_or(fault.registers.instruction());
+    // The threads that a function starts have a small stack for signals, or none.
+    memory::on_new_stack(STACK_BYTES, &mut || {
+        frames::unwind_from(crashed_at);
+        hand_over();
+    });
     end(signal)
+}
+
+/// Has the frames printed that were found, by the reporter if there is one.
+fn hand_over() -> ! {
+    let located = Located::of_crash();
+    if REPORTER_IN.load(Ordering::Relaxed) != rustix::process::getpid().as_raw_nonzero().get() {
+        print_and_end(&located)
+    }
+    FOR_REPORTER.get_or_init(|| located);
+    loop {
+        std::thread::sleep(std::time::Duration::from_secs(REPORT_MAX_S.into()));
+    }
+}
+
+fn print_and_end(located: &Located) -> ! {
+    if let Some(place) = located.print(true) {
+        print(format_args!("{SUMMARY}{place}"));
+    }
+    end(libc::SIGABRT)
 }
 
 /// Gives the signal to the program's own handler, if it has one. Some runtimes go on after a fault. Others,
@@ -138,15 +297,6 @@ unsafe fn is_handled_by(
         set_action(signal, &ours);
     }
     !has_given_up
-}
-
-/// Whether the stack of this handler is large enough for a backtrace. Rust gives the threads that a function
-/// starts a small one.
-fn has_room() -> bool {
-    let mut stack = libc::stack_t { ss_sp: ptr::null_mut(), ss_flags: 0, ss_size: 0 };
-    // SAFETY: this only writes to `stack`.
-    unsafe { libc::sigaltstack(ptr::null(), &raw mut stack) };
-    stack.ss_flags & libc::SS_ONSTACK == 0 || stack.ss_size >= STACK_BYTES
 }
 
 fn limit_time() {

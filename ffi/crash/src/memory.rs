@@ -1,4 +1,4 @@
-//! Memory for the report of a crash.
+//! Memory for the report of a crash: a heap, and a stack.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -29,6 +29,57 @@ pub(super) fn map(bytes: usize) -> Option<*mut u8> {
         rustix::mm::mmap_anonymous(ptr::null_mut(), bytes, protection, MapFlags::PRIVATE)
     };
     mapped.ok().map(<*mut _>::cast)
+}
+
+/// Runs `work` on a new stack, which is never freed. Does nothing if there is no memory for that.
+pub(super) fn on_new_stack(bytes: usize, mut work: &mut dyn FnMut()) {
+    extern "C" fn run(work: &mut &mut dyn FnMut()) {
+        work();
+    }
+
+    if let Some(first) = map(bytes) {
+        // SAFETY: the stack is new, and ends at the end of a page.
+        unsafe { call_on(&mut work, run, first.wrapping_add(bytes)) };
+    }
+}
+
+/// Calls `run(work)` on the stack below `top`. An unwinder finds its way back to the old stack.
+#[unsafe(naked)]
+unsafe extern "C" fn call_on(
+    work: &mut &mut dyn FnMut(),
+    run: extern "C" fn(&mut &mut dyn FnMut()),
+    top: *mut u8,
+) {
+    #[cfg(target_arch = "x86_64")]
+    std::arch::naked_asm!(
+        ".cfi_startproc",
+        "push rbp",
+        ".cfi_def_cfa_offset 16",
+        ".cfi_offset rbp, -16",
+        "mov rbp, rsp",
+        ".cfi_def_cfa_register rbp",
+        "mov rsp, rdx",
+        "call rsi",
+        "leave",
+        ".cfi_def_cfa rsp, 8",
+        "ret",
+        ".cfi_endproc",
+    );
+    #[cfg(target_arch = "aarch64")]
+    std::arch::naked_asm!(
+        ".cfi_startproc",
+        "stp x29, x30, [sp, #-16]!",
+        "mov x29, sp",
+        ".cfi_def_cfa x29, 16",
+        ".cfi_offset x29, -16",
+        ".cfi_offset x30, -8",
+        "mov sp, x2",
+        "blr x1",
+        "mov sp, x29",
+        "ldp x29, x30, [sp], #16",
+        "ret",
+        ".cfi_endproc",
+    );
 }
 
 /// Zeroed memory from a chunk, or null.

@@ -5,10 +5,10 @@ use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, PoisonError};
 
-pub(crate) use halfmoon_channel::STACK_BYTES;
 use halfmoon_channel::limits::THREADS_MAX;
 use halfmoon_channel::{
     ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
+    thread_bytes,
 };
 
 use crate::app::Handler;
@@ -116,6 +116,8 @@ pub(crate) fn serve_on(app: &App, worker: WorkerSide) -> Result<(), ServeError> 
             .map_err(ServeError::Thread)?;
     }
 
+    // This comes second, because a host may give only so many threads.
+    halfmoon_crash::start_reporter(thread_bytes());
     let threads = Threads::new(app, &worker);
     let served = serve_thread(&threads, worker);
     threads.sender.close();
@@ -163,7 +165,7 @@ impl Threads {
                 }
             };
             let thread = std::thread::Builder::new().name("function".to_owned());
-            if let Err(error) = thread.stack_size(STACK_BYTES).spawn(serve)
+            if let Err(error) = thread.stack_size(thread_bytes()).spawn(serve)
                 && !self.lacks_thread(number)
             {
                 return Err(error);

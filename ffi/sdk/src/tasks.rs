@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use halfmoon_channel::{Incoming, Invocation, Slot, TaskSide};
+use halfmoon_channel::{Incoming, Invocation, Slot, TaskSide, thread_bytes};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -23,7 +23,7 @@ use crate::app::Handler;
 use crate::link::{Link, Port as AnyPort};
 use crate::mailbox::{Mailbox, Port, Timer};
 use crate::ops::Ops;
-use crate::serve::{RunOutcome, STACK_BYTES, conclude, panic_text};
+use crate::serve::{RunOutcome, conclude, panic_text};
 use crate::{App, AsyncCtx, Result};
 
 /// The code of an async function.
@@ -52,14 +52,14 @@ pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
     builder
         .worker_threads(1)
         .thread_name("async drivers")
-        .thread_stack_size(STACK_BYTES)
+        .thread_stack_size(thread_bytes())
         .enable_all();
     let built = catch_unwind(AssertUnwindSafe(|| builder.build()));
     let runtime = built.map_err(|panic| io::Error::other(panic_text(&*panic)))??;
     let app = app.clone();
     let serve = move || serve(app, tasks, &runtime);
     let thread = std::thread::Builder::new().name("async functions".to_owned());
-    thread.stack_size(STACK_BYTES).spawn(serve).map(drop)
+    thread.stack_size(thread_bytes()).spawn(serve).map(drop)
 }
 
 /// The loop of the thread: takes all messages, and then runs the functions that can go on.
@@ -146,14 +146,17 @@ async fn run(
 /// Runs an async function on a thread that has nothing else to do. Gives `ops` back.
 pub(crate) fn run_alone(handler: &dyn AsyncHandler, ops: Ops, input: &[u8]) -> (Ops, RunOutcome) {
     let mut ctx = AsyncCtx { ops };
-    let outcome =
-        match Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build() {
-            Ok(runtime) => {
-                let invocation = pin!(handler.run(&mut ctx, input));
-                let run = || LocalSet::new().block_on(&runtime, invocation);
-                catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_text(&*panic))
-            }
-            Err(error) => Err(format!("there is no runtime for async functions: {error}")),
-        };
+    let outcome = match Builder::new_current_thread()
+        .thread_stack_size(thread_bytes())
+        .enable_all()
+        .build()
+    {
+        Ok(runtime) => {
+            let invocation = pin!(handler.run(&mut ctx, input));
+            let run = || LocalSet::new().block_on(&runtime, invocation);
+            catch_unwind(AssertUnwindSafe(run)).map_err(|panic| panic_text(&*panic))
+        }
+        Err(error) => Err(format!("there is no runtime for async functions: {error}")),
+    };
     (ctx.ops, outcome)
 }

@@ -50,6 +50,11 @@ fn crash(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
     std::process::abort()
 }
 
+/// Overflows its stack.
+fn recurse(depth: u64) -> u64 {
+    if std::hint::black_box(false) { 0 } else { std::hint::black_box(recurse(depth + 1)) }
+}
+
 /// Never returns.
 fn hang(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
     loop {
@@ -147,6 +152,9 @@ fn main() {
         .function("measure", measure)
         .function("shout", shout)
         .function("grow", halfmoon::json(grow))
+        .function_with(
+            Function::new("recurse", |_, _| Ok(vec![0; recurse(0) as usize])).max_attempts(1),
+        )
         .function_with(limited(Function::new("crash", crash)))
         .function_with(limited(Function::new("stumble", stumble)))
         .function_with(limited(Function::new("hang", hang)))

@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use super::ATTEMPT_TIMEOUT;
 use crate::engine::EngineSide;
 use crate::manifest::PRINTED_MAX_BYTES;
-use crate::{DESCRIBE_ENV, STACK_BYTES};
+use crate::{DESCRIBE_ENV, thread_bytes};
 
 /// Starts workers.
 pub trait Launch {
@@ -40,7 +40,7 @@ where
         let [memory, doorbell] = side.spawn_fds();
         let (memory, doorbell) = (memory.try_clone_to_owned()?, doorbell.try_clone_to_owned()?);
         let serve = self.0.clone();
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES);
+        let thread = std::thread::Builder::new().stack_size(thread_bytes());
         Ok(Box::new(thread.spawn(move || serve(memory, doorbell))?))
     }
 }

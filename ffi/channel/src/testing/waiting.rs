@@ -9,8 +9,8 @@ use halfmoon_wire::wait::{Request, Until, child, digest};
 use super::queues::Holder;
 use super::refusals::{Reason, own_name};
 use super::{
-    Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object,
-    OwnedOutcome, Ready, Run, TIME_AT_START_NS,
+    Attempt, AttemptEnd, Caller, Ended, FakeEngine, FakeError, Instance, Journal, OPERATIONS_MAX,
+    Object, OwnedOutcome, Ready, Run, TIME_AT_START_NS,
 };
 use crate::ErrorKind;
 use crate::message::{EndReason, Refusal};
@@ -143,7 +143,16 @@ impl FakeEngine {
 
     /// Runs the roots that can go on, until there are none.
     fn run_all(&mut self) -> Result<(), FakeError> {
+        let before = self.operations;
         while let Some(Ready { instance, mut journal, attempts }) = self.next_to_run() {
+            if self.operations - before > OPERATIONS_MAX {
+                let given_up = std::mem::take(&mut self.spawned);
+                for ready in given_up.into_iter().chain([Ready { instance, journal, attempts }]) {
+                    self.hold(ready.instance.id, Holder::Parked);
+                    self.parked.insert(ready.instance.id, ready);
+                }
+                return Err(FakeError::Endless);
+            }
             let id = instance.id;
             let cancelled_with = instance.hears_cancel(&self.declared).then_some(id);
             let caller = Caller { cancelled_with, limits: instance.limits, ..Caller::default() };

@@ -180,3 +180,21 @@ fn a_scan_goes_on_from_page_to_page() {
     }
     assert_eq!(engine.invoke("f", b"").unwrap(), returned(b"1000 500 None"));
 }
+
+#[test]
+fn a_loop_without_an_end_is_refused_and_holds_up_no_later_call() {
+    for sleeps in [true, false] {
+        let round = move |ctx: &mut Ctx, input: &[u8]| {
+            if sleeps {
+                ctx.sleep(Duration::from_secs(1))?;
+            }
+            Err(Error::next_round(input))
+        };
+        let app = App::new().function_with(Function::new("loop", round).waits());
+        let app = app.function("echo", |_: &mut Ctx, input: &[u8]| Ok(input.to_vec()));
+        let mut engine = harness(&app).unwrap();
+        let ended = engine.invoke("loop", b"");
+        assert!(matches!(ended, Err(FakeError::Endless)), "{ended:?}");
+        assert_eq!(engine.invoke("echo", b"a").unwrap(), Ended::Returned(b"a".to_vec()));
+    }
+}
