@@ -2,6 +2,7 @@
 
 mod cargo;
 mod cmake;
+mod dependencies;
 mod follow;
 mod reload;
 mod watch;

@@ -23,7 +23,19 @@ main()
 /// Whether a path that is deployed is a file or a project in Python.
 pub(crate) fn is_source(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("py"))
-        || path.join("pyproject.toml").exists()
+        || is_project(path)
+}
+
+/// A native project may have a `pyproject.toml` for its tools. One in Python names its app there.
+fn is_project(path: &Path) -> bool {
+    let file = path.join("pyproject.toml");
+    let is_native = ["CMakeLists.txt", "Cargo.toml"].iter().any(|name| path.join(name).exists());
+    let lacks_app = || {
+        let settings = std::fs::read_to_string(&file).ok()?;
+        let settings: toml::Table = settings.trim_start_matches('\u{feff}').parse().ok()?;
+        Some(settings.get("tool").and_then(|tools| tools.get("halfmoon")).is_none())
+    };
+    file.exists() && !(is_native && lacks_app() == Some(true))
 }
 
 /// The interpreter of the virtual environment in which this command is installed, or else that of `PATH`.

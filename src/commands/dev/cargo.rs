@@ -8,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail, ensure};
 use serde::Deserialize;
 
+use super::dependencies::paths_in;
 use super::watch::Inputs;
 
 /// The keys of cargo's messages that matter here.
@@ -69,6 +70,7 @@ pub(super) fn build(project: &Path, inputs: &mut Inputs) -> anyhow::Result<Vec<u
     ensure!(output.status.success(), "{} is not deployed", project.display());
 
     let executable = only_one(project, &executables)?;
+    // These include the files of `include_str!`.
     let dependencies = fs::read_to_string(executable.with_extension("d")).unwrap_or_default();
     inputs.extend(paths_in(&dependencies).map(|path| project.join(path)));
     fs::read(executable).with_context(|| format!("cannot read {}", executable.display()))
@@ -105,26 +107,5 @@ fn add_sources(directory: &Path, inputs: &mut Inputs) {
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             inputs.insert(path);
         }
-    }
-}
-
-/// What an executable depends on, as cargo writes it for `make`. That includes the files of `include_str!`.
-fn paths_in(rule: &str) -> impl Iterator<Item = PathBuf> {
-    let (_, paths) = rule.split_once(": ").unwrap_or_default();
-    let paths = paths.trim_end().replace("\\ ", "\0");
-    let paths: Vec<_> = paths.split_terminator(' ').map(|path| path.replace('\0', " ")).collect();
-    paths.into_iter().map(PathBuf::from)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_path_in_a_rule_of_make_may_have_spaces() {
-        let paths: Vec<_> =
-            paths_in("/my\\ shop/target/shop: /my\\ shop/main.rs /a.sql\n").collect();
-        assert_eq!(paths, ["/my shop/main.rs", "/a.sql"].map(PathBuf::from));
-        assert_eq!(paths_in("").count(), 0);
     }
 }

@@ -1,6 +1,7 @@
 //! Builds a project of CMake in its folder `build`, and finds the files that the build may read.
 
 use std::fs;
+use std::hash::{DefaultHasher, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -8,6 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::dependencies;
 use super::watch::Inputs;
 
 pub(super) const LISTS: &str = "CMakeLists.txt";
@@ -32,6 +34,7 @@ struct Described {
     artifacts: Vec<File>,
     sources: Vec<File>,
     includes: Vec<File>,
+    inputs: Vec<File>,
 }
 
 #[derive(Default, Deserialize)]
@@ -40,21 +43,36 @@ struct File {
     path: PathBuf,
     is_generated: bool,
     is_system: bool,
+    #[serde(rename = "isCMake")]
+    is_of_cmake: bool,
+}
+
+/// What CMake says of a project.
+struct Project {
+    name: String,
+    targets: Vec<Described>,
+    /// The files that CMake itself has read.
+    files: Vec<File>,
 }
 
 /// Returns the executable of the project. CMake and the compiler print why there is none. Also after an
-/// error,
-/// `inputs` has the files in which it may be mended.
+/// error, `inputs` has the files in which it may be mended.
 pub(super) fn build(project: &Path, inputs: &mut Inputs) -> anyhow::Result<Vec<u8>> {
     let build = project.join("build");
     add_sources(project, inputs);
     let query = build.join(API).join("query/client-halfmoon");
     fs::create_dir_all(&query)
         .and_then(|()| fs::write(query.join("codemodel-v2"), ""))
+        .and_then(|()| fs::write(query.join("cmakeFiles-v1"), ""))
         .with_context(|| format!("cannot write to {}", build.display()))?;
     run(project, &["-S", ".", "-B", "build", "--log-level=NOTICE"])?;
 
-    let (name, targets) = describe(&build).context("cannot read what CMake says of the project")?;
+    let Project { name, targets, files } =
+        describe(&build).context("cannot read what CMake says of the project")?;
+    let files = files.iter().filter(|it| !it.is_generated && !it.is_of_cmake);
+    inputs.extend(
+        files.map(|it| project.join(&it.path)).filter(|it| !dependencies::is_of_system(it)),
+    );
     for target in &targets {
         let sources = target.sources.iter().filter(|source| !source.is_generated);
         let sources = sources.map(|source| project.join(&source.path));
@@ -68,9 +86,29 @@ pub(super) fn build(project: &Path, inputs: &mut Inputs) -> anyhow::Result<Vec<u
 
     let program = choose(project, &name, &targets)?;
     let jobs = std::thread::available_parallelism().map_or(1, usize::from).to_string();
-    run(project, &["--build", "build", "--parallel", &jobs, "--target", &program.name])?;
+    let built = run(project, &["--build", "build", "--parallel", &jobs, "--target", &program.name]);
+    inputs.extend(dependencies::read_by_compiler(&build));
+    built?;
+
     let executable = build.join(&program.artifacts.first().context("CMake names no file")?.path);
-    fs::read(&executable).with_context(|| format!("cannot read {}", executable.display()))
+    let mut binary =
+        fs::read(&executable).with_context(|| format!("cannot read {}", executable.display()))?;
+    binary.extend(hashes_of_libraries(&build, &targets));
+    Ok(binary)
+}
+
+/// A hash of each shared library that the project has built. Behind the executable, they make it a new
+/// version when a library changes. Otherwise, workers with the old library and the new one would mix.
+fn hashes_of_libraries(build: &Path, targets: &[Described]) -> Vec<u8> {
+    let shared =
+        targets.iter().filter(|it| ["SHARED_LIBRARY", "MODULE_LIBRARY"].contains(&&*it.kind));
+    let libraries = shared.filter_map(|it| fs::read(build.join(&it.artifacts.first()?.path)).ok());
+    let hash = |library: Vec<u8>| {
+        let mut hasher = DefaultHasher::new();
+        hasher.write(&library);
+        hasher.finish().to_le_bytes()
+    };
+    libraries.flat_map(hash).collect()
 }
 
 /// Standard output is for what is deployed.
@@ -82,20 +120,22 @@ fn run(project: &Path, arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The name of the project, and its targets.
-fn describe(build: &Path) -> anyhow::Result<(String, Vec<Described>)> {
+fn describe(build: &Path) -> anyhow::Result<Project> {
     let reply = build.join(API).join("reply");
     let names = fs::read_dir(&reply)?.flatten().map(|entry| entry.file_name());
     let index = names.filter(|name| name.as_encoded_bytes().starts_with(b"index-")).max();
     let index: Described = read(&reply.join(index.context("there is no index")?))?;
 
-    let is_model = |it: &&Described| it.json_file.to_string_lossy().starts_with("codemodel-v2");
-    let model = index.objects.iter().find(is_model).context("there is no model")?;
-    let model: Described = read(&reply.join(&model.json_file))?;
+    let answer_to = |query: &str| -> anyhow::Result<Described> {
+        let found =
+            index.objects.iter().find(|it| it.json_file.to_string_lossy().starts_with(query));
+        read(&reply.join(&found.with_context(|| format!("there is no {query}"))?.json_file))
+    };
+    let (model, files) = (answer_to("codemodel-v2")?, answer_to("cmakeFiles-v1")?.inputs);
     let first = model.configurations.first().context("there is no configuration")?;
     let targets = first.targets.iter().map(|target| read(&reply.join(&target.json_file)));
     let name = first.projects.first().map(|project| project.name.clone()).unwrap_or_default();
-    Ok((name, targets.collect::<anyhow::Result<_>>()?))
+    Ok(Project { name, targets: targets.collect::<anyhow::Result<_>>()?, files })
 }
 
 fn read<T: DeserializeOwned>(file: &Path) -> anyhow::Result<T> {
