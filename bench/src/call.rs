@@ -49,9 +49,13 @@ pub struct Arguments {
     #[arg(long, value_name = "FILE", conflicts_with = "input", value_parser = paths::path())]
     inputs: Option<PathBuf>,
 
-    /// A file whose bytes are one input, such as a struct. May be given several times, and calls take the
-    /// files in turn.
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["input", "inputs"], value_parser = paths::path())]
+    /// The shell makes `--binary *.bin` into the option, `input`, and these.
+    #[arg(hide = true, requires = "binary")]
+    further_binaries: Vec<PathBuf>,
+
+    /// A file whose bytes are one input, such as a struct. Further files may follow, and calls take them in
+    /// turn.
+    #[arg(long, value_name = "FILE", conflicts_with = "inputs", value_parser = paths::path())]
     binary: Vec<PathBuf>,
 
     #[command(flatten)]
@@ -138,7 +142,13 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let inputs = Arc::new(match &arguments.inputs {
         Some(file) => Inputs::read(file)?,
         None if arguments.binary.is_empty() => Inputs::of_pattern(&arguments.input)?,
-        None => Inputs::read_binary(&arguments.binary)?,
+        None => {
+            let second =
+                Vec::from_iter((arguments.input != "{}").then(|| (&arguments.input).into()));
+            Inputs::read_binary(
+                &[&arguments.binary[..], &second, &arguments.further_binaries].concat(),
+            )?
+        }
     });
 
     let measure = |clusters: Vec<Arc<dyn Cluster>>| {

@@ -71,9 +71,18 @@ fn print_result(options: &Invoke, returned: &Returned) -> anyhow::Result<ExitCod
         print(&serde_json::to_string(&Printed { id: &returned.id, result, status: "finished" })?);
     } else {
         let mut out = std::io::stdout().lock();
-        out.write_all(&returned.result).and_then(|()| out.write_all(b"\n"))?;
+        let end: &[u8] = if is_text(&returned.result) { b"\n" } else { b"" };
+        out.write_all(&returned.result)
+            .and_then(|()| out.write_all(end))
+            .and_then(|()| out.flush())?;
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Whether a result gets a line end. Other bytes, such as those of a struct, stay as they are.
+fn is_text(result: &[u8]) -> bool {
+    let is_binary = |it: char| it.is_ascii_control() && !"\t\n\r\x1b".contains(it);
+    std::str::from_utf8(result).is_ok_and(|text| !text.contains(is_binary))
 }
 
 fn print_running(options: &Invoke, invocation: &Invocation) -> anyhow::Result<ExitCode> {
@@ -154,6 +163,12 @@ fn file_hint(options: &Invoke) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_result_that_is_text_gets_a_line_end() {
+        assert!(["", "7", "grüße\n\tzwei"].iter().all(|text| is_text(text.as_bytes())));
+        assert!(!is_text(&7_u64.to_le_bytes()) && !is_text(b"\xff"));
+    }
 
     #[test]
     fn a_single_line_loses_its_line_end_and_nothing_else_is_changed() {
