@@ -1,5 +1,8 @@
 //! Functions in C and C++: new projects, and how mistakes are named.
 
+mod manual;
+mod releases;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -41,7 +44,7 @@ fn succeed(command: &mut Command) {
 /// Compiles a source of this tree. Returns the path of the program.
 pub fn compile(compiler: &str, source: &str, flags: &[&str], scratch: &Scratch) -> String {
     let (program, mut command) = (scratch.path("program"), Command::new(compiler));
-    command.args(["-g", "-Iffi/c/include", source]).args(flags).arg(library());
+    command.args(["-g", "-Wl,--gc-sections", "-Iffi/c/include", source]).args(flags).arg(library());
     succeed(
         command.args(["-lm", "-lpthread", "-ldl", "-o"]).arg(&program).current_dir(in_tree("")),
     );
@@ -76,7 +79,7 @@ fn assert_named(dev: &Dev, function: &str, in_error: &str, in_lines: &str) -> St
 fn a_crash_has_its_signal_and_its_place_and_what_is_printed_has_its_call() {
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1"]);
-    dev.deploy(&compile("cc", MISTAKES, &["-w"], &scratch));
+    dev.deploy(&compile("cc", MISTAKES, &["-w", "-fstack-protector-strong"], &scratch));
 
     // The first words of a worker, directly after other calls and without a line break.
     let calls = ["", "", "", "", "one", "two", ""].map(|words| call(&dev, "speak", words).0);
@@ -91,9 +94,16 @@ fn a_crash_has_its_signal_and_its_place_and_what_is_printed_has_its_call() {
         ("recurses", "SIGSEGV", "a stack overflow"),
         ("heap", "SIGABRT", "malloc"),
         ("pointer", "SIGSEGV", "in hm_transaction"),
+        ("wild", "SIGSEGV", "an invalid access to memory"),
+        ("overruns", "SIGABRT", "stack smashing"),
+        ("in_thread", "SIGABRT", "double free"),
     ] {
         assert_named(&dev, function, signal, in_lines);
     }
+    assert_eq!(call(&dev, "broken_pipe", "").1, "EPIPE");
+
+    dev.deploy(&compile("cc", MISTAKES, &["-w", "-static"], &scratch));
+    assert_named(&dev, "in_thread", "SIGABRT", "double free");
 }
 
 #[test]
@@ -103,14 +113,42 @@ fn address_sanitizer_sees_state_buffers_that_are_freed_or_overrun() {
     }
     let scratch = Scratch::new();
     let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1"]);
-    for compiler in ["gcc", "clang"] {
-        dev.deploy(&compile(compiler, MISTAKES, &["-w", "-fsanitize=address"], &scratch));
+    for (compiler, flag) in [("gcc", "-w"), ("gcc", "-static-libasan"), ("clang", "-w")] {
+        dev.deploy(&compile(compiler, MISTAKES, &["-w", "-fsanitize=address", flag], &scratch));
         assert_eq!(call(&dev, "fill", "").1, "b");
         assert_named(&dev, "freed", "heap-use-after-free", "freed by thread");
         for function in ["past_value", "past_input", "past_draft"] {
             assert_named(&dev, function, "heap-buffer-overflow", "allocated by thread");
         }
     }
+}
+
+#[test]
+fn what_a_temporary_gives_out_stays_valid_and_an_exception_has_its_place() {
+    if !has_programs("temporaries of C++", &["c++"]) {
+        return;
+    }
+    let scratch = Scratch::new();
+    let flags = [&STRICT[..], &["-std=c++17"]].concat();
+    let program = compile("c++", "tests/cluster/functions/temporaries.cpp", &flags, &scratch);
+    let dev = Dev::start_with(&scratch.path("data"), &["--engines", "1"]);
+    dev.deploy(&program);
+
+    assert_eq!(call(&dev, "fill", "").1, "");
+    // The first reads land in the arena, and later ones are views.
+    for _ in 0..3 {
+        assert_eq!(call(&dev, "hold", "").1, "1 2 3 1 2 7 8 9");
+    }
+    assert_eq!(call(&dev, "many", "").1, "60");
+    let error = call(&dev, "many", "late").1;
+    assert!(error.contains("SIGSEGV") && error.contains("in many"), "{error}");
+
+    let (id, error) = call(&dev, "throws", "");
+    assert!(error.contains("an exception: vector") && error.contains("in price_of"), "{error}");
+    until_lines_have(&dev, &id, "temporaries.cpp:");
+
+    // Only the first call runs on the main thread.
+    assert_eq!(call(&dev, "deep", "1").1, "deep");
 }
 
 #[test]
@@ -136,6 +174,15 @@ fn the_header_for_cpp_passes_its_test_with_both_compilers_and_refuses_mistakes()
             ("ctx.write(\"t\", \"k\", \"v\")", "nodiscard"),
             ("ctx.read(\"t\", \"k\")", "nodiscard"),
             ("(*ctx.read(\"t\", \"k\")).text()", "deleted"),
+            ("ctx.draft<int>(1)->data()", "deprecated"),
+            ("(*ctx.draft<int>(1))[0] = 1", "deprecated"),
+            ("halfmoon::Span<int> all = *ctx.draft<int>(1); (void)all", "deprecated"),
+            ("ctx.read(\"t\", \"k\")->handle()", "deprecated"),
+            ("ctx.uuid()->c_str()", "deprecated"),
+            (
+                "halfmoon::App &app = halfmoon::App().table(\"t\"); (void)app, (void)ctx",
+                "lvalue reference",
+            ),
             ("halfmoon::Bytes::of(std::string())", "only plain structs"),
         ] {
             let source = scratch.path("mistake.cpp");
@@ -200,7 +247,20 @@ fn new_projects_build_with_the_installed_library_and_dev_deploys_each_change() {
         }
     }
 
+    // The library's own `sqrt` sets no `errno`.
+    let project = scratch.path("my projects/gcc--c");
+    let test = "#include <errno.h>\n#include <math.h>\nvolatile double x = -1;\n\
+                int main(void) { x = sqrt(x); return errno != EDOM; }\n";
+    fs::write(project.join("test.c"), test).unwrap();
+    succeed(
+        Command::new("cmake")
+            .args(["--build", "build", "--target", "gcc--c_test"])
+            .current_dir(&project),
+    );
+    succeed(&mut Command::new(project.join("build/gcc--c_test")));
+
     let project = scratch.path("my projects/gcc--cpp");
+    fs::write(project.join("pyproject.toml"), "[tool.ruff]\n").unwrap();
     let dev =
         Dev::start_with(&scratch.path("data"), &["--engines", "1", project.to_str().unwrap()]);
     let until_count_is = |wanted: &str| {
@@ -223,6 +283,13 @@ fn new_projects_build_with_the_installed_library_and_dev_deploys_each_change() {
     until_count_is("1");
     fs::write(project.join("first.h"), "70").unwrap();
     until_count_is("70");
+
+    let outside = scratch.path("my projects/first.tpp");
+    fs::write(&outside, "80").unwrap();
+    fs::write(project.join("first.h"), "#include \"../first.tpp\"").unwrap();
+    until_count_is("80");
+    fs::write(&outside, "90").unwrap();
+    until_count_is("90");
 }
 
 #[test]

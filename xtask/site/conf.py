@@ -9,13 +9,13 @@ from typing import Any
 ROOT = Path(__file__).parents[2]
 INDEX = ROOT / "docs/README.md"
 # The pages that only the site has, by the heading of the index under which they stand.
-OWN_PAGES = {"Reference": ["/xtask/site/python", "/xtask/site/rust"]}
+OWN_PAGES = {"Reference": ["/xtask/site/python", "/xtask/site/rust", "/xtask/site/c"]}
 
 # The reference needs no native module.
-sys.path.insert(0, str(ROOT / "ffi/python/python"))
+sys.path[:0] = [str(ROOT / "ffi/python/python"), str(ROOT / "xtask/site")]
 
 project = html_title = "Halfmoon"
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "c_reference"]
 root_doc = "README"
 include_patterns = ["*.md", "docs/**", "bench/README.md", "examples/*/README.md", "xtask/site/*.rst"]
 exclude_patterns = ["target", "**/target", "**/node_modules", ".*"]

@@ -145,6 +145,7 @@ const IN_LEDGER: &[Stage] = &[
     stage(AllTests, "tests of benchmarks", 90, Tests(Group::Benchmarks)).due_by(&["bench"]),
     stage(AllTests, "new projects and C++", 90, Tests(Group::Projects)).due_by(&[
         "ffi/c",
+        "ffi/channel/src/testing*",
         "src/commands/new*",
         "src/commands/dev*",
     ]),
@@ -181,7 +182,7 @@ const IN_LEDGER: &[Stage] = &[
     stage(Ci, "rdma --loss", 90, Faults(&["rdma --loss"])).due_by(RDMA),
     stage(Ci, "clippy without MongoDB", 30, Code(ci::clippy_without_mongodb)).due_by(MONGODB),
     stage(Ci, "rustdoc", 30, Code(ci::documentation)).due_by(&[]),
-    stage(Ci, "the site", 30, Code(site::check)).due_by(&["docs", "xtask/site"]),
+    stage(Ci, "the site", 30, Code(site::check)).due_by(&["docs", "xtask/site", "ffi/c/include"]),
     stage(Ci, "deb", 180, Code(deb::check)).due_by(&["deploy/package", "xtask/src/deb.rs"]),
     stage(Ci, "wheels", 150, Code(python::check_wheels)).due_by(&[
         "pyproject.toml",

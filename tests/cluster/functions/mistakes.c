@@ -46,6 +46,32 @@ FUNCTION(heap) {
     }
 }
 
+FUNCTION(wild) { return *(volatile int *)0x4141414141414141; /* wild */ }
+
+FUNCTION(overruns) {
+    volatile char symbol[8];
+    for (volatile int at = 0; at < 200; at++) symbol[at] = 'A';
+    return 0; } /* overruns */
+
+static void *frees_twice(void *unused) {
+    void *volatile book = malloc(5000), *volatile next = malloc(5000);
+    free(book);
+    free(book); /* in_thread */
+    return next;
+}
+
+FUNCTION(in_thread) {
+    pthread_t thread;
+    return pthread_create(&thread, NULL, frees_twice, NULL) + pthread_join(thread, NULL);
+}
+
+/* No mistake: the write fails. */
+FUNCTION(broken_pipe) {
+    int ends[2];
+    pipe(ends), close(ends[0]);
+    return write(ends[1], "a", 1) == -1 && errno == EPIPE ? hm_return(ctx, KEY("EPIPE")) : HM_FAILED;
+}
+
 static int32_t body(hm_txn *txn, void *user) {
     return hm_txn_write(txn, (const char *)8, KEY("k"), KEY("v")); /* pointer */
 }
@@ -128,6 +154,7 @@ int main(void) {
     hm_app_table(app, "t", HM_PROTOCOL_HALFMOON_READ, false, true);
     ADD(speak), ADD(null), ADD(callback), ADD(asserts), ADD(recurses), ADD(heap), ADD(pointer);
     ADD(freed), ADD(past_value), ADD(past_input), ADD(past_draft), ADD(fill);
+    ADD(wild), ADD(overruns), ADD(in_thread), ADD(broken_pipe);
 #ifdef TAKES_MIB
     ADD(take);
 #endif

@@ -8,7 +8,7 @@ pub(crate) enum Group {
     Exhaustive,
     /// The benchmarks, and the demo's other applications.
     Benchmarks,
-    /// Projects of `halfmoon new` that are built, and the long compilations of C++.
+    /// Projects of `halfmoon new` that are built, the long compilations of C++, and users' endless tests.
     Projects,
     Browser,
     /// The archived clusters between the first release and the last one.
@@ -49,6 +49,7 @@ impl Group {
                 "new_projects_build_with_the_installed_library",
                 "the_header_for_cpp_passes_its_test",
                 "so_does_a_book_in_cpp",
+                "a_loop_without_an_end_is_refused",
             ],
             Self::Browser => &[
                 "the_page_shows_text_as_text",
