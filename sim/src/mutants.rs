@@ -13,7 +13,7 @@ use std::thread;
 
 use halfmoon_protocol::broken::Broken as ProtocolRule;
 use halfmoon_sim::plan::{Clocks, OddSetting, Plan, Scenario, Snapshots, Story};
-use halfmoon_sim::run;
+use halfmoon_sim::{run, run_scenario};
 
 use self::bugs::{OF_FUNCTIONS, OF_THE_LOG};
 
@@ -39,7 +39,7 @@ const IN_STORIES: &[(&str, Story)] = &[
     ("UsedEpochBegun", Story::EpochTwice),
 ];
 
-/// The bugs that show only under faults that stay.
+/// The bugs that show only under faults that stay. All their seeds run that scenario.
 const UNDER_LASTING_FAULTS: &[&str] = &[
     "StuckEngineStays",
     "UnfitEngineTakesWork",
@@ -160,9 +160,12 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
     halfmoon_wire::broken::set(rule);
     halfmoon_protocol::broken::set(protocol);
     let seeds = first..first.saturating_add(seeds.unwrap_or(SEEDS_MAX));
-    for seed in likeliest_first(seeds, rule) {
+    // Few seeds draw this scenario by themselves, and few of those draw a certain trouble.
+    let needs_lasting = rule.is_some_and(|rule| UNDER_LASTING_FAULTS.contains(&rule));
+    for seed in if needs_lasting { seeds.collect() } else { likeliest_first(seeds, rule) } {
         println!("seed {seed}");
-        if let Some(violation) = run(seed).violation {
+        let outcome = if needs_lasting { run_scenario(Scenario::Lasting, seed) } else { run(seed) };
+        if let Some(violation) = outcome.violation {
             println!("found by seed {seed}: {violation}");
             return ExitCode::FAILURE;
         }
@@ -176,7 +179,6 @@ pub(crate) fn plant_one(name: &str, first: u64, seeds: Option<u64>) -> ExitCode 
 fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
     let needs_functions = rule.is_none_or(|rule| OF_FUNCTIONS.contains(&rule));
     let likely = if needs_functions { Scenario::Functions } else { Scenario::Log };
-    let needs_lasting = rule.is_some_and(|rule| UNDER_LASTING_FAULTS.contains(&rule));
     let story = IN_STORIES.iter().find(|(of, _)| Some(*of) == rule).map(|(_, story)| *story);
 
     let mut ordered: Vec<u64> = seeds.clone().collect();
@@ -186,7 +188,6 @@ fn likeliest_first(seeds: Range<u64>, rule: Option<&str>) -> Vec<u64> {
             Some(Snapshots::Story(told)) if Some(told) == story => 0,
             Some(Snapshots::Story(_)) => UNLIKELY_DELAY,
             _ if shows_setting(&plan, rule) || shows_clocks(&plan, rule) => 0,
-            _ if needs_lasting && plan.scenario == Scenario::Lasting => 0,
             _ if plan.scenario == likely => 1,
             _ => UNLIKELY_DELAY,
         };

@@ -139,14 +139,15 @@ impl Petition {
         own: &Desertion,
     ) -> bool {
         let (deserted, since_ns) = self.deserted;
-        let is_deserted = (deserted == epoch && epoch > Epoch(0)) || broken!(StrandedEngineDeposes);
+        let is_deserted = deserted == epoch && epoch > Epoch(0);
 
         let silent = member_count.saturating_sub(self.answers.len()) as u64;
         let silent = if broken!(WorseStandbyGoesFirst) { 0 } else { silent };
         let was_deserted = own.for_engine.is_over || own.for_trimming.is_over;
         let checks = silent + u64::from(was_deserted && !broken!(DesertedStandbyGoesFirst));
         let has_waited = now_ns.saturating_sub(since_ns) >= checks * CHECK_EVERY_NS;
-        is_deserted && self.answers.len() > member_count / 2 && has_waited
+        let is_due = (is_deserted && has_waited) || broken!(StrandedEngineDeposes);
+        is_due && self.answers.len() > member_count / 2
     }
 }
 

@@ -181,9 +181,24 @@ impl World {
         {
             self.report(STANDS_ASIDE, troubles);
         }
-        if self.epochs() - epochs_before > TAKEOVERS_MAX {
+        let takeovers_max = if self.cuts_only_some_engines(troubles) { 0 } else { TAKEOVERS_MAX };
+        if self.epochs() - epochs_before > takeovers_max {
             self.report(SETTLES, troubles);
         }
+    }
+
+    /// Whether the troubles only cut engines from sequencers, and spare one engine.
+    fn cuts_only_some_engines(&self, troubles: &[Trouble]) -> bool {
+        let (sequencers, mut engines) =
+            (self.plan.sequencer_machines(), self.plan.engine_machines());
+        let engine_of = |trouble: &Trouble| {
+            let Trouble::Cut { from, to } = *trouble else { return None };
+            // Engines have higher numbers than sequencers.
+            let (sequencer, engine) = (from.min(to), from.max(to));
+            (sequencers.contains(&sequencer) && engines.contains(&engine)).then_some(engine)
+        };
+        let cut: Option<Vec<_>> = troubles.iter().map(engine_of).collect();
+        cut.is_some_and(|cut| !cut.is_empty() && engines.any(|engine| !cut.contains(&engine)))
     }
 
     fn judge_no_blame(&self) {

@@ -130,6 +130,7 @@ fn each_planted_bug_is_found() {
         the_log_is_soon_trimmed_if_any_sequencer_can_do_that_and_takeovers_are_rare_otherwise;
     assert_found(&[
         ("LongCallDeposes", a_log_that_is_not_trimmed_counts_only_while_a_member_is_lost),
+        ("StrandedEngineDeposes", model),
         ("UntrimmingSequencerStays", model),
         ("UselessTakeoversGoOn", model),
         ("WorseStandbyGoesFirst", model),
