@@ -39,7 +39,8 @@ def code(language: str, text: str) -> str:
 
 def prose(comment: str) -> str:
     text = re.sub(r"(?m)^(/\*| \*(?!/)|//) ?| ?\*/$", "", comment.strip())
-    return re.sub(r":\n- ", ":\n\n- ", text)
+    # Sphinx would take `hm_ function` for a link, and a star for emphasis.
+    return re.sub(r"_(?!\w)|\*", r"\\\g<0>", text).replace(":\n- ", ":\n\n- ")
 
 
 def of_c() -> Iterator[str]:
@@ -74,7 +75,9 @@ def without_bodies(text: str) -> str:
             kept += letter
         elif braces > 0:
             braces += {"{": 1, "}": -1}.get(letter, 0)
-        elif letter == "{" and parentheses == 0 and not re.match(r"(template <class T> )?(enum )?class ", line):
+        elif (
+            letter == "{" and parentheses == 0 and not re.match(r"(template <class T> )?(enum )?class ", line)
+        ):
             kept, braces = kept.rstrip() + ";", 1
         else:
             kept, parentheses = kept + letter, parentheses + {"(": 1, ")": -1}.get(letter, 0)
@@ -88,7 +91,11 @@ def of_cpp() -> Iterator[str]:
     for comment, macro in re.findall(MACRO, text):
         yield from [heading(macro, "~"), prose(comment)]
     for comment, declaration, name in re.findall(CLASS, re.sub(HIDDEN, "", text)):
-        yield from [heading(f"halfmoon::{name}", "~"), prose(comment), code("cpp", without_bodies(declaration))]
+        yield from [
+            heading(f"halfmoon::{name}", "~"),
+            prose(comment),
+            code("cpp", without_bodies(declaration)),
+        ]
 
 
 def add_reference(app: object, page: str, source: list[str]) -> None:

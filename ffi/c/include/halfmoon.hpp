@@ -117,8 +117,8 @@ public:
     constexpr Span() = default;
     constexpr Span(T *data, size_t size) : data_(data), size_(size) {}
     template <class U = T>
-    [[deprecated("this draft ends at the semicolon; give it a name")]] Span(Draft<std::common_type_t<U>> &&draft)
-        : Span(draft.data(), draft.size()) {}
+    [[deprecated("this draft ends at the semicolon; give it a name")]]
+    Span(Draft<std::common_type_t<U>> &&draft) : Span(draft.data(), draft.size()) {}
 
     constexpr T *data() const { return data_; }
     constexpr size_t size() const { return size_; }
@@ -143,8 +143,8 @@ template <class T> struct OptionalSpan : Span<T> {
 
 // A temporary optional gives out a copy of its span. With a reference, `for (… : *value.views<T>())` would
 // loop over a span that has ended.
-template <class T>
-class std::optional<halfmoon::Span<T>> : public std::optional<halfmoon::detail::OptionalSpan<T>> { // NOLINT(cert-dcl58-cpp)
+template <class T> // NOLINTNEXTLINE(cert-dcl58-cpp)
+class std::optional<halfmoon::Span<T>> : public std::optional<halfmoon::detail::OptionalSpan<T>> {
     using Base = std::optional<halfmoon::detail::OptionalSpan<T>>;
 
 public:
@@ -407,7 +407,9 @@ public:
     public:
         // The object does not exist yet, as for a promise.
         Until(const char *table, Bytes key) : until_{table, key.data(), key.size(), nullptr, nullptr} {}
-        Until(const char *table, Bytes key, const Value &seen) : Until(table, key) { until_.seen = seen.handle(); }
+        Until(const char *table, Bytes key, const Value &seen) : Until(table, key) {
+            until_.seen = seen.handle();
+        }
         // `seen` comes from a read that has returned HM_OK or HM_ABSENT.
         Until(const char *table, Bytes key, const Result<Value> &seen) : Until(table, key) {
             until_.seen = seen.is_absent() ? nullptr : seen->handle();
@@ -462,7 +464,9 @@ public:
     Status spawn_at(uint64_t at_ns, const char *function, Bytes input) {
         return hm_spawn_at(ctx_, at_ns, function, input.data(), input.size(), nullptr);
     }
-    Status undo(const char *function, Bytes input) { return hm_undo(ctx_, function, input.data(), input.size()); }
+    Status undo(const char *function, Bytes input) {
+        return hm_undo(ctx_, function, input.data(), input.size());
+    }
 
     Status sleep(uint64_t ms) { return hm_sleep(ctx_, ms); }
     // A deadline for `wait` or a time for `spawn_at`, in ns since 1970.
@@ -501,7 +505,9 @@ public:
         return {status, std::move(text)};
     }
     Result<Value> secret(const char *name) { return detail::value_of(hm_secret, ctx_, name); }
-    Status log(Level level, const std::string &line) { return hm_log(ctx_, static_cast<int32_t>(level), line.c_str()); }
+    Status log(Level level, const std::string &line) {
+        return hm_log(ctx_, static_cast<int32_t>(level), line.c_str());
+    }
 
     // `body` takes a Txn&, and returns a Status.
     template <class Body> Status transaction(Body body) {
@@ -535,13 +541,15 @@ private:
 #define HALFMOON_ON_TEMPORARY(name) \
     template <class... Args> App name(Args &&...arguments) && { return std::move(name(arguments...)); }
 
-// The functions and tables of a program: hm_app_table and so on. If a declaration has failed, the program does
-// not serve.
+// The functions and tables of a program: hm_app_table and so on. If a declaration has failed, the program
+// does not serve.
 class App {
 public:
     hm_app *handle() const { return app_.get(); }
 
-    App &table(const char *name) & { return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, false)); }
+    App &table(const char *name) & {
+        return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, false));
+    }
     App &transactional_table(const char *name) & {
         return note(hm_app_table(handle(), name, HM_PROTOCOL_AUTO, false, true));
     }
@@ -554,7 +562,9 @@ public:
     App &retry_for(uint64_t time_ms) & { return note(hm_app_retry_for(handle(), time_ms)); }
 
     // These apply to the function that is added next.
-    App &schedule(const char *cron, const char *zone) & { return note(hm_app_schedule(handle(), cron, zone)); }
+    App &schedule(const char *cron, const char *zone) & {
+        return note(hm_app_schedule(handle(), cron, zone));
+    }
     App &queue(const char *name, const char *by, uint32_t at_once, uint32_t rate_calls = 0,
                uint64_t rate_period_ms = 0) & {
         return note(hm_app_queue(handle(), name, by, at_once, rate_calls, rate_period_ms));
