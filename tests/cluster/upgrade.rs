@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use crate::books::{self, BOOK};
 use crate::large_values::metric;
 use crate::support::{
-    HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, post, process, text,
+    Dev, HALFMOON, Scratch, TIMEOUT, block_on, example, halfmoon, post, process, text,
 };
 use crate::waiting::{until, until_changed};
 
@@ -49,6 +49,8 @@ const PAUSE: Duration = Duration::from_millis(10);
 
 /// The same for the client of the book. Before lane version 11, each of its orders stores 4 MiB.
 const PAUSE_OF_BOOK: Duration = Duration::from_millis(250);
+/// So many orders change more than a record repeats.
+const ORDERS_OF_STORED_PATCH: usize = 60;
 
 /// A node that ends with its test.
 struct Node(Child);
@@ -406,6 +408,12 @@ fn upgrade_a_book(old: u16) {
         copied().await - before < 1 << 20
     }));
 
+    // These orders outgrow the patch of a record, so a stored patch follows.
+    for _ in 0..ORDERS_OF_STORED_PATCH {
+        block_on(enter(orders, || vec![engine]));
+        orders += 1;
+    }
+
     // Only the disks know the book after this.
     cluster.running.clear();
     for node in NODES {
@@ -414,6 +422,15 @@ fn upgrade_a_book(old: u16) {
     block_on(enter(orders, || engines(&cluster.store)));
     until_all_are_up(&cluster.meta);
     books::assert_export(&cluster.run(&["table", "export", "books/books"]), orders + 1);
+
+    let (backup, data) = (cluster.scratch.path("backup"), cluster.scratch.path("restored"));
+    cluster.run(&["backup", backup.to_str().unwrap()]);
+    drop(std::mem::take(&mut cluster.running));
+    let made = crate::backup::restore(&backup, &data, &[]);
+    assert!(made.status.success(), "{}", text(&made.stderr));
+    let restored = Dev::start(&data);
+    let export = halfmoon(&["table", "export", "books/books", "--server", &restored.server()]);
+    books::assert_export(&text(&export.stdout), orders + 1);
 }
 
 #[test]

@@ -105,10 +105,10 @@ pub(crate) fn compare(
                 counts.cells_behind += u64::from(holders < stores.holders_needed());
             }
             Copies::Value { .. } => counts.values += 1,
-            Copies::Base { named_value, .. } => {
+            Copies::Base { named_values, .. } => {
                 counts.bases += 1;
-                if let Some(value) = named_value.filter(|value| !named_by_records.contains(value)) {
-                    counts.values_named += u64::from(stores.check_named(&value, report));
+                for value in named_values.iter().filter(|value| !named_by_records.contains(value)) {
+                    counts.values_named += u64::from(stores.check_named(value, report));
                 }
             }
         }

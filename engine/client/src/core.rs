@@ -55,6 +55,8 @@ pub(crate) struct Core {
     /// When the queued appends have to leave at the latest, in ns. 0 means at once, and [`u64::MAX`] that
     /// none is queued.
     pub(crate) send_by_ns: Cell<u64>,
+    /// The number of those appends that are a [group](crate::Log::append_in_group).
+    pub(crate) grouped: Cell<u32>,
     /// Tasks that wait for a position to be applied.
     pub(crate) applied_alarms: RefCell<Alarms>,
     /// All other requests to peers.
@@ -205,6 +207,7 @@ impl Core {
             arrivals: RefCell::default(),
             appends: RefCell::default(),
             send_by_ns: Cell::new(u64::MAX),
+            grouped: Cell::new(0),
             applied_alarms: RefCell::default(),
             requests: RefCell::default(),
             outboxes: RefCell::default(),

@@ -10,8 +10,8 @@ use std::task::{Context, Poll};
 
 use halfmoon_index::{LogStats, NewAppend, Outcome, SubmitError};
 use halfmoon_wire::{
-    Epoch, Message, NodeId, RecordRef, Refusal, SeqNum, Shortage, StoreTroubles, Tag, broken,
-    limits::RECORD_MAX_BYTES,
+    Epoch, LocalId, Message, NodeId, RecordRef, Refusal, SeqNum, Shortage, StoreTroubles, Tag,
+    broken, limits::RECORD_MAX_BYTES,
 };
 use thiserror::Error;
 
@@ -28,6 +28,11 @@ const READ_ONE_BYTES: u32 = 4 * 1024;
 /// How long an append by [`Log::append_later`] waits for another one with which it can be sent, in ns. If
 /// it is sent alone, the appends of other engines wait for its flush. So this is longer than a short call.
 const GATHER_NS: u64 = 10_000_000;
+
+/// The most appends of a [group](Log::append_in_group), and how long its first one waits for the others, in
+/// ns. Longer groups save little more, and leave the nodes idle meanwhile.
+const GROUP_MAX: u32 = 24;
+const GROUP_NS: u64 = 1_000_000;
 
 /// A handle to the log, for tasks of one thread. Its clones belong to the same client.
 #[derive(Clone)]
@@ -109,8 +114,8 @@ pub struct PendingAppend {
 }
 
 enum AppendState {
-    /// The answer comes under this token.
-    Waiting(u64),
+    /// The answer comes under this token. The append has this id.
+    Waiting(u64, LocalId),
     /// The append was not sent. This is the answer.
     Ready(Result<Appended, LogError>),
     /// The future has returned the answer.
@@ -145,6 +150,19 @@ impl Log {
         self.append_by(request, by_ns)
     }
 
+    /// Appends a record of a *group*. If `more_come`, it waits a moment for those, so that all cost one
+    /// message and one flush. Returns whether the record is the first of its group, too.
+    pub fn append_in_group(
+        &self,
+        request: &AppendRequest<'_>,
+        more_come: bool,
+    ) -> (PendingAppend, bool) {
+        let before = self.0.grouped.replace(self.0.grouped.get().saturating_add(1));
+        let waits = more_come && before < GROUP_MAX - 1;
+        let by_ns = if waits { self.0.executor.now_ns().saturating_add(GROUP_NS) } else { 0 };
+        (self.append_by(request, by_ns), before == 0)
+    }
+
     /// Sends the records of [`Self::append_later`] at once, because somebody waits for one of them now.
     pub fn hurry(&self) {
         self.0.send_by_ns.update(|by_ns| if by_ns == u64::MAX { by_ns } else { 0 });
@@ -161,7 +179,7 @@ impl Log {
     /// The append was not taken.
     pub fn post(&self, request: &AppendRequest<'_>) -> Result<(), LogError> {
         match self.submit(request, 0) {
-            AppendState::Waiting(token) => self.0.appends.borrow_mut().detach(token),
+            AppendState::Waiting(token, _) => self.0.appends.borrow_mut().detach(token),
             AppendState::Ready(Err(error)) => return Err(error),
             AppendState::Ready(Ok(_)) | AppendState::Over => {}
         }
@@ -470,6 +488,13 @@ impl Log {
         self.0.view.borrow().tags().len(tag)
     }
 
+    /// The length of the tag, and the position of its last record that is known; 0 if there is none.
+    #[must_use]
+    pub fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {
+        let view = self.0.view.borrow();
+        (view.tags().len(tag), view.tags().seqs(tag).last().copied().unwrap_or_default())
+    }
+
     /// The record that has this place in the tag, if it is applied.
     #[must_use]
     pub fn at(&self, tag: Tag, place: u64) -> Option<SeqNum> {
@@ -538,9 +563,9 @@ impl Log {
         let mut appends = self.0.appends.borrow_mut();
         let token = appends.open();
         match self.0.submissions.borrow_mut().submit(token, request) {
-            Ok(_) => {
+            Ok(local) => {
                 bump(&self.0.counts.appends);
-                AppendState::Waiting(token)
+                AppendState::Waiting(token, local)
             }
             Err(error) => {
                 appends.cancel(token);
@@ -617,13 +642,21 @@ impl Record {
     }
 }
 
+impl PendingAppend {
+    /// The id that the record has in its origin. `None`: the append was not taken, or is over.
+    #[must_use]
+    pub const fn local(&self) -> Option<LocalId> {
+        if let AppendState::Waiting(_, local) = self.state { Some(local) } else { None }
+    }
+}
+
 impl Future for PendingAppend {
     type Output = Result<Appended, LogError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         let result = match &this.state {
-            AppendState::Waiting(token) => {
+            AppendState::Waiting(token, _) => {
                 match this.core.appends.borrow_mut().poll(*token, context) {
                     Poll::Pending => return Poll::Pending,
                     Poll::Ready(None) => Err(LogError::Unknown),
@@ -641,7 +674,7 @@ impl Future for PendingAppend {
 
 impl Drop for PendingAppend {
     fn drop(&mut self) {
-        if let AppendState::Waiting(token) = self.state {
+        if let AppendState::Waiting(token, _) = self.state {
             self.core.appends.borrow_mut().detach(token);
         }
     }
@@ -680,7 +713,7 @@ impl fmt::Debug for Log {
 
 impl fmt::Debug for PendingAppend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let waiting = matches!(self.state, AppendState::Waiting(_));
+        let waiting = matches!(self.state, AppendState::Waiting(..));
         f.debug_struct("PendingAppend").field("waiting", &waiting).finish_non_exhaustive()
     }
 }

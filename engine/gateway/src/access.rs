@@ -206,6 +206,13 @@ impl Caller {
         function.is_ok_and(|function| self.check_namespace(function.namespace()).is_ok())
     }
 
+    /// Removes the name of a busy object from a text, unless the caller may read objects.
+    pub(super) fn hide_objects_in(&self, text: &mut String) {
+        if self.check_right(Right::Deploy).is_err() {
+            halfmoon_roots::hide_busy_object(text);
+        }
+    }
+
     /// The namespaces that the caller may see; `None` means all.
     pub(super) fn namespaces(&self) -> Option<&[String]> {
         self.grant.as_ref()?.namespaces.as_deref()

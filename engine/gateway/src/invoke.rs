@@ -161,6 +161,10 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
             similar.retain(|name| caller.may_see(name));
             Invoked::Unknown(similar)
         }
+        Ok(Invoked::Overloaded(mut why)) => {
+            caller.hide_objects_in(&mut why);
+            Invoked::Overloaded(why)
+        }
         // The root's Init is not durable yet. If this engine stops, no other one knows of the root.
         Ok(Invoked::Running) if wait == Wait::Accepted => Invoked::not_taken(),
         Err(Unanswered::Late) => Invoked::not_taken(),

@@ -241,6 +241,9 @@ fn unpack(result: &[u8]) -> Option<Response> {
 /// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so never gets
 /// one. Without the right, it gets no text of a function or an engine.
 fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
+    if let Invoked::Overloaded(why) = &mut outcome {
+        halfmoon_roots::hide_busy_object(why);
+    }
     match &mut outcome {
         Invoked::Accepted | Invoked::Running | Invoked::Retrying(_) | Invoked::KnownAs(_) => {
             return Invoked::Unsure("the call has not ended yet".to_owned());

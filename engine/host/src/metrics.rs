@@ -43,8 +43,11 @@ halfmoon_transport::define_metrics! {
     appends_finish_total: counter "Finish records appended.";
     appends_conflict_total: counter "Appends that lost to another record.";
     batches_lost_total: counter "Calls that started over because the log refused a batch of their writes.";
-    turns_total: counter "Requests of transactions to reserve or claim objects, with or without a wait.";
-    turns_claimed_total: counter "Reservations that the other engines were asked to keep.";
+    turns_total: counter "Waits of transactions and writes for objects that others have reserved or claimed.";
+    turns_claimed_total: counter "Turns on objects for which the other engines were asked.";
+    transaction_runs_lost_total: counter "Runs of the bodies of transactions that had to be repeated.";
+    commit_groups_total: counter "Groups in which commits on busy objects were sent.";
+    commits_grouped_total: counter "Commits in these groups.";
     reads_total: counter "Reads of objects by functions.";
     writes_total: counter "Writes of objects by functions.";
     cache_hits_total: counter "Reads that found their value among those that the engine has fetched before.";

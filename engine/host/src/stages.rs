@@ -16,6 +16,8 @@ pub enum Stage {
     Function,
     /// A function waits for a worker.
     Worker,
+    /// Other transactions change the same object, and go first.
+    Contention,
     /// A storage node or an external store is asked for a value.
     Read,
     /// A message goes to the sequencer, and its answer comes back. The answer to an append is its record.
@@ -28,14 +30,21 @@ pub enum Stage {
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Stages {
     each_us: [u32; Stage::ALL.len()],
-    /// The whole time. It also has pauses between attempts, and waits for other transactions.
+    /// The whole time. It also has pauses between attempts.
     pub total_us: u32,
 }
 
 impl Stage {
     /// All stages, in the order in which a short call passes them.
-    pub const ALL: [Self; 6] =
-        [Self::Http, Self::Worker, Self::Function, Self::Read, Self::Sequencer, Self::Flush];
+    pub const ALL: [Self; 7] = [
+        Self::Http,
+        Self::Worker,
+        Self::Function,
+        Self::Contention,
+        Self::Read,
+        Self::Sequencer,
+        Self::Flush,
+    ];
 
     /// The name in metrics, headers and reports.
     #[must_use]
@@ -44,6 +53,7 @@ impl Stage {
             Self::Http => "http",
             Self::Worker => "worker",
             Self::Function => "function",
+            Self::Contention => "contention",
             Self::Read => "read",
             Self::Sequencer => "sequencer",
             Self::Flush => "flush",
@@ -70,7 +80,7 @@ impl Stages {
     /// The value of the header `Server-Timing`, whose unit is ms.
     #[must_use]
     pub fn to_header(&self) -> String {
-        let mut text = String::with_capacity(160);
+        let mut text = String::with_capacity(192);
         let stages = Stage::ALL.into_iter().map(|stage| (stage.name(), self[stage], ", "));
         for (name, us, end) in stages.chain([(TOTAL, self.total_us, "")]) {
             let _ok = write!(text, "{name};dur={}.{:03}{end}", us / 1000, us % 1000);
@@ -88,7 +98,8 @@ impl Stages {
         };
         let mut stages = Self { total_us: find(TOTAL)?, ..Self::default() };
         for stage in Stage::ALL {
-            stages[stage] = find(stage.name())?;
+            // Earlier releases lack this stage.
+            stages[stage] = find(stage.name()).or((stage == Stage::Contention).then_some(0))?;
         }
         Some(stages)
     }
@@ -118,8 +129,8 @@ mod tests {
         (stages[Stage::Function], stages[Stage::Flush]) = (7, 2050);
         let stages = stages.at_gateway(Duration::from_micros(2140));
 
-        let header = "http;dur=0.040, worker;dur=0.000, function;dur=0.007, read;dur=0.000, \
-                      sequencer;dur=0.000, flush;dur=2.050, total;dur=2.140";
+        let header = "http;dur=0.040, worker;dur=0.000, function;dur=0.007, contention;dur=0.000, \
+                      read;dur=0.000, sequencer;dur=0.000, flush;dur=2.050, total;dur=2.140";
         assert_eq!(stages.to_header(), header);
         assert_eq!(Stages::from_header(&format!("reader;dur=9, miss, {header}")), Some(stages));
         assert_eq!(Stages::from_header("total;dur=3"), None);

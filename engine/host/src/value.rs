@@ -4,7 +4,7 @@
 //! value that the engine keeps is shared by all of its readers, and by all versions that patch it.
 
 use std::any::Any;
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,7 +15,8 @@ use halfmoon_client::NewValue;
 use halfmoon_protocol::ops;
 use halfmoon_transport::{Memory, memory};
 use halfmoon_wire::crc32c;
-use halfmoon_wire::patch::Patch;
+use halfmoon_wire::limits::INLINE_MAX_BYTES;
+use halfmoon_wire::patch::{self, Layers, Patch};
 
 use crate::Arena;
 use crate::metrics::Metrics;
@@ -33,15 +34,16 @@ pub enum Value {
     Landed(Rc<LandedBuffer>, u32),
     /// The value is in the worker's part of its arena. A function has written it there.
     Lent(Rc<Loan>),
-    /// The value is a stored one, perhaps with a patch that is not applied yet.
-    Stored(Rc<StoredValue>, Option<Rc<Patch>>),
+    /// The value is a stored one, or another long one, with patches that are not applied yet.
+    Stored(Rc<StoredValue>, Vec<Patch>),
 }
 
 /// The bytes of a stored value, in this process.
 pub struct StoredValue {
     /// They never change.
     pub bytes: Bytes,
-    metrics: Arc<Metrics>,
+    digest: OnceCell<u64>,
+    metrics: Option<Arc<Metrics>>,
 }
 
 /// A state buffer of the engine's part of an arena, for a value that is read. When this is dropped, no node
@@ -71,13 +73,21 @@ pub struct Loan {
 impl StoredValue {
     /// A stored value whose copies count in `metrics`.
     pub fn new(bytes: Bytes, metrics: &Arc<Metrics>) -> Rc<Self> {
-        Rc::new(Self { bytes, metrics: Arc::clone(metrics) })
+        Rc::new(Self { bytes, digest: OnceCell::new(), metrics: Some(Arc::clone(metrics)) })
     }
 
-    fn with(&self, patch: &Patch) -> Bytes {
-        let len = patch.value_len() as u64;
-        self.metrics.value_bytes_copied_total.fetch_add(len, Ordering::Relaxed);
-        patch.apply(&self.bytes).into()
+    /// This value with patches.
+    #[must_use]
+    pub fn with<'a>(&'a self, patches: &'a [Patch]) -> Layers<'a> {
+        Layers { stored: &self.bytes, patches }
+    }
+
+    fn build(&self, patches: &[Patch]) -> Bytes {
+        let value = self.with(patches).to_vec();
+        if let Some(metrics) = &self.metrics {
+            metrics.value_bytes_copied_total.fetch_add(value.len() as u64, Ordering::Relaxed);
+        }
+        value.into()
     }
 }
 
@@ -85,6 +95,14 @@ impl LandedBuffer {
     /// Takes over a buffer that `arena` has lent.
     pub const fn new(arena: Rc<dyn Arena>, buffer: Buffer, memory: Arc<dyn Memory>) -> Self {
         Self { arena, buffer, memory, is_given: Cell::new(false) }
+    }
+
+    fn apply(&self, patch: &Patch) {
+        for (offset, bytes) in patch.ranges() {
+            let offset = u64::from(self.buffer.offset) + offset as u64;
+            let copied = memory::copy_in(self.memory.words(), offset, bytes);
+            assert!(copied.is_ok(), "a buffer lies in its memory");
+        }
     }
 }
 
@@ -118,9 +136,9 @@ impl Loan {
         }
     }
 
-    /// Copies what this part of the buffer holds now.
-    fn copy(&self, start: usize, len: usize) -> Vec<u8> {
-        copy_out(&*self.memory, u64::from(self.buffer.offset) + start as u64, len)
+    /// Copies what the buffer holds now.
+    fn copy(&self) -> Vec<u8> {
+        copy_out(&*self.memory, self.buffer.offset.into(), self.len_bytes())
     }
 }
 
@@ -149,11 +167,28 @@ impl Value {
             }
             Self::Lent(loan) => {
                 loan.arena.count_copy(loan.len_bytes());
-                loan.copy(0, loan.len_bytes()).into()
+                loan.copy().into()
             }
-            Self::Stored(stored, None) => stored.bytes.clone(),
-            Self::Stored(stored, Some(patch)) => stored.with(patch),
+            Self::Stored(stored, patches) if patches.is_empty() => stored.bytes.clone(),
+            Self::Stored(stored, patches) => stored.build(patches),
         }
+    }
+
+    /// The bytes, in pieces. So a value in an arena is never copied as a whole.
+    fn pieces(&self) -> impl Iterator<Item = Bytes> {
+        let len = ops::Value::len_bytes(self);
+        let place = match self {
+            Self::Landed(landed, _) => Some((&landed.memory, landed.buffer.offset)),
+            Self::Lent(loan) => Some((&loan.memory, loan.buffer.offset)),
+            Self::Bytes(_) | Self::Stored(..) => None,
+        };
+        let step = if place.is_some() { COMPARED_BYTES } else { usize::MAX };
+        (0..len).step_by(step).map(move |start| match place {
+            Some((memory, offset)) => {
+                copy_out(&**memory, u64::from(offset) + start as u64, step.min(len - start)).into()
+            }
+            None => self.bytes(),
+        })
     }
 
     /// The bytes as they were handed over. `None`: a worker has changed them since.
@@ -220,8 +255,7 @@ impl ops::Value for Value {
             Self::Bytes(bytes) => bytes.len(),
             Self::Landed(_, len) => *len as usize,
             Self::Lent(loan) => loan.len_bytes(),
-            Self::Stored(stored, None) => stored.bytes.len(),
-            Self::Stored(_, Some(patch)) => patch.value_len(),
+            Self::Stored(stored, patches) => stored.with(patches).value_len(),
         }
     }
 
@@ -233,20 +267,46 @@ impl ops::Value for Value {
         if let Self::Bytes(bytes) = self { bytes.to_vec() } else { self.bytes().into() }
     }
 
-    fn patched(&self, patch: Patch) -> Self {
-        if let Self::Stored(stored, None) = self {
-            return Self::Stored(Rc::clone(stored), Some(Rc::new(patch)));
+    fn patched(self, patches: &[Patch]) -> Self {
+        let len = self.len_bytes();
+        let keeps_len = || patches.iter().all(|patch| patch.value_len() == len);
+        match self {
+            Self::Stored(stored, mut earlier) => {
+                earlier.extend_from_slice(patches);
+                Self::Stored(stored, earlier)
+            }
+            // No node writes to the buffer any more, and no other value has it.
+            Self::Landed(ref landed, _) if Rc::strong_count(landed) == 1 && keeps_len() => {
+                patches.iter().for_each(|patch| landed.apply(patch));
+                self
+            }
+            Self::Bytes(_) | Self::Landed(..) | Self::Lent(_) => {
+                let stored =
+                    StoredValue { bytes: self.bytes(), digest: OnceCell::new(), metrics: None };
+                match len <= INLINE_MAX_BYTES {
+                    true => Self::Bytes(stored.build(patches)),
+                    false => Self::Stored(Rc::new(stored), patches.to_vec()),
+                }
+            }
         }
-        patch.apply(&self.bytes()).into()
     }
 
-    fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch> {
-        let (stored, len) = (stored.bytes(), self.len_bytes());
-        let Self::Lent(loan) = self else {
-            return Patch::between(&stored, len, [self.bytes()], max_bytes);
-        };
-        let piece = |start| loan.copy(start, COMPARED_BYTES.min(len - start));
-        Patch::between(&stored, len, (0..len).step_by(COMPARED_BYTES).map(piece), max_bytes)
+    fn patch_from(&self, earlier: &Self, max_bytes: usize) -> Option<Patch> {
+        if let (Self::Stored(own, patches), Self::Stored(other, earlier)) = (self, earlier)
+            && Rc::ptr_eq(own, other)
+        {
+            return own.with(patches).patch_from(earlier, max_bytes);
+        }
+        Patch::between(&earlier.bytes(), self.len_bytes(), self.pieces(), max_bytes)
+    }
+
+    fn digest(&self) -> u64 {
+        if let Self::Stored(stored, patches) = self
+            && patches.is_empty()
+        {
+            return *stored.digest.get_or_init(|| patch::digest([&stored.bytes]));
+        }
+        patch::digest(self.pieces())
     }
 
     fn kept(&self) -> Self {

@@ -21,6 +21,7 @@ use crate::batch::{Batch, Batching};
 use crate::call::{self, BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
 use crate::checkpoint::{Answers, LastCheckpoint};
 use crate::finish::{self, Ending};
+use crate::following::Predecessors;
 use crate::init::InitState;
 use crate::kept_root::KeptRootState;
 use crate::marker::LastMarker;
@@ -361,6 +362,19 @@ impl<O: Ops> Attempt<O> {
         self.transaction.as_ref().is_some_and(|open| open.own.is_some())
     }
 
+    /// The bytes of the values and ranges that this instance's own transaction holds in memory.
+    #[must_use]
+    pub fn transaction_bytes(&self) -> usize {
+        let own = self.transaction.as_ref().filter(|open| open.own.is_some());
+        own.map_or(0, |open| open.frame.len_bytes())
+    }
+
+    /// The pending commits that the open transaction follows (J7).
+    #[must_use]
+    pub fn predecessors(&self) -> Option<&Predecessors> {
+        self.transaction.as_ref()?.frame.predecessors()
+    }
+
     /// Whether this instance takes part in a transaction of a caller.
     #[must_use]
     pub fn is_in_callers_transaction(&self) -> bool {
@@ -562,7 +576,12 @@ impl<O: Ops> Attempt<O> {
             None => self.point.cursor,
         };
         let time_ns = self.ops.timestamp(self.identity.horizon, cursor).await.map_err(Stop::Ops)?;
-        let time_ns = time_ns.max(self.earliest_now_ns);
+        let mut time_ns = time_ns.max(self.earliest_now_ns);
+        if let Some(Open { frame, .. }) = &mut self.transaction
+            && frame.earliest_now_ns > time_ns
+        {
+            (time_ns, frame.is_ahead_of_log) = (frame.earliest_now_ns, true); // J5
+        }
         self.note_time(time_ns);
         Ok(time_ns)
     }
@@ -616,7 +635,7 @@ impl<O: Ops> Attempt<O> {
         self.question = question.map(|question| (question, is_compared));
     }
 
-    /// The position at which the function reads now.
+    /// The position of the log that the function sees now. A transaction may see later commits, too.
     #[must_use]
     pub fn reads_at(&self) -> SeqNum {
         self.transaction.as_ref().map_or(self.point.cursor, |open| open.frame.cursor)

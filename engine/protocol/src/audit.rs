@@ -29,6 +29,8 @@ pub struct StepAudit {
     instances: BTreeMap<InstanceId, Instance>,
     /// The objects that have had a stored value, each with the one that its last write names.
     named: BTreeMap<Object, Option<ValueId>>,
+    /// The stored values that no record may name again.
+    replaced: BTreeSet<ValueId>,
     counts: StepCounts,
 }
 
@@ -215,12 +217,14 @@ impl StepAudit {
             let (before, id) = (self.named.get(object).copied(), value.and_then(Stored::id));
             if let Some(Stored::Patched(patched)) = value {
                 let follows = before.map_or(self.start > SeqNum::ZERO, |before| before == id);
-                if !follows || !patched.patch.fits(VALUE_MAX_BYTES) {
+                // A transaction may patch what it has stored itself (T8).
+                let is_new = patched.basis.is_some() && !self.replaced.contains(&patched.id);
+                if !(follows || is_new) || !patched.patch.fits(VALUE_MAX_BYTES) {
                     flaw(StepFlaw::UnfitPatch { table: object.table.clone() });
                 }
             }
             if before.flatten() != id {
-                self.named.insert(object.clone(), id);
+                self.replaced.extend(self.named.insert(object.clone(), id).flatten());
             }
         }
     }

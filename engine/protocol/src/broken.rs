@@ -121,8 +121,56 @@ pub enum Broken {
     IndicesRunOn,
     /// A transaction does not see its own write if that is in the state store already.
     StoredWriteUnseen,
-    /// A patch has only the last range.
+    /// A patch has only the changes of its own transaction.
     PatchNotCumulative,
+    /// A stored patch lacks the changes of the one before.
+    StoredPatchNotCumulative,
+    /// A reader leaves the stored patch out.
+    StoredPatchUnread,
+    /// A replay leaves the patches of a history out.
+    HistoryWithoutPatches,
+    /// An applied record does not drop the pending commits that it dooms.
+    StaysAfterConflict,
+    /// A commit is listed although what it has read has changed.
+    JoinsUnjudged,
+    /// A commit is listed, or stays in the list, although its place is taken.
+    PlaceUnjudged,
+    /// A commit is dropped from the list, but not those that follow it.
+    FollowerStays,
+    /// Each read looks at the list of pending commits as it is then.
+    LiveView,
+    /// A first run follows.
+    FirstRunFollows,
+    /// The sequencer only checks that the commit which a run has followed is in the log.
+    PredecessorOnlyLogged,
+    /// It only checks that the same engine has written the object last.
+    AnyOwnPredecessor,
+    /// The condition of a follower is the length of the object's tag.
+    FollowsByLength,
+    /// A run that has followed and writes nothing has no conditions.
+    FollowingReaderUnchecked,
+    /// It has no record at all.
+    FollowerAnswersEarly,
+    /// The replay of a run that has followed reads at its cursor.
+    ReplayAtCursor,
+    /// So does a checkpoint.
+    CheckpointAtCursor,
+    /// An attempt takes a commit for that of its own run if the cursors are equal, whoever has followed.
+    EqualCursors,
+    /// A run that follows is told the time of its cursor.
+    OwnTime,
+    /// So is its replay.
+    TimeUnrecorded,
+    /// A transaction that needs a turn does not claim one.
+    WaiterNeverClaims,
+    /// A turn serves a transaction that needs the objects of another claim.
+    AnyTurnServes,
+    /// A turn begins although earlier claims have some of its objects.
+    TurnsOverlap,
+    /// No record ends a turn.
+    TurnEndsUnannounced,
+    /// The turn of a dead engine never ends.
+    TurnWithoutEnd,
     /// A commit has no condition on an object of which it writes a range.
     RangeIsNoRead,
     /// A checkpoint does not remember the value of which a range was written.

@@ -17,6 +17,7 @@
 mod books;
 mod children;
 mod explore;
+mod following;
 mod garbage;
 mod judge;
 mod mock;

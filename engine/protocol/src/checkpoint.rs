@@ -18,8 +18,11 @@
 //! - C5. As long as no step follows a checkpoint, no attempt has gone further. So the checkpoint can be
 //!   replaced by one at the end of the log, and the function need not run for that. This is done for roots
 //!   that are parked, or wait for their next attempt.
+//! - C6. A history has a long value once for each object, and then only patches. Of a value whose ranges the
+//!   function has only written, it has the length.
 
 mod history;
+mod reads;
 
 use std::collections::BTreeMap;
 
@@ -38,12 +41,17 @@ use crate::{
 };
 use history::History;
 pub(crate) use history::NextOperation;
+use reads::{Read, Versions};
 
 /// Answers that the function of a root got, and that are in no step. The next checkpoint carries them over.
 pub(crate) struct Answers<V> {
     /// The cursor of each log-free read, by [`Attempt::cursor_moves`] and object. The value can be read again
     /// at that cursor.
     reads: BTreeMap<(u32, Object), SeqNum>,
+    /// The lengths of the values of which it has written ranges, by the same keys.
+    lengths: BTreeMap<(u32, Object), usize>,
+    /// The values that the function gets from the last checkpoint, while that is ahead.
+    replayed: Versions<V>,
     /// The times that the function was told, in ns, by [`Attempt::cursor_moves`].
     times: BTreeMap<u32, u64>,
     /// The ends of callees, by the number of the call.
@@ -69,14 +77,15 @@ pub(crate) struct LastCheckpoint {
 impl<V> Default for Answers<V> {
     fn default() -> Self {
         let (reads, times, calls) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { reads, times, calls, result_bytes: 0, is_full: false }
+        let (lengths, replayed) = (BTreeMap::new(), Versions::default());
+        Self { reads, lengths, replayed, times, calls, result_bytes: 0, is_full: false }
     }
 }
 
 impl<V> Answers<V> {
     /// Whether another answer can be remembered. If not, the root makes no checkpoint any more.
     fn has_room(&mut self) -> bool {
-        let count = self.reads.len() + self.times.len() + self.calls.len();
+        let count = self.reads.len() + self.lengths.len() + self.times.len() + self.calls.len();
         if count >= REMEMBERED_MAX || self.result_bytes > HISTORY_MAX_BYTES {
             self.give_up();
         }
@@ -92,6 +101,7 @@ impl<V> Answers<V> {
     /// `cursor_moves`.
     fn forget_after(&mut self, cursor_moves: u32) {
         self.reads.retain(|(at, _), _| *at <= cursor_moves);
+        self.lengths.retain(|(at, _), _| *at <= cursor_moves);
         self.times.retain(|at, _| *at <= cursor_moves);
     }
 }
@@ -170,7 +180,7 @@ impl<O: Ops> Attempt<O> {
     /// Goes on after the last checkpoint, whether or not the function has made all steps before it.
     pub(crate) fn go_on_after_checkpoint(&mut self) {
         if let Some(last) = self.last_checkpoint.as_mut().filter(|last| last.is_ahead) {
-            last.is_ahead = false;
+            (last.is_ahead, self.answers.replayed) = (false, Versions::default());
             self.log.next = last.next_place();
             (self.point, self.last_written) = (Point { cursor: last.seq, counter: 0 }, None);
             self.last_marker = LastMarker::at(last.seq);
@@ -207,13 +217,27 @@ impl<O: Ops> Attempt<O> {
     /// The value of `object` for a log-free read before the last checkpoint. `None`: the history does not
     /// have this read, because the function was changed and reads something else now. The function then gets
     /// the value at the checkpoint. `Some(None)`: the object did not exist.
-    pub(crate) fn read_before_checkpoint(&self, object: &Object) -> Option<Option<O::Value>> {
+    pub(crate) fn read_before_checkpoint(&mut self, object: &Object) -> Option<Option<O::Value>> {
         let last = self.last_checkpoint.as_ref().filter(|last| last.is_ahead)?;
         if broken!(HistoryWithoutReads) {
             return None;
         }
-        let value = last.history.reads.get(&(self.cursor_moves, object.clone()))?;
-        Some(value.as_ref().map(|value| self.ops.inline(value)))
+        let (reads, key) = (&last.history.reads, (self.cursor_moves, object.clone()));
+        if *reads.get(&key)? == Read::Absent {
+            return Some(None);
+        }
+        self.answers.replayed.value(&self.ops, reads, &key).map(Some)
+    }
+
+    /// The length of a large value whose ranges the function has written before the last checkpoint.
+    pub(crate) fn len_before_checkpoint(&self, object: &Object) -> Option<usize> {
+        let last = self.last_checkpoint.as_ref().filter(|last| last.is_ahead)?;
+        match last.history.reads.get(&(self.cursor_moves, object.clone()))? {
+            Read::Length(len) => Some(*len),
+            read @ (Read::Absent | Read::Value(_) | Read::Patched { .. }) => {
+                read.value_len().filter(|len| *len > self.ops.inline_max_bytes())
+            }
+        }
     }
 
     /// The time that the function was told before the last checkpoint.
@@ -273,6 +297,25 @@ impl<O: Ops> Attempt<O> {
     pub(crate) fn note_read(&mut self, object: Object, cursor: SeqNum) {
         if self.is_root() && self.answers.has_room() {
             self.answers.reads.insert((self.cursor_moves, object), cursor);
+        }
+    }
+
+    /// Corrects the position of the reads that the function has made after `cursor_moves` (J4).
+    pub(crate) fn move_reads_after(&mut self, cursor_moves: u32, to: SeqNum) {
+        let later =
+            self.answers.reads.iter_mut().rev().take_while(|((at, _), _)| *at > cursor_moves);
+        later.for_each(|(_, cursor)| *cursor = to);
+    }
+
+    /// Remembers the length of a value whose ranges the function writes (C6).
+    pub(crate) fn note_len(&mut self, object: Object, len: usize, cursor: SeqNum) {
+        if self.is_before_checkpoint() {
+            return;
+        }
+        if !self.ops.has_stored_patches() {
+            self.note_read(object, cursor);
+        } else if self.is_root() && self.answers.has_room() {
+            self.answers.lengths.insert((self.cursor_moves, object), len);
         }
     }
 
@@ -478,15 +521,15 @@ impl<O: Ops> Attempt<O> {
         let earliest_now_ns = self.ops.timestamp(self.identity.horizon, self.point.cursor).await;
         history.earliest_now_ns = self.earliest_now_ns.max(earliest_now_ns.map_err(Stop::Ops)?);
 
-        let mut bytes = history.len_bytes();
+        let mut size = history.size();
         for place in first..self.log.next {
             let step = self.ops.at_place(tag::step(self.identity.root), place).await;
             let step = step.map_err(Stop::Ops)?.filter(|step| step.seq >= self.identity.horizon);
             let entry = parse(&step.ok_or(Stop::SnapshotTooOld)?)?;
             let Some(carried) = self.carried_step(entry).await? else { continue };
             let carried = carried.encode();
-            bytes += carried.len();
-            if bytes > HISTORY_MAX_BYTES {
+            size.bytes += carried.len();
+            if !size.fits() {
                 return Ok(None);
             }
             history.steps.push(carried);
@@ -494,19 +537,19 @@ impl<O: Ops> Attempt<O> {
 
         // Later reads are left out. They belong to the body of a transaction, which runs again after the
         // checkpoint.
-        let reads = self
-            .answers
-            .reads
-            .iter()
-            .filter(|((cursor_moves, _), _)| *cursor_moves <= self.cursor_moves);
-        for ((cursor_moves, object), cursor) in reads {
-            let value = halfmoon_read::read_at(self, object, *cursor).await?;
-            let value = value.map(|value| value.to_vec());
-            bytes += value.as_ref().map_or(0, Vec::len);
-            if bytes > HISTORY_MAX_BYTES {
+        let is_earlier = |key: &(u32, Object)| key.0 <= self.cursor_moves;
+        let mut versions = Versions::after(&self.ops, &history.reads);
+        for (key, cursor) in self.answers.reads.iter().filter(|(key, _)| is_earlier(key)) {
+            let read =
+                versions.next(&self.ops, key, halfmoon_read::read_at(self, &key.1, *cursor).await?);
+            size.add(&key.1, &read);
+            if !size.fits() {
                 return Ok(None);
             }
-            history.reads.insert((*cursor_moves, object.clone()), value);
+            history.reads.insert(key.clone(), read);
+        }
+        for (key, len) in self.answers.lengths.iter().filter(|(key, _)| is_earlier(key)) {
+            history.reads.entry(key.clone()).or_insert(Read::Length(*len));
         }
 
         history.times.extend(self.answers.times.range(..=self.cursor_moves));
@@ -517,7 +560,7 @@ impl<O: Ops> Attempt<O> {
             let done = self.entry(Body::CallDone { call, status, result, point });
             history.calls.insert(call, done.encode());
         }
-        Ok((history.len_bytes() <= HISTORY_MAX_BYTES).then_some(history))
+        Ok(history.size().fits().then_some(history))
     }
 
     /// A step as a checkpoint carries it over: only with those values that the function gets from it. `None`:

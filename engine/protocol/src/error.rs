@@ -106,7 +106,7 @@ pub enum Fault {
         #[source]
         source: DecodeError,
     },
-    /// A patch does not parse, or is for a stored value of another length.
+    /// A patch does not parse, or was made for another stored value.
     #[error(
         "a value of the table {table} is damaged: its patch does not fit; write the object anew"
     )]

@@ -147,7 +147,7 @@ pub(crate) async fn reserve_to_write<O: Ops>(
     if !reservation.is_contended(stream) || attempt.peek().await?.is_some() {
         return Ok(None);
     }
-    reservation.reserve_shared(stream).await;
+    reservation.reserve_shared(object).await.map_err(Stop::Ops)?;
     Ok(Some(reservation))
 }
 

@@ -33,7 +33,7 @@
 //! | N | `scan` | G | `many`: reads of many objects at once |
 //! | A | [`side_effect`] | K | `rounds`: loops under one id |
 //! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for their turn |
-//! | P | `patches`: small changes of large values | | |
+//! | P | `patches`: small changes of large values | J | [`following`]: commits that do not wait for a flush |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -79,6 +79,7 @@ pub mod external;
 pub mod failure;
 mod fence;
 pub mod finish;
+pub mod following;
 pub mod force;
 pub mod guarded;
 mod halfmoon_read;
@@ -131,6 +132,10 @@ pub const HOLD_MAX_NS: u64 = 60_000_000_000;
 pub const REMEMBERED_MAX: usize = 64 * 1024;
 /// The most bytes of steps and answers that a checkpoint carries over. A root with more makes no checkpoint.
 pub const HISTORY_MAX_BYTES: usize = 4 * 1024 * 1024;
+/// The same, together with the large values that the root has read. The history has to fit into one value.
+pub const HISTORY_WITH_VALUES_MAX_BYTES: usize = 15 * 1024 * 1024;
+/// The most bytes of ranges that a transaction holds in the engine. Beyond that, it stores a changed value.
+pub const TXN_RANGES_MAX_BYTES: usize = 64 * 1024 * 1024;
 /// The most bytes of written values that a transaction holds in the engine until its commit. Further values
 /// go to the state store at once, unless they fit into a record.
 pub const TXN_HELD_MAX_BYTES: usize = 16 * 1024 * 1024;

@@ -9,6 +9,7 @@ use halfmoon_wire::many::{self, VALUES_MAX_BYTES};
 use halfmoon_wire::wait::digest;
 
 use crate::ops::Value as _;
+use crate::transaction::Frame;
 use crate::{
     Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, external, fence,
     halfmoon_read, switching, transaction,
@@ -49,12 +50,14 @@ impl<O: Ops> Attempt<O> {
             fence::before_read(self, table.order).await?;
         }
         let frame = self.transaction.as_ref().map(|open| &open.frame);
-        let cursor = frame.map_or(self.point.cursor, |frame| frame.cursor);
+        let cursor = frame.map_or(self.point.cursor, Frame::reads_log_at);
 
         // The history of a checkpoint, or the transaction itself, may have the answer to a read.
         let looks = objects.iter().map(async |object| {
             let is_known = self.is_before_checkpoint()
-                || frame.is_some_and(|frame| frame.writes.contains_key(object));
+                || frame.is_some_and(|it| {
+                    it.writes.contains_key(object) || it.pending_write(object).is_some()
+                });
             match is_known {
                 true => Ok(None),
                 false => halfmoon_read::read_at(self, object, cursor).await.map(Some),

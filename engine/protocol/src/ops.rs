@@ -3,13 +3,15 @@
 //!
 //! The *sub-stream* of a tag is the sequence of all records that have this tag.
 
+use std::cell::RefCell;
 use std::future::Future;
 use std::sync::Arc;
 
 use halfmoon_wire::patch::Patch;
 use halfmoon_wire::payload::{Entry, Kind, Stored};
-use halfmoon_wire::{Condition, InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
+use halfmoon_wire::{Condition, InstanceId, LocalId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
+use crate::following::{PendingCommits, Predecessors};
 use crate::reservations::Reservation;
 pub use halfmoon_wire::payload::Object;
 
@@ -30,12 +32,17 @@ pub trait Value: Clone {
         bytes
     }
 
-    /// This stored value with a patch that [fits](Patch::fits) it.
+    /// This value with patches, each of which [fits](Patch::fits) what is below it. An engine does not copy a
+    /// long value for that.
     #[must_use]
-    fn patched(&self, patch: Patch) -> Self;
+    fn patched(self, patches: &[Patch]) -> Self;
 
-    /// The patch that makes this value from a stored one, unless it has more than `max_bytes`.
-    fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch>;
+    /// The patch that makes this value from another one, unless it has more than `max_bytes`. That is quick
+    /// if both differ only by their patches.
+    fn patch_from(&self, earlier: &Self, max_bytes: usize) -> Option<Patch>;
+
+    /// The [digest](halfmoon_wire::patch::digest) of the bytes.
+    fn digest(&self) -> u64;
 
     /// The value in a form that can be kept as long as the root runs. This form holds no buffer of a worker.
     /// Those buffers are limited, and other functions wait for them.
@@ -157,10 +164,25 @@ pub trait Ops {
     /// A question to the storage nodes: what is kept of a root? Dropping it withdraws the question.
     type KeptRoot: Future<Output = Result<Option<Vec<u8>>, Self::Error>> + Unpin;
     /// A reservation of objects that several transactions want to change.
-    type Reservation: Reservation;
+    type Reservation: Reservation<Error = Self::Error>;
 
     /// Appends a record and waits for its outcome.
     fn append(&self, append: Append) -> impl Future<Output = Result<AppendOutcome, Self::Error>>;
+
+    /// Appends a commit that others may [follow](crate::following), even if the returned future is never
+    /// polled. The id is `None` if the append was not taken. If `has_followers`, the commit may wait a moment
+    /// for them.
+    fn send_commit(
+        &self,
+        append: Append,
+        has_followers: bool,
+    ) -> (Option<LocalId>, impl Future<Output = Result<AppendOutcome, Self::Error>>);
+
+    /// The pending commits of this engine. It [applies](PendingCommits::apply) each record to them.
+    fn pending(&self) -> &RefCell<PendingCommits>;
+
+    /// Waits until commits of that list are [settled](Predecessors::settled).
+    fn until_settled(&self, commits: &Predecessors) -> impl Future<Output = ()>;
 
     /// Appends a record for which no caller or client waits. It may be sent a moment later, together with
     /// others.
@@ -208,6 +230,9 @@ pub trait Ops {
         max: SeqNum,
     ) -> impl Future<Output = Result<Option<StreamRecord>, Self::Error>>;
 
+    /// The length of a sub-stream in the local index, and the position of its last record; 0 if it has none.
+    fn tag_end(&self, tag: Tag) -> (u64, SeqNum);
+
     /// The position up to which the local index has applied the committed log.
     fn applied(&self) -> SeqNum;
 
@@ -216,6 +241,12 @@ pub trait Ops {
 
     /// The same for the version [`PATCHES`](halfmoon_wire::version::PATCHES).
     fn has_patches(&self) -> bool;
+
+    /// The same for the version [`STORED_PATCHES`](halfmoon_wire::version::STORED_PATCHES).
+    fn has_stored_patches(&self) -> bool;
+
+    /// The same for the version [`FOLLOWING`](halfmoon_wire::version::FOLLOWING).
+    fn has_following(&self) -> bool;
 
     /// The safe point, according to the log that the local index has applied.
     fn safe_point(&self) -> SeqNum;
@@ -262,6 +293,25 @@ pub trait Ops {
         id: ValueId,
         value: &Self::Value,
     ) -> impl Future<Output = Result<(), Self::Error>>;
+
+    /// Reads a stored value that is a patch.
+    fn get_patch(
+        &self,
+        object: &Object,
+        id: ValueId,
+    ) -> impl Future<Output = Result<Option<Patch>, Self::Error>> {
+        async move { Ok(self.get_value(object, id).await?.map(|patch| patch.to_vec().into())) }
+    }
+
+    /// Writes a patch as a stored value.
+    fn put_patch(
+        &self,
+        object: &Object,
+        id: ValueId,
+        patch: &Patch,
+    ) -> impl Future<Output = Result<(), Self::Error>> {
+        async move { self.put_value(object, id, &self.inline(patch.as_bytes())).await }
+    }
 
     /// Reads the base of an object, for a reader at `cursor`. The storage node that answers has folded the
     /// log at least up to where the local index begins.

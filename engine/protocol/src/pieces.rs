@@ -5,6 +5,7 @@
 //!   whose Suspend loses its place would have overwritten those of the winner.
 //! - L2. A Wake and a checkpoint leave the pieces. Each attempt reads them at its initial cursor.
 //! - L3. The root's Finish deletes them, however the root ends.
+//! - L4. The last piece is short. So a wait seldom stores again what the journals have had before.
 
 use halfmoon_wire::limits::PIECES_MAX;
 use halfmoon_wire::wait::{self, Carried, digest};
@@ -18,6 +19,18 @@ use crate::{Attempt, Fault, Object, Ops, ProtocolResult, SHORT_MAX_BYTES, halfmo
 /// The bytes of long journals that stay in the image. They have the length of the root's own journal, so the
 /// first piece does not change when that grows.
 const BEGINNING_BYTES: usize = 64;
+/// The image, and the last piece, have at most one part in so many of a whole piece (L4).
+const TAIL_PART: usize = 64;
+
+/// Cuts journals into pieces (L4).
+fn cut(journals: &[u8], piece_bytes: usize) -> Vec<&[u8]> {
+    let tail_bytes = journals.len() % (piece_bytes / TAIL_PART).max(1);
+    let (front, tail) = journals.split_at(journals.len() - tail_bytes);
+    if front.len().div_ceil(piece_bytes) < PIECES_MAX {
+        return front.chunks(piece_bytes).chain(tail.chunks(piece_bytes)).collect();
+    }
+    journals.chunks(piece_bytes.max(journals.len().div_ceil(PIECES_MAX))).collect()
+}
 
 impl<O: Ops> Attempt<O> {
     /// The encoded journals with which this root was woken (L2).
@@ -25,17 +38,19 @@ impl<O: Ops> Attempt<O> {
         read_journals(&self.ops, self.identity.root, &self.carried, self.identity.horizon).await
     }
 
-    /// Puts journals into what a Suspend carries. If they have more than `piece_bytes`, they are cut into
-    /// pieces. Returns the writes for that (L1). Their values are durable.
+    /// Puts journals into what a Suspend carries. If they are long, they are cut into pieces of about
+    /// `piece_bytes`. Returns the writes for that (L1). Their values are durable.
     pub(crate) async fn carry_journals(
         &self,
         mut journals: Vec<u8>,
         piece_bytes: usize,
         carried: &mut Carried,
     ) -> ProtocolResult<Writes, O> {
-        let is_long = journals.len() > piece_bytes.max(BEGINNING_BYTES);
+        let short_bytes =
+            if self.ops.has_lineages() { piece_bytes / TAIL_PART } else { piece_bytes };
+        let is_long = journals.len() > short_bytes.max(BEGINNING_BYTES);
         let rest = if is_long { &journals[BEGINNING_BYTES..] } else { &[] };
-        let pieces = rest.chunks(piece_bytes.max(rest.len().div_ceil(PIECES_MAX)));
+        let pieces = cut(rest, piece_bytes).into_iter();
         carried.pieces = pieces.clone().map(|piece| digest(Some(piece))).collect();
 
         let mut writes = Writes::new();

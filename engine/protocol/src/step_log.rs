@@ -42,7 +42,8 @@ pub(crate) enum Logged {
     /// Another record has the place, and the attempt has to replay it. Or the step has overtaken the Init,
     /// and has to be sent again.
     PlaceTaken,
-    /// One of the step's own conditions failed, because of the record at this position in the log.
+    /// One of the step's own conditions failed, because of the record at this position in the log. The index
+    /// shows that record.
     ConditionFailed(SeqNum),
 }
 
@@ -166,6 +167,16 @@ impl<O: Ops> Attempt<O> {
         body: Body,
         own: &[Condition],
     ) -> ProtocolResult<Logged, O> {
+        self.append_step_by(body, own, async |ops, append| ops.append(append).await).await
+    }
+
+    /// Like [`Self::append_step`], but `send` appends the record.
+    pub(crate) async fn append_step_by(
+        &mut self,
+        body: Body,
+        own: &[Condition],
+        send: impl AsyncFnOnce(&O, Append) -> Result<AppendOutcome, O::Error>,
+    ) -> ProtocolResult<Logged, O> {
         if self.is_before_checkpoint() {
             // The last checkpoint has this place. The caller goes on at the place after it.
             self.pass_checkpoint()?;
@@ -219,7 +230,7 @@ impl<O: Ops> Attempt<O> {
         let append = Append::of(&entry, tags, conditions, self.identity.horizon);
         let (has_init, body) = (entry.init.is_some(), entry.body);
 
-        match self.ops.append(append).await.map_err(Stop::Ops)? {
+        match send(&self.ops, append).await.map_err(Stop::Ops)? {
             AppendOutcome::Appended(seq) => {
                 if has_init {
                     self.init = InitState::Known(seq);
@@ -368,7 +379,7 @@ pub(crate) async fn store<O: Ops>(
     Ok(Stored::Large(id))
 }
 
-async fn put<O: Ops>(
+pub(crate) async fn put<O: Ops>(
     ops: &O,
     object: &Object,
     id: ValueId,
@@ -389,16 +400,6 @@ pub(crate) async fn store_all<'a, O: Ops<Value: 'a>>(
 ) -> ProtocolResult<Writes, O> {
     let lengths = values.clone().map(|(object, value)| (object, value.map_or(0, Value::len_bytes)));
     let inline_max = budget::inline_max(ops.inline_max_bytes(), lengths);
-    store_above(ops, inline_max, values, id_of).await
-}
-
-/// Like [`store_all`], if the record has room for values of up to `inline_max` bytes.
-pub(crate) async fn store_above<'a, O: Ops<Value: 'a>>(
-    ops: &O,
-    inline_max: usize,
-    values: impl Iterator<Item = (&'a Object, Option<&'a O::Value>)>,
-    id_of: impl Fn(&Object) -> ValueId,
-) -> ProtocolResult<Writes, O> {
     let (mut writes, mut large) = (Writes::new(), Vec::new());
     for (object, value) in values {
         let stored = value.map(|value| {
@@ -424,16 +425,12 @@ pub(crate) async fn load<O: Ops>(
     object: &Object,
     stored: &Stored,
 ) -> ProtocolResult<O::Value, O> {
-    let (id, patch) = match stored {
-        Stored::Inline(bytes) => return Ok(ops.inline(bytes)),
-        Stored::Large(id) => (*id, None),
-        Stored::Patched(patched) => (patched.id, Some(&patched.patch)),
-    };
-    let value = ops.get_value(object, id).await.map_err(Stop::Ops)?.ok_or(Stop::SnapshotTooOld)?;
-    match patch {
-        None => Ok(value),
-        Some(patch) if patch.fits(value.len_bytes()) => Ok(value.patched(patch.clone())),
-        Some(_) => Err(Fault::UnfitPatch { table: object.table.as_str().into() }.into()),
+    match stored {
+        Stored::Inline(bytes) => Ok(ops.inline(bytes)),
+        Stored::Large(id) => {
+            ops.get_value(object, *id).await.map_err(Stop::Ops)?.ok_or(Stop::SnapshotTooOld)
+        }
+        Stored::Patched(patched) => Box::pin(patches::load(ops, object, patched)).await,
     }
 }
 

@@ -57,7 +57,7 @@ pub(crate) async fn write<O: Ops>(
             None => None,
         };
         let (cursor, writes) = (attempt.point.cursor, with_mark(object.clone(), stored));
-        Ok(Body::Commit { transaction: PLAIN_WRITE, cursor, writes })
+        Ok(Body::Commit { transaction: PLAIN_WRITE, cursor, followed: None, writes })
     });
 
     let body = step.await?.body;

@@ -4,6 +4,7 @@
 mod ages;
 pub(crate) mod backoff;
 pub(crate) mod blame;
+pub(crate) mod busy_objects;
 mod cache;
 mod deployments;
 mod ended;
@@ -37,6 +38,7 @@ use halfmoon_host::Host;
 use halfmoon_host::budget::Budget;
 use halfmoon_host::ids::RandomSource;
 use halfmoon_host::metrics::Metrics;
+use halfmoon_protocol::following::PendingCommits;
 use halfmoon_protocol::intents::{Intents, Owner};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
@@ -100,6 +102,10 @@ pub(crate) struct Base {
     pub(crate) kept_filter: RefCell<KeptFilter>,
     /// The queues of the transactions that want to change the same objects.
     reservations: Rc<RefCell<Reservations>>,
+    /// The commits that others may follow.
+    pending: RefCell<PendingCommits>,
+    /// The objects for which calls wait without a worker.
+    pub(crate) busy_objects: busy_objects::BusyObjects,
 
     // How much of the log the engine knows, and from where on it needs the log.
     /// Whether the engine has applied the log up to the tail that the log had when the engine started.
@@ -194,7 +200,9 @@ impl Base {
             deployments: Deployments::new(parts.versions_kept),
             intents: RefCell::default(),
             kept_filter: KeptFilter::new(parts.cache_bytes / 4).into(),
-            reservations: Rc::default(),
+            reservations: Rc::new(Reservations::new(parts.me.engine, parts.me.incarnation).into()),
+            pending: RefCell::default(),
+            busy_objects: busy_objects::BusyObjects::default(),
             caught_up: Cell::new(false),
             lease: TailLease::default(),
             ages: RefCell::default(),
@@ -256,17 +264,24 @@ impl Base {
         self.stopping.get()
     }
 
-    /// Applies a record to the reservations. The claims and steps of other engines change which transaction
-    /// comes next here.
-    pub(crate) fn apply_to_reservations(&self, record: RecordRef<'_>) {
+    /// Applies a record to the pending commits and to the reservations. Claims, and the steps of other
+    /// engines, change which transaction comes next here.
+    pub(crate) fn apply_to_transactions(&self, record: RecordRef<'_>) {
+        let origin = record.origin();
+        let is_own = (origin.engine, origin.incarnation) == (self.me.engine, self.me.incarnation);
+        let tags = record.tags().map(|place| place.tag());
+        self.pending.borrow_mut().apply(record.seq(), is_own.then_some(origin.local), tags);
+
         // Claims are short-lived. Those that were made before this engine caught up have expired.
         if !self.caught_up.get() {
             return;
         }
         let now_ns = self.executor.now_ns();
-        if let Err(error) = self.reservations.borrow_mut().apply(self.me.engine, record, now_ns) {
+        if let Err(error) = self.reservations.borrow_mut().apply(record, now_ns) {
             tracing::error!(seq = %record.seq(), %error, "a claim does not parse");
         }
+        let records = self.reservations.borrow_mut().take_records();
+        records.iter().for_each(|record| ops::post_claim(self, record));
     }
 
     /// The horizon of a root, if the root is unfinished and belongs to this engine.

@@ -394,8 +394,8 @@ impl Calls {
         let is_full = self.base.fullness() == Fullness::Full && !has_begun();
         let mut admission = self.admission.borrow_mut();
         admission.admit(function, input_bytes, is_full.then(|| self.base.log.places()))?;
-        if request.wait == Wait::Result {
-            admission.crowds.admit(function, self.base.now_ns())?;
+        if request.wait == Wait::Result && !admission.crowds.admit(function, self.base.now_ns()) {
+            return Err(admission::Crowds::why_refused(function));
         }
         drop(admission);
 

@@ -239,11 +239,11 @@ impl Engine {
     /// Notes what an applied record says. This comes before any task learns of the record.
     fn apply(&self, record: RecordRef<'_>) {
         self.base.kept_filter.borrow_mut().note_record(record.seq());
+        self.base.apply_to_transactions(record);
         match record.kind() {
             RecordKind::Evict => self.apply_evict(record),
             RecordKind::Data => {
                 self.base.cache.apply(record);
-                self.base.apply_to_reservations(record);
                 self.scans.apply(record);
                 let (registry, intent, loads) = (tag::registry(), tag::intent(), tag::loads());
                 let waits = tag::waits();

@@ -50,6 +50,7 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
+pub use base::busy_objects::hide_busy_object;
 pub use base::scratch::Scratch;
 pub use base::tail_lease::{TAIL_LEASE_NS, TailLease};
 pub use base::{Parts, secrets, stores, trace};

@@ -232,6 +232,8 @@ fn problems(calls: &Calls, stalled: u64) -> Vec<String> {
     for function in calls.admission.borrow().streaks.failing(calls.base.now_ns()) {
         problems.push(format!("attempts of {function} keep failing"));
     }
+    problems.extend(crate::calls::roots::old_data_problem(calls));
+    problems.extend(crate::calls::roots::busy_object_problems(calls));
     problems.extend(calls.refusals.borrow().problem(&calls.base));
     problems.extend(calls.overdue.problems());
     problems.extend(calls.queues.problems());

@@ -115,6 +115,13 @@ def test_writing_functions(load: Load) -> None:
     assert len(engine.call(page.list_reservations, "LH1")) == 1001
 
 
+def test_state_buffers(load: Load) -> None:
+    page = load(*blocks_of("docs/state-buffers.md"))
+    engine = hm.testing.Engine(page.app)
+    engine.call(page.open_poll, None)
+    assert [engine.call(page.vote, candidate) for candidate in (7, 499_999, 7)] == [1, 1, 2]
+
+
 def test_waiting(load: Load) -> None:
     page = load(*blocks_of("docs/waiting.md"))
     engine = hm.testing.Engine(page.app)

@@ -9,6 +9,8 @@
 //! A record has a *position* in the log, and a *place* in each of its tags. The places of a tag are counted
 //! from 0.
 
+use std::collections::VecDeque;
+
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 use halfmoon_wire::{
     AppendView, Condition, Epoch, Evict, Incarnation, LocalId, NewRecord, NodeId, Open, Origin,
@@ -31,6 +33,10 @@ pub const ENGINES_KEPT: usize = 1024;
 
 /// One engine has at most this many incarnations that are not evicted.
 pub const INCARNATIONS_MAX: usize = 16;
+
+/// [`Condition::LastIs`] can name only one of so many latest records. An engine names only appends that it
+/// has not seen in the log yet, so this is far more than it needs.
+const ORIGINS_KEPT: usize = 1 << 16;
 
 /// The safe point before the first one is set.
 const NO_SAFE_POINT: SafePoint = SafePoint::new(SeqNum::ZERO, SeqNum::ZERO);
@@ -94,6 +100,8 @@ pub struct Order {
     /// The timestamp of the newest record.
     time_ns: u64,
     tags: Tags,
+    /// The origins of the latest records, in order.
+    origins: VecDeque<Origin>,
     engines: FxHashMap<NodeId, Engine>,
     /// The tables may have forgotten the Evict records up to here. An engine that has applied the log this
     /// far has seen them, and so knows whether one of them evicts it.
@@ -148,6 +156,7 @@ impl Order {
             last_epoch: Epoch(0),
             time_ns: 0,
             tags: Tags::new(),
+            origins: VecDeque::new(),
             engines: FxHashMap::default(),
             forgotten_evictions: SeqNum::ZERO,
             latest_safe_point: NO_SAFE_POINT,
@@ -300,7 +309,7 @@ impl Order {
         }
 
         if let Some(refusal) =
-            self.check_horizon(append).or_else(|| self.check_conditions(append, now_ns))
+            self.check_horizon(append).or_else(|| self.check_conditions(append, origin, now_ns))
         {
             return Verdict::Refused(refusal);
         }
@@ -433,7 +442,7 @@ impl Order {
 
         self.last_epoch = found;
         self.time_ns = record.time_ns();
-        self.next = seq.next();
+        self.advance(record.origin());
         Ok(())
     }
 
@@ -476,7 +485,9 @@ impl Order {
         let least = if belongs_to_root { safe_point } else { start };
         let is_below = |condition: Condition| match condition {
             Condition::NothingAfter { after, .. } => after < least,
-            Condition::Length { .. } | Condition::NotBefore { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } | Condition::LastIs { .. } => {
+                false
+            }
         };
 
         // The engine acts on this refusal only once it has applied the record of the safe point. By then,
@@ -486,7 +497,12 @@ impl Order {
     }
 
     /// Returns the refusal for the first condition that does not hold.
-    fn check_conditions(&self, append: &AppendView<'_>, now_ns: u64) -> Option<Refusal> {
+    fn check_conditions(
+        &self,
+        append: &AppendView<'_>,
+        origin: Origin,
+        now_ns: u64,
+    ) -> Option<Refusal> {
         (0..).zip(append.conditions()).find_map(|(index, condition)| match condition {
             Condition::Length { tag, length } => self.check_length(append, index, tag, length),
             Condition::NothingAfter { tag, after } => {
@@ -499,6 +515,24 @@ impl Order {
                     stamp(self.time_ns, now_ns) < time_ns && !broken!(NotBeforeUnchecked);
                 is_early.then_some(Refusal::Conflict { condition: index, winner: SeqNum::ZERO })
             }
+            Condition::LastIs { tag, local } => {
+                let last = self.tags.find(tag).map_or(SeqNum::ZERO, |state| state.last);
+                // An earlier record may be trimmed before the engine reads it.
+                let winner = if last > append.horizon { last } else { SeqNum::ZERO };
+                let holds = self.is_from(last, Origin { local, ..origin });
+                (!holds).then_some(Refusal::Conflict { condition: index, winner })
+            }
+        })
+    }
+
+    /// Whether the record at `seq` is known to have this origin.
+    fn is_from(&self, seq: SeqNum, wanted: Origin) -> bool {
+        let back = usize::try_from(self.tail().0 - seq.0).unwrap_or(usize::MAX);
+        if broken!(PredecessorOnlyLogged) {
+            return self.origins.contains(&wanted);
+        }
+        self.origins.iter().nth_back(back).is_some_and(|origin| {
+            *origin == wanted || broken!(AnyOwnPredecessor) && origin.engine == wanted.engine
         })
     }
 
@@ -621,7 +655,16 @@ impl Order {
         }
 
         self.last_epoch = epoch;
-        self.next = seq.next();
+        self.advance(origin);
+    }
+
+    /// Goes on to the next position, after a record with this origin.
+    fn advance(&mut self, origin: Origin) {
+        if self.origins.len() == ORIGINS_KEPT {
+            self.origins.pop_front();
+        }
+        self.origins.push_back(origin);
+        self.next = self.next.next();
     }
 }
 

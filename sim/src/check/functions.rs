@@ -43,6 +43,8 @@ const READABLE: &str = "each node that may be in the cluster can read each recor
 
 /// The newest lane version of 0.6.0, which cannot read patches.
 const LAST_WITHOUT_PATCHES: u16 = 10;
+/// The same for stored patches, and for commits that follow others.
+const LAST_WITHOUT_FOLLOWING: u16 = 11;
 
 /// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
 pub(crate) const PUT_OFF: &[u8] = b"503 text/plain\nnothing is done";
@@ -315,6 +317,15 @@ impl Ledger {
             && entry.writes().any(|(_, value)| matches!(value, Some(Stored::Patched(_))))
         {
             self.report(READABLE, format!("record {seq} has a patch, in lane version {version}"));
+        }
+        let has_basis = |value: Option<&Stored>| match value {
+            Some(Stored::Patched(patched)) => patched.basis.is_some(),
+            _ => false,
+        };
+        let is_newer = matches!(entry.body, Body::Commit { followed: Some(_), .. })
+            || entry.writes().any(|(_, value)| has_basis(value));
+        if version <= LAST_WITHOUT_FOLLOWING && is_newer {
+            self.report(READABLE, format!("record {seq} is too new for lane version {version}"));
         }
     }
 

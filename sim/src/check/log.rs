@@ -450,6 +450,7 @@ impl History {
                 }
                 Condition::NothingAfter { tag, after } => self.last(tag) <= after,
                 Condition::NotBefore { time_ns } => record.time_ns() >= time_ns,
+                Condition::LastIs { .. } => unreachable!("only functions follow commits"),
             };
             if !holds {
                 let what = format!("append {index} is record {seq} in spite of {condition:?}");

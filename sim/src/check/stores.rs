@@ -56,9 +56,15 @@ pub(crate) fn judge(history: &History, members: &[(NodeId, &Drive)], judge: &Jud
                 let what = format!("node {node}, folded up to {folded}: {key:?} is not {base:?}");
                 judge.report(now_ns, FOLDED, what);
             }
-            if let Some(Base { seq, value: BaseValue::Large(id) | BaseValue::Patched(id, _) }) =
-                base
-            {
+            // This does not ask `BaseValue::ids`, which has planted bugs.
+            let (seq, ids) = match base.map(|base| (base.seq, base.value)) {
+                Some((seq, BaseValue::Large(id))) => (seq, [Some(id), None]),
+                Some((seq, BaseValue::Patched(id, basis, _))) => {
+                    (seq, [Some(id), basis.and_then(|basis| basis.stored_patch)])
+                }
+                Some(_) | None => continue,
+            };
+            for id in ids.into_iter().flatten() {
                 named.insert(key::value_of_base(key, id), (key.clone(), seq));
             }
         }

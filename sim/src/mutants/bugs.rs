@@ -241,6 +241,13 @@ pub(super) const OF_FUNCTIONS: &[&str] = &[
     "ValueDeletedUnderPatch",
     // Patches are written one lane version too early. Only an upgrade from that version shows it.
     "PatchBeforeItsVersion",
+    // The same for stored patches, and for commits that follow others.
+    "StoredPatchBeforeItsVersion",
+    "FollowingBeforeItsVersion",
+    // A base does not keep its stored patch from being deleted.
+    "StoredPatchDeletedEarly",
+    // A commit that follows another one is ordered although a further write has come between them.
+    "PredecessorOnlyLogged",
     // A put that was never sent to its store keeps its root from being suspended.
     "UnsentIsUnknown",
     // A put that may have reached its store counts as not made.

@@ -426,7 +426,9 @@ fn bytes(value: Option<&Value>) -> &[u8] {
 fn tag_of(condition: &Condition) -> Tag {
     match condition {
         Condition::Length { tag, .. } | Condition::NothingAfter { tag, .. } => *tag,
-        Condition::NotBefore { .. } => unreachable!("only functions wait"),
+        Condition::NotBefore { .. } | Condition::LastIs { .. } => {
+            unreachable!("only functions have these")
+        }
     }
 }
 

@@ -301,5 +301,5 @@ pub fn is_named<S: StoreContents>(store: &S, key: &[u8]) -> Result<bool, S::Erro
 
     let found = store.get(&key::base(object))?;
     let base = found.as_ref().and_then(|stored| Base::parse(stored.as_ref()).ok());
-    Ok(base.is_some_and(|base| base.value.id() == Some(id)))
+    Ok(base.is_some_and(|base| base.value.ids().any(|named| named == id)))
 }

@@ -328,7 +328,7 @@ impl Changes {
                 self.keep_value_of(key, &old);
                 return;
             }
-            if let Some(id) = old.value.id() {
+            for id in old.value.ids() {
                 self.unnamed.insert(key::value_of_base(key, id));
             }
         }
@@ -340,9 +340,9 @@ impl Changes {
         self.writes.insert(key.clone(), Some(encoded));
     }
 
-    /// Removes the stored value that this base names from `unnamed`, because the store will have the base.
+    /// Removes the stored values that this base names from `unnamed`, because the store will have the base.
     fn keep_value_of(&mut self, key: &Key, base: &Base<'_>) {
-        if let Some(id) = base.value.id() {
+        for id in base.value.ids() {
             self.unnamed.remove(&key::value_of_base(key, id));
         }
     }

@@ -5,12 +5,14 @@
 //!          seq u64 | 1 | value                  the object has this value
 //!          seq u64 | 2 | id u128                the object has the stored value with this id
 //!          seq u64 | 3 | id u128 | patch        the same, with a patch
+//!          seq u64 | 4 | id u128 | basis | patch    the same, with what the patch was made for
 //! result:  the bytes of a `KeptRoot`
 //! note:    nothing, or for a result: stamp u64 | length of the result u32
 //! ```
 //!
 //! All integers are little-endian.
 
+use halfmoon_wire::patch::Basis;
 use halfmoon_wire::payload::{KeptRoot, Stored};
 use halfmoon_wire::{DecodeError, Reader, SeqNum, ValueId, Writer, broken};
 
@@ -102,18 +104,20 @@ pub enum BaseValue<'a> {
     /// A large value, which is stored under this id.
     Large(ValueId),
     /// Such a value, with an encoded [patch](halfmoon_wire::patch).
-    Patched(ValueId, &'a [u8]),
+    Patched(ValueId, Option<Basis>, &'a [u8]),
 }
 
 impl BaseValue<'_> {
-    /// The stored value that the base names.
-    #[must_use]
-    pub fn id(&self) -> Option<ValueId> {
-        match *self {
-            Self::Deleted | Self::Inline(_) => None,
-            Self::Patched(..) if broken!(ValueDeletedUnderPatch) => None,
-            Self::Large(id) | Self::Patched(id, _) => Some(id),
-        }
+    /// The stored value and the stored patch that the base names.
+    pub fn ids(&self) -> impl Iterator<Item = ValueId> + use<> {
+        let (value, basis) = match *self {
+            Self::Deleted | Self::Inline(_) => (None, None),
+            Self::Patched(..) if broken!(ValueDeletedUnderPatch) => (None, None),
+            Self::Patched(id, ..) if broken!(StoredPatchDeletedEarly) => (Some(id), None),
+            Self::Large(id) => (Some(id), None),
+            Self::Patched(id, basis, _) => (Some(id), basis),
+        };
+        value.into_iter().chain(basis.and_then(|basis| basis.stored_patch))
     }
 }
 
@@ -128,7 +132,7 @@ impl<'a> Base<'a> {
             None => BaseValue::Deleted,
             Some(Stored::Inline(bytes)) => BaseValue::Inline(bytes),
             Some(Stored::Large(id)) => BaseValue::Large(*id),
-            Some(Stored::Patched(it)) => BaseValue::Patched(it.id, it.patch.as_bytes()),
+            Some(Stored::Patched(it)) => BaseValue::Patched(it.id, it.basis, it.patch.as_bytes()),
         };
         Self { seq, value }
     }
@@ -148,7 +152,11 @@ impl<'a> Base<'a> {
             BaseValue::Deleted => out.u8(0),
             BaseValue::Inline(value) => out.u8(1).raw(value),
             BaseValue::Large(id) => out.u8(2).u128(id.0),
-            BaseValue::Patched(id, patch) => out.u8(3).u128(id.0).raw(patch),
+            BaseValue::Patched(id, None, patch) => out.u8(3).u128(id.0).raw(patch),
+            BaseValue::Patched(id, Some(basis), patch) => {
+                basis.encode(out.u8(4).u128(id.0));
+                out.raw(patch)
+            }
         };
         bytes
     }
@@ -167,7 +175,11 @@ impl<'a> Base<'a> {
             0 => BaseValue::Deleted,
             1 => BaseValue::Inline(reader.take_rest()),
             2 => BaseValue::Large(reader.value_id()?),
-            3 => BaseValue::Patched(reader.value_id()?, reader.take_rest()),
+            3 => BaseValue::Patched(reader.value_id()?, None, reader.take_rest()),
+            4 => {
+                let (id, basis) = (reader.value_id()?, Basis::decode(&mut reader)?);
+                BaseValue::Patched(id, Some(basis), reader.take_rest())
+            }
             other => return Err(DecodeError::Value { what: "base", value: u64::from(other) }),
         };
         reader.finish()?;
@@ -227,8 +239,10 @@ mod tests {
 
     #[test]
     fn an_encoded_base_is_parsed_unchanged_and_an_incomplete_one_is_refused() {
-        let (large, patched) = (BaseValue::Large(ValueId(9)), BaseValue::Patched(ValueId(9), &[3]));
-        for value in [BaseValue::Deleted, BaseValue::Inline(&[1, 2]), large, patched] {
+        let basis = Basis { digest: 7, stored_patch: Some(ValueId(8)) };
+        let [old, new] = [None, Some(basis)].map(|it| BaseValue::Patched(ValueId(9), it, &[3]));
+        let large = BaseValue::Large(ValueId(9));
+        for value in [BaseValue::Deleted, BaseValue::Inline(&[1, 2]), large, old, new] {
             let base = Base { seq: SeqNum(5), value };
             let bytes = base.encode();
             assert_eq!(Base::parse(&bytes), Ok(base));

@@ -16,7 +16,7 @@ use halfmoon_fold::{
     Base, BaseValue, Delete, Fold, Key, Outcome, Partition, SHORT_BELOW_BYTES, StoreContents,
     Sweep, Task, TaskResult,
 };
-use halfmoon_wire::patch::{Patch, Patched};
+use halfmoon_wire::patch::{Basis, Patch, Patched};
 use halfmoon_wire::payload::{
     Body, Entry, Init, KeptRoot, Lineage, Mode, Object, Point, Status, Stored,
 };
@@ -179,8 +179,8 @@ impl Store {
             BaseValue::Deleted => None,
             BaseValue::Inline(value) => Some(Stored::Inline(value.to_vec())),
             BaseValue::Large(id) => Some(Stored::Large(id)),
-            BaseValue::Patched(id, patch) => {
-                Some(Stored::Patched(Box::new(Patched { id, patch: patch.into() })))
+            BaseValue::Patched(id, basis, patch) => {
+                Some(Stored::Patched(Box::new(Patched { id, basis, patch: patch.into() })))
             }
         };
         Some((base.seq, value))
@@ -256,8 +256,13 @@ fn large(id: u128) -> Stored {
 }
 
 fn patched(id: u128, byte: u8) -> Stored {
-    let patch = Patch::empty(5).with_range(0, &[byte]).unwrap();
-    Stored::Patched(Box::new(Patched { id: ValueId(id), patch }))
+    let patch = Patch::of_range(5, 0, &[byte]).unwrap();
+    Stored::Patched(Box::new(Patched { id: ValueId(id), basis: None, patch }))
+}
+
+fn patched_after(id: u128, stored_patch: u128) -> Stored {
+    let basis = Some(Basis { digest: 7, stored_patch: Some(ValueId(stored_patch)) });
+    Stored::Patched(Box::new(Patched { id: ValueId(id), basis, patch: Patch::empty(5) }))
 }
 
 fn record(seq: u64, tags: &[Tag], payload: &[u8]) -> Vec<u8> {
@@ -361,7 +366,12 @@ fn the_last_writes_of_a_log_become_the_bases_however_the_log_is_divided_into_fol
                 // It writes two objects. Only transactions write the second one.
                 let writes = vec![(object(key), value.clone()), (object(100), value.clone())];
                 last_writes.insert(100, (SeqNum(seq), value));
-                entry(seq, 7, None, Body::Commit { transaction: 0, cursor: SeqNum(0), writes })
+                entry(
+                    seq,
+                    7,
+                    None,
+                    Body::Commit { transaction: 0, cursor: SeqNum(0), followed: None, writes },
+                )
             } else {
                 write(seq, key, value)
             });
@@ -525,9 +535,23 @@ fn a_stored_value_is_kept_until_its_last_patch_is_replaced() {
 }
 
 #[test]
-fn a_stored_value_that_is_deleted_under_its_patch_is_found() {
-    let test: fn() = a_stored_value_is_kept_until_its_last_patch_is_replaced;
-    halfmoon_wire::broken::assert_found(&[("ValueDeletedUnderPatch", test)]);
+fn a_stored_patch_is_kept_for_as_long_as_the_base_names_it() {
+    let mut store = Store::default();
+    let mut keys = Vec::new();
+    let writes =
+        [large(1), patched_after(1, 2), patched_after(1, 2), patched_after(1, 3), large(4)];
+    let kept: [&[u128]; 5] = [&[1], &[1, 2], &[1, 2], &[1, 3], &[4]];
+    for ((seq, value), kept) in (1..).zip(writes).zip(kept) {
+        let newest = *kept.last().unwrap();
+        if newest > keys.len() as u128 {
+            keys.push(store.put_value(&object(1), ValueId(newest)));
+        }
+        store.fold(&[write(seq, 1, Some(value))], seq);
+        store.sweep(seq);
+        store.delete_due(seq);
+        let left = (1..).zip(&keys).filter(|(_, key)| store.has(key)).map(|(id, _)| id);
+        assert_eq!(left.collect::<Vec<u128>>(), kept, "at {seq}");
+    }
 }
 
 #[test]
@@ -984,6 +1008,8 @@ fn each_planted_bug_is_found() {
         ("FingerprintNotPacked", short::each_result_is_unpacked_to_its_bytes),
         ("SlicesOutOfOrder", a_root_leaves_its_result_for_as_long_as_it_is_kept),
         ("RaiseKeepsFreedKey", a_key_is_also_freed_while_results_are_kept_for_longer_than_they_say),
+        ("ValueDeletedUnderPatch", a_stored_value_is_kept_until_its_last_patch_is_replaced),
+        ("StoredPatchDeletedEarly", a_stored_patch_is_kept_for_as_long_as_the_base_names_it),
         ("NewerBaseUnread", unread),
         ("NamingBaseUnread", unread),
         ("NoteInOtherPart", sweeps_find_every_stored_value_that_nothing_names),

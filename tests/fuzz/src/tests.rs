@@ -85,10 +85,10 @@ fn claims_survive_fuzzing() {
     let sample = vec![claim(7, [1, 2]), claim(8, [2, 3]), step(7), claim(9, [1, 3]), step(9)];
 
     Fuzzer { repair: repair_records, ..Fuzzer::new("claims", vec![sample]) }.run(|case| {
-        let mut reservations = Reservations::default();
+        let mut reservations = Reservations::new(NodeId(1), halfmoon_wire::Incarnation(1));
         (0..).zip(case).all(|(now_ns, bytes)| {
             let record = RecordRef::parse(bytes);
-            record.and_then(|record| reservations.apply(NodeId(1), record, now_ns)).is_ok()
+            record.and_then(|record| reservations.apply(record, now_ns)).is_ok()
         })
     });
 }

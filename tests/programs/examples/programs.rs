@@ -12,6 +12,8 @@ use halfmoon_programs::{
 
 /// The bytes of a range that [`Action::Amend`] writes. Some take a buffer, and the last one may not.
 const RANGE_BYTES: usize = 1500;
+/// The most ranges of one [`Action::Scatter`].
+const SCATTERED_MAX: usize = 300;
 /// The table with turns, counters, and the last number that each client has drawn.
 const BOOKS: &str = "books";
 /// The key of the counter that all transactions of a namespace change.
@@ -70,7 +72,7 @@ async fn carry_out_async(
             Action::Read => drop(run.see(object, ctx.read(table, key).await?)?),
             Action::Write(stamp) => ctx.write(table, key, stamp.value()).await?,
             Action::Delete => ctx.delete(table, key).await?,
-            Action::Bump | Action::Amend => {
+            Action::Bump | Action::Amend | Action::Scatter => {
                 let old = run.see(object, ctx.read(table, &key).await?)?;
                 ctx.write(table, key, action.after(old).value()).await?;
             }
@@ -274,7 +276,7 @@ impl Run {
             Action::Read => self.see(object, ctx.read(table, key)?).map(drop),
             Action::Write(stamp) => ctx.write(table, key, stamp.value()),
             Action::Delete => ctx.delete(table, key),
-            Action::Bump | Action::Amend => {
+            Action::Bump | Action::Amend | Action::Scatter => {
                 let old = self.see(object, ctx.read(table, &key)?)?;
                 ctx.write(table, key, action.after(old).value())
             }
@@ -292,6 +294,17 @@ impl Run {
                 Action::Bump => {
                     let old = self.see(object, txn.read(table, &key)?)?;
                     txn.write(table, key, action.after(old).value())?;
+                }
+                Action::Scatter => {
+                    let old = self.see(object, txn.read(table, &key)?)?;
+                    let new = action.after(old).value();
+                    if old.is_none() {
+                        txn.write(table, &key, &new)?;
+                    }
+                    let len = new.len().div_ceil(SCATTERED_MAX);
+                    for (index, range) in new.chunks(len).enumerate().rev() {
+                        txn.write_at(table, &key, index * len, range)?;
+                    }
                 }
                 Action::Amend => {
                     let old = self.see(object, txn.read(table, &key)?)?;

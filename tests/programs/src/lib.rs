@@ -116,14 +116,18 @@ pub enum Action {
     Bump,
     /// Is like [`Action::Bump`], and lets the value grow. A transaction writes only the ranges that differ.
     Amend,
+    /// Is like [`Action::Bump`], and changes the value all over. A transaction writes it in many ranges, from
+    /// the end to the front.
+    Scatter,
 }
 
 impl Action {
-    /// The value that [`Action::Bump`] or [`Action::Amend`] writes, if it has read `old`.
+    /// The value that this action writes, if it has read `old`.
     #[must_use]
     pub fn after(self, old: Option<Stamp>) -> Stamp {
         let Stamp(id, len) = old.unwrap_or_default();
-        Stamp(id.wrapping_add(1), len + if self == Self::Amend { id as usize % 64 } else { 0 })
+        let step = if self == Self::Scatter { 16 } else { 1 };
+        Stamp(id.wrapping_add(step), len + if self == Self::Amend { id as usize % 64 } else { 0 })
     }
 }
 

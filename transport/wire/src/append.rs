@@ -26,6 +26,14 @@ pub enum Condition {
         /// The time, in ns since 1970.
         time_ns: u64,
     },
+    /// The last record of the tag is an earlier append of the same incarnation. The sequencer may refuse this
+    /// if that record is not a recent one. Since version [`FOLLOWING`](crate::version::FOLLOWING).
+    LastIs {
+        /// The tag.
+        tag: Tag,
+        /// The engine's number for that append.
+        local: LocalId,
+    },
 }
 
 /// The reason why the sequencer has not ordered an append.
@@ -40,6 +48,7 @@ pub enum Refusal {
         condition: u16,
         /// The position of the winner. For [`Condition::Length`], this is the record that has taken the
         /// tag's place number `length`. For [`Condition::NothingAfter`], it is the last record of the tag.
+        /// So it is for [`Condition::LastIs`], if that record is after the append's horizon.
         ///
         /// 0: there is no winner, because the tag is shorter than expected. For example, an Init is still
         /// missing. If the record itself was to join this tag, the refusal is [`Refusal::Gap`] instead.
@@ -128,13 +137,17 @@ const LENGTH: u8 = 0;
 const NOTHING_AFTER: u8 = 1;
 /// The first byte of a [`Condition::NotBefore`]. Its tag is 0.
 const NOT_BEFORE: u8 = 2;
+/// The first byte of a [`Condition::LastIs`].
+const LAST_IS: u8 = 3;
 
 impl Condition {
     /// The tag that the condition is about, if there is one.
     #[must_use]
     pub const fn tag(&self) -> Option<Tag> {
         match self {
-            Self::Length { tag, .. } | Self::NothingAfter { tag, .. } => Some(*tag),
+            Self::Length { tag, .. }
+            | Self::NothingAfter { tag, .. }
+            | Self::LastIs { tag, .. } => Some(*tag),
             Self::NotBefore { .. } => None,
         }
     }
@@ -185,8 +198,7 @@ impl<'a> AppendView<'a> {
         let kind = RecordKind::try_from(reader.u16()?)?;
         let horizon = reader.seq()?;
         let conditions = take_list(reader, CONDITIONS_MAX, CONDITION_BYTES)?;
-        if let Some(bad) =
-            conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > NOT_BEFORE)
+        if let Some(bad) = conditions.iter().step_by(CONDITION_BYTES).find(|kind| **kind > LAST_IS)
         {
             return Err(reader.invalid_value(u64::from(*bad)));
         }
@@ -213,6 +225,7 @@ impl<'a> AppendView<'a> {
             match entry.first() {
                 Some(&LENGTH) => Condition::Length { tag, length: value },
                 Some(&NOT_BEFORE) => Condition::NotBefore { time_ns: value },
+                Some(&LAST_IS) => Condition::LastIs { tag, local: LocalId(value) },
                 _ => Condition::NothingAfter { tag, after: SeqNum(value) },
             }
         })
@@ -234,6 +247,7 @@ impl AppendParts<'_> {
                 Condition::Length { tag, length } => out.u8(LENGTH).tag(tag).u64(length),
                 Condition::NothingAfter { tag, after } => out.u8(NOTHING_AFTER).tag(tag).seq(after),
                 Condition::NotBefore { time_ns } => out.u8(NOT_BEFORE).tag(Tag(0)).u64(time_ns),
+                Condition::LastIs { tag, local } => out.u8(LAST_IS).tag(tag).u64(local.0),
             };
         }
         out.u16(u16::try_from(self.tags.len()).unwrap_or(u16::MAX));

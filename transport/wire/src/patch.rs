@@ -7,8 +7,13 @@
 //! The ranges are in order, and do not overlap. All other bytes are those of the stored value. A value grows
 //! only by ranges, so bytes that were cut off do not come back.
 
+mod layers;
+
+use std::sync::Arc;
+
 use crate::limits::VALUE_MAX_BYTES;
 use crate::{DecodeError, Reader, Refused, ValueId, Writer, broken};
+pub use layers::{Changes, Layers};
 
 /// The bytes of a length or an offset.
 const NUMBER_BYTES: usize = size_of::<u32>();
@@ -22,13 +27,28 @@ const WORD_BYTES: usize = 2 * NUMBER_BYTES;
 pub struct Patched {
     /// The stored value.
     pub id: ValueId,
-    /// All changes since that was stored.
+    /// Since version [`STORED_PATCHES`](crate::version::STORED_PATCHES).
+    pub basis: Option<Basis>,
+    /// All changes since the stored patch, or else since the value was stored.
     pub patch: Patch,
 }
 
-/// An encoded patch. One from outside has to pass [`Patch::fits`] before it is used.
+/// What a patch was made for.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Basis {
+    /// The [`digest`] of the stored value.
+    pub digest: u64,
+    /// A patch in the state store. It is applied first.
+    pub stored_patch: Option<ValueId>,
+}
+
+/// An encoded patch. One from outside has to pass [`Patch::fits`] before it is used. Clones share the bytes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Patch(Vec<u8>);
+pub struct Patch {
+    bytes: Arc<Vec<u8>>,
+    /// The least length of a value that this patch fits. `None`: the bytes are no patch.
+    needs: Option<usize>,
+}
 
 /// Bytes, and their offset in a value.
 pub type Range<'a> = (usize, &'a [u8]);
@@ -42,6 +62,14 @@ struct Builder {
     bytes: Vec<u8>,
     /// Where the length of the last range stands in `bytes`, and where that range ends in the value.
     last: Option<(usize, usize)>,
+}
+
+/// A hash of a stored value, which comes in `pieces`. Unlike a checksum that the value has of itself, it
+/// differs for other bytes.
+pub fn digest(pieces: impl IntoIterator<Item: AsRef<[u8]>>) -> u64 {
+    let mut hasher = xxhash_rust::xxh3::Xxh3::new();
+    pieces.into_iter().for_each(|piece| hasher.update(piece.as_ref()));
+    hasher.digest()
 }
 
 /// Writes a range into a whole value, which may grow by that.
@@ -71,26 +99,80 @@ fn take_number(bytes: &[u8]) -> Option<(usize, &[u8])> {
 }
 
 impl Patched {
-    pub(crate) fn encode(&self, out: &mut Writer<'_>) {
-        out.u128(self.id.0).bytes(&self.patch.0);
+    /// The stored value, and the stored patch if there is one.
+    pub fn ids(&self) -> impl Iterator<Item = ValueId> + use<> {
+        std::iter::once(self.id).chain(self.stored_patch())
     }
 
-    pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Ok(Self { id: reader.value_id()?, patch: Patch(reader.copied(VALUE_MAX_BYTES)?) })
+    /// The patch in the state store that comes before the own one.
+    #[must_use]
+    pub fn stored_patch(&self) -> Option<ValueId> {
+        self.basis?.stored_patch
+    }
+
+    pub(crate) fn encode(&self, out: &mut Writer<'_>) {
+        out.u128(self.id.0);
+        self.basis.iter().for_each(|basis| basis.encode(out));
+        out.bytes(self.patch.as_bytes());
+    }
+
+    pub(crate) fn decode(reader: &mut Reader<'_>, has_basis: bool) -> Result<Self, DecodeError> {
+        let id = reader.value_id()?;
+        let basis = has_basis.then(|| Basis::decode(reader)).transpose()?;
+        Ok(Self { id, basis, patch: reader.copied(VALUE_MAX_BYTES)?.into() })
+    }
+}
+
+impl Basis {
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Writer<'_>) {
+        out.u64(self.digest).option(self.stored_patch, |out, id| _ = out.u128(id.0));
+    }
+
+    /// Takes a basis from the front of `reader`.
+    pub fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Ok(Self { digest: reader.u64()?, stored_patch: reader.option(Reader::value_id)? })
     }
 }
 
 impl From<&[u8]> for Patch {
     fn from(encoded: &[u8]) -> Self {
-        Self(encoded.to_vec())
+        encoded.to_vec().into()
     }
+}
+
+impl From<Vec<u8>> for Patch {
+    fn from(encoded: Vec<u8>) -> Self {
+        Self { needs: least_stored_len(&encoded), bytes: Arc::new(encoded) }
+    }
+}
+
+/// How long a stored value has to be, so that it and the patch define each byte of the patch's value.
+fn least_stored_len(patch: &[u8]) -> Option<usize> {
+    let (len, ranges) = take_number(patch)?;
+    let (mut ranges, mut end, mut least) = (Ranges(ranges), 0, 0);
+    for (offset, bytes) in &mut ranges {
+        if offset.checked_sub(end)? > 0 {
+            least = offset;
+        }
+        end = offset + bytes.len();
+    }
+    let least = if len.checked_sub(end)? > 0 { len } else { least };
+    (ranges.0.is_empty() && len <= VALUE_MAX_BYTES).then_some(least)
 }
 
 impl Patch {
     /// The patch that changes nothing of a stored value with this length.
     #[must_use]
     pub fn empty(len: usize) -> Self {
-        Self(Builder::new(len).bytes)
+        Builder::new(len).bytes.into()
+    }
+
+    /// The patch that writes one range of a value with `len` bytes.
+    pub fn of_range(len: usize, offset: usize, bytes: &[u8]) -> Result<Self, Refused> {
+        let mut patch = Builder::new(len_after(len, offset, bytes.len())?);
+        patch.push((offset, bytes));
+        Ok(patch.bytes.into())
     }
 
     /// The patch that makes a value of `len` bytes from `stored`. The value comes in `pieces`. `None`: the
@@ -101,110 +183,78 @@ impl Patch {
         pieces: impl IntoIterator<Item: AsRef<[u8]>>,
         max_bytes: usize,
     ) -> Option<Self> {
-        let differs = |at: usize, new: &[u8]| stored.get(at..at + new.len()) != Some(new);
         let (mut patch, mut at) = (Builder::new(len), 0);
         for piece in pieces {
-            for block in piece.as_ref().chunks(BLOCK_BYTES) {
-                if differs(at, block) {
-                    let words = (at..).step_by(WORD_BYTES).zip(block.chunks(WORD_BYTES));
-                    words.filter(|(at, word)| differs(*at, word)).for_each(|it| patch.push(it));
-                }
-                if patch.bytes.len() > max_bytes {
-                    return None;
-                }
-                at += block.len();
-            }
+            let (old, new) = (stored.get(at..).unwrap_or_default(), piece.as_ref());
+            patch.push_differences(at, old, new, max_bytes)?;
+            at += new.len();
         }
-        Some(Self(patch.bytes))
+        Some(patch.bytes.into())
     }
 
     /// The encoding.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
-        &self.0
+        &self.bytes
     }
 
     /// The length of the value that this patch makes.
     #[must_use]
     pub fn value_len(&self) -> usize {
-        take_number(&self.0).map_or(0, |(len, _)| len)
+        take_number(&self.bytes).map_or(0, |(len, _)| len)
     }
 
-    fn ranges(&self) -> Ranges<'_> {
-        Ranges(self.0.get(NUMBER_BYTES..).unwrap_or_default())
+    /// The ranges, in order.
+    pub fn ranges(&self) -> impl Iterator<Item = Range<'_>> + Clone {
+        Ranges(self.bytes.get(NUMBER_BYTES..).unwrap_or_default())
     }
 
     /// Whether this is a patch, and defines each byte of its value with a stored value of this length.
     #[must_use]
     pub fn fits(&self, stored_len: usize) -> bool {
-        let (mut ranges, mut end) = (self.ranges(), 0);
-        for (offset, bytes) in &mut ranges {
-            if !(end..=end.max(stored_len)).contains(&offset) {
-                return false;
-            }
-            end = offset + bytes.len();
-        }
-        let is_whole = self.0.len() >= NUMBER_BYTES && ranges.0.is_empty();
-        let len = self.value_len();
-        is_whole && (end..=end.max(stored_len)).contains(&len) && len <= VALUE_MAX_BYTES
+        self.needs.is_some_and(|least| least <= stored_len)
     }
 
-    /// The whole value.
-    #[must_use]
-    pub fn apply(&self, stored: &[u8]) -> Vec<u8> {
-        let len = self.value_len();
-        let mut value = Vec::with_capacity(len);
-        value.extend_from_slice(&stored[..len.min(stored.len())]);
-        value.resize(len, 0);
+    /// Changes a value that this patch fits.
+    pub fn apply(&self, value: &mut Vec<u8>) {
+        value.resize(self.value_len(), 0);
         for (offset, bytes) in self.ranges() {
             value[offset..][..bytes.len()].copy_from_slice(bytes);
         }
-        value
     }
 
-    /// This patch, and then a further range.
-    pub fn with_range(&self, offset: usize, bytes: &[u8]) -> Result<Self, Refused> {
-        let mut patch = Builder::new(len_after(self.value_len(), offset, bytes.len())?);
-        patch.bytes.reserve(self.0.len() + 2 * WORD_BYTES + bytes.len());
-        let (mut ranges, mut later) = (self.ranges(), self.ranges());
-        while let Some((at, old)) = ranges.next().filter(|(at, _)| *at < offset) {
-            patch.push((at, &old[..old.len().min(offset - at)]));
-            if at + old.len() <= offset {
-                later = ranges.clone();
-            }
-        }
-
-        patch.push((offset, bytes));
-        let end = offset + bytes.len();
-        for (at, old) in later {
-            let covered = end.saturating_sub(at).min(old.len());
-            patch.push((at + covered, &old[covered..]));
-        }
-        Ok(Self(patch.bytes))
-    }
-
-    /// What to write, in this order, into memory that has `stored` with the patch `earlier`, so that it has
-    /// `stored` with this patch. The ranges that both patches have are left out.
+    /// The patch that does what this one does, and then what `next` does.
     #[must_use]
-    pub fn writes_after<'a>(&'a self, earlier: &Self, stored: &'a [u8]) -> Vec<Range<'a>> {
-        let (mut old, mut new) = (earlier.ranges(), self.ranges());
-        let (mut undone, mut written) = (Vec::new(), Vec::new());
-        loop {
-            old.skip_common(&mut new);
-            let [old_at, new_at] = [&old, &new].map(|it| it.clone().next().map(|(at, _)| at));
-            if old_at.is_some_and(|old_at| new_at.is_none_or(|new_at| old_at <= new_at))
-                && let Some((at, bytes)) = old.next()
-            {
-                let original = stored.get(at..stored.len().min(at + bytes.len()));
-                undone.extend(original.map(|it| (at, it)).filter(|_| !broken!(OldRangeStays)));
-            } else if let Some(range) = new.next() {
-                written.push(range);
-            } else {
-                undone.append(&mut written);
-                return undone;
+    pub fn then(&self, next: &Self) -> Self {
+        let (len, mut earlier) = (next.value_len(), self.ranges().peekable());
+        let mut patch = Builder::new(len);
+        patch.bytes.reserve(self.bytes.len() + next.bytes.len());
+
+        let mut from = 0;
+        for (until, bytes) in next.ranges().chain([(len, &[][..])]) {
+            while let Some(&old) = earlier.peek().filter(|(at, _)| *at < until) {
+                patch.push(part(old, from..until));
+                if earlier.next_if(|(at, old)| at + old.len() <= until).is_none() {
+                    break;
+                }
             }
+            patch.push((until, bytes));
+            from = until + bytes.len();
         }
+        patch.bytes.into()
     }
+
+    /// Like `==`, but quick for a clone.
+    fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.bytes, &other.bytes) || self.bytes == other.bytes
+    }
+}
+
+/// The part of a range that lies within a span. It may be empty.
+fn part((at, bytes): Range<'_>, span: std::ops::Range<usize>) -> Range<'_> {
+    let end = span.end.saturating_sub(at).min(bytes.len());
+    let start = span.start.saturating_sub(at).min(end);
+    (at + start, &bytes[start..end])
 }
 
 impl<'a> Iterator for Ranges<'a> {
@@ -219,24 +269,33 @@ impl<'a> Iterator for Ranges<'a> {
     }
 }
 
-impl Ranges<'_> {
-    /// Skips the ranges with which both lists begin.
-    fn skip_common(&mut self, other: &mut Ranges<'_>) {
-        let blocks = self.0.chunks_exact(BLOCK_BYTES).zip(other.0.chunks_exact(BLOCK_BYTES));
-        let whole = blocks.take_while(|(own, other)| own == other).count() * BLOCK_BYTES;
-        let rest = self.0[whole..].iter().zip(&other.0[whole..]);
-        let equal = whole + rest.take_while(|(own, other)| own == other).count();
-
-        let mut common = Ranges(&self.0[..equal]);
-        common.by_ref().for_each(drop);
-        let skipped = equal - common.0.len();
-        (self.0, other.0) = (&self.0[skipped..], &other.0[skipped..]);
-    }
-}
-
 impl Builder {
     fn new(value_len: usize) -> Self {
         Self { bytes: number(value_len).to_le_bytes().to_vec(), last: None }
+    }
+
+    /// Adds the words of `new` that differ from those of `old`. Both begin at the offset `at`. `None`: the
+    /// patch has more than `max_bytes`.
+    fn push_differences(
+        &mut self,
+        at: usize,
+        old: &[u8],
+        new: &[u8],
+        max_bytes: usize,
+    ) -> Option<()> {
+        let differs = |start: usize, new: &[u8]| old.get(start..start + new.len()) != Some(new);
+        for (start, block) in (0..).step_by(BLOCK_BYTES).zip(new.chunks(BLOCK_BYTES)) {
+            if differs(start, block) {
+                let words = (start..).step_by(WORD_BYTES).zip(block.chunks(WORD_BYTES));
+                for (start, word) in words.filter(|(start, word)| differs(*start, word)) {
+                    self.push((at + start, word));
+                }
+            }
+            if self.bytes.len() > max_bytes {
+                return None;
+            }
+        }
+        Some(())
     }
 
     /// Adds a range. It joins the last one if it begins at its end.

@@ -434,8 +434,13 @@ pub enum Body {
     /// Under the protocol `boki`, the end of a write.
     WriteDone { object: Object },
     /// The commit of the transaction with this number. The transaction has read its objects as they were at
-    /// `cursor`. An object without a value is deleted.
-    Commit { transaction: u32, cursor: SeqNum, writes: Vec<(Object, Option<Stored>)> },
+    /// `cursor`, unless it has `followed` other commits. An object without a value is deleted.
+    Commit {
+        transaction: u32,
+        cursor: SeqNum,
+        followed: Option<Followed>,
+        writes: Vec<(Object, Option<Stored>)>,
+    },
     /// The transaction with this number was given up after many conflicts. Only earlier releases write this:
     /// now, a transaction runs until it commits.
     TooManyConflicts { transaction: u32 },
@@ -510,6 +515,14 @@ pub enum Body {
     Change { writes: Vec<(Object, Option<Stored>)> },
     /// An engine attempts the run `run`, which belongs to another engine.
     Rival,
+}
+
+/// What a commit says of a body that has run before earlier commits were in the log. That body has read its
+/// objects as they are just before its own record. Since version [`FOLLOWING`](crate::version::FOLLOWING).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Followed {
+    /// The body was told no earlier time than this, in ns since 1970.
+    pub earliest_now_ns: u64,
 }
 
 /// What a function gets in place of the result of a side effect.
@@ -781,6 +794,12 @@ impl Stored {
         }
     }
 
+    /// The same, and the stored patch that it names.
+    pub fn ids(&self) -> impl Iterator<Item = ValueId> + use<> {
+        let stored_patch = if let Self::Patched(it) = self { it.stored_patch() } else { None };
+        self.id().into_iter().chain(stored_patch)
+    }
+
     /// The bytes of the value or of the patch that are in the record itself.
     #[must_use]
     pub fn inline_bytes(&self) -> usize {
@@ -795,7 +814,7 @@ impl Stored {
         match self {
             Self::Inline(bytes) => _ = out.u8(0).bytes(bytes),
             Self::Large(id) => _ = out.u8(1).u128(id.0),
-            Self::Patched(patched) => patched.encode(out.u8(2)),
+            Self::Patched(patched) => patched.encode(out.u8(2 + u8::from(patched.basis.is_some()))),
         }
     }
 
@@ -803,7 +822,7 @@ impl Stored {
         match reader.u8()? {
             0 => Ok(Self::Inline(reader.copied(VALUE_MAX_BYTES)?)),
             1 => Ok(Self::Large(reader.value_id()?)),
-            2 => Ok(Self::Patched(Box::new(Patched::decode(reader)?))),
+            kind @ (2 | 3) => Ok(Self::Patched(Box::new(Patched::decode(reader, kind == 3)?))),
             other => Err(reader.invalid_value(u64::from(other))),
         }
     }
@@ -870,9 +889,7 @@ impl Entry {
     /// Calls `take` for each value of the state store that this record names.
     pub fn stored_values(&self, mut take: impl FnMut(StoredValue)) {
         let mut take_large = |object: &Object, value: &Stored| {
-            if let Some(id) = value.id() {
-                take(StoredValue { object: object.clone(), id });
-            }
+            value.ids().for_each(|id| take(StoredValue { object: object.clone(), id }));
         };
 
         for init in self.inits() {
@@ -984,8 +1001,8 @@ impl Body {
             Self::Read { object, value } => put_value(out.u8(2), object, value.as_ref()),
             Self::WriteIntent { object } => put_object(out.u8(3), object),
             Self::WriteDone { object } => put_object(out.u8(4), object),
-            Self::Commit { transaction, cursor, writes } => {
-                put_writes(out.u8(5).u32(*transaction).seq(*cursor), writes);
+            Self::Commit { transaction, cursor, followed, writes } => {
+                put_writes(put_commit(out, *transaction, *cursor, *followed), writes);
             }
             Self::TooManyConflicts { transaction } => drop(out.u8(6).u32(*transaction)),
             Self::SideEffect { name: None, result } => result.encode(out.u8(7)),
@@ -1048,10 +1065,7 @@ impl Body {
             2 => Self::Read { object: take_object(reader)?, value: reader.option(Stored::decode)? },
             3 => Self::WriteIntent { object: take_object(reader)? },
             4 => Self::WriteDone { object: take_object(reader)? },
-            5 => {
-                let (transaction, cursor) = (reader.u32()?, reader.seq()?);
-                Self::Commit { transaction, cursor, writes: take_writes(reader)? }
-            }
+            kind @ (5 | 37) => take_commit(reader, kind)?,
             6 => Self::TooManyConflicts { transaction: reader.u32()? },
             7 => Self::SideEffect { name: None, result: Stored::decode(reader)? },
             8 => Self::Fence,
@@ -1145,6 +1159,26 @@ fn take_finish(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
         return Err(reader.invalid_value(0));
     }
     Ok(Body::Finish { status, result, point, writes, trail })
+}
+
+/// Appends a commit without its writes.
+fn put_commit<'a, 'b>(
+    out: &'a mut Writer<'b>,
+    transaction: u32,
+    cursor: SeqNum,
+    followed: Option<Followed>,
+) -> &'a mut Writer<'b> {
+    match followed {
+        None => out.u8(5).u32(transaction).seq(cursor),
+        Some(it) => out.u8(37).u32(transaction).seq(cursor).u64(it.earliest_now_ns),
+    }
+}
+
+fn take_commit(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
+    let (transaction, cursor) = (reader.u32()?, reader.seq()?);
+    let followed =
+        if kind == 37 { Some(Followed { earliest_now_ns: reader.u64()? }) } else { None };
+    Ok(Body::Commit { transaction, cursor, followed, writes: take_writes(reader)? })
 }
 
 fn put_resume(out: &mut Writer<'_>, current: bool, starts: Option<&Stored>) {

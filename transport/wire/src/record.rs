@@ -289,7 +289,7 @@ impl<'a> RecordRef<'a> {
     }
 
     /// The record's tags, and its place in each.
-    pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPlace> + use<'a> {
+    pub fn tags(&self) -> impl ExactSizeIterator<Item = TagPlace> + Clone + use<'a> {
         let end = RECORD_HEADER_BYTES + usize::from(self.header.tag_count) * size_of::<TagPlace>();
         self.bytes[RECORD_HEADER_BYTES..end]
             .chunks_exact(size_of::<TagPlace>())

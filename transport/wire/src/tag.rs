@@ -1,7 +1,7 @@
 //! Tags: each function computes the tag for one kind of name. A tag is a 64-bit hash, so two names may have
 //! the same one. Therefore records have the full name, too, and readers compare it.
 
-use crate::{InstanceId, RunId, Tag};
+use crate::{Incarnation, InstanceId, NodeId, RunId, Tag};
 
 /// The name of an object is put together on the stack if it has at most this many bytes.
 const SHORT_NAME_MAX_BYTES: usize = 128;
@@ -27,6 +27,7 @@ enum Kind {
     Line = 15,
     Queue = 16,
     NewKeys = 17,
+    Turn = 18,
 }
 
 fn hash(kind: Kind, name: &[u8]) -> Tag {
@@ -97,6 +98,12 @@ pub fn inbox(root: InstanceId) -> Tag {
 #[must_use]
 pub fn rivals(run: RunId) -> Tag {
     hash(Kind::Rivals, &run.0.to_le_bytes())
+}
+
+/// The tag of the record that ends the turn of an engine, which its claim with this number has asked for.
+#[must_use]
+pub fn turn(engine: NodeId, incarnation: Incarnation, number: u64) -> Tag {
+    hash(Kind::Turn, [engine.0.into(), incarnation.0, number].map(u64::to_le_bytes).as_flattened())
 }
 
 /// The tag of the records by which roots enter the [line](crate::wait::line) with this name.

@@ -16,7 +16,7 @@
 //! | 9 | storage nodes tell the [status of their stores](crate::StoreStatus), and [confirm](crate::StateRequest::ScanUnless) the pages of a copy; engines [list](crate::StateRequest::ListResults) the kept results; an Init may have [terms](crate::payload::Terms); journals keep the inputs of calls; a round may end with a cancel; an image may say from when on its root may only undo; a message for several lanes is checksummed once |
 //! | 10 | engines tell their [fitness](crate::health), and storage nodes their [troubles](crate::StoreTroubles); a scan of the state names what does not read back; a deployment counts only the functions and tables that exist; steps may have questions; functions may be private; short results are packed |
 //! | 11 | nodes [tell](crate::health::ProbeAnswer) their clocks and their settings; a safe point has the [retention](crate::Retention) of results; a commit may have [patches](crate::patch), and storage nodes only [name](crate::StateReply::StoredBase) the stored value of a base |
-//! | 12 | the [tail](crate::Message::Tail) says if its time is in doubt; an image may have a [timer](crate::wait::Timer) |
+//! | 12 | the [tail](crate::Message::Tail) says if its time is in doubt; an image may have a [timer](crate::wait::Timer); a patch has a [basis](crate::patch::Basis); journals and histories may have patches; a commit may have [followed](crate::payload::Followed) others, with the condition [`LastIs`](crate::Condition::LastIs) |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Code that sends or writes something new first compares the version with a constant from this file.
@@ -103,6 +103,12 @@ pub const PATCHES: u16 = 11;
 
 /// From this version on, the sequencer says if its time is in doubt, and a suspended root may have a timer.
 pub const TIMERS: u16 = 12;
+
+/// From this version on, a patch may follow a stored patch, and journals and histories may have patches.
+pub const STORED_PATCHES: u16 = 12;
+
+/// From this version on, a commit may follow commits that are not in the log yet.
+pub const FOLLOWING: u16 = 12;
 
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -95,6 +95,7 @@ fn samples() -> Vec<Message<'static>> {
                     Condition::Length { tag: Tag(1), length: 3 },
                     Condition::NothingAfter { tag: Tag(2), after: SeqNum(4) },
                     Condition::NotBefore { time_ns: 5 },
+                    Condition::LastIs { tag: Tag(3), local: LocalId(6) },
                 ],
                 tags: vec![Tag(1), Tag(9)],
                 payload: b"payload",

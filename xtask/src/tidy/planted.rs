@@ -97,7 +97,10 @@ fn listed(files: &[TextFile]) -> Vec<Mention<'_>> {
 /// A test plants bugs if it names a known one, or calls a function that plants them.
 fn tests<'a>(files: &'a [TextFile], known: &BTreeSet<&str>) -> Vec<Test<'a>> {
     let mut found = Vec::new();
-    for file in sources(files).filter(|file| !file.path.starts_with(PROTOCOLS)) {
+    let has_common_bugs = |file: &&TextFile| {
+        !file.path.starts_with(PROTOCOLS) || file.text.contains("wire::broken::assert_found(")
+    };
+    for file in sources(files).filter(has_common_bugs) {
         let mut lines = code(file);
         while let Some((_, attribute)) = lines.find(|(_, text)| is_test_attribute(text)) {
             // rustfmt puts the end of a function below the beginning of its attribute.

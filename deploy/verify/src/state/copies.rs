@@ -30,7 +30,7 @@ pub(super) enum Copies {
     Base {
         position: SeqNum,
         hash: u64,
-        named_value: Option<StoredValue>,
+        named_values: Vec<StoredValue>,
     },
 }
 
@@ -139,16 +139,16 @@ impl Copies {
             return;
         }
 
-        if let BaseValue::Patched(_, patch) = base.value
+        if let BaseValue::Patched(.., patch) = base.value
             && !Patch::from(patch).fits(VALUE_MAX_BYTES)
         {
             report.flaw(|| format!("node {node}: the patch of {} does not parse", name(object)));
         }
-        let named_value = base.value.id().map(|id| {
+        let named_values = base.value.ids().map(|id| {
             let object = Object { table: object.table.to_owned(), key: object.key.to_vec() };
             StoredValue { object, id }
         });
-        *self = Self::Base { position, hash, named_value };
+        *self = Self::Base { position, hash, named_values: named_values.collect() };
     }
 }
 

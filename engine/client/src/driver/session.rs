@@ -343,6 +343,7 @@ impl<D: Directory> Session<D> {
 
         if submissions.is_open() {
             self.core.send_by_ns.set(u64::MAX);
+            self.core.grouped.set(0);
         }
     }
 

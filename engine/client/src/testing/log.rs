@@ -210,7 +210,12 @@ impl SharedLog {
     }
 
     /// Returns the refusal if a condition does not hold. `index` is the index of the condition in its append.
-    pub(super) fn judge(&self, index: usize, condition: Condition) -> Option<Refusal> {
+    pub(super) fn judge(
+        &self,
+        index: usize,
+        condition: Condition,
+        from: Origin,
+    ) -> Option<Refusal> {
         let index = u16::try_from(index).unwrap();
         match condition {
             Condition::Length { tag, length } => {
@@ -232,6 +237,13 @@ impl SharedLog {
             Condition::NothingAfter { tag, after } => {
                 let last = self.seqs(tag).last().copied().filter(|last| *last > after);
                 last.map(|winner| Refusal::Conflict { condition: index, winner })
+            }
+            Condition::LastIs { tag, local } => {
+                let winner = self.seqs(tag).last().copied().unwrap_or_default();
+                let last = usize::try_from(winner.0).unwrap().checked_sub(1);
+                let holds =
+                    last.is_some_and(|at| self.records[at].origin == Origin { local, ..from });
+                (!holds).then_some(Refusal::Conflict { condition: index, winner })
             }
         }
     }

@@ -250,7 +250,7 @@ impl Sequencer {
         }
 
         for (index, condition) in append.conditions.iter().enumerate() {
-            if let Some(refusal) = log.judge(index, *condition) {
+            if let Some(refusal) = log.judge(index, *condition, origin) {
                 return refuse(refusal);
             }
         }

@@ -1,5 +1,6 @@
 //! A *book* is a value that is just too long for the records of its program. It stands for the number of its
-//! marks, so a lost or a stale range changes the outcome. A patch has room for two marks.
+//! marks, so a lost or a stale range changes the outcome. A record's patch has room for two marks,
+//! and a stored one for six.
 
 use super::world::TestValue;
 
@@ -7,7 +8,7 @@ use super::world::TestValue;
 pub(super) const MARK: [u8; 8] = [1; 8];
 /// The most marks of a book.
 pub(super) const MARKS_MAX: u32 = 10;
-const BOOK_BYTES: usize = offset(MARKS_MAX);
+const BOOK_BYTES: usize = offset(MARKS_MAX + 3);
 /// The longest value in a record.
 pub(super) const INLINE_MAX_BYTES: usize = BOOK_BYTES - 1;
 

@@ -177,7 +177,7 @@ impl World {
         }
 
         for (object, (_, value)) in &self.garbage.bases {
-            named.extend(value.as_ref().and_then(Stored::id).map(|id| (object.clone(), id)));
+            named.extend(value.iter().flat_map(Stored::ids).map(|id| (object.clone(), id)));
         }
 
         let Self { garbage, fingerprints, values, .. } = self;
@@ -220,7 +220,9 @@ impl World {
         append.horizon < least
             || append.conditions.iter().any(|condition| match condition {
                 Condition::NothingAfter { after, .. } => *after < least,
-                Condition::Length { .. } | Condition::NotBefore { .. } => false,
+                Condition::Length { .. }
+                | Condition::NotBefore { .. }
+                | Condition::LastIs { .. } => false,
             })
     }
 

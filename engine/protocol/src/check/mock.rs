@@ -1,17 +1,19 @@
 //! The mock of the log and the state store, as one strand uses them. Most operations are requests to the
 //! stage. The explorer decides when each one is answered. `check.rs` explains these words.
 
-use std::cell::Cell as Slot;
+use std::cell::{Cell as Slot, RefCell};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
+use std::rc::Rc;
 use std::task::{Context, Poll};
 
-use halfmoon_wire::{InstanceId, RunId, SeqNum, Tag, ValueId, WriteRank};
+use halfmoon_wire::{InstanceId, LocalId, RunId, SeqNum, Tag, ValueId, WriteRank};
 
 use super::books;
 use super::stage::{Answer, Never, Post, Request, Stage, When};
 use super::world::{TestValue, World, hash_of};
+use crate::following::{PendingCommits, Predecessors};
 use crate::ops::{Append, AppendOutcome, Base, Cell, StreamRecord};
 use crate::reservations::Reservation;
 use crate::{HOLD_MAX_NS, Object, Ops};
@@ -21,6 +23,7 @@ use crate::{HOLD_MAX_NS, Object, Ops};
 pub(crate) struct Mock {
     pub(crate) stage: Stage,
     pub(crate) strand: usize,
+    pending: Rc<RefCell<PendingCommits>>,
 }
 
 /// A request of a strand, as the future of its answer.
@@ -44,22 +47,48 @@ pub(crate) struct MockReservation {
 }
 
 impl Reservation for MockReservation {
+    type Error = Never;
+
     fn begin_run(&mut self) {}
 
     fn is_contended(&self, object: Tag) -> bool {
         self.mock.stage.0.borrow().has_reservations && !self.reserved.contains(&object)
     }
 
-    async fn reserve(&mut self, objects: BTreeSet<Tag>) {
-        if self.mock.stage.0.borrow().has_reservations {
-            self.mock.ask(Request::CatchUp).await;
-        }
-        self.reserved.extend(objects);
+    fn is_held(&self) -> bool {
+        !self.reserved.is_empty()
     }
 
-    async fn reserve_shared(&mut self, _: Tag) {}
+    fn is_awaited(&self) -> bool {
+        false
+    }
 
-    fn lose(&mut self) {}
+    async fn reserve<'a>(
+        &mut self,
+        objects: impl Iterator<Item = &'a Object> + Clone,
+    ) -> Result<(), Never> {
+        let is_new = objects.clone().any(|object| self.is_contended(object.tag()));
+        if is_new || self.mock.is_on_engine() {
+            self.mock.ask(Request::CatchUp).await;
+        }
+        self.reserved.extend(objects.map(Object::tag));
+        Ok(())
+    }
+
+    async fn reserve_shared(&mut self, _: &Object) -> Result<(), Never> {
+        Ok(())
+    }
+
+    fn hand_on(&mut self) {}
+
+    fn lose(&mut self) -> bool {
+        if !self.mock.is_on_engine() {
+            self.reserved.clear();
+        }
+        true
+    }
+
+    fn finish(self) {}
 }
 
 impl Future for Question<'_> {
@@ -90,6 +119,25 @@ impl Future for Posted {
 }
 
 impl Mock {
+    pub(super) fn new(stage: Stage, strand: usize) -> Self {
+        let state = stage.0.borrow();
+        let pending =
+            if state.is_on_engine(strand) { Rc::clone(&state.pending) } else { Rc::default() };
+        drop(state);
+        Self { stage, strand, pending }
+    }
+
+    fn is_on_engine(&self) -> bool {
+        self.stage.0.borrow().is_on_engine(self.strand)
+    }
+
+    fn post_as(&self, append: Append, local: Option<LocalId>) -> Posted {
+        let mut state = self.stage.0.borrow_mut();
+        let posts = &mut state.strands[self.strand].posts;
+        posts.push(Post { append, local, outcome: None });
+        Posted { mock: self.clone(), index: posts.len() - 1 }
+    }
+
     fn ask(&self, request: Request) -> Question<'_> {
         Question { mock: self, request: Slot::new(Some(request)) }
     }
@@ -184,6 +232,9 @@ impl Mock {
     /// an engine that lags further behind makes no more attempts.
     pub(crate) fn applied_position(&self) -> SeqNum {
         let state = self.stage.0.borrow();
+        if state.is_on_engine(self.strand) {
+            return state.world.tail();
+        }
         state.strands[self.strand].applied.max(state.world.garbage.start())
     }
 
@@ -198,7 +249,7 @@ impl Mock {
             (hash_of(&(strand.name, strand.children)), strand.applied)
         };
         let strand = self.stage.add(name, Some(self.strand), applied);
-        let task = Box::pin(make(Self { stage: self.stage.clone(), strand }));
+        let task = Box::pin(make(Self::new(self.stage.clone(), strand)));
         let mut state = self.stage.0.borrow_mut();
         state.strands[strand].task = Some(task);
         state.runnable.push(strand);
@@ -244,10 +295,38 @@ impl Ops for Mock {
     }
 
     fn post(&self, append: Append) -> Posted {
-        let mut state = self.stage.0.borrow_mut();
-        let posts = &mut state.strands[self.strand].posts;
-        posts.push(Post { append, outcome: None });
-        Posted { mock: self.clone(), index: posts.len() - 1 }
+        self.post_as(append, None)
+    }
+
+    fn send_commit(
+        &self,
+        append: Append,
+        _: bool,
+    ) -> (Option<LocalId>, impl Future<Output = Result<AppendOutcome, Never>>) {
+        let local = Some(LocalId(hash_of(&self.nonce())));
+        (local, self.post_as(append, local))
+    }
+
+    fn pending(&self) -> &RefCell<PendingCommits> {
+        if self.is_on_engine() {
+            self.noted(self.pending.borrow().ids());
+        }
+        &self.pending
+    }
+
+    async fn until_settled(&self, commits: &Predecessors) {
+        if !commits.are_settled() {
+            self.ask(Request::Settled(commits.clone())).await;
+        }
+    }
+
+    fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {
+        let last = self.stage.0.borrow().world.last(tag, self.applied_position());
+        self.noted(last.map_or((0, SeqNum::ZERO), |last| (last.place + 1, last.seq)))
+    }
+
+    fn has_following(&self) -> bool {
+        self.is_on_engine()
     }
 
     async fn latest(&self, tag: Tag, max: SeqNum) -> Result<Option<StreamRecord>, Never> {
@@ -282,7 +361,7 @@ impl Ops for Mock {
         // then, so with that bug, the index shows the whole log.
         match crate::broken::is(crate::broken::Broken::IgnoredCursor) {
             true => self.stage.0.borrow().world.tail(),
-            false if self.collects() => self.noted(self.applied_position()),
+            false if self.collects() || self.is_on_engine() => self.noted(self.applied_position()),
             false => self.applied_position(),
         }
     }
@@ -292,8 +371,13 @@ impl Ops for Mock {
     }
 
     fn has_patches(&self) -> bool {
-        let world = &self.stage.0.borrow().world;
-        world.has_books && self.strand >= world.old_strands
+        let state = self.stage.0.borrow();
+        state.world.has_books && self.strand >= state.world.old_strands
+            || !state.on_engine.is_empty()
+    }
+
+    fn has_stored_patches(&self) -> bool {
+        self.has_patches()
     }
 
     fn inline_max_bytes(&self) -> usize {

@@ -73,10 +73,16 @@ pub(crate) enum TransactionBody {
     WriteRandom(u8),
     /// Writes a range of a book without reading it first: the mark with this index, which it does not have.
     Mark(u8, u32),
+    /// The same, without reading the book afterwards. The function has seen its number of marks last.
+    MarkUnread(u8, u32),
     /// Writes an object without reading it.
     Overwrite(u8, u32),
     /// Writes a book with one mark. The place of the mark differs between attempts.
     Scatter(u8),
+    /// Adds one to both transactional objects. Other strands may go on between its reads.
+    Transfer,
+    /// Writes the time to the first of them. That must not be earlier than the time which it finds there.
+    Stamp,
 }
 
 /// A value that an operation has read or written.
@@ -139,6 +145,8 @@ pub(crate) struct Scenario {
     pub(crate) keeps_deletions: bool,
     /// Whether transactions wait for a reservation before they commit.
     pub(crate) has_reservations: bool,
+    /// The attempts that run on [the engine](super::following).
+    pub(crate) on_engine: &'static [usize],
     /// The checkpoints that the first root wants.
     pub(crate) checkpoints: WantedCheckpoints,
     /// Whether a checkpoint of the first root is replaced by a later one, at any time.

@@ -20,8 +20,8 @@ use super::program::Op::{
     NextRound, Now, Random, Read, ReadMany, SideEffect, SpawnWithKey, Suspend, Transaction, Write,
 };
 use super::program::TransactionBody::{
-    CopyTo, Increment, IncrementAmongMany, Mark, Overwrite, ReadBoth, Scatter, TakeSeat,
-    ThroughCallee, WriteRandom, WriteSkew,
+    CopyTo, Increment, IncrementAmongMany, Mark, MarkUnread, Overwrite, ReadBoth, Scatter,
+    TakeSeat, ThroughCallee, WriteRandom, WriteSkew,
 };
 use super::program::{Op, RootSpec, Scenario, WantedCheckpoints, root_id};
 use super::stage::When;
@@ -122,6 +122,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         collects: false,
         keeps_deletions: false,
         has_reservations: false,
+        on_engine: &[],
         checkpoints: WantedCheckpoints { count: 0, from: 0 },
         renews: false,
         is_slow: false,
@@ -142,7 +143,7 @@ impl Scenario {
     }
 
     /// The values of objects are books.
-    fn with_books(self) -> Self {
+    pub(super) fn with_books(self) -> Self {
         Self { has_books: true, ..self }
     }
 
@@ -163,7 +164,7 @@ impl Scenario {
 
     /// Garbage is collected. The first root wants this many checkpoints, from the operation with the index
     /// `from` on.
-    fn checkpoints(self, count: usize, from: u8) -> Self {
+    pub(super) fn checkpoints(self, count: usize, from: u8) -> Self {
         Self { checkpoints: WantedCheckpoints { count, from }, ..self.collected() }
     }
 
@@ -209,7 +210,7 @@ impl Scenario {
 
     /// A strand that could go on is interrupted at most `times` times on a path. This is for programs with
     /// too many interleavings.
-    fn interrupted(self, times: u8) -> Self {
+    pub(super) fn interrupted(self, times: u8) -> Self {
         Self { interruptions_max: Some(times), ..self }
     }
 
@@ -235,6 +236,7 @@ pub(crate) fn all() -> Vec<Scenario> {
         [reads(), writes(), mixed(), relaxed(), boki(), transactions(), reservations()].concat();
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
     all.extend([batches(), batches_and_more(), many(), long_calls(), patches()].concat());
+    all.extend(super::following::scenarios());
     all.extend(switching());
     all.extend(emptying());
     all
@@ -553,6 +555,34 @@ fn patches() -> Vec<Scenario> {
             &[root(0, true, &[When::AtOnce, When::Init(root_id(0))])],
         )
         .checkpoints(1, 4),
+        case(
+            "patches: an unread range before a checkpoint",
+            &[&[Write(S, 1), Transaction(MarkUnread(S, 9)), Delete(S), Write(A, 2), Read(S)]],
+            &[root(0, true, &[When::AtOnce, When::Init(root_id(0))])],
+        )
+        .checkpoints(1, 3),
+        case(
+            "patches: reads before a checkpoint",
+            &[&[Write(S, 1), Read(S), mark(9), Read(S), Write(A, 2), Read(S)]],
+            &[root(0, true, &[When::AtOnce, When::Init(root_id(0))])],
+        )
+        .checkpoints(1, 4),
+        case(
+            "patches: one stored patch after another",
+            &[&[
+                Write(S, 1),
+                mark(9),
+                mark(8),
+                mark(7),
+                mark(6),
+                mark(5),
+                mark(4),
+                mark(3),
+                mark(2),
+                Read(S),
+            ]],
+            std::slice::from_ref(&first),
+        ),
     ];
     all.map(Scenario::with_books).into()
 }

@@ -11,11 +11,12 @@ use std::task::Poll;
 
 use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
-use super::books;
 use super::mock::Mock;
 use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBody, root_id};
+use super::scenarios::{S, U};
 use super::stage::{Never, Reply, When};
 use super::world::TestValue;
+use super::{books, following};
 use crate::attempt::{BeginTransaction, Callee};
 use crate::batch::Batching;
 use crate::call::{BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
@@ -183,7 +184,9 @@ impl RootSession<'_> {
         let spec = &self.scenario.roots[self.index];
         let draws = self.scenario.functions[usize::from(spec.function)].contains(&Op::Random);
         let secret = if draws && spec.keyed { self.number as u128 } else { 0 };
-        Seed { secret, began_ns: 0, has_key: spec.keyed }
+        // The engine believes that the sequencer's clock is a little ahead of the log.
+        let is_ahead = self.index == 1 && !self.scenario.on_engine.is_empty();
+        Seed { secret, began_ns: if is_ahead { 500 } else { 0 }, has_key: spec.keyed }
     }
 
     /// Makes an attempt. It begins at `cursor`, unless the log has an Init of the root.
@@ -748,7 +751,14 @@ impl Session<'_> {
             let begun = attempt.begin_transaction().await?;
             if begun == BeginTransaction::Run {
                 self.body(attempt, at, body).await?;
-                match attempt.commit().await? {
+                let seen = &self.observed[observed..];
+                if !self.scenario.on_engine.is_empty() && !following::is_serial(self.scenario, seen)
+                {
+                    self.mock
+                        .violated(format!("no serial order has what a body has seen: {seen:?}"));
+                }
+                // A cancel may refuse the commit.
+                match attempt.commit().await.inspect_err(|_| self.observed.truncate(observed))? {
                     Commit::Committed => break,
                     Commit::Again => continue,
                     Commit::TooManyConflicts => {}
@@ -823,6 +833,25 @@ impl Session<'_> {
                 self.note_read(at, object, self.seen - 1);
                 self.note_write(at, object, self.seen);
                 return Ok(());
+            }
+            TransactionBody::MarkUnread(object, index) => {
+                let table = self.table(attempt, object);
+                self.note_write(at, object, self.seen + 1);
+                return attempt.write_at(&table, b"k", books::offset(index), &books::MARK).await;
+            }
+            TransactionBody::Transfer => {
+                let first = self.read(attempt, at, S).await?;
+                self.mock.pause().await;
+                let second = self.read(attempt, at, U).await?;
+                self.write(attempt, at, S, Some(first + 1)).await?;
+                (U, second + 1)
+            }
+            TransactionBody::Stamp => {
+                let (last, now) = (self.read(attempt, at, S).await?, attempt.now().await?);
+                if now < last.into() {
+                    self.mock.violated(format!("at the time {now}, a body reads the time {last}"));
+                }
+                (S, u32::try_from(now).unwrap_or(u32::MAX))
             }
             TransactionBody::Overwrite(object, value) => (object, value),
             TransactionBody::Scatter(object) => {

@@ -20,10 +20,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
-use halfmoon_wire::{InstanceId, SeqNum, Tag, ValueId, WriteRank};
+use halfmoon_wire::{InstanceId, LocalId, SeqNum, Tag, ValueId, WriteRank};
 
 use super::mock::Mock;
 use super::world::{TestValue, World, hash_of};
+use crate::following::{PendingCommits, Predecessors};
 use crate::ops::{Append, AppendOutcome, Base, Cell, StreamRecord};
 use crate::{Object, switching};
 
@@ -47,6 +48,8 @@ pub(crate) enum Request {
     Base(Object, SeqNum),
     /// A pause, in which other strands can go on.
     Pause,
+    /// A wait until none of these commits is pending.
+    Settled(Predecessors),
     /// A wait until all roots that began before this position have ended.
     Drained(SeqNum),
     /// A wait until no root uses the place that a table has left at this position.
@@ -127,6 +130,8 @@ pub(super) type Task = Pin<Box<dyn Future<Output = ()>>>;
 /// A *post* is an append that a strand has sent in the background.
 pub(super) struct Post {
     pub(super) append: Append,
+    /// Set for a commit that others may follow.
+    pub(super) local: Option<LocalId>,
     /// `None`: the append was not delivered yet.
     pub(super) outcome: Option<AppendOutcome>,
 }
@@ -179,6 +184,9 @@ pub(crate) struct StageState {
     pub(super) clock: u64,
     /// Whether transactions wait for their reservation before they commit.
     pub(crate) has_reservations: bool,
+    /// The attempts of roots that run on [the engine](super::following), and the pending commits of that.
+    pub(super) on_engine: &'static [usize],
+    pub(super) pending: Rc<RefCell<PendingCommits>>,
     /// Whether much time passes from one record to the next.
     pub(crate) is_slow: bool,
     /// Whether other strands may go on before each step that an attempt reads. Its index then catches up.
@@ -222,7 +230,7 @@ impl Stage {
     {
         let count = self.0.borrow().strands.len() as u64;
         let strand = self.add(hash_of(&count), None, SeqNum::ZERO);
-        let task = Box::pin(make(Mock { stage: self.clone(), strand }));
+        let task = Box::pin(make(Mock::new(self.clone(), strand)));
 
         let mut state = self.0.borrow_mut();
         state.strands[strand].task = Some(task);
@@ -312,8 +320,9 @@ impl Stage {
         let mut state = self.0.borrow_mut();
         match chosen {
             Move::Post { strand, post } => {
-                let append = state.strands[strand].posts[post].append.clone();
-                let outcome = state.world.append(&append);
+                let Post { append, local, .. } = &state.strands[strand].posts[post];
+                let (append, local) = (append.clone(), *local);
+                let outcome = state.append(strand, &append, local);
                 let waiting = &mut state.strands[strand];
                 waiting.applied = waiting.applied.max(newest_position_in(&outcome));
                 waiting.history = hash_of(&(waiting.history, "post", &outcome));
@@ -358,7 +367,7 @@ impl Stage {
     /// A hash of the state. States with the same hash have the same possible futures.
     pub(crate) fn fingerprint(&self) -> u64 {
         let state = self.0.borrow();
-        hash_of(&(state.world.fingerprint(), state.hash_of_strands()))
+        hash_of(&(state.world.fingerprint(), state.hash_of_strands(), state.pending.borrow().ids()))
     }
 
     /// A hash of the state after a move. The hash is computed without making the move: what a strand does
@@ -391,7 +400,7 @@ impl Stage {
             .hash_of_strands()
             .wrapping_sub(waiting.hash(waiting.history, None))
             .wrapping_add(waiting.hash(history, delivered));
-        hash_of(&("after", world, strands))
+        hash_of(&("after", world, strands, state.pending.borrow().ids()))
     }
 }
 
@@ -410,6 +419,24 @@ fn describe_append(append: &Append) -> String {
 }
 
 impl StageState {
+    /// Whether a strand runs on the engine. A callee runs where its caller does.
+    pub(super) fn is_on_engine(&self, strand: usize) -> bool {
+        let parent = self.strands[strand].parent;
+        parent.map_or(self.on_engine.contains(&strand), |parent| self.is_on_engine(parent))
+    }
+
+    /// Orders an append of a strand. The engine applies its record at once.
+    fn append(&mut self, strand: usize, append: &Append, local: Option<LocalId>) -> AppendOutcome {
+        let outcome = self.world.append(append);
+        if let AppendOutcome::Appended(seq) = outcome {
+            if self.is_on_engine(strand) {
+                self.world.sent_by_engine.insert(seq, local);
+            }
+            self.pending.borrow_mut().apply(seq, local, append.tags.iter().copied());
+        }
+        outcome
+    }
+
     /// Wakes the caller of a strand. Both are on one engine, so the caller's index shows what the callee's
     /// has shown.
     pub(super) fn wake_parent(&mut self, strand: usize) {
@@ -454,6 +481,7 @@ impl StageState {
             },
             Request::Start(When::Detached) => usize::from(self.waiting_detached_root().is_some()),
             Request::First(tag) => usize::from(!self.world.stream(*tag).is_empty()),
+            Request::Settled(commits) => usize::from(commits.are_settled()),
             Request::Until(holds, root) => usize::from(holds(&self.world, *root)),
             Request::Drained(since) => {
                 let first = self.world.garbage.first_begun();
@@ -511,7 +539,9 @@ impl StageState {
                 Ok(base) => Answer::Base(base),
                 Err(_) => Answer::Base(Base::TooOld),
             },
-            Request::PutCell(..) | Request::PutValue(..) | Request::Pause => Answer::Done,
+            Request::PutCell(..) | Request::PutValue(..) | Request::Pause | Request::Settled(_) => {
+                Answer::Done
+            }
         }
     }
 
@@ -530,7 +560,7 @@ impl StageState {
         };
 
         match request {
-            Request::Append(append) => drop(self.world.append(append)),
+            Request::Append(append) => drop(self.append(strand, append, None)),
             Request::PutCell(object, (rank, at), value) => {
                 self.world.put_cell(object, *rank, *at, value.clone());
             }
@@ -544,6 +574,7 @@ impl StageState {
             | Request::GetValue(..)
             | Request::Base(..)
             | Request::Pause
+            | Request::Settled(_)
             | Request::Drained(_)
             | Request::MayEmpty(_)
             | Request::Until(..)

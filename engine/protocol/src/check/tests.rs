@@ -77,6 +77,11 @@ fn transactions_that_wait_for_reservations_hold_in_every_interleaving() {
 }
 
 #[test]
+fn commits_that_follow_each_other_hold_in_every_interleaving() {
+    all_hold("following:");
+}
+
+#[test]
 fn garbage_collection_changes_no_result_in_any_interleaving() {
     all_hold("garbage:");
 }

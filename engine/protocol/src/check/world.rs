@@ -6,7 +6,7 @@ use std::hash::{Hash, Hasher};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use halfmoon_wire::patch::Patch;
+use halfmoon_wire::patch::{Layers, Patch};
 use halfmoon_wire::{
     Condition, Epoch, Incarnation, InstanceId, LocalId, NewRecord, NodeId, Origin, RecordKind,
     SeqNum, Tag, TagPlace, ValueId, WriteRank, tag,
@@ -64,6 +64,8 @@ pub(crate) struct World {
     pub(super) has_clock: bool,
     /// Whether values are [books](super::books), and are patched.
     pub(super) has_books: bool,
+    /// The records of [the engine](super::following), with the ids of those that may be followed.
+    pub(super) sent_by_engine: BTreeMap<SeqNum, Option<LocalId>>,
     /// The first so many strands run before the cluster has patches.
     pub(super) old_strands: usize,
 }
@@ -120,8 +122,12 @@ impl Value for TestValue {
         self.bytes.to_vec()
     }
 
-    fn patched(&self, patch: Patch) -> Self {
-        Self::small(&patch.apply(&self.bytes))
+    fn patched(self, patches: &[Patch]) -> Self {
+        Self { bytes: Layers { stored: &self.bytes, patches }.to_vec().into(), ..self }
+    }
+
+    fn digest(&self) -> u64 {
+        halfmoon_wire::patch::digest([&self.bytes])
     }
 
     fn patch_from(&self, stored: &Self, max_bytes: usize) -> Option<Patch> {
@@ -218,6 +224,15 @@ impl World {
                 let winner = self.last(tag, SeqNum::MAX).filter(|last| last.seq > after)?;
                 Some(AppendOutcome::Conflict { condition: index, winner: Some(winner) })
             }
+            Condition::LastIs { tag, local } => {
+                let winner = self.last(tag, SeqNum::MAX);
+                let last = winner.as_ref().and_then(|last| self.sent_by_engine.get(&last.seq));
+                let holds = last == Some(&Some(local))
+                    || broken!(PredecessorOnlyLogged)
+                        && self.sent_by_engine.values().any(|it| *it == Some(local))
+                    || broken!(AnyOwnPredecessor) && last.is_some();
+                (!holds).then_some(AppendOutcome::Conflict { condition: index, winner })
+            }
             Condition::NotBefore { time_ns } => {
                 let is_early = self.has_clock && self.time_ns(SeqNum::MAX) < time_ns;
                 is_early.then_some(AppendOutcome::Conflict { condition: index, winner: None })
@@ -295,6 +310,7 @@ impl World {
             | Request::GetValue(..)
             | Request::Base(..)
             | Request::Pause
+            | Request::Settled(_)
             | Request::Drained(_)
             | Request::MayEmpty(_)
             | Request::Until(..)
@@ -391,7 +407,11 @@ impl World {
             }
             Some(Stored::Patched(patched)) => {
                 let stored = self.value_of(object, Some(&Stored::Large(patched.id)))?;
-                Ok(stored.map(|stored| stored.patched(patched.patch.clone())))
+                let first =
+                    self.value_of(object, patched.stored_patch().map(Stored::Large).as_ref())?;
+                let patches =
+                    first.map(|it| it.to_vec().into()).into_iter().chain([patched.patch.clone()]);
+                Ok(stored.map(|stored| stored.patched(&Vec::from_iter(patches))))
             }
             None => Ok(None),
         }

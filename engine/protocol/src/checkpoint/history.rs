@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{DecodeError, Reader, Writer, limits};
 
-use crate::Object;
+use super::reads::Read;
+use crate::{HISTORY_MAX_BYTES, HISTORY_WITH_VALUES_MAX_BYTES, INLINE_MAX_BYTES, Object};
 
 /// The operation before which a checkpoint stands.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -38,8 +39,8 @@ pub(crate) struct History {
     pub(super) steps: Vec<Vec<u8>>,
     /// The times that the function was told, in ns.
     pub(super) times: BTreeMap<u32, u64>,
-    /// The values of log-free reads. `None`: there was no such object.
-    pub(super) reads: BTreeMap<(u32, Object), Option<Vec<u8>>>,
+    /// The answers of log-free reads.
+    pub(super) reads: BTreeMap<(u32, Object), Read>,
     /// The outcomes of calls, each as the payload of a [`CallDone`](crate::payload::Body::CallDone).
     pub(super) calls: BTreeMap<u32, Vec<u8>>,
     /// What the root has carried over from its last suspension, and a request to cancel it at a wait.
@@ -89,10 +90,8 @@ impl History {
         }
 
         out.u32(count(self.reads.len()));
-        for ((cursor_moves, Object { table, key }), value) in &self.reads {
-            out.u32(*cursor_moves).text(table).bytes(key).option(value.as_ref(), |out, value| {
-                out.bytes(value);
-            });
+        for ((cursor_moves, Object { table, key }), read) in &self.reads {
+            read.encode(out.u32(*cursor_moves).text(table).bytes(key));
         }
 
         out.u32(count(self.calls.len()));
@@ -129,8 +128,8 @@ impl History {
             let (cursor_moves, table) = (reader.u32()?, reader.text(limits::TABLE_NAME_MAX_BYTES)?);
             let key = reader.bytes(limits::KEY_MAX_BYTES)?.to_vec();
             let object = Object { table: table.to_owned(), key };
-            let value = reader.option(|reader| Ok(reader.bytes(longest)?.to_vec()))?;
-            history.reads.insert((cursor_moves, object), value);
+            let read = Read::decode(&mut reader, cursor_moves, &object, &history.reads)?;
+            history.reads.insert((cursor_moves, object), read);
         }
 
         for _ in 0..reader.count(max)? {
@@ -148,20 +147,41 @@ impl History {
         Ok(history)
     }
 
-    /// The approximate length of the encoding, in bytes. Counts, lengths and times are left out.
-    pub(super) fn len_bytes(&self) -> usize {
-        let payloads: usize = self.steps.iter().chain(self.calls.values()).map(Vec::len).sum();
-        let mut reads = 0;
-        for ((_, object), value) in &self.reads {
-            let value_bytes = value.as_ref().map_or(0, Vec::len);
-            reads += object.table.len() + object.key.len() + value_bytes;
-        }
-        payloads + reads
+    /// The approximate length of the encoding. Counts, lengths and times are left out.
+    pub(super) fn size(&self) -> Size {
+        let bytes = self.steps.iter().chain(self.calls.values()).map(Vec::len).sum();
+        let mut size = Size { bytes, large_bytes: 0 };
+        self.reads.iter().for_each(|((_, object), read)| size.add(object, read));
+        size
+    }
+}
+
+/// The length of a history.
+#[derive(Clone, Copy)]
+pub(super) struct Size {
+    pub(super) bytes: usize,
+    /// The part of `bytes` that large values take.
+    large_bytes: usize,
+}
+
+impl Size {
+    pub(super) fn add(&mut self, object: &Object, read: &Read) {
+        let len = read.len_bytes();
+        self.bytes += object.table.len() + object.key.len() + len;
+        self.large_bytes += if len > INLINE_MAX_BYTES { len } else { 0 };
+    }
+
+    /// Whether a checkpoint can carry that much over.
+    pub(super) const fn fits(self) -> bool {
+        self.bytes - self.large_bytes <= HISTORY_MAX_BYTES
+            && self.bytes <= HISTORY_WITH_VALUES_MAX_BYTES
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_wire::patch::Patch;
+
     use super::*;
 
     #[test]
@@ -174,7 +194,12 @@ mod tests {
             earlier: vec![NextOperation::Transaction(1), NextOperation::Call(3)],
             steps: vec![vec![1, 2], Vec::new()],
             times: BTreeMap::from([(1, 7), (5, 9)]),
-            reads: BTreeMap::from([((1, object(b"a")), None), ((1, object(b"b")), Some(vec![3]))]),
+            reads: BTreeMap::from([
+                ((1, object(b"a")), Read::Absent),
+                ((1, object(b"b")), Read::Value([3].into())),
+                ((2, object(b"a")), Read::Length(70)),
+                ((2, object(b"b")), Read::Patched { after: 1, patch: Patch::empty(1) }),
+            ]),
             calls: BTreeMap::from([(3, vec![4; 40])]),
             carried: Carried::default(),
         };

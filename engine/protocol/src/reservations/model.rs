@@ -1,18 +1,24 @@
-//! A model of a few transactions that reserve objects, end, or hang. It tries every order of these events.
+//! A model of two engines with a few transactions that reserve objects, end, or hang. It tries every order of
+//! these events, and of the records that the engines append.
 
-use halfmoon_wire::Tag;
+use std::collections::VecDeque;
 
-use super::{Arrival, Request, Reservations, Ticket, encode};
+use halfmoon_wire::{Incarnation, NodeId, Tag};
 
-/// How long reservations last in this model, in ns.
-const DURATION_NS: u64 = 10;
+use super::claims::Claim;
+use super::{Arrival, RESERVATION_MIN_NS, Request, Reservations, State, Ticket};
+
 /// How many moves are made one after another.
-const MOVES: usize = 6;
-/// The objects that each transaction wants, and whether it shares them.
-const REQUESTS: [(&[u64], bool); 4] =
-    [(&[1, 2], false), (&[2, 3], false), (&[1], true), (&[1], true)];
-/// The tag of the steps of an instance on another engine, which claims objects.
-const CLAIMER: Tag = Tag(100);
+const MOVES: usize = 5;
+/// The engine of each transaction, its objects, whether it shares them, and whether it has lost before.
+const REQUESTS: [(usize, &[u64], bool, bool); 6] = [
+    (0, &[1, 2], false, false),
+    (0, &[2, 3], false, true),
+    (0, &[1], true, false),
+    (0, &[1], true, false),
+    (1, &[1], false, true),
+    (1, &[1, 3], false, true),
+];
 
 /// One thing that can happen next.
 #[derive(Clone, Copy, Debug)]
@@ -20,85 +26,137 @@ enum Move {
     /// The transaction with this index in [`REQUESTS`] asks for its objects. If it has asked before, it gives
     /// them up.
     Reserve(usize),
-    /// Time passes.
+    /// Both engines apply the next record.
+    Apply,
+    /// Time passes, and reservations end.
     Tick,
-    /// An instance on another engine claims two objects.
-    Claim,
-    /// The instance that claims makes a step.
-    Step,
 }
 
-/// The request for these objects, as an entry of [`REQUESTS`] describes it.
-fn request((objects, is_shared): (&[u64], bool)) -> Request {
-    let objects = objects.iter().copied().map(Tag).collect();
-    Request { steps: CLAIMER, objects, is_shared, duration_ns: DURATION_NS }
+#[derive(Clone)]
+struct Cluster {
+    engines: [Reservations; 2],
+    /// The claims on their way through the log, each with its engine.
+    log: VecDeque<(usize, Vec<u8>)>,
+    now_ns: u64,
+}
+
+fn name(engine: usize) -> (NodeId, Incarnation) {
+    (NodeId(u32::from(engine == 1)), Incarnation(1))
 }
 
 /// Tries every order of moves. Returns what is wrong with the first one that breaks a rule.
 pub(crate) fn explore() -> Option<String> {
-    let mut moves = Vec::new();
-    explore_from(&Reservations::default(), 0, &mut moves)
+    let engines = [0, 1].map(|engine| Reservations::new(name(engine).0, name(engine).1));
+    explore_from(&Cluster { engines, log: VecDeque::new(), now_ns: 0 }, &mut Vec::new())
 }
 
-/// Tries every order that begins with `moves`, which have led to the state `all`.
-fn explore_from(all: &Reservations, now_ns: u64, moves: &mut Vec<Move>) -> Option<String> {
-    if let Some(what) = flaw(all) {
+/// Tries every order that begins with `moves`, which have led to this state.
+fn explore_from(cluster: &Cluster, moves: &mut Vec<Move>) -> Option<String> {
+    let flaw = cluster.engines.iter().find_map(flaw).or_else(|| cluster.clone().flaw_of_end());
+    if let Some(what) = flaw {
         return Some(format!("{what}, after {moves:?}"));
     }
-
     if moves.len() == MOVES {
-        return hangs(all.clone(), now_ns)
-            .then(|| format!("a transaction waits for ever, after {moves:?}"));
+        return None;
     }
 
-    let next_moves =
-        (0..REQUESTS.len()).map(Move::Reserve).chain([Move::Tick, Move::Claim, Move::Step]);
-    for next in next_moves {
-        let (mut then, mut then_ns) = (all.clone(), now_ns);
+    let others = [Move::Tick].into_iter().chain(cluster.log.front().map(|_| Move::Apply));
+    (0..REQUESTS.len()).map(Move::Reserve).chain(others).find_map(|next| {
+        let mut then = cluster.clone();
+        then.make(next);
         moves.push(next);
-        if let Some(what) = make_move(&mut then, &mut then_ns, next) {
-            return Some(format!("{what}, after {moves:?}"));
-        }
-        if let Some(what) = explore_from(&then, then_ns, moves) {
-            return Some(what);
-        }
+        let flaw = explore_from(&then, moves);
         moves.pop();
-    }
-
-    None
+        flaw
+    })
 }
 
-/// Makes a move. Returns what is wrong, if the move itself shows that.
-fn make_move(all: &mut Reservations, now_ns: &mut u64, next: Move) -> Option<String> {
-    match next {
-        Move::Reserve(index) => {
-            let arrival = Arrival(super::FIRST_OWN_ARRIVAL + index as u64);
-            match all.tickets.contains_key(&arrival) {
-                true => drop(all.give_up(arrival, *now_ns)),
-                false => all.request(arrival, request(REQUESTS[index]), *now_ns),
+impl Cluster {
+    fn make(&mut self, next: Move) {
+        match next {
+            Move::Reserve(index) => {
+                let (engine, objects, is_shared, needs_turn) = REQUESTS[index];
+                let (all, arrival) = (&mut self.engines[engine], Arrival(index as u64));
+                let objects = objects.iter().copied().map(Tag).collect();
+                let request =
+                    Request { objects, is_shared, duration_ns: RESERVATION_MIN_NS, needs_turn };
+                match all.tickets.contains_key(&arrival) {
+                    true => all.give_up(arrival, self.now_ns),
+                    false => all.request(arrival, request, self.now_ns),
+                }
+            }
+            Move::Apply => {
+                let (from, claim) = self.log.pop_front().expect("the log has a record");
+                for all in &mut self.engines {
+                    all.claims.add(name(from), Claim::decode(&claim).expect("the claim parses"));
+                    all.follow_claims(self.now_ns);
+                }
+            }
+            Move::Tick => {
+                self.now_ns += RESERVATION_MIN_NS;
+                self.engines.iter_mut().for_each(|all| all.expire(self.now_ns));
             }
         }
-        Move::Tick => {
-            *now_ns += DURATION_NS;
-            all.expire(*now_ns);
+        for (engine, all) in self.engines.iter_mut().enumerate() {
+            self.log.extend(all.take_records().into_iter().map(|record| (engine, record.payload)));
         }
-        Move::Claim => {
-            all.add_claim(&encode(&request((&[1, 3], false))), *now_ns).expect("the claim parses");
-            if !all.has_claims() {
-                return Some("a claim is ignored".to_owned());
-            }
-        }
-        Move::Step => all.end_claims(CLAIMER, *now_ns),
     }
-    None
+
+    /// Lets no further transaction come. Returns what goes wrong then, if anything does.
+    fn flaw_of_end(mut self) -> Option<String> {
+        // The second engine dies, and all holders of the first one hang.
+        let mut alone = self.clone();
+        for _ in 0..4 * REQUESTS.len() {
+            alone.log.retain(|(engine, _)| *engine == 0);
+            alone.make(if alone.log.is_empty() { Move::Tick } else { Move::Apply });
+        }
+        if !alone.engines[0].tickets.is_empty() {
+            return Some("a transaction waits for ever".to_owned());
+        }
+
+        // Or each holder commits, and no time passes. Only time makes engines disagree on whose turn it is.
+        loop {
+            let is_granted = |index: &usize| self.granted(*index).is_some();
+            if !self.log.is_empty() {
+                self.make(Move::Apply);
+            } else if let Some(holder) = (0..REQUESTS.len()).find(is_granted) {
+                if let Some(what) = self.flaw_of_turn(holder).filter(|_| self.now_ns == 0) {
+                    return Some(what.to_owned());
+                }
+                self.make(Move::Reserve(holder));
+            } else {
+                let is_left = self.engines.iter().any(|all| !all.tickets.is_empty());
+                return (is_left && self.now_ns == 0)
+                    .then(|| "a transaction waits for a time limit".to_owned());
+            }
+        }
+    }
+
+    fn granted(&self, index: usize) -> Option<&Ticket> {
+        self.engines[REQUESTS[index].0].granted(Some(Arrival(index as u64)))
+    }
+
+    /// A transaction that has lost before gets a turn. It is never that of another engine, too.
+    fn flaw_of_turn(&self, holder: usize) -> Option<&'static str> {
+        let ((engine, _, _, has_lost), ticket) = (REQUESTS[holder], self.granted(holder)?);
+        if has_lost && ticket.turn.is_none() {
+            return Some("a transaction gets no turn");
+        }
+        let others = (0..REQUESTS.len()).filter(|index| REQUESTS[*index].0 != engine);
+        let clashes = |other: &Ticket| other.turn.is_some() && have_common_object(ticket, other);
+        let is_shared =
+            others.filter(|it| REQUESTS[*it].3).filter_map(|it| self.granted(it)).any(clashes);
+        (has_lost && is_shared).then_some("two turns at once")
+    }
 }
 
-/// Returns what is wrong with the queues, if anything is.
+fn have_common_object(one: &Ticket, other: &Ticket) -> bool {
+    !one.request.objects.is_disjoint(&other.request.objects)
+}
+
+/// Returns what is wrong with the queues of an engine, if anything is.
 fn flaw(all: &Reservations) -> Option<String> {
-    let is_granted = |ticket: &Ticket| ticket.until_ns.is_some();
-    let have_common_object =
-        |one: &Ticket, other: &Ticket| !one.request.objects.is_disjoint(&other.request.objects);
-
+    let is_granted = |ticket: &Ticket| matches!(ticket.state, State::Granted { .. });
     for (arrival, ticket) in &all.tickets {
         let others = || all.tickets.iter().filter(|(other, _)| *other != arrival);
         // Whether another transaction has reserved an object that this one must not have at the same time.
@@ -114,22 +172,22 @@ fn flaw(all: &Reservations) -> Option<String> {
         // A transaction waits for those that have reserved its objects, and for older ones that want them.
         let is_before = |(before, other): (&Arrival, &Ticket)| {
             clashes(other)
-                || !is_granted(other) && before < arrival && have_common_object(ticket, other)
+                || other.state == State::Queued
+                    && before < arrival
+                    && have_common_object(ticket, other)
         };
-        if !is_granted(ticket) && !others().any(is_before) {
+        let waits_in_vain = match ticket.state {
+            State::Queued => !others().any(is_before),
+            State::BehindClaim => {
+                !ticket.request.objects.iter().any(|object| all.claims.has(*object))
+            }
+            State::Granted { .. } => false,
+        };
+        if waits_in_vain {
             return Some("a transaction waits, although nothing is in its way".to_owned());
         }
     }
 
     let is_empty = all.queues.is_empty() && all.ends.is_empty();
     (all.tickets.is_empty() && !is_empty).then(|| "a queue is left without any ticket".to_owned())
-}
-
-/// Whether a transaction would wait for ever if all holders of reservations hung.
-fn hangs(mut all: Reservations, mut now_ns: u64) -> bool {
-    for _ in 0..all.tickets.len() {
-        now_ns += DURATION_NS;
-        all.expire(now_ns);
-    }
-    !all.tickets.is_empty()
 }

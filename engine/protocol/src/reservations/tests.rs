@@ -1,62 +1,122 @@
-use std::cell::Cell;
-use std::future::ready;
-use std::pin::Pin;
+use std::cell::{Cell, RefCell};
+use std::pin::{Pin, pin};
+use std::rc::Rc;
 use std::task::Context;
+
+use halfmoon_wire::{Epoch, LocalId, NewRecord, Origin, SeqNum, TagPlace, Writer};
 
 use super::*;
 
-const A: Tag = Tag(1);
-const B: Tag = Tag(2);
 const STEPS: Tag = Tag(100);
 
-/// An engine whose time stands still unless a test moves it, and the claims that it has made.
-#[derive(Clone, Default)]
+/// An engine whose time stands still unless a test moves it.
+#[derive(Clone)]
 struct StillEngine {
+    node: NodeId,
+    all: Rc<RefCell<Reservations>>,
     now_ns: Rc<Cell<u64>>,
-    claims: Rc<RefCell<Vec<Vec<u8>>>>,
+    /// The records that it has posted.
+    records: Rc<RefCell<Vec<ClaimRecord>>>,
+    place: Rc<Cell<Option<Place>>>,
 }
 
-/// A future that is ready once the engine's time has reached `at_ns`.
-struct Until {
-    engine: StillEngine,
-    at_ns: u64,
-}
-
-impl Future for Until {
-    type Output = ();
-
-    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
-        if self.engine.now_ns.get() >= self.at_ns { Poll::Ready(()) } else { Poll::Pending }
-    }
-}
+type Transaction = FairReservation<StillEngine>;
 
 impl ReservationIo for StillEngine {
     type Pause = ();
+    type Error = ();
 
     fn now_ns(&self) -> u64 {
         self.now_ns.get()
     }
 
     fn sleep_until(&self, at_ns: u64) -> impl Future<Output = ()> {
-        Until { engine: self.clone(), at_ns }
+        std::future::poll_fn(
+            move |_| if self.now_ns() >= at_ns { Poll::Ready(()) } else { Poll::Pending },
+        )
     }
 
-    fn pause(&self) {}
+    fn pause(&self, _: &Object) {}
 
-    fn claim(&self, claim: Vec<u8>) -> impl Future<Output = ()> {
-        self.claims.borrow_mut().push(claim);
-        ready(())
+    fn check_pause(&self, (): &(), _: u64) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn post(&self, record: ClaimRecord) {
+        self.records.borrow_mut().push(record);
+    }
+
+    fn keep_place(&self, place: Place) {
+        self.place.set(Some(place));
+    }
+
+    fn take_place(&self, steps: Tag) -> Option<Place> {
+        self.place.take().filter(|place| place.steps == steps)
     }
 }
 
-/// Polls a future once.
-fn poll<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
-    future.poll(&mut Context::from_waker(Waker::noop()))
+impl StillEngine {
+    fn new(node: u32) -> Self {
+        let (node, (now_ns, records, place)) = (NodeId(node), Default::default());
+        Self {
+            node,
+            all: Rc::new(Reservations::new(node, Incarnation(1)).into()),
+            now_ns,
+            records,
+            place,
+        }
+    }
+
+    fn transaction(&self) -> Transaction {
+        FairReservation::new(self.clone(), Rc::clone(&self.all), STEPS)
+    }
+
+    /// Applies a record of the engine `from`.
+    fn apply(&self, from: u32, tags: &[Tag], payload: &[u8]) -> Result<(), DecodeError> {
+        let origin =
+            Origin { engine: NodeId(from), incarnation: Incarnation(1), local: LocalId(1) };
+        let tags = &Vec::from_iter(tags.iter().map(|tag| TagPlace::new(*tag, 0)));
+        let (seq, epoch, kind, mut bytes) = (SeqNum(1), Epoch(1), RecordKind::Data, Vec::new());
+        NewRecord { seq, epoch, time_ns: 0, origin, horizon: seq, kind, tags, payload }
+            .encode(&mut bytes);
+        let applied = self.all.borrow_mut().apply(RecordRef::parse(&bytes)?, self.now_ns());
+        self.records.borrow_mut().extend(self.all.borrow_mut().take_records());
+        applied
+    }
+
+    /// A transaction that has lost twice to another engine, and waits for a turn.
+    fn loser(&self) -> Transaction {
+        let mut loser = self.transaction();
+        while reserve(&mut loser, b"a") {
+            loser.begin_run();
+            self.apply(9, &[object(b'a').tag()], b"").unwrap();
+            assert!(loser.lose());
+        }
+        loser
+    }
 }
 
-/// Tries to reserve these objects.
-fn reserve(reservation: &mut FairReservation<StillEngine>, objects: &[Tag]) -> Poll<()> {
-    poll(pin!(reservation.reserve(objects.iter().copied().collect())))
+/// Lets all engines apply what they have posted.
+fn exchange(engines: &[&StillEngine]) {
+    while let Some(from) = engines.iter().find(|engine| !engine.records.borrow().is_empty()) {
+        for ClaimRecord { tags, payload } in from.records.take() {
+            engines.iter().for_each(|engine| engine.apply(from.node.0, &tags, &payload).unwrap());
+        }
+    }
+}
+
+fn object(key: u8) -> Object {
+    Object { table: "t".to_owned(), key: vec![key] }
+}
+
+fn is_ready<F: Future>(future: Pin<&mut F>) -> bool {
+    future.poll(&mut Context::from_waker(Waker::noop())).is_ready()
+}
+
+/// Asks for the objects with these keys. Returns whether they are reserved at once. Otherwise, the request
+/// stays.
+fn reserve(transaction: &mut Transaction, keys: &[u8]) -> bool {
+    is_ready(pin!(transaction.reserve(Vec::from_iter(keys.iter().copied().map(object)).iter())))
 }
 
 #[test]
@@ -65,64 +125,115 @@ fn reservations_keep_their_rules_in_every_order_of_events() {
 }
 
 #[test]
-fn the_next_transaction_gets_the_objects_when_the_one_before_is_dropped() {
-    let (engine, all) = (StillEngine::default(), Rc::<RefCell<Reservations>>::default());
-    let reservation = || FairReservation::new(engine.clone(), Rc::clone(&all), STEPS);
-    let (mut first, mut second) = (reservation(), reservation());
+fn the_next_transaction_gets_the_objects_when_the_one_before_hands_them_on() {
+    let engine = StillEngine::new(1);
+    let (mut first, mut second) = (engine.transaction(), engine.transaction());
+    assert!(reserve(&mut first, b"ab") && !first.is_awaited());
+    assert!(second.is_contended(object(b'b').tag()) && !first.is_contended(object(b'b').tag()));
 
-    assert!(reserve(&mut first, &[A, B]).is_ready());
-    assert!(second.is_contended(B) && !first.is_contended(B));
-
-    let mut wait = pin!(second.reserve(BTreeSet::from([B])));
-    assert!(poll(wait.as_mut()).is_pending());
-    drop(first);
-    assert!(poll(wait.as_mut()).is_ready());
+    assert!(!reserve(&mut second, b"b") && first.is_awaited());
+    first.hand_on();
+    assert!(second.is_held() && !first.is_held());
 }
 
 #[test]
 fn a_slow_body_is_given_the_time_that_it_has_needed() {
-    let (engine, all) = (StillEngine::default(), Rc::<RefCell<Reservations>>::default());
-    let reservation = || FairReservation::new(engine.clone(), Rc::clone(&all), STEPS);
-    let (mut slow, mut next) = (reservation(), reservation());
-
+    let engine = StillEngine::new(1);
+    let (mut slow, mut next) = (engine.transaction(), engine.transaction());
     slow.begin_run();
     engine.now_ns.set(10 * RESERVATION_MIN_NS);
-    assert!(reserve(&mut slow, &[A]).is_ready());
+    assert!(reserve(&mut slow, b"a"));
 
-    let mut wait = pin!(next.reserve(BTreeSet::from([A])));
+    let objects = [object(b'a')];
+    let mut wait = pin!(next.reserve(objects.iter()));
     engine.now_ns.set(20 * RESERVATION_MIN_NS);
-    assert!(poll(wait.as_mut()).is_pending(), "the slow body may take as long again");
+    assert!(!is_ready(wait.as_mut()), "the slow body may take as long again");
     engine.now_ns.set(40 * RESERVATION_MIN_NS);
-    assert!(poll(wait.as_mut()).is_ready(), "the slow body hangs, so its reservation is over");
+    assert!(is_ready(wait.as_mut()), "the slow body hangs, so its reservation is over");
 }
 
 #[test]
-fn a_transaction_that_loses_to_another_engine_makes_that_engine_wait() {
-    let (engine, all) = (StillEngine::default(), Rc::<RefCell<Reservations>>::default());
-    let mut reservation = FairReservation::new(engine.clone(), all, STEPS);
-    assert!(reserve(&mut reservation, &[A]).is_ready());
-    for _ in 0..LOSSES_MAX {
-        assert!(engine.claims.borrow().is_empty());
-        reservation.lose();
-        assert!(reserve(&mut reservation, &[A]).is_ready());
+fn a_new_attempt_keeps_the_place_of_its_transaction() {
+    let engine = StillEngine::new(1);
+    let [mut holder, mut early, mut late, mut again] = [(); 4].map(|()| engine.transaction());
+    assert!(reserve(&mut holder, b"a") && !reserve(&mut early, b"a") && !reserve(&mut late, b"a"));
+    drop(early);
+    assert!(!reserve(&mut again, b"a"));
+    holder.finish();
+    assert!(again.is_held());
+}
+
+#[test]
+fn engines_take_turns_and_a_turn_serves_those_who_wait_when_it_begins() {
+    let (one, other) = (StillEngine::new(1), StillEngine::new(2));
+    let (mut loser, mut in_time, mut late) = (one.loser(), one.transaction(), one.transaction());
+    assert!(!reserve(&mut in_time, b"ab"));
+    exchange(&[&one, &other]);
+
+    let mut elsewhere = other.transaction();
+    assert!(elsewhere.is_contended(object(b'a').tag()) && !reserve(&mut elsewhere, b"a"));
+    exchange(&[&one, &other]);
+    assert!(!reserve(&mut late, b"a"));
+    for next in [&mut loser, &mut in_time, &mut elsewhere, &mut late] {
+        assert!(next.is_held());
+        assert_eq!(one.all.borrow().ends.len() + other.all.borrow().ends.len(), 1);
+        next.hand_on();
+        exchange(&[&one, &other]);
     }
-
-    let claim = engine.claims.borrow_mut().pop().expect("the transaction has made a claim");
-    let on_other_engine = Rc::<RefCell<Reservations>>::default();
-    on_other_engine.borrow_mut().add_claim(&claim, 0).expect("the claim parses");
-    let mut other =
-        FairReservation::new(StillEngine::default(), Rc::clone(&on_other_engine), Tag(101));
-    let mut wait = pin!(other.reserve(BTreeSet::from([A])));
-    assert!(poll(wait.as_mut()).is_pending());
-
-    on_other_engine.borrow_mut().end_claims(STEPS, 0);
-    assert!(poll(wait.as_mut()).is_ready());
-    assert!(!on_other_engine.borrow().has_claims());
+    assert!(!elsewhere.is_contended(object(b'a').tag()), "no claim is left");
 }
 
 #[test]
-fn a_claim_that_does_not_parse_changes_nothing() {
-    let mut all = Reservations::default();
-    assert!(all.add_claim(b"nonsense", 0).is_err());
-    assert!(!all.has_claims());
+fn a_member_that_has_lost_keeps_its_turn_until_it_has_committed() {
+    let engine = StillEngine::new(1);
+    let mut loser = engine.loser();
+    exchange(&[&engine]);
+    loser.begin_run();
+    engine.apply(9, &[object(b'a').tag()], b"").unwrap();
+    assert!(loser.lose() && reserve(&mut loser, b"a"));
+
+    loser.hand_on();
+    assert!(loser.is_held() && engine.records.borrow().is_empty());
+    loser.finish();
+    assert_eq!(engine.records.borrow().len(), 1);
+}
+
+#[test]
+fn the_turn_of_another_engine_lasts_while_that_commits() {
+    let (dying, other) = (StillEngine::new(1), StillEngine::new(2));
+    let (_loser, mut waiting) = (dying.loser(), other.transaction());
+    exchange(&[&dying, &other]);
+    for _ in 0..10 {
+        other.now_ns.update(|ns| ns + RESERVATION_MIN_NS / 2);
+        other.apply(1, &[object(b'a').tag()], b"").unwrap();
+        waiting.begin_run();
+        assert!(!reserve(&mut waiting, b"a"));
+        exchange(&[&other]);
+    }
+    other.now_ns.update(|ns| ns + RESERVATION_MIN_NS);
+    waiting.begin_run();
+    assert!(reserve(&mut waiting, b"a"));
+}
+
+#[test]
+fn the_claim_of_an_earlier_release_ends_with_the_next_step_of_its_instance() {
+    let (engine, mut claim) = (StillEngine::new(1), Vec::new());
+    Writer(&mut claim).tag(Tag(7)).u64(RESERVATION_MIN_NS).u32(1).tag(object(b'a').tag());
+    engine.apply(2, &[tag::claims()], &claim).unwrap();
+    let mut waiting = engine.transaction();
+    assert!(!reserve(&mut waiting, b"a"));
+    exchange(&[&engine]);
+    assert!(!waiting.is_held());
+
+    engine.apply(2, &[Tag(7)], b"").unwrap();
+    assert!(waiting.is_held());
+    assert!(engine.apply(2, &[tag::claims()], b"nonsense").is_err());
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    halfmoon_wire::broken::assert_found(&[(
+        "AttemptLosesPlace",
+        a_new_attempt_keeps_the_place_of_its_transaction,
+    )]);
 }

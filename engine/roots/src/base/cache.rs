@@ -18,7 +18,8 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use halfmoon_protocol::ops::{Base, Object, StreamRecord};
-use halfmoon_wire::{RecordRef, SeqNum, Tag, broken};
+use halfmoon_wire::patch::Patch;
+use halfmoon_wire::{RecordRef, SeqNum, Tag, ValueId, broken};
 use quick_cache::Weighter;
 use quick_cache::unsync::{self, DefaultLifecycle};
 use rustc_hash::FxBuildHasher;
@@ -46,6 +47,7 @@ pub(crate) enum Key {
     Base(Tag),
     Row(Tag),
     Record(Tag, SeqNum),
+    Patches(Tag),
 }
 
 enum Entry {
@@ -56,6 +58,8 @@ enum Entry {
     /// An object, and its base or row. Objects may share a tag.
     Found(Box<(Object, Base<Bytes>)>),
     Record(StreamRecord),
+    /// The last two stored patches of an object. Some readers are still at the one before the last.
+    Patches(Vec<(ValueId, Patch)>),
 }
 
 #[derive(Clone)]
@@ -96,7 +100,7 @@ impl Cache {
     pub(crate) fn get(&self, key: Key, object: &Object) -> Option<Base<Bytes>> {
         match self.part(key).borrow().get(&key)? {
             Entry::Found(found) if found.0 == *object => Some(found.1.clone()),
-            Entry::Found(_) | Entry::Wanted { .. } | Entry::Record(_) => None,
+            Entry::Found(_) | Entry::Wanted { .. } | Entry::Record(_) | Entry::Patches(_) => None,
         }
     }
 
@@ -135,13 +139,29 @@ impl Cache {
         self.part(key).borrow_mut().insert(key, Entry::Record(record));
     }
 
+    /// A stored patch of the object with this tag. No other put has its id.
+    pub(crate) fn patch(&self, tag: Tag, id: ValueId) -> Option<Patch> {
+        let part = self.part(Key::Patches(tag)).borrow();
+        let Entry::Patches(all) = part.get(&Key::Patches(tag))? else { return None };
+        all.iter().find(|(own, _)| *own == id).map(|(_, patch)| patch.clone())
+    }
+
+    pub(crate) fn keep_patch(&self, tag: Tag, id: ValueId, patch: Patch) {
+        let (key, mut all) = (Key::Patches(tag), vec![(id, patch)]);
+        let mut part = self.part(key).borrow_mut();
+        if let Some(Entry::Patches(earlier)) = part.peek(&key) {
+            all.extend(earlier.first().cloned());
+        }
+        part.insert(key, Entry::Patches(all));
+    }
+
     /// The memory that all entries take, in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         self.parts.iter().map(|part| part.borrow().weight()).sum::<u64>() + self.stored.bytes()
     }
 
     fn part(&self, key: Key) -> &RefCell<unsync::Cache<Key, Entry, Weigher, FxBuildHasher>> {
-        let (Key::Base(tag) | Key::Row(tag) | Key::Record(tag, _)) = key;
+        let (Key::Base(tag) | Key::Row(tag) | Key::Record(tag, _) | Key::Patches(tag)) = key;
         &self.parts[usize::from(tag.0.to_le_bytes()[0]) % PARTS]
     }
 }
@@ -155,6 +175,7 @@ impl Weighter<Key, Entry> for Weigher {
                 table.len() + key.len() + len_bytes(base)
             }
             Entry::Record(record) => record.payload.len(),
+            Entry::Patches(all) => all.iter().map(|(_, patch)| patch.as_bytes().len()).sum(),
         };
         (OVERHEAD_BYTES + bytes) as u64
     }

@@ -32,6 +32,9 @@
 //!   same version gets the refusal again, and a mended one must not.
 //! - J13. The entry that stops a function says whether it had failed at a result that it could not read. It
 //!   may then lack the undo call for that, so it ends in doubt, even in a version that reads the result.
+//! - J14. A journal has a long value of an object once. Each further read has a patch for the one before.
+//! - J15. A root that has failed is suspended without its last entries, if they have only looked. No attempt
+//!   has acted on these answers, so the next one gets new ones.
 
 mod handover;
 mod kept;
@@ -40,6 +43,7 @@ mod recorder;
 mod starts;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use halfmoon_channel::Refusal;
 use halfmoon_host::operation::Operation;
@@ -50,9 +54,9 @@ use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
 pub(crate) use handover::Extent;
-pub(crate) use kept::{CallResult, Journals, Pin, Slot};
+pub(crate) use kept::{CallResult, Journals, LastLooks, Pin, Slot};
 pub(crate) use questions::Asking;
-pub(crate) use recorder::{Recorder, Replay};
+pub(crate) use recorder::{Copied, Recorder, Replay};
 pub(crate) use starts::{Difference, Start, Way};
 
 /// The room with which a journal begins. It is enough for most functions.
@@ -97,6 +101,8 @@ pub(crate) enum Recorded<'a> {
     Time(u64),
     Instance(u128),
     Value(&'a [u8]),
+    /// The patch that makes the value from the last long one of this operation (J14).
+    Patched(&'a [u8]),
     CalleeFailed(&'a [u8]),
     Refused(Refusal, &'a str),
 }
@@ -219,7 +225,19 @@ fn hash(name: Option<&[u8]>) -> u64 {
     digest(name) as u64
 }
 
+/// An earlier end of a journal: its bytes, its entries, and whether it was cut.
+type Mark = (usize, u32, bool);
+
 impl Journal {
+    const fn mark(&self) -> Mark {
+        (self.bytes.len(), self.len, self.is_cut)
+    }
+
+    fn cut_to(&mut self, (bytes, len, is_cut): Mark) {
+        self.bytes.truncate(bytes);
+        (self.len, self.is_cut) = (len, is_cut);
+    }
+
     /// Adds an entry. It is left out if the journal would have more than `max_bytes`, or if there is no
     /// `answer` because that alone is too long.
     fn push(&mut self, asked: Asked, answer: Option<Recorded<'_>>, max_bytes: usize) {
@@ -246,6 +264,7 @@ impl Journal {
             Recorded::Value(value) => out.u8(6).bytes(value),
             Recorded::CalleeFailed(error) => out.u8(7).bytes(error),
             Recorded::Refused(code, text) => out.u8(8).u8(code.code()).text(text),
+            Recorded::Patched(patch) => out.u8(9).bytes(patch),
         };
 
         if self.bytes.len() > max_bytes {
@@ -294,10 +313,15 @@ impl Journal {
     /// Parses the entries of a whole journal.
     fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut journal = Self { bytes: bytes.to_vec(), ..Self::default() };
-        let mut rest = bytes;
+        let (mut rest, mut lengths) = (bytes, versions::Lengths::default());
         while !rest.is_empty() {
-            let answer;
-            (_, answer, rest) = first_entry(rest)?;
+            let (asked, answer);
+            (asked, answer, rest) = first_entry(rest)?;
+            if !lengths.admit(asked, answer) {
+                return Err(
+                    Reader::new(rest, "patch in a journal").invalid_value(journal.len.into())
+                );
+            }
             journal.len += 1;
             journal.calls += u32::from(answer == Recorded::Begun);
         }
@@ -326,6 +350,7 @@ fn first_entry(bytes: &[u8]) -> Result<(Asked, Recorded<'_>, &[u8]), DecodeError
             let code = Refusal::from_code(code).ok_or(reader.invalid_value(code.into()))?;
             Recorded::Refused(code, reader.text(VALUE_MAX_BYTES)?)
         }
+        9 => Recorded::Patched(reader.bytes(VALUE_MAX_BYTES)?),
         other => return Err(reader.invalid_value(other.into())),
     };
     Ok((asked, answer, reader.rest()))

@@ -23,15 +23,17 @@ use halfmoon_host::stages::Stage;
 use halfmoon_host::value::Value;
 use halfmoon_host::{Arena, ids};
 use halfmoon_protocol::Ops;
+use halfmoon_protocol::following::{PendingCommits, Predecessors};
 use halfmoon_protocol::ops::{
     Append, AppendOutcome, Base as ProtocolBase, Cell as ProtocolCell, Object, StreamRecord,
     Written,
 };
 use halfmoon_protocol::payload::Kind;
 use halfmoon_protocol::reservations::FairReservation;
-use halfmoon_wire::version::PATCHES;
+use halfmoon_wire::patch::Patch;
+use halfmoon_wire::version::{FOLLOWING, PATCHES, STORED_PATCHES};
 use halfmoon_wire::{
-    Condition, InstanceId, RecordRef, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag,
+    Condition, InstanceId, LocalId, RecordRef, RunId, SeqNum, Tag, ValueId, WriteRank, broken, tag,
 };
 
 use crate::base::Base;
@@ -44,6 +46,7 @@ use kept::KeptResult;
 pub(crate) use posted::Pending;
 use posted::Sent;
 use reservation::EngineReservationIo;
+pub(super) use reservation::post_claim;
 use room::received;
 
 /// How long one operation of the state store, or the look-up of one record, may take, in ns.
@@ -230,6 +233,22 @@ impl EngineOps {
         Ok(value.map(|value| received(&self.base.metrics, value, room)))
     }
 
+    /// Writes a stored value.
+    async fn send_value(
+        &self,
+        object: &Object,
+        id: ValueId,
+        value: &Value,
+    ) -> Result<(), OpsError> {
+        let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Flush));
+        let Object { table, key } = object;
+        let (to_put, deadline_ns) = (value.to_new_value(), self.deadline_ns());
+        let began_ns = self.base.now_ns();
+        let result = self.base.state.put_value(table, key, id, to_put, deadline_ns).await;
+        self.measure(WaitKind::Store, began_ns);
+        after_put(result, Some(value))
+    }
+
     /// Translates the answer to an append for the protocols. After a conflict, this also loads the record
     /// that came first.
     async fn append_outcome(
@@ -291,19 +310,23 @@ impl EngineOps {
         append: Append,
         send: fn(&Log, &AppendRequest<'_>) -> PendingAppend,
     ) -> impl Future<Output = Result<AppendOutcome, OpsError>> + use<> {
-        let request = AppendRequest {
-            horizon: append.horizon,
-            conditions: &append.conditions,
-            tags: &append.tags,
-            payload: &append.payload,
-        };
+        self.outcome_of(send(&self.base.log, &request(&append)), append)
+    }
 
-        let pending =
-            Pending { append: send(&self.base.log, &request), _under_way: self.begin_operation() };
-        let sent = Sent::new(Rc::clone(&self.tree), pending);
-        let (ops, Append { conditions, kind, .. }) = (self.clone(), append);
+    /// The outcome of an append that the log has taken.
+    fn outcome_of(
+        &self,
+        pending: PendingAppend,
+        Append { conditions, kind, .. }: Append,
+    ) -> impl Future<Output = Result<AppendOutcome, OpsError>> + use<> {
+        let pending = Pending { append: pending, _under_way: self.begin_operation() };
+        let (ops, sent) = (self.clone(), Sent::new(Rc::clone(&self.tree), pending));
         async move { ops.append_outcome(sent.await, &conditions, kind).await }
     }
+}
+
+fn request(Append { horizon, conditions, tags, payload, .. }: &Append) -> AppendRequest<'_> {
+    AppendRequest { horizon: *horizon, conditions, tags, payload }
 }
 
 /// Access to the log and the state store for many objects at once. Their long values may take `room_bytes`.
@@ -352,6 +375,34 @@ impl Ops for EngineOps {
         self.note_ordered(began_ns, &outcome);
         self.measure(WaitKind::Append, began_ns);
         outcome
+    }
+
+    fn send_commit(
+        &self,
+        append: Append,
+        has_followers: bool,
+    ) -> (Option<LocalId>, impl Future<Output = Result<AppendOutcome, OpsError>>) {
+        let (pending, is_first) = self.base.log.append_in_group(&request(&append), has_followers);
+        count(&self.base.metrics.commits_grouped_total);
+        self.base.metrics.commit_groups_total.fetch_add(is_first.into(), Ordering::Relaxed);
+
+        let (local, began_ns, lap) = (pending.local(), self.base.now_ns(), self.lap(Stage::Flush));
+        let outcome = self.outcome_of(pending, append);
+        (local, async move {
+            let outcome = outcome.await;
+            drop(lap);
+            self.note_ordered(began_ns, &outcome);
+            outcome
+        })
+    }
+
+    fn pending(&self) -> &RefCell<PendingCommits> {
+        &self.base.pending
+    }
+
+    async fn until_settled(&self, commits: &Predecessors) {
+        let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Flush));
+        commits.settled().await;
     }
 
     async fn append_later(&self, append: Append) -> Result<AppendOutcome, OpsError> {
@@ -428,6 +479,10 @@ impl Ops for EngineOps {
         }
     }
 
+    fn tag_end(&self, tag: Tag) -> (u64, SeqNum) {
+        self.base.log.tag_end(tag)
+    }
+
     fn applied(&self) -> SeqNum {
         self.base.log.applied()
     }
@@ -438,6 +493,15 @@ impl Ops for EngineOps {
 
     fn has_patches(&self) -> bool {
         self.base.log.is_version_active(PATCHES - u16::from(broken!(PatchBeforeItsVersion)))
+    }
+
+    fn has_stored_patches(&self) -> bool {
+        let version = STORED_PATCHES - u16::from(broken!(StoredPatchBeforeItsVersion));
+        self.base.log.is_version_active(version)
+    }
+
+    fn has_following(&self) -> bool {
+        self.base.log.is_version_active(FOLLOWING - u16::from(broken!(FollowingBeforeItsVersion)))
     }
 
     fn safe_point(&self) -> SeqNum {
@@ -497,16 +561,20 @@ impl Ops for EngineOps {
     }
 
     async fn put_value(&self, object: &Object, id: ValueId, value: &Value) -> Result<(), OpsError> {
-        let (_under_way, _lap) = (self.begin_operation(), self.lap(Stage::Flush));
-        let Object { table, key } = object;
-        let value = &value.kept();
         let _charge = self.charge_put(value);
-        let (to_put, deadline_ns) = (value.to_new_value(), self.deadline_ns());
-        let began_ns = self.base.now_ns();
-        let result = self.base.state.put_value(table, key, id, to_put, deadline_ns).await;
-        self.measure(WaitKind::Store, began_ns);
-        after_put(result, Some(value))?;
+        let value = &value.kept();
+        self.send_value(object, id, value).await?;
         self.keep_written(object, id, value);
+        Ok(())
+    }
+
+    async fn get_patch(&self, object: &Object, id: ValueId) -> Result<Option<Patch>, OpsError> {
+        self.cached_patch(object, id).await
+    }
+
+    async fn put_patch(&self, object: &Object, id: ValueId, patch: &Patch) -> Result<(), OpsError> {
+        self.send_value(object, id, &patch.as_bytes().to_vec().into()).await?;
+        self.base.cache.keep_patch(object.tag(), id, patch.clone());
         Ok(())
     }
 

@@ -24,6 +24,8 @@ pub(crate) struct Stopwatch {
     hurried_ns: Cell<Option<u64>>,
     /// Up to this moment, the sequencer has got its share of appends.
     ordered_ns: Cell<u64>,
+    /// The time of functions that counts for no stage.
+    idle_ns: Cell<u64>,
 }
 
 /// The tree waits for something, until this is dropped.
@@ -74,8 +76,19 @@ impl Stopwatch {
         self.spent_ns[Stage::Sequencer as usize].update(|ns| ns + share_ns);
     }
 
-    /// The times until now. For `idle_ns`, functions have only waited for other transactions.
-    pub(crate) fn read(&self, now_ns: u64, idle_ns: u64) -> Option<Stages> {
+    /// Begins or ends a lap whose guard cannot borrow the stopwatch.
+    pub(crate) fn count_lap(&self, now_ns: u64, stage: Stage, laps: i32) {
+        self.count_until(now_ns);
+        self.laps[stage as usize].update(|count| count.saturating_add_signed(laps));
+    }
+
+    /// Notes that a function has only waited for the rate of its queue, for this long.
+    pub(crate) fn note_idle(&self, idle_ns: u64) {
+        self.idle_ns.update(|ns| ns + idle_ns);
+    }
+
+    /// The times until now.
+    pub(crate) fn read(&self, now_ns: u64) -> Option<Stages> {
         let us = |ns: u64| u32::try_from(ns / 1000).unwrap_or(u32::MAX);
         let mut stages = Stages::default();
         stages.total_us = us(now_ns - self.began_ns.get()?);
@@ -84,7 +97,7 @@ impl Stopwatch {
         for stage in Stage::ALL {
             stages[stage] = us(self.spent_ns[stage as usize].get());
         }
-        stages[Stage::Function] = stages[Stage::Function].saturating_sub(us(idle_ns));
+        stages[Stage::Function] = stages[Stage::Function].saturating_sub(us(self.idle_ns.get()));
         Some(stages)
     }
 
@@ -145,8 +158,9 @@ mod tests {
         at(205);
         drop((read, function));
 
-        let stages = stopwatch.read(300_000, 1000).unwrap();
-        assert_eq!(Stage::ALL.map(|stage| stages[stage]), [0, 3, 6, 5, 30, 160]);
+        stopwatch.note_idle(1000);
+        let stages = stopwatch.read(300_000).unwrap();
+        assert_eq!(Stage::ALL.map(|stage| stages[stage]), [0, 3, 6, 0, 5, 30, 160]);
         assert_eq!(stages.total_us, 300);
     }
 }

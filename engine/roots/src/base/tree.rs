@@ -9,12 +9,14 @@ use std::task::{Context, Poll, Waker};
 
 use halfmoon_client::Executor;
 use halfmoon_host::TreeNotes;
+use halfmoon_host::budget::Account;
 use halfmoon_host::sync::Notify;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::ops::Object;
 use halfmoon_wire::{InstanceId, WriteRank};
 
 use crate::base::blame::Blame;
+use crate::base::busy_objects::Contention;
 use crate::base::flights::Flights;
 use crate::base::hold::{Activity, Advice, Hold, HoldEvent};
 use crate::base::journal::Journals;
@@ -61,6 +63,8 @@ pub(crate) struct Tree {
     pub(crate) journals: Rc<RefCell<Journals>>,
     /// False for work that belongs to no root.
     pub(crate) has_root: bool,
+    /// The account of the root's function, once that has run.
+    pub(crate) account: Cell<Option<Account>>,
     /// What the root does while it waits for a worker.
     pub(crate) precedence: Cell<Precedence>,
     /// Tells the root's session that `precedence` has changed.
@@ -68,6 +72,7 @@ pub(crate) struct Tree {
     /// What the functions have done, for people.
     pub(crate) trail: RefCell<Trail>,
     pub(crate) stopwatch: Stopwatch,
+    pub(crate) contention: Contention,
     waits: Rc<Waits>,
     /// Appends whose answers no attempt waits for any more. They may still get into the log. Their number is
     /// limited, because the log takes only so many appends without an answer.

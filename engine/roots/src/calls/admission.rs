@@ -8,6 +8,7 @@
 //! | a root whose function is in a queue | [`Admission::lines`] | it waits for its turn |
 //! | the next attempt of a root | [`Admission::streaks`] | its pause is longer |
 //! | a client whose root waits for a worker | [`Admission::crowds`] | it is refused |
+//! | a client whose root waits for a busy object | [`Admission::busy_crowds`] | it is refused |
 //!
 //! Each root here has a place of some [`Kind`]. Functions share the places of each kind by the rules of
 //! [`shares`](halfmoon_host::shares), so that no function takes them all. They share the engine's
@@ -26,7 +27,7 @@ use halfmoon_client::TagPlaces;
 use halfmoon_host::budget::{Account, Budget, LONG_BYTES};
 use halfmoon_host::shares::{Place, Shares};
 use halfmoon_protocol::lines::Lines;
-use halfmoon_wire::{FunctionName, InstanceId, broken};
+use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
 pub(crate) use budgets::Budgets;
 pub(crate) use crowds::{Count, Crowds};
@@ -63,6 +64,8 @@ pub(crate) struct Admission {
     result_bytes: BTreeMap<FunctionName, usize>,
     /// The functions for which many clients wait.
     pub(crate) crowds: Crowds,
+    /// The same for busy objects, by their tags.
+    pub(crate) busy_crowds: Crowds<Tag>,
     /// Roots that this engine has to run and that wait for a seat, by their function. They were inherited,
     /// or started by a step of this engine, or their rest is over.
     queued: BTreeMap<FunctionName, VecDeque<Queued>>,
@@ -118,6 +121,7 @@ impl Admission {
             memory,
             result_bytes: BTreeMap::new(),
             crowds: Crowds::default(),
+            busy_crowds: Crowds::default(),
             queued: BTreeMap::new(),
             awake_max,
             is_pressed: false,

@@ -2,6 +2,7 @@
 //! can be parked, resumed and cancelled. Each caller that waits for it is answered once.
 
 mod attempts;
+mod contention;
 mod dismiss;
 mod ended;
 mod gates;
@@ -32,6 +33,7 @@ use crate::base::hold::HoldEvent;
 use crate::calls::Calls;
 use crate::calls::messages::{Invoke, Invoked, Wait};
 use crate::calls::seats::Seat;
+pub(crate) use contention::busy_object_problems;
 pub(crate) use dismiss::dismiss;
 pub(crate) use ended::EndedRoots;
 pub(crate) use keep::keep;
@@ -43,7 +45,7 @@ pub(crate) use restart::{Newest, newest_root, restart};
 use root::{Acceptance, KeyUse, Sight, requested};
 pub(crate) use root::{Origin, Root, Whereabouts};
 pub(crate) use surplus::suspend_queued;
-pub(crate) use suspension::relieve_log;
+pub(crate) use suspension::{old_data_problem, relieve_log};
 pub(crate) use turns::start_at_rate;
 pub(crate) use unsuccessful::Unsuccessful;
 pub(crate) use versions::{answer_to_move, resume};

@@ -18,6 +18,7 @@ mod releases;
 mod starts;
 mod steps;
 mod stores;
+mod transactions;
 pub(crate) mod trial;
 mod unjoined;
 mod waits;
@@ -80,6 +81,8 @@ pub(crate) enum AttemptLost {
     Stop(Halt),
     /// The attempt got no worker.
     NoWorker(AcquireError),
+    /// The root waits for a [busy object](crate::base::busy_objects), without a worker.
+    BusyObject,
     /// The root has waited for a worker until its client has gone, or is about to.
     Refused,
     /// The log or the state store did not answer in time. The function is attempted again, for as long as it
@@ -116,6 +119,7 @@ impl AttemptLost {
             Self::Stop(stop) => stop.to_string(),
             Self::NoWorker(error) => error.to_string(),
             Self::Refused => "the call has waited too long for a worker".to_owned(),
+            Self::BusyObject => OpsError::BusyObject.to_string(),
             Self::Declined(_) => "the webhook has declined the request".to_owned(),
             Self::Elsewhere => "another engine has the call".to_owned(),
             Self::Moves => "the call moves to the end of the log".to_owned(),
@@ -179,7 +183,7 @@ struct Session {
     children: Children,
     /// The bytes of the inputs of the callees that run.
     input_bytes: usize,
-    /// The memory of those inputs, of the journal, and of results that wait to be joined.
+    /// The memory of those inputs, of the journal, of the transaction, and of results that wait to be joined.
     memory: Charge,
     /// The side effect that the function was told to make, until it has sent the result.
     begun_effect: Option<BegunEffect>,
@@ -204,6 +208,9 @@ struct Session {
     checkpoint_wanted_ns: u64,
     /// Whether the function has asked for more than secrets and the time.
     has_operated: bool,
+    /// When the present run of its transaction began, in ns, less the time that its tree has waited for
+    /// objects.
+    run_began_ns: u64,
     /// Whether the function only repeats what it did before its root was suspended.
     is_replaying: bool,
 }
@@ -329,6 +336,7 @@ async fn run_on_worker(
         tables_read: crate::base::meter::TableSet::EMPTY,
         checkpoint_wanted_ns: 0,
         has_operated: false,
+        run_began_ns: 0,
         is_replaying: false,
     };
     let mut driven = std::pin::pin!(session.drive(limit_ms));
@@ -465,19 +473,7 @@ impl Session {
                 self.flight = None;
             }
             match message {
-                Message::Ask(
-                    id,
-                    operation @ (Operation::LimitNext(_)
-                    | Operation::KeyNextSpawn { .. }
-                    | Operation::FailNextWait { .. }
-                    | Operation::AboutNext { .. }
-                    | Operation::IsReplaced
-                    | Operation::Failing(_)
-                    | Operation::IsInTransaction
-                    | Operation::Shield),
-                ) => {
-                    self.take_notice(id, operation)?;
-                }
+                Message::Ask(id, operation @ cancels::any_notice!()) => self.take_notice(id, operation)?,
                 Message::Ask(id, operation) => {
                     self.has_operated |= !matches!(
                         operation,
@@ -576,6 +572,11 @@ impl Session {
             Err(Unanswered::Stop(Stop::Ops(error))) if error.is_too_large() => {
                 Ok(self.refuse(id, Refusal::TooLong, &error.to_string())?)
             }
+            Err(Unanswered::Stop(Stop::Ops(OpsError::BusyObject))) => {
+                self.worker.journal(Recorder::forget_effect);
+                self.worker.reply(id, &Answer::Ended(EndReason::Restart))?;
+                Err(Unanswered::Attempt(AttemptLost::BusyObject))
+            }
             Err(Unanswered::Stop(stop)) => {
                 self.worker.reply(id, &Answer::Ended(end_reason(&stop)))?;
                 Err(Unanswered::Stop(stop))
@@ -609,7 +610,7 @@ impl Session {
             }
             Finished::Retry { why, .. } if self.is_final_refusal() => {
                 if self.attempt.has_open_transaction() {
-                    Box::pin(self.attempt.abandon()).await.map_err(AttemptLost::Stop)?;
+                    Box::pin(self.abandon_for_good()).await?;
                 }
                 Err(Value::from(why.into_bytes()))
             }
@@ -650,7 +651,7 @@ impl Session {
         // The body of the transaction has panicked, and the function has caught the panic. Every attempt
         // would end like this, so the error is the function's answer.
         if self.attempt.has_open_transaction() {
-            Box::pin(self.attempt.abandon()).await.map_err(AttemptLost::Stop)?;
+            Box::pin(self.abandon_for_good()).await?;
             let why = "the function ended inside a transaction, whose writes are forgotten";
             result = Err(Value::from(why.as_bytes().to_vec()));
         }

@@ -3,7 +3,13 @@
 use std::time::Duration;
 
 use halfmoon::{App, Ctx, Function, Table};
+use halfmoon_client::AppendRequest;
+use halfmoon_client::testing::World;
 use halfmoon_roots::command::{Invoke, Invoked};
+use halfmoon_wire::broken::assert_found;
+use halfmoon_wire::payload::{Body, Entry};
+use halfmoon_wire::version::FOLLOWING;
+use halfmoon_wire::{InstanceId, RunId, SeqNum, tag};
 use tokio::sync::oneshot;
 
 use super::{Gate, TestEngine, keyed, returned, unkeyed};
@@ -64,6 +70,7 @@ fn an_update_whose_begin_or_write_is_refused_fails_and_changes_nothing() {
 struct SlowCall {
     /// The gate at which the second run waits.
     second_run: Gate,
+    id: InstanceId,
     answer: oneshot::Receiver<Invoked>,
 }
 
@@ -83,8 +90,13 @@ impl SlowCall {
             })
         });
         let slow = slow.timeout(Duration::from_secs(600)).max_attempts(1);
-        let mut engine = TestEngine::new(counters().function_with(slow).function_with(other));
-        let answer = engine.invoke(unkeyed("slow", b""));
+        let mut engine = TestEngine::deployed_in(
+            World::new(),
+            counters().function_with(slow).function_with(other),
+            FOLLOWING,
+        );
+        let request = unkeyed("slow", b"");
+        let (id, answer) = (request.id, engine.invoke(request));
         engine.until_at_gate(&first_run, 1);
 
         // Another call changes the counter, which is the conflict.
@@ -94,7 +106,7 @@ impl SlowCall {
         pass_time(&mut engine, Duration::from_secs(3));
         first_run.open();
         engine.until_at_gate(&second_run, 1);
-        (engine, Self { second_run, answer })
+        (engine, Self { second_run, id, answer })
     }
 
     /// Lets another call wait in the queue for two seconds. Then both calls end. Returns the answer to the
@@ -106,7 +118,10 @@ impl SlowCall {
         engine.until("the wait", |engine| engine.counted(|m| &m.turns_total) > waits_before);
         pass_time(engine, Duration::from_secs(2));
         let trouble = engine.trouble(id).unwrap();
-        assert!(trouble.contains("for its turn"), "{trouble}");
+        assert!(
+            trouble.contains("for its turn") && trouble.contains(r#""k" in the table"#),
+            "{trouble}"
+        );
 
         self.second_run.open();
         assert_eq!(returned(&engine.answer(self.answer)), Some(&[2][..]));
@@ -129,6 +144,128 @@ fn a_plain_write_waits_until_the_transaction_with_the_reservation_has_committed(
     let outcome = slow.end_after(&mut engine, keyed("set", "set", b""));
     assert_eq!(returned(&outcome), Some(&[][..]));
     assert_eq!(returned(&engine.call(keyed("count", "after", b""))), Some(&[10][..]));
+}
+
+/// Starts calls of a function, and waits until all of them wait for the counter.
+fn queue_up(
+    engine: &mut TestEngine,
+    function: &str,
+    calls: u64,
+) -> Vec<oneshot::Receiver<Invoked>> {
+    let waits = engine.counted(|m| &m.turns_total) + calls;
+    let answers =
+        (0..calls).map(|call| engine.invoke(keyed(function, &call.to_string(), b""))).collect();
+    engine.until("the waits", |engine| engine.counted(|m| &m.turns_total) == waits);
+    answers
+}
+
+#[test]
+fn commits_follow_each_other_without_a_flush_and_none_is_answered_before_it() {
+    let (mut engine, slow) = SlowCall::start(Function::new("next", count));
+    let mut answers = queue_up(&mut engine, "next", 10);
+    let end = engine.end_of_log();
+    engine.commit_up_to(end);
+    slow.second_run.open();
+    engine.until("all commits", |engine| engine.end_of_log() == end + 11);
+    assert!(answers.iter_mut().all(|answer| answer.try_recv().is_err()));
+
+    engine.commit_all();
+    let mut counts =
+        Vec::from_iter(answers.into_iter().map(|it| returned(&engine.answer(it)).unwrap()[0]));
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter(3..13));
+    assert_eq!(engine.counted(|m| &m.transaction_runs_lost_total), 11);
+    assert_eq!(engine.counted(|m| &m.commits_grouped_total), 11);
+}
+
+#[test]
+fn a_failure_for_what_a_refused_commit_has_written_does_not_count() {
+    let failed = Gate::new_open();
+    let fails = failed.clone();
+    let picky = Function::new("picky", move |ctx, _| {
+        ctx.transaction(|txn| {
+            let old = txn.read("counters", "k")?.unwrap()[0];
+            if old == 2 {
+                fails.pass();
+                panic!("the counter must not be 2");
+            }
+            txn.write("counters", "k", [old + 10]).map(|()| vec![old + 10])
+        })
+    });
+    let (mut engine, slow) = SlowCall::start(picky.max_attempts(1));
+    let answer = queue_up(&mut engine, "picky", 1).remove(0);
+
+    // The refusal of the slow call's commit is known only once its cause is committed.
+    let end = engine.end_of_log();
+    engine.commit_up_to(end);
+    let cancel =
+        Entry { instance: slow.id, run: RunId(0), init: None, question: None, body: Body::Cancel };
+    let (horizon, tags, payload) = (SeqNum::MAX, &[tag::cancel(slow.id)], &cancel.encode());
+    engine.inner.log().post(&AppendRequest { horizon, conditions: &[], tags, payload }).unwrap();
+    slow.second_run.open();
+    engine.until_at_gate(&failed, 1);
+
+    engine.commit_all();
+    assert_eq!(returned(&engine.answer(answer)), Some(&[11][..]));
+}
+
+#[test]
+fn a_lost_run_does_not_use_up_the_time_limit() {
+    let gates = [Gate::default(), Gate::default()];
+    let at_gates = gates.clone();
+    let slow = Function::new("slow", move |ctx, _| {
+        let mut runs = at_gates.iter();
+        ctx.update("counters", "k", |old| {
+            runs.next().unwrap().pass();
+            add_one(old)
+        })
+    });
+    let mut engine = TestEngine::new(
+        counters().function_with(slow.timeout(Duration::from_secs(3)).max_attempts(1)),
+    );
+    let answer = engine.invoke(unkeyed("slow", b""));
+    engine.until_at_gate(&gates[0], 1);
+    engine.result("count", "other", b"");
+    for gate in gates {
+        engine.until_at_gate(&gate, 1);
+        pass_time(&mut engine, Duration::from_secs(2));
+        gate.open();
+    }
+    assert_eq!(returned(&engine.answer(answer)), Some(&[2][..]));
+}
+
+#[test]
+fn calls_that_wait_for_one_object_leave_their_workers_to_other_keys() {
+    let add = |ctx: &mut Ctx, key: &[u8]| ctx.update("counters", [b"k", key].concat(), add_one);
+    let (mut engine, slow) =
+        SlowCall::start(Function::new("add", add).concurrency(40).max_attempts(1));
+    let crowd =
+        Vec::from_iter((0..60).map(|call| engine.invoke(keyed("add", &call.to_string(), b""))));
+    let mut quiet = engine.invoke(keyed("add", "quiet", b"other"));
+    let until_ns = engine.world.now_ns + 5_000_000_000;
+    engine.until("the quiet call", |engine| {
+        quiet.try_recv().is_ok() || engine.world.now_ns > until_ns
+    });
+    assert!(engine.world.now_ns <= until_ns, "it has waited for the end of the reservation");
+
+    slow.second_run.open();
+    let mut counts =
+        Vec::from_iter(crowd.into_iter().map(|it| returned(&engine.answer(it)).unwrap()[0]));
+    counts.sort_unstable();
+    assert_eq!(counts, Vec::from_iter(3..63));
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    let follower: fn() = a_failure_for_what_a_refused_commit_has_written_does_not_count;
+    assert_found(&[
+        ("FailureOfFollowerCounts", follower),
+        ("LostRunCounts", a_lost_run_does_not_use_up_the_time_limit),
+        (
+            "BusyObjectTakesWorkers",
+            calls_that_wait_for_one_object_leave_their_workers_to_other_keys,
+        ),
+    ]);
 }
 
 fn pass_time(engine: &mut TestEngine, duration: Duration) {

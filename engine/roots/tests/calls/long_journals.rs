@@ -63,7 +63,7 @@ fn a_root_is_woken_from_its_pieces_and_writes_only_those_that_change() {
     let pieces = writes
         .filter(|(object, value)| object.key.first() == Some(&wait::PIECE) && value.is_some());
     let numbers: Vec<_> = pieces.filter_map(|(object, _)| object.key.last().copied()).collect();
-    assert_eq!(numbers, [0, 1, 1, 2, 3]);
+    assert_eq!(numbers, [0, 1, 2, 1, 2, 3]);
 }
 
 #[test]

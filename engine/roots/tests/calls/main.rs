@@ -18,6 +18,7 @@ mod cancelled;
 mod causes;
 mod contention;
 mod corrections;
+mod costs;
 mod declines;
 mod effects;
 mod equivalence;

@@ -8,7 +8,7 @@ use halfmoon_client::testing::World;
 use halfmoon_registry::manifest::{Manifest, Version};
 use halfmoon_roots::command::{Command, DeployBinary, Invoke};
 use halfmoon_wire::broken::assert_found;
-use halfmoon_wire::version::PATCHES;
+use halfmoon_wire::version::{PATCHES, STORED_PATCHES};
 
 use super::{BINARY, Gate, TestEngine, keyed, returned};
 
@@ -135,7 +135,7 @@ impl Books {
 
 #[test]
 fn a_small_change_is_neither_stored_nor_fetched_nor_copied() {
-    let mut books = Books::new(app(), PATCHES);
+    let mut books = Books::new(app(), STORED_PATCHES);
     (0..3).for_each(|offset| books.change("range", offset, b"warm"));
     let before = books.fetches_and_copies();
     for (index, function) in (1..).zip(CHANGES.repeat(4)) {
@@ -149,7 +149,9 @@ fn a_small_change_is_neither_stored_nor_fetched_nor_copied() {
 
 #[test]
 fn a_book_equals_its_model_whatever_changes_it_in_whichever_release() {
-    for (version, lack_views) in [(PATCHES, false), (PATCHES, true), (PATCHES - 1, false)] {
+    for (version, lack_views) in
+        [(STORED_PATCHES, false), (STORED_PATCHES, true), (PATCHES, false), (PATCHES - 1, false)]
+    {
         let (mut books, mut random) = (Books::new(app(), version), fastrand::Rng::with_seed(1));
         books.engine.control.lack_views.set(lack_views);
         books.engine.workers.limit_locked_arenas(lack_views.then_some(0));
@@ -162,9 +164,50 @@ fn a_book_equals_its_model_whatever_changes_it_in_whichever_release() {
                 books.check();
             }
         }
-        let expected = if version == PATCHES { 2..8 } else { 41..42 };
+        let expected = match version {
+            STORED_PATCHES => 2..25,
+            PATCHES => 2..8,
+            _ => 41..42,
+        };
         assert!(expected.contains(&books.stored()), "{} in version {version}", books.stored());
     }
+}
+
+#[test]
+fn a_patch_is_not_applied_to_other_bytes() {
+    let mut books = Books::new(app(), STORED_PATCHES);
+    books.change("range", 0, b"first");
+    for node in 0..3 {
+        books.engine.world.node(node).store.values.values_mut().for_each(|value| value[100] ^= 1);
+    }
+    let mut engine = books.engine.replaced_by(super::suspended::HEIR);
+    let seen = format!("{:?}", engine.call(new_call("look", b"")));
+    assert!(seen.contains("is damaged"), "{seen}");
+}
+
+#[test]
+fn rivals_that_rewrite_a_book_do_not_store_it_in_vain() {
+    const CALLS: usize = 8;
+    let gate = Gate::default();
+    let at_gate = gate.clone();
+    let app = app().function("raise", move |ctx, _| {
+        let raise = |old: Option<&[u8]>| {
+            at_gate.pass();
+            vec![old.unwrap()[0] + 1; LEN]
+        };
+        ctx.update("t", "book", raise).map(|_| Vec::new())
+    });
+    let mut books = Books::new(app, STORED_PATCHES);
+    let answers = [(); CALLS].map(|()| books.engine.invoke(new_call("raise", b"")));
+    books.engine.until_at_gate(&gate, CALLS);
+    gate.open();
+    answers
+        .into_iter()
+        .for_each(|answer| assert!(returned(&books.engine.answer(answer)).is_some()));
+
+    books.model.fill(CALLS as u8);
+    books.check();
+    assert_eq!(books.stored(), 1 + CALLS);
 }
 
 #[test]
@@ -309,5 +352,9 @@ fn every_value_and_draft_begins_at_a_multiple_of_64_bytes() {
 #[test]
 fn each_planted_bug_is_found() {
     let held: fn() = a_view_stays_as_it_is_while_others_change_the_book;
-    assert_found(&[("ViewChangesUnderReader", held)]);
+    assert_found(&[
+        ("ViewChangesUnderReader", held),
+        ("DigestUnchecked", a_patch_is_not_applied_to_other_bytes),
+        ("RivalsStore", rivals_that_rewrite_a_book_do_not_store_it_in_vain),
+    ]);
 }

@@ -32,8 +32,8 @@ impl WorkerProcess {
         ValueReply { slot, operation_id, value, kind, .. }: &ValueReply,
         metrics: &Arc<Metrics>,
     ) -> Result<bool, SendError> {
-        if let Value::Stored(stored, patch) = value
-            && let Some(view) = self.place_view(|views| views.view_of(stored, patch.as_ref()))
+        if let Value::Stored(stored, patches) = value
+            && let Some(view) = self.place_view(|views| views.view_of(stored, patches))
         {
             return self.reply(*slot, *operation_id, &kind.with(view)).map(|()| true);
         }

@@ -26,7 +26,7 @@ use halfmoon_host::metrics::Metrics;
 use halfmoon_host::value::StoredValue;
 use halfmoon_wire::broken;
 use halfmoon_wire::limits::INLINE_MAX_BYTES;
-use halfmoon_wire::patch::Patch;
+use halfmoon_wire::patch::{Layers, Patch};
 
 use super::Workers;
 
@@ -41,8 +41,9 @@ const IDLE_AFTER: Duration = Duration::from_secs(30);
 const REPLACE_EVERY: Duration = Duration::from_millis(100);
 /// The most places of one namespace. Each read searches them.
 const PLACES_MAX: usize = 1024;
-/// The room that a place has for a value to grow. The patch in a record adds no more.
+/// The room that a place has for a value to grow: this many bytes, or one part in so many of the value.
 const GROWTH_BYTES: usize = INLINE_MAX_BYTES;
+const GROWTH_PART: usize = 32;
 
 /// The views of all namespaces that have a worker.
 pub(super) struct AllViews {
@@ -82,7 +83,7 @@ struct Place {
     capacity: usize,
     /// If this is gone, no further reader will come.
     stored: Weak<StoredValue>,
-    patch: Option<Rc<Patch>>,
+    patches: Vec<Patch>,
     /// Each view of this place has a clone.
     hold: Arc<()>,
     /// The number of the last read.
@@ -197,7 +198,8 @@ impl AllViews {
 impl Place {
     /// The size of a place for a stored value, and for a version of it with `len` bytes.
     fn capacity_for(stored: &StoredValue, len: usize) -> usize {
-        len.max(stored.bytes.len() + GROWTH_BYTES).next_multiple_of(BUFFER_ALIGN_BYTES)
+        let len = len.max(stored.bytes.len());
+        (len + GROWTH_BYTES.max(len / GROWTH_PART)).next_multiple_of(BUFFER_ALIGN_BYTES)
     }
 
     fn is_held(&self) -> bool {
@@ -214,23 +216,21 @@ impl Views {
         &self.memory
     }
 
-    /// A view of a stored value with a patch. `None`: there is no room.
-    pub(super) fn view_of(
-        &mut self,
-        stored: &Rc<StoredValue>,
-        patch: Option<&Rc<Patch>>,
-    ) -> Option<View> {
-        let len = patch.map_or(stored.bytes.len(), |patch| patch.value_len());
+    /// A view of a stored value with patches. `None`: there is no room.
+    pub(super) fn view_of(&mut self, stored: &Rc<StoredValue>, patches: &[Patch]) -> Option<View> {
+        let value = stored.with(patches);
+        let len = value.value_len();
         let has_value = |it: &Place| it.stored.as_ptr() == Rc::as_ptr(stored) && len <= it.capacity;
         let is_free = |it: &Place| !it.is_held() || broken!(ViewChangesUnderReader); // V2
 
-        let same = self.places.iter().position(|it| has_value(it) && it.patch.as_ref() == patch);
+        let same =
+            self.places.iter().position(|it| has_value(it) && value.has_patches(&it.patches));
         let index = match same {
             Some(index) => index,
             None => {
                 let free = self.places.iter().position(|it| has_value(it) && is_free(it));
                 let index = free.or_else(|| self.add_place(stored, len))?; // V3
-                self.apply(index, &stored.bytes, patch);
+                self.apply(index, value);
                 index
             }
         };
@@ -245,7 +245,7 @@ impl Views {
     pub(super) fn needed_view_of(&mut self, stored: &Rc<StoredValue>) -> Option<View> {
         let capacity = Place::capacity_for(stored, 0);
         loop {
-            let view = self.view_of(stored, None);
+            let view = self.view_of(stored, &[]);
             if view.is_some() || !self.lacks_share(capacity) || !self.all.retire(Duration::ZERO, 1)
             {
                 return view;
@@ -253,14 +253,13 @@ impl Views {
         }
     }
 
-    /// Replaces the patch of a place.
-    fn apply(&mut self, index: usize, stored: &[u8], patch: Option<&Rc<Patch>>) {
-        let (place, none) = (&mut self.places[index], Patch::empty(stored.len()));
-        let [old, new] = [place.patch.as_ref(), patch].map(|it| it.map_or(&none, Rc::as_ref));
-        for (offset, bytes) in new.writes_after(old, stored) {
-            self.memory.write(place.offset + offset, bytes);
-        }
-        place.patch = patch.cloned();
+    /// Replaces the patches of a place.
+    fn apply(&mut self, index: usize, value: Layers<'_>) {
+        let place = &mut self.places[index];
+        value.write_over(&place.patches, |(offset, bytes)| {
+            self.memory.write(place.offset + offset, bytes)
+        });
+        place.patches = value.patches.to_vec();
     }
 
     /// Copies a stored value to a new place, which has room for `len` bytes, too. Returns its index.
@@ -289,8 +288,10 @@ impl Views {
             .fetch_add(stored.bytes.len() as u64, Ordering::Relaxed);
 
         let (stored, hold) = (Rc::downgrade(stored), Arc::default());
-        self.places
-            .insert(index, Place { offset, capacity, stored, patch: None, hold, last_read: 0 });
+        self.places.insert(
+            index,
+            Place { offset, capacity, stored, patches: Vec::new(), hold, last_read: 0 },
+        );
         Some(index)
     }
 

@@ -43,6 +43,11 @@ fn nothing_after(tag: u64, after: u64) -> Condition {
     Condition::NothingAfter { tag: Tag(tag), after: SeqNum(after) }
 }
 
+/// The condition that the last record of a tag is the append `local` of the same sender.
+const fn last_is(tag: u64, local: u64) -> Condition {
+    Condition::LastIs { tag: Tag(tag), local: LocalId(local) }
+}
+
 const fn point(safe_point: u64, start: u64) -> SafePoint {
     SafePoint::new(SeqNum(safe_point), SeqNum(start))
 }
@@ -429,13 +434,33 @@ fn a_damaged_log_is_not_replayed() {
 }
 
 #[test]
+fn an_append_follows_another_one_only_if_that_is_the_last_of_its_tag() {
+    let request = |local, conditions: &[_], tags: &[_]| Request {
+        horizon: SeqNum(1),
+        ..request(local, conditions, tags)
+    };
+    let mut machine = Machine::new();
+    machine.append(&request(1, &[], &[7]));
+    assert_eq!(machine.append(&request(2, &[last_is(7, 1)], &[7])), Verdict::Ordered(SeqNum(3)));
+    assert_eq!(machine.append(&request(3, &[last_is(7, 1)], &[7])), conflict(0, 3));
+    // Append 3 was refused, so none can follow it.
+    assert_eq!(machine.append(&request(4, &[last_is(7, 3)], &[7])), conflict(0, 3));
+
+    machine.append(&Request { engine: 2, ..request(2, &[], &[7]) });
+    assert_eq!(machine.append(&request(5, &[last_is(7, 2)], &[7])), conflict(0, 4));
+}
+
+#[test]
 fn each_planted_bug_is_found() {
+    let follows: fn() = an_append_follows_another_one_only_if_that_is_the_last_of_its_tag;
     use halfmoon_wire::broken::assert_found;
     assert_found(&[
         (
             "StartUncommitted",
             appends_of_a_root_below_the_safe_point_are_refused_as_soon_as_it_has_moved,
         ),
+        ("PredecessorOnlyLogged", follows),
+        ("AnyOwnPredecessor", follows),
         ("EvictedReturns", an_evicted_engine_can_append_nothing_even_if_its_eviction_is_trimmed),
     ]);
 }

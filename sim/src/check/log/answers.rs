@@ -76,6 +76,7 @@ impl History {
             }
             Condition::NothingAfter { tag, after } => winner > after && winner_in(tag).is_some(),
             Condition::NotBefore { .. } => winner == SeqNum::ZERO,
+            Condition::LastIs { .. } => unreachable!("only functions follow commits"),
         };
 
         if !is_justified {
@@ -101,7 +102,9 @@ impl History {
                     && found < length
                     && (found >= append.lengths[number] || self.was_trimmed(tag, append.horizon))
             }
-            Condition::NothingAfter { .. } | Condition::NotBefore { .. } => false,
+            Condition::NothingAfter { .. }
+            | Condition::NotBefore { .. }
+            | Condition::LastIs { .. } => false,
         });
 
         if !is_justified {
@@ -115,7 +118,9 @@ impl History {
         let append = &self.appends[index];
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < safe_point,
-            Condition::Length { .. } | Condition::NotBefore { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } | Condition::LastIs { .. } => {
+                false
+            }
         };
         let is_justified = append.horizon < safe_point || append.conditions.iter().any(is_below);
         if !is_justified || safe_point > self.safe_point {

@@ -131,8 +131,8 @@ impl<F: Clone> State<F> {
             Ok(Base { seq, value: BaseValue::Deleted }) => {
                 pending.answer(StateReply::Value(Some((seq, None))), lanes);
             }
-            Ok(Base { seq, value: BaseValue::Patched(id, patch) }) => {
-                let stored = Stored::Patched(Box::new(Patched { id, patch: patch.into() }));
+            Ok(Base { seq, value: BaseValue::Patched(id, basis, patch) }) => {
+                let stored = Stored::Patched(Box::new(Patched { id, basis, patch: patch.into() }));
                 pending.answer(StateReply::StoredBase(seq, stored), lanes);
             }
             Ok(Base { seq, value: BaseValue::Large(id) })

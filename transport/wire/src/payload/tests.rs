@@ -3,10 +3,11 @@
 use halfmoon_fuzz::{Case, Fuzzer, repair_record};
 
 use super::{
-    Begun, Body, End, Entry, Init, Intent, KeptRoot, Kind, Launch, Lineage, Mode, Object, Point,
-    Provenance, Seed, Status, Stored, Trace, Waited, Woken, intent, kind,
+    Begun, Body, End, Entry, Followed, Init, Intent, KeptRoot, Kind, Launch, Lineage, Mode, Object,
+    Point, Provenance, Seed, Status, Stored, Trace, Waited, Woken, intent, kind,
 };
 use crate::loads::{self, Load};
+use crate::patch::Patched;
 use crate::registry::{self, Deployment};
 use crate::transition::{Phase, Progress, Reached, Switch, Transition};
 use crate::wait::line::{Line, Queuing, Ticket};
@@ -81,7 +82,20 @@ fn bodies() -> Vec<Body> {
         Body::WriteIntent { object: object() },
         Body::WriteDone { object: object() },
         Body::Batch { writes: writes.clone() },
-        Body::Commit { transaction: 3, cursor: SeqNum(9), writes: writes.clone() },
+        Body::Commit { transaction: 3, cursor: SeqNum(9), followed: None, writes: writes.clone() },
+        Body::Commit {
+            transaction: 3,
+            cursor: SeqNum(9),
+            followed: Some(Followed { earliest_now_ns: 7 }),
+            writes: [None, Some(crate::patch::Basis { digest: 1, stored_patch: Some(ValueId(2)) })]
+                .map(|basis| Patched {
+                    id: ValueId(5),
+                    basis,
+                    patch: crate::patch::Patch::empty(9),
+                })
+                .map(|patched| (object(), Some(Stored::Patched(Box::new(patched)))))
+                .into(),
+        },
         Body::TooManyConflicts { transaction: 4 },
         Body::SideEffect { name: None, result: large() },
         Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },

@@ -21,13 +21,13 @@ use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
-use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS};
+use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS, STORED_PATCHES};
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
 use super::questions::Questions;
 use super::starts::Starts;
-use super::{Extent, JOURNALS_MAX_BYTES, Journal, Start};
+use super::{Extent, JOURNALS_MAX_BYTES, Journal, Mark, Start};
 
 /// The name of an instance within its tree. Unlike the instance's id, it is the same in all runs.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -63,6 +63,16 @@ pub(super) struct Unended {
     pub(super) undos: Option<u32>,
     /// Whether it has failed there at a result that it cannot read (J13).
     pub(super) lacks_result: bool,
+    /// Set if the last entries have only looked: the end of the journal before them, and the number of its
+    /// questions there (J15).
+    pub(super) before_looks: Option<(Mark, u32)>,
+}
+
+/// What becomes of the last entries of journals, if they have only looked (J15).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum LastLooks {
+    Kept,
+    Forgotten,
 }
 
 /// What keeps every attempt of an instance from going further (A3 in the protocols).
@@ -109,6 +119,9 @@ pub(crate) struct Journals {
     pub(super) max_bytes: usize,
     /// The active lane version. It says which parts of the encoding all nodes can read.
     lane_version: u16,
+    /// Whether entries may have patches (J14). The first attempt of a run decides that, because the journals
+    /// of its attempts are compared.
+    pub(super) has_patches: Option<bool>,
     pub(super) starts: Starts,
     /// The position at which the root began, or was last woken.
     pub(crate) began: SeqNum,
@@ -179,6 +192,7 @@ impl Journals {
     /// fit into an image.
     pub(crate) fn begin_attempt(&mut self, max_bytes: usize, lane_version: u16) {
         self.lane_version = lane_version;
+        self.has_patches.get_or_insert(lane_version >= STORED_PATCHES);
         self.max_bytes = max_bytes.min(self.encoded_max_bytes());
     }
 
@@ -343,16 +357,22 @@ impl Journals {
 
     /// The encoded journals of a root whose attempts are over, and how far they reach. `None`: they may lack
     /// something that an attempt of this engine has done.
-    pub(crate) fn of_failed(&self) -> Option<(Vec<u8>, Reached)> {
+    pub(crate) fn of_failed(&self, looks: LastLooks) -> Option<(Vec<u8>, Reached)> {
         let root = self.root.as_ref().filter(|_| self.running == 0 && !self.have_diverged)?;
-        Some((self.encode(root)?, root.reached?))
+        Some((self.encode(root, looks)?, root.reached?))
+    }
+
+    /// Whether a function may have failed for what it has read last, and would read that again here (J15).
+    pub(crate) fn end_with_looks(&self) -> bool {
+        let callees = self.callees.keys().filter_map(|slot| self.unended(*slot));
+        self.root.iter().chain(callees).any(|unended| unended.before_last_looks().is_some())
     }
 
     /// The encoding of this journal of the root, with what is kept of the callees that it names. `None`:
     /// something is missing, or the whole is too long.
-    pub(super) fn encode(&self, root: &Unended) -> Option<Vec<u8>> {
+    pub(super) fn encode(&self, root: &Unended, looks: LastLooks) -> Option<Vec<u8>> {
         let (mut bytes, mut questions) = (Vec::new(), Vec::new());
-        self.encode_unended(Slot::ROOT, root, &mut Writer(&mut bytes), &mut questions)?;
+        self.encode_unended(Slot::ROOT, root, looks, &mut Writer(&mut bytes), &mut questions)?;
         // The limit is for answers. If the questions find no room beside them, a resume warns of that.
         if bytes.len() + questions.len() <= self.encoded_max_bytes() {
             bytes.append(&mut questions);
@@ -364,10 +384,18 @@ impl Journals {
         &self,
         slot: Slot,
         unended: &Unended,
+        looks: LastLooks,
         out: &mut Writer<'_>,
         questions: &mut Vec<u8>,
     ) -> Option<()> {
-        let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = unended;
+        let mut unended = Cow::Borrowed(unended);
+        if let Some((mark, questions)) =
+            unended.before_last_looks().filter(|_| looks == LastLooks::Forgotten)
+        {
+            unended.to_mut().journal.cut_to(mark);
+            unended.to_mut().questions.truncate(questions);
+        }
+        let Unended { known_as, journal, secrets, lacks_effect, tries, .. } = &*unended;
         if journal.is_cut || (*lacks_effect && !broken!(JournalLacksWrite)) {
             return None;
         }
@@ -398,7 +426,9 @@ impl Journals {
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
-                Some(Kept::Unended(callee)) => self.encode_unended(slot, callee, out, questions)?,
+                Some(Kept::Unended(callee)) => {
+                    self.encode_unended(slot, callee, looks, out, questions)?
+                }
                 Some(Kept::Ended(CallResult { has_failed, bytes })) => {
                     out.u128(slot.0).u8(1 + u8::from(*has_failed)).bytes(bytes);
                 }
@@ -426,7 +456,19 @@ impl Unended {
             may_have_sent: false,
             undos: None,
             lacks_result: false,
+            before_looks: None,
         }
+    }
+
+    /// The journal before its last looks, unless an attempt may have acted on them (J15).
+    fn before_last_looks(&self) -> Option<(Mark, u32)> {
+        let has_acted = self.pin.is_some()
+            || self.lacks_effect
+            || self.may_have_sent
+            || self.tries.count > 0
+            || self.undos.is_some()
+            || self.reached.is_some_and(|reached| reached.is_before_step);
+        self.before_looks.filter(|_| !has_acted || broken!(LookForgottenAfterEffect))
     }
 
     /// The number of the function's undo calls, if it is stopped after its last entry (J7).

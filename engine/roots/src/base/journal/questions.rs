@@ -93,6 +93,11 @@ impl Questions {
         self.0.push((number, question));
     }
 
+    /// Forgets the questions from this number on.
+    pub(super) fn truncate(&mut self, count: u32) {
+        self.0.retain(|(number, _)| *number < count);
+    }
+
     /// Whether a journal has a result that another version would get for any arguments. `names_count` says
     /// whether the program's author has chosen the names of its side effects.
     pub(super) fn miss_any_of(&self, journal: &Journal, names_count: bool) -> bool {

@@ -2,19 +2,25 @@
 //! records all answers, replayed or not.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
 use halfmoon_channel::Refusal;
 use halfmoon_channel::tries::Tries;
+use halfmoon_host::value::Value;
+use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_registry::manifest::Version;
+use halfmoon_wire::patch::Patch;
 use halfmoon_wire::payload::Question;
 use halfmoon_wire::{InstanceId, broken};
 
 use super::kept::{ReadSecret, Unended};
+use super::versions::{self, Versions};
 use super::{
-    Asked, Difference, Journal, Journals, Kind, Pin, Recorded, Slot, Start, Way, first_entry,
+    Asked, Difference, Journal, Journals, Kind, LastLooks, Mark, Pin, Recorded, Slot, Start, Way,
+    first_entry,
 };
 
 /// The most bytes of a callee's journal. Thousands of callees may run at once.
@@ -33,11 +39,11 @@ pub(crate) struct Recorder {
     /// What is ahead once that operation is answered, if its answer is replayed.
     ahead_after: Option<Bytes>,
     /// The journal's bytes, entries and whether it was cut, before the transaction that is open (J2).
-    before_transaction: Option<(usize, u32, bool)>,
+    before_transaction: Option<Mark>,
     /// The same before the batch that the log does not have yet (J4).
-    before_batch: Option<(usize, u32, bool)>,
+    before_batch: Option<Mark>,
     /// The same before the last operation, if that has named something which is not declared (J12).
-    before_unknown: Option<(usize, u32, bool)>,
+    before_unknown: Option<Mark>,
     /// The call or spawn that has no answer yet (J8).
     start: Option<Start>,
     /// The way of that call or spawn, if it is replayed.
@@ -50,6 +56,20 @@ pub(crate) struct Recorder {
     questions: u32,
     /// Whether the function has come to an entry that stops it in doubt (J13).
     is_stopped_in_doubt: bool,
+    /// The values of the entries ahead that have a patch (J14).
+    patched_ahead: BTreeMap<usize, Value>,
+    /// The last long values in the journal, and those that the open transaction has added.
+    versions: Versions,
+    versions_of_transaction: Versions,
+    /// Whether the open transaction changes something if it ends now.
+    has_writes: bool,
+}
+
+/// A value as a journal is going to have it.
+pub(crate) enum Copied {
+    Whole(Bytes),
+    Patched(Patch, Value),
+    TooLong,
 }
 
 /// What the journal of a woken instance says about an operation.
@@ -86,6 +106,10 @@ impl Recorder {
                 ..Unended::new(known_as, Journal::default())
             },
             max_bytes: journals.max_bytes.min(own_max),
+            patched_ahead: ahead.as_ref().map(versions::patched_values).unwrap_or_default(),
+            versions: Versions::new(),
+            versions_of_transaction: Versions::new(),
+            has_writes: false,
             ahead: ahead.unwrap_or_default(),
             asked: None,
             ahead_after: None,
@@ -255,6 +279,11 @@ impl Recorder {
         first_entry(entry).ok().map(|(_, answer, _)| answer)
     }
 
+    /// The value of such an entry, if it has a patch.
+    pub(crate) fn patched_value(&self, entry: &[u8]) -> Option<Value> {
+        self.patched_ahead.get(&entry.len()).cloned()
+    }
+
     /// The first operation in the journal that the function has left out, when it ends.
     pub(crate) fn left_out(&self, is_other_version: bool) -> Option<(u32, Kind)> {
         let mut entries = &self.ahead[..];
@@ -316,14 +345,66 @@ impl Recorder {
         self.own.journal.bytes.len()
     }
 
-    /// Whether a value of this length may fit into the journal.
-    pub(crate) const fn has_room_for(&self, len: usize) -> bool {
-        !self.own.journal.is_cut && self.own.journal.bytes.len() + len <= self.max_bytes
+    /// Copies what the journal needs of the answer to the operation that was asked for. `was_whole` says that
+    /// it is replayed from an entry without a patch: the journal has to repeat that entry.
+    pub(crate) fn copy(&self, value: &Value, was_whole: bool) -> Copied {
+        let (journal, len) = (&self.own.journal, value.len_bytes());
+        let room = self.max_bytes.checked_sub(journal.bytes.len()).filter(|_| !journal.is_cut);
+        let Some(room) = room else { return Copied::TooLong };
+
+        let names =
+            self.asked.filter(|it| versions::is_long(*it, len) && !was_whole).map(|it| it.names);
+        let last =
+            names.and_then(|it| self.versions_of_transaction.get(&it).or(self.versions.get(&it)));
+        match last.and_then(|last| value.patch_from(last, room.min(len / 2))) {
+            Some(patch) => Copied::Patched(patch, value.without_buffer()),
+            None if len <= room => Copied::Whole(value.bytes()),
+            None => Copied::TooLong,
+        }
+    }
+
+    /// Notes the value that is recorded next, so that a patch can follow it (J14).
+    pub(crate) fn note_version(&mut self, copied: &Copied) {
+        let Some(asked) = self.asked else { return };
+        let value = match copied {
+            Copied::Whole(bytes) if versions::is_long(asked, bytes.len()) => {
+                Value::Bytes(bytes.clone())
+            }
+            Copied::Patched(_, value) => value.clone(),
+            Copied::Whole(_) | Copied::TooLong => return,
+        };
+        if self.all.borrow().has_patches != Some(true) {
+            return;
+        }
+        match self.is_in_transaction() {
+            true => self.versions_of_transaction.insert(asked.names, value),
+            false => self.versions.insert(asked.names, value),
+        };
+    }
+
+    /// Notes that the open transaction forgets its writes.
+    pub(crate) const fn forget_writes(&mut self) {
+        self.has_writes = false;
+    }
+
+    /// Notes whether the entry that comes next only looks (J15).
+    fn note_look(&mut self, kind: Kind) {
+        let is_in_body = self.is_in_transaction() && kind != Kind::End;
+        self.has_writes =
+            kind != Kind::Begin && (self.has_writes || is_in_body && !kind.only_looks());
+        let only_looks = kind.only_looks()
+            || kind == Kind::Begin
+            || is_in_body
+            || kind == Kind::End && !self.has_writes;
+        let before = self.own.before_looks.unwrap_or((self.own.journal.mark(), self.questions));
+        // A wait or another run may have acted on an entry that is replayed.
+        self.own.before_looks = (only_looks && self.ahead.is_empty()).then_some(before);
     }
 
     /// Records the answer to the operation that was asked for. `None`: the answer is too long.
     pub(crate) fn record(&mut self, answer: Option<Recorded<'_>>) {
         let Some(asked) = self.asked.take() else { return };
+        self.note_look(asked.kind);
         if let Some(mut start) = self.start.take() {
             start.way = Way::of(asked.kind, answer);
             self.all.borrow_mut().starts.note(self.slot, self.starts, start);
@@ -344,12 +425,13 @@ impl Recorder {
         }
         if let Some(Recorded::Refused(Refusal::UnknownTable | Refusal::UnknownFunction, _)) = answer
         {
-            self.before_unknown = Some((journal.bytes.len(), journal.len, journal.is_cut));
+            self.before_unknown = Some(journal.mark());
         }
         if (asked.kind, answer) == (Kind::Begin, Some(Recorded::Done)) {
-            self.before_transaction = Some((journal.bytes.len(), journal.len, journal.is_cut));
+            self.before_transaction = Some(journal.mark());
         } else if answer == Some(Recorded::Committed) {
             self.before_transaction = None;
+            self.versions.extend(std::mem::take(&mut self.versions_of_transaction));
         }
         journal.push(asked, answer, self.max_bytes);
         self.own.lacks_effect = false;
@@ -363,21 +445,16 @@ impl Recorder {
     }
 
     fn cut_transaction(&mut self) {
+        self.versions_of_transaction.clear();
         if let Some(before) = self.before_transaction.take() {
-            self.cut_to(before);
+            self.own.journal.cut_to(before);
         }
-    }
-
-    fn cut_to(&mut self, (bytes, len, is_cut): (usize, u32, bool)) {
-        let journal = &mut self.own.journal;
-        journal.bytes.truncate(bytes);
-        (journal.len, journal.is_cut) = (len, is_cut);
     }
 
     /// Notes that the write which was asked for opens a batch.
     pub(crate) const fn begin_batch(&mut self) {
         let journal = &self.own.journal;
-        self.before_batch = Some((journal.bytes.len(), journal.len, journal.is_cut));
+        self.before_batch = Some(journal.mark());
     }
 
     /// Notes that the log has all writes of the journal.
@@ -401,18 +478,20 @@ impl Recorder {
 
     /// The encoded journals of a root at a wait. `None`: they are too long.
     pub(crate) fn encode_at_wait(&self) -> Option<Vec<u8>> {
-        self.all.borrow().encode(&Unended { lacks_effect: false, ..self.own.clone() })
+        self.all
+            .borrow()
+            .encode(&Unended { lacks_effect: false, ..self.own.clone() }, LastLooks::Kept)
     }
 }
 
 impl Drop for Recorder {
     fn drop(&mut self) {
         if let Some(before) = self.before_unknown.filter(|_| !broken!(UndeclaredStaysRefused)) {
-            self.cut_to(before);
+            self.own.journal.cut_to(before);
         }
         self.cut_transaction();
         if let Some(before) = self.before_batch.filter(|_| !broken!(JournalHasLostBatch)) {
-            self.cut_to(before);
+            self.own.journal.cut_to(before);
             self.own.lacks_effect = true;
         }
 

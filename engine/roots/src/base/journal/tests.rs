@@ -51,7 +51,7 @@ fn go_on(recorder: &mut Recorder, operations: &[(Asked, Recorded<'_>)]) {
 
 /// The journals of a root that was suspended and woken.
 fn after_wake(all: &Shared) -> Option<Shared> {
-    all.borrow().of_failed().map(|(journals, _)| woken_with(&journals))
+    all.borrow().of_failed(LastLooks::Kept).map(|(journals, _)| woken_with(&journals))
 }
 
 /// Asserts that the journal answers an operation like this.

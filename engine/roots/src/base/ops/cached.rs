@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use halfmoon_host::metrics::count;
 use halfmoon_host::value::{StoredValue, Value};
 use halfmoon_protocol::ops::{Base, Object, StreamRecord, Value as _, Written};
+use halfmoon_wire::patch::Patch;
 use halfmoon_wire::{SeqNum, Tag, ValueId, broken};
 
 use super::{EngineOps, OpsError};
@@ -59,7 +60,7 @@ impl EngineOps {
     fn stored_hit(&self, object: &Object, id: ValueId) -> Result<Value, Landing> {
         let stored = self.base.cache.stored.get(object, id)?;
         count(&self.base.metrics.cache_hits_total);
-        Ok(Value::Stored(stored, None))
+        Ok(Value::Stored(stored, Vec::new()))
     }
 
     /// Fetches a stored value, unless the reader before has done that.
@@ -81,10 +82,35 @@ impl EngineOps {
         } else {
             let stored = StoredValue::new(value.bytes(), &self.base.metrics);
             cache.keep(object, id, Rc::clone(&stored));
-            value = Value::Stored(stored, None);
+            value = Value::Stored(stored, Vec::new());
         }
         self.count_miss();
         Ok(Some(value))
+    }
+
+    /// A stored patch. `None`: it is deleted.
+    pub(super) async fn cached_patch(
+        &self,
+        object: &Object,
+        id: ValueId,
+    ) -> Result<Option<Patch>, OpsError> {
+        let (cache, tag, _under_way) = (&self.base.cache, object.tag(), self.begin_operation());
+        let mut _turn = None;
+        if cache.patch(tag, id).is_none() {
+            let turn = cache.stored.turn(object).lock();
+            _turn = self.base.executor.timeout_at(self.deadline_ns(), turn).await.ok();
+        }
+        if let Some(patch) = cache.patch(tag, id) {
+            return Ok(Some(patch));
+        }
+
+        // It does not land in the memory of a worker (C5).
+        let own = Self::new(Rc::clone(&self.base), Rc::clone(&self.tree));
+        let patch = Box::pin(own.fetch_value(object, id)).await?.map(|it| Patch::from(it.to_vec()));
+        if let Some(patch) = patch.as_ref().filter(|_| self.uses_cache()) {
+            cache.keep_patch(tag, id, patch.clone());
+        }
+        Ok(patch)
     }
 
     /// Keeps a value that this engine has stored, if it is likely to be read here.

@@ -33,6 +33,9 @@ pub(crate) enum OpsError {
     /// The same for the first effect of a root. Its request is refused.
     #[error("{0}")]
     NoRoomToBegin(String),
+    /// The call has to wait for a [busy object](crate::base::busy_objects), and gives up its worker for that.
+    #[error("the call waits for a busy object")]
+    BusyObject,
     #[error(
         "table {0} was adopted after this call began. The call may have run in the earlier cluster, and \
          would then overwrite newer values. Resume it if it has not, or cancel it"
@@ -76,6 +79,7 @@ impl OpsError {
             | Self::Unsent(_)
             | Self::NoRoom(_)
             | Self::NoRoomToBegin(_)
+            | Self::BusyObject
             | Self::Adopted(_)
             | Self::Renewed(_) => false,
         }

@@ -6,11 +6,14 @@ use std::rc::Rc;
 
 use halfmoon_client::AppendRequest;
 use halfmoon_host::metrics::count;
-use halfmoon_protocol::reservations;
-use halfmoon_wire::{SeqNum, tag};
+use halfmoon_protocol::Object;
+use halfmoon_protocol::reservations::{self, ClaimRecord, Place};
+use halfmoon_wire::{SeqNum, Tag};
 
+use super::OpsError;
 use crate::base::Base;
-use crate::base::tree::{ReservationWait, Tree};
+use crate::base::busy_objects::ObjectWait;
+use crate::base::tree::Tree;
 
 /// The engine, as the reservations of one attempt use it.
 pub(crate) struct EngineReservationIo {
@@ -19,7 +22,8 @@ pub(crate) struct EngineReservationIo {
 }
 
 impl reservations::ReservationIo for EngineReservationIo {
-    type Pause = ReservationWait;
+    type Pause = ObjectWait;
+    type Error = OpsError;
 
     fn now_ns(&self) -> u64 {
         self.base.now_ns()
@@ -29,20 +33,40 @@ impl reservations::ReservationIo for EngineReservationIo {
         self.base.executor.sleep_until(at_ns)
     }
 
-    fn pause(&self) -> ReservationWait {
+    fn pause(&self, object: &Object) -> ObjectWait {
         count(&self.base.metrics.turns_total);
-        self.tree.begin_reservation_wait(&self.base.executor)
+        ObjectWait::begin(&self.base.executor, &self.tree, Rc::new(object.clone()))
     }
 
-    async fn claim(&self, claim: Vec<u8>) {
-        count(&self.base.metrics.turns_claimed_total);
-        let tags = [tag::claims()];
-        let request =
-            AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags: &tags, payload: &claim };
-        let _wait = self.tree.begin_operation(self.base.now_ns());
-        if let Err(error) = self.base.log.append(&request).await {
-            // The transaction goes on without the claim.
-            tracing::debug!(%error, "a claim may not have got into the log");
+    fn check_pause(&self, wait: &ObjectWait, run_ns: u64) -> Result<(), OpsError> {
+        if self.base.busy_objects.must_leave(wait, run_ns) {
+            Err(OpsError::BusyObject)
+        } else {
+            Ok(())
         }
+    }
+
+    fn post(&self, record: ClaimRecord) {
+        post_claim(&self.base, &record);
+    }
+
+    fn keep_place(&self, place: Place) {
+        self.tree.contention.place.set(Some(place));
+    }
+
+    fn take_place(&self, steps: Tag) -> Option<Place> {
+        self.tree.contention.place.take().filter(|place| place.steps == steps)
+    }
+}
+
+/// Appends a claim, or the end of a turn.
+pub(in crate::base) fn post_claim(base: &Base, ClaimRecord { tags, payload }: &ClaimRecord) {
+    if tags.len() == 1 {
+        count(&base.metrics.turns_claimed_total);
+    }
+    if let Err(error) =
+        base.log.post(&AppendRequest { horizon: SeqNum::MAX, conditions: &[], tags, payload })
+    {
+        tracing::debug!(%error, "a claim has not got into the log");
     }
 }

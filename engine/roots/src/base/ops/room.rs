@@ -28,9 +28,15 @@ const ROOM_PAUSE_NS: u64 = 2_000_000;
 const CHORES_PART: usize = 8;
 
 impl EngineOps {
-    /// Counts a value while it is stored, unless a root has it.
+    /// Counts a value while it is stored, unless a root has counted it. One with patches is built for the
+    /// put.
     pub(super) fn charge_put(&self, value: &Value) -> Option<Charge> {
-        (!self.tree.has_root).then(|| self.base.memory.charge(Account::CHORES, value.len_bytes()))
+        let account = match value {
+            _ if !self.tree.has_root => Account::CHORES,
+            Value::Stored(..) => self.tree.account.get()?,
+            Value::Bytes(_) | Value::Landed(..) | Value::Lent(_) => return None,
+        };
+        Some(self.base.memory.charge(account, value.len_bytes()))
     }
 
     /// Finds room for a value of `len` bytes.

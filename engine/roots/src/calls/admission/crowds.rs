@@ -28,13 +28,13 @@ const DECAY: f64 = 0.875;
 /// Fewer clients than this may leave by chance.
 const LEAVERS_MIN: f64 = 3.0;
 
-/// The functions for which clients have waited at the last survey, or which are rationed.
-#[derive(Default)]
-pub(crate) struct Crowds {
-    all: BTreeMap<FunctionName, Crowd>,
+/// The functions for which clients have waited at the last survey, or which are rationed. The calls that wait
+/// for a [busy object](crate::base::busy_objects) count for that, in the same way.
+pub(crate) struct Crowds<K = FunctionName> {
+    all: BTreeMap<K, Crowd>,
     surveyed_ns: u64,
     /// What is counted for the next survey.
-    counts: BTreeMap<FunctionName, Count>,
+    counts: BTreeMap<K, Count>,
 }
 
 /// What a survey has found of one function.
@@ -101,30 +101,38 @@ impl Count {
     }
 }
 
+impl<K> Default for Crowds<K> {
+    fn default() -> Self {
+        Self { all: BTreeMap::new(), surveyed_ns: 0, counts: BTreeMap::new() }
+    }
+}
+
 impl Crowds {
-    /// Lets a further client wait for the result of a function, or says why not.
-    pub(crate) fn admit(&mut self, function: &FunctionName, now_ns: u64) -> Result<(), String> {
-        let Some(Crowd { count, ration, .. }) = self.all.get_mut(function) else { return Ok(()) };
+    pub(crate) fn why_refused(function: &FunctionName) -> String {
+        format!("{function} gets more calls than it can answer in time")
+    }
+}
+
+impl<K: Ord + Clone> Crowds<K> {
+    /// Whether a further client may wait for the result of a function.
+    pub(crate) fn admit(&mut self, function: &K, now_ns: u64) -> bool {
+        let Some(Crowd { count, ration, .. }) = self.all.get_mut(function) else { return true };
         let mut is_full = count.waiting >= CLIENTS_MIN && count.longest_wait_ns >= WAIT_MAX_NS;
         match ration {
             Some(ration) if ration.room > 0 => ration.room -= 1,
             Some(ration) => (ration.needed_ns, is_full) = (now_ns, true),
             None => {}
         }
-        if is_full { Err(Self::why_refused(function)) } else { Ok(()) }
-    }
-
-    pub(crate) fn why_refused(function: &FunctionName) -> String {
-        format!("{function} gets more calls than it can answer in time")
+        !is_full
     }
 
     /// How long a client may wait for a worker, in ns, if the function is rationed.
-    pub(crate) fn wait_max_ns(&self, function: &FunctionName) -> Option<u64> {
+    pub(crate) fn wait_max_ns(&self, function: &K) -> Option<u64> {
         Some(self.all.get(function)?.ration.as_ref()?.patience_ns / 2)
     }
 
     /// Notes that a root has ended after this time.
-    pub(crate) fn note_end(&mut self, function: &FunctionName, took_ns: u64) {
+    pub(crate) fn note_end(&mut self, function: &K, took_ns: u64) {
         if let Some(crowd) = self.all.get_mut(function) {
             crowd.ended += 1;
             crowd.latest_ns = Some(crowd.latest_ns.map_or(took_ns, |least| least.min(took_ns)));
@@ -133,7 +141,7 @@ impl Crowds {
     }
 
     /// The count of a function for the next survey.
-    pub(crate) fn count_of(&mut self, function: FunctionName) -> &mut Count {
+    pub(crate) fn count_of(&mut self, function: K) -> &mut Count {
         self.counts.entry(function).or_default()
     }
 
@@ -216,8 +224,8 @@ mod tests {
         let (mut calls, mut in_time, mut refused) = (Vec::new(), 0, 0);
         for ms in (0..40_000).step_by(4) {
             match crowds.admit(&f, ms * MS) {
-                Ok(()) => calls.push((ms, 0.0)),
-                Err(_) => refused += u32::from(ms >= 30_000),
+                true => calls.push((ms, 0.0)),
+                false => refused += u32::from(ms >= 30_000),
             }
             let step = speed(ms, calls.len());
             calls.iter_mut().for_each(|(_, done)| *done += step);
@@ -257,7 +265,7 @@ mod tests {
         {
             *crowds.count_of(f.clone()) = Count { waiting, longest_wait_ns, ..Count::default() };
             crowds.update(0);
-            assert_eq!(crowds.admit(&f, 0).is_ok(), is_let_in);
+            assert_eq!(crowds.admit(&f, 0), is_let_in);
         }
     }
 }

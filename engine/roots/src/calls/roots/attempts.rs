@@ -35,7 +35,8 @@ use super::restart::{hand_callers_on, started_after};
 use super::suspension::{HOLDS_LOG, hand_over_callers};
 use super::task::circumstances;
 use super::{
-    Acceptance, Origin, Root, journals, memory, note_init, overload, surplus, turns, versions,
+    Acceptance, Origin, Root, contention, journals, memory, note_init, overload, surplus, turns,
+    versions,
 };
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
@@ -225,7 +226,9 @@ pub(super) async fn attempt(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
     };
 
     let watch = Rc::<Watch>::default();
-    match Box::pin(run(calls, root, attempt, Rc::clone(&watch))).await {
+    let ran = Box::pin(run(calls, root, attempt, Rc::clone(&watch))).await;
+    root.tree.contention.release();
+    match ran {
         Ok(ending) => end(calls, root, ending).await,
         Err(lost) => Box::pin(after_loss(calls, root, lost, watch.has_progressed())).await,
     }
@@ -239,6 +242,16 @@ async fn after_loss(
     lost: AttemptLost,
     has_progressed: bool,
 ) -> Next {
+    if contention::has_followed_in_vain(root).await {
+        root.tree.blame.take();
+        if matches!(
+            lost,
+            AttemptLost::Failed(_) | AttemptLost::Blamed(_) | AttemptLost::Retry { .. }
+        ) {
+            return Next::After(Setback::StartOver);
+        }
+    }
+
     // A failure counts even if something else has ended the attempt since.
     let is_overtaken = matches!(&lost, AttemptLost::Stop(stop) if !matches!(stop, Stop::Ops(_)))
         || matches!(lost, AttemptLost::Elsewhere);
@@ -257,11 +270,14 @@ async fn after_loss(
     }
 
     match lost {
-        AttemptLost::Stop(stop) => after_stop(calls, root, stop).await,
         AttemptLost::Moves => {
             moves::move_to_end(&calls.base, root).await;
             Next::After(Setback::Moved)
         }
+        AttemptLost::BusyObject | AttemptLost::Stop(Stop::Ops(OpsError::BusyObject)) => {
+            Next::After(contention::wait_outside(calls, root).await)
+        }
+        AttemptLost::Stop(stop) => after_stop(calls, root, stop).await,
         AttemptLost::OtherVersion => Next::After(Setback::StartOver),
         AttemptLost::TooEarly(at_ns) => Next::After(Setback::TooEarly(at_ns)),
         AttemptLost::Elsewhere => {

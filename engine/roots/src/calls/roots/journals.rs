@@ -2,7 +2,7 @@
 
 use halfmoon_protocol::{Attempt, Fault, Mode};
 use halfmoon_registry::Function;
-use halfmoon_wire::limits::{JOURNALS_MAX_BYTES, PIECE_BYTES};
+use halfmoon_wire::limits::JOURNALS_MAX_BYTES;
 use halfmoon_wire::{broken, tag};
 
 use super::{Root, memory, surplus};
@@ -47,6 +47,7 @@ pub(super) async fn begin(
             0 => attempt.carried().journals.clone(),
             _ => Box::pin(attempt.woken_journals()).await?,
         };
+        memory::note_journals(root, attempt, woken.len());
         let begun = journals.borrow_mut().begin_run(identity.run, &woken);
         begun.map_err(|source| Fault::Corrupt { seq: identity.horizon, source })?;
         journals.borrow_mut().began = attempt.began();
@@ -61,11 +62,10 @@ pub(super) async fn begin(
 /// it fails, which is rare, or has to leave the log.
 fn max_bytes(root: &Root, attempt: &Attempt<EngineOps>, function: &Function) -> usize {
     let carried = attempt.carried();
-    if function.spec.waits || root.tree.hold().expects_move() || !carried.pieces.is_empty() {
+    let is_repeated = root.attempts() > 1 || !carried.journals.is_empty();
+    let is_last = function.spec.max_attempts == 1;
+    if function.spec.waits || root.tree.hold().expects_move() || is_repeated || is_last {
         JOURNALS_MAX_BYTES
-    } else if root.attempts() > 1 || !carried.journals.is_empty() || function.spec.max_attempts == 1
-    {
-        PIECE_BYTES
     } else {
         FIRST_JOURNAL_MAX_BYTES
     }

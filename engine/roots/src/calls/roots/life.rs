@@ -172,6 +172,8 @@ pub(super) enum Setback {
     StartOver,
     /// The attempt was ended to [move](super::moves) the root. The next one finds out what has come of that.
     Moved,
+    /// The root has left its worker to wait for a busy object, and may go on now. That counts as no attempt.
+    Waited,
     /// The rate of the root's queue allows no attempt before this time of the sequencer's clock, in ns.
     TooEarly(u64),
     /// The function or its worker failed. After too many failures, or too long a time, the root is given up
@@ -295,7 +297,7 @@ impl Life {
             }
             (Event::Blamed(blame), Stage::Attempting { .. }) => self.blame = blame,
             (Event::BrokeOff(setback, circumstances), Stage::Attempting { counts, .. }) => {
-                if *counts && !matches!(setback, Setback::TooEarly(_)) {
+                if *counts && !matches!(setback, Setback::TooEarly(_) | Setback::Waited) {
                     self.attempts += 1;
                     self.undo_ns = self.blame.as_ref().map_or(0, |blame| blame.undo_ns());
                 }
@@ -364,7 +366,7 @@ impl Life {
             Setback::StartOver => {
                 return self.after_failure("it was started over too often".to_owned(), None, now);
             }
-            Setback::Moved => self.stage = Stage::Due,
+            Setback::Moved | Setback::Waited => self.stage = Stage::Due,
             Setback::TooEarly(at_ns) => {
                 self.tally.paces = self.tally.paces.saturating_add(1);
                 let until_ns = now.now_ns + backoff_ns(self.tally.paces, now.random);

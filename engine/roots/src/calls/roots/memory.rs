@@ -50,6 +50,15 @@ pub(super) fn note_running(base: &Base, root: &Root, attempt: &Attempt<EngineOps
     }
 }
 
+/// Counts the journals with their true length, once they are read.
+pub(super) fn note_journals(root: &Root, attempt: &Attempt<EngineOps>, bytes: usize) {
+    if let Some(seat) =
+        root.seat.borrow_mut().as_mut().filter(|_| !attempt.carried().pieces.is_empty())
+    {
+        seat.weigh(attempt.input().len_bytes() + bytes);
+    }
+}
+
 /// Counts the input of a further request that waits for a root. Returns false if there is no room.
 pub(super) fn add_input(root: &Root, bytes: usize) -> bool {
     let Some(seat) = &mut *root.seat.borrow_mut() else { return true };

@@ -3,15 +3,17 @@
 
 use std::sync::atomic::Ordering;
 
-use halfmoon_wire::{InstanceId, broken};
+use halfmoon_wire::{InstanceId, Tag, broken};
 
 use super::Root;
 use super::attempts::has_effects;
+use super::contention::Survey;
 use super::task::can_be_dropped;
 use crate::base::Base;
+use crate::base::busy_objects::Standing;
 use crate::base::tree::Precedence;
 use crate::calls::Calls;
-use crate::calls::admission::{Count, Crowds};
+use crate::calls::admission::{Admission, Count};
 use crate::calls::messages::{Invoked, Wait};
 
 /// For how long after its last refusal an engine counts as overloaded, in ns.
@@ -62,17 +64,21 @@ pub(crate) fn survey_load(calls: &Calls) {
     }
 
     let (roots, seated, mut waiting) = (calls.roots.borrow(), calls.seats.taken(), Vec::new());
-    let crowds = &mut calls.admission.borrow_mut().crowds;
+    let (admission, mut objects) = (&mut *calls.admission.borrow_mut(), Survey::default());
     let attempted = roots.values().filter(|root| root.life.borrow().is_attempted());
     for root in attempted.take(seated) {
-        let waited_ns = root.tree.waits_for_worker_since_ns().map(|since_ns| now_ns - since_ns);
+        objects.note(root, now_ns);
+        let waited_ns = match root.tree.contention.is_outside() {
+            true => Some(root.tree.present_reservation_wait_ns(now_ns)),
+            false => root.tree.waits_for_worker_since_ns().map(|since_ns| now_ns - since_ns),
+        };
         waiting.extend(waited_ns.map(|waited_ns| (root, waited_ns)));
         let (is_awaited, is_left) = (has_client(root, false), has_client(root, true));
         if !is_awaited && !is_left {
             continue;
         }
 
-        let count = crowds.count_of(root.function_name());
+        let count = count_of(admission, root);
         count_if_left(count, root, now_ns, waited_ns.is_none());
         match waited_ns {
             Some(waited_ns) if is_awaited => count.note_waiting(waited_ns),
@@ -81,14 +87,34 @@ pub(crate) fn survey_load(calls: &Calls) {
         }
     }
 
-    crowds.update(now_ns);
+    base.busy_objects.set(&objects.busy_objects());
+    admission.crowds.update(now_ns);
+    admission.busy_crowds.update(now_ns);
     // The roots that are deferred together keep their order.
     waiting.sort_by_key(|(_, waited_ns)| std::cmp::Reverse(*waited_ns));
     for (root, waited_ns) in waiting {
-        let precedence = precedence(base, crowds, root, waited_ns);
-        if root.tree.precedence.replace(precedence) != precedence {
+        let precedence = precedence(base, admission, root, waited_ns);
+        if root.tree.precedence.replace(precedence) != precedence
+            || root.tree.contention.is_outside()
+        {
             root.tree.requeue.notify();
         }
+    }
+}
+
+/// The busy object for which a root counts, in place of its function.
+fn busy_object(root: &Root) -> Option<Tag> {
+    match &*root.tree.contention.standing.borrow() {
+        Standing::Unconcerned => None,
+        Standing::Outside { object, .. } => Some(object.tag()),
+        Standing::Admitted { object, .. } => Some(*object),
+    }
+}
+
+fn count_of<'a>(admission: &'a mut Admission, root: &Root) -> &'a mut Count {
+    match busy_object(root) {
+        Some(object) => admission.busy_crowds.count_of(object),
+        None => admission.crowds.count_of(root.function_name()),
     }
 }
 
@@ -100,16 +126,19 @@ fn count_if_left(count: &mut Count, root: &Root, now_ns: u64, is_running: bool) 
 }
 
 /// Whether a client has asked for the result of a root, and has gone or has not.
-fn has_client(root: &Root, has_gone: bool) -> bool {
+pub(super) fn has_client(root: &Root, has_gone: bool) -> bool {
     root.waiters
         .borrow()
         .iter()
         .any(|(wait, reply)| *wait == Wait::Result && reply.is_closed() == has_gone)
 }
 
-/// How a root goes on that has waited for its worker for this long.
-fn precedence(base: &Base, crowds: &Crowds, root: &Root, waited_ns: u64) -> Precedence {
-    let wait_max_ns = crowds.wait_max_ns(&root.function_name());
+/// How a root goes on that has waited for its worker or a busy object for this long.
+fn precedence(base: &Base, admission: &Admission, root: &Root, waited_ns: u64) -> Precedence {
+    let wait_max_ns = match busy_object(root) {
+        Some(object) => admission.busy_crowds.wait_max_ns(&object),
+        None => admission.crowds.wait_max_ns(&root.function_name()),
+    };
     if has_client(root, false) {
         let is_late = wait_max_ns.is_some_and(|max_ns| waited_ns > max_ns);
         if is_late && root.is_from_client && !has_effects(base, root) {
@@ -140,15 +169,19 @@ pub(crate) fn check_is_wanted(calls: &Calls, id: InstanceId) {
         root.tree.precedence.set(Precedence::Refused);
         // In a mild overload, clients leave just before their turn. So a survey would find hardly any.
         if !broken!(DroppedClientUncounted) {
-            let crowds = &mut calls.admission.borrow_mut().crowds;
-            count_if_left(crowds.count_of(root.function_name()), root, calls.base.now_ns(), false);
+            let admission = &mut calls.admission.borrow_mut();
+            count_if_left(count_of(admission, root), root, calls.base.now_ns(), false);
         }
     }
 }
 
 /// Notes that the function of a root has ended.
 pub(super) fn note_end(calls: &Calls, root: &Root) {
-    if let Some(function) = &*root.function.borrow() {
-        calls.admission.borrow_mut().crowds.note_end(function, calls.base.now_ns() - root.began_ns);
+    let (admission, took_ns) =
+        (&mut calls.admission.borrow_mut(), calls.base.now_ns() - root.began_ns);
+    if let Some(object) = busy_object(root) {
+        admission.busy_crowds.note_end(&object, took_ns);
+    } else if let Some(function) = &*root.function.borrow() {
+        admission.crowds.note_end(function, took_ns);
     }
 }

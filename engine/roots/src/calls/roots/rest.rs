@@ -159,10 +159,7 @@ pub(super) async fn raise_horizon(base: &Rc<Base>, root: &Root) {
     // This may fail to move the horizon. It is then not tried again at once.
     root.tree.note_hold(HoldEvent::Raising(base.now_ns()));
 
-    root.tree.prune();
-    if root.tree.is_settled() && !has_effects(base, root) {
-        root.horizon.set(base.log.applied());
-        root.tree.note_hold(HoldEvent::NewHorizon(base.now_ns()));
+    if start_over_at_end(base, root) {
         return;
     }
 
@@ -178,6 +175,18 @@ pub(super) async fn raise_horizon(base: &Rc<Base>, root: &Root) {
             tracing::info!(root = %root.id, %error, "a resting invocation holds the log back")
         }
     }
+}
+
+/// Lets the next attempt of a root begin at the end of the log, unless the root has effects. Returns whether
+/// it does.
+pub(super) fn start_over_at_end(base: &Base, root: &Root) -> bool {
+    root.tree.prune();
+    let is_free = root.tree.is_settled() && !has_effects(base, root);
+    if is_free {
+        root.horizon.set(base.log.applied());
+        root.tree.note_hold(HoldEvent::NewHorizon(base.now_ns()));
+    }
+    is_free
 }
 
 /// Whether the log has a request to cancel the root.

@@ -23,6 +23,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
+use crate::base::busy_objects::with_busy_object;
 use crate::base::horizons::Horizon;
 use crate::base::tree::{Awaited, Tree};
 use crate::base::{Base, Ended, trace};
@@ -338,7 +339,7 @@ impl Root {
 
     /// Answers the callers with the root's end, and with what it has cost.
     pub(super) fn answer_ended(&self, ended: Ended, cursor: SeqNum, now_ns: u64) -> bool {
-        let stages = self.tree.stopwatch.read(now_ns, self.tree.reservation_waits_ns(now_ns));
+        let stages = self.tree.stopwatch.read(now_ns);
         let has_caller = self.answer(&Invoked::Ended {
             ended,
             cursor,
@@ -391,10 +392,12 @@ impl Root {
         let reserved_ns = self.tree.present_reservation_wait_ns(now_ns);
         if reserved_ns >= WAITS_SHOWN_NS {
             let reserved_s = reserved_ns / 1_000_000_000;
-            return Some(format!(
+            let text = format!(
                 "other transactions change the same objects: the invocation has waited {reserved_s} s for \
                  its turn"
-            ));
+            );
+            let named = self.tree.contention.awaited().map(|it| with_busy_object(&text, &it));
+            return named.or(Some(text));
         }
 
         let Some((since_ns, awaited)) = self.long_wait(now_ns) else {

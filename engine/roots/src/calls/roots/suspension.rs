@@ -21,10 +21,11 @@ use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Failures, Rest};
 use halfmoon_wire::{SeqNum, broken};
 
-use super::attempts::{Exit, settle};
+use super::attempts::{Exit, has_init, settle};
 use super::rest::{is_long_rest, is_newly_asked, raise_horizon};
 use super::{Root, Whereabouts, surplus};
 use crate::base::hold::{Activity, Advice, HoldEvent};
+use crate::base::journal::LastLooks;
 use crate::base::ops::{EngineOps, Halt};
 use crate::base::{Base, Fullness};
 use crate::calls::messages::{Invoked, Wait};
@@ -37,6 +38,12 @@ const FLIGHTS_PRESSED_MAX: usize = 256;
 /// An attempt is not ended while it has waited this long for a worker, the log or the state store, in ns.
 /// That is not the function's fault.
 const OUTAGE_AFTER_NS: u64 = 1_000_000_000;
+
+/// A root that has failed for this long after a read, in ns, is suspended, however soon its next attempt is
+/// due. So that attempt reads at the end of the log.
+const NEW_DATA_AFTER_NS: u64 = 1_000_000_000;
+/// If the root is still here after this long, in ns, that is a problem.
+const OLD_DATA_SHOWN_NS: u64 = 10_000_000_000;
 
 /// The error of an attempt that is ended because the log fills up.
 pub(super) const HOLDS_LOG: &str =
@@ -99,8 +106,9 @@ fn press_flights(calls: &Calls) {
 pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
     let advice = || root.tree.hold().advice(Activity::Resting, calls.base.now_ns());
     let has_callers = || root.waiters.borrow().iter().any(|(_, reply)| !reply.is_closed());
-    let wants_to_leave =
-        advice() >= Advice::Move || (is_long_rest(&calls.base, root) && !has_callers());
+    let wants_to_leave = advice() >= Advice::Move
+        || fails_on_old_data(&calls.base, root, NEW_DATA_AFTER_NS)
+        || (is_long_rest(&calls.base, root) && !has_callers());
     let _turn = root.change.try_acquire().ok().filter(|_| root.life.borrow().is_resting())?;
 
     if wants_to_leave && let Some(exit) = suspend(calls, root, Journals::Whole).await {
@@ -110,6 +118,33 @@ pub(super) async fn leave_or_move(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<
         raise_horizon(&calls.base, root).await;
     }
     if advice() == Advice::Leave { give_up(calls, root).await } else { None }
+}
+
+/// Whether the attempts of a root have failed for this long, perhaps for what they have read last.
+fn fails_on_old_data(base: &Base, root: &Root, for_ns: u64) -> bool {
+    let (count, failing_ns) = root.life.borrow().failures(base.now_ns());
+    count > 0
+        && failing_ns >= for_ns
+        && has_init(base, root)
+        && root.tree.journals.borrow().end_with_looks()
+}
+
+/// The problem, if calls keep failing and cannot be moved to the end of the log. It names the first one.
+pub(crate) fn old_data_problem(calls: &Calls) -> Option<String> {
+    let (base, roots) = (&calls.base, calls.roots.borrow());
+    let mut stuck = roots.values().filter(|root| {
+        base.now_ns() - root.began_ns >= OLD_DATA_SHOWN_NS
+            && root.parked().is_none()
+            && fails_on_old_data(base, root, OLD_DATA_SHOWN_NS)
+    });
+    let (first, others) = (stuck.next()?, stuck.count());
+    let others = if others > 0 { format!(" (and {others} more)") } else { String::new() };
+    Some(format!(
+        "call {} of {}{others} keeps failing, and each attempt reads the same old data; cancel it, and \
+         retry it",
+        first.id,
+        first.function_name()
+    ))
 }
 
 /// Gets rid of a root that cannot be suspended as it is. Returns how it has left.
@@ -180,9 +215,14 @@ pub(super) async fn suspend_for(
         return Ok(());
     };
 
+    let looks = if root.life.borrow().is_resting() && !broken!(RetrySeesOldData) {
+        LastLooks::Forgotten
+    } else {
+        LastLooks::Kept
+    };
     let has_seen_all = !unfinished.has_unseen_attempts || broken!(HeirSuspends);
     let is_whole = |(_, reached): &(_, Reached)| has_seen_all || reached.is_before_step;
-    let mut kept = root.tree.journals.borrow().of_failed();
+    let mut kept = root.tree.journals.borrow().of_failed(looks);
     if let Some((_, reached)) = &mut kept {
         // The engines of earlier releases send side effects as rivals, too.
         reached.is_before_step |= base.has_lineages() && root.tree.journals.borrow().are_pinned();

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use halfmoon_host::metrics::count;
 use halfmoon_protocol::Stop;
+use halfmoon_wire::broken;
 
 use super::attempts::{self, Exit, Next, has_effects, settle};
 use super::dismiss::answer_when_leaving;
@@ -87,6 +88,10 @@ async fn make_due_attempts(calls: &Rc<Calls>, root: &Rc<Root>) -> Option<Exit> {
             return Some(Exit::Done);
         }
 
+        if root.life.borrow().failures(calls.base.now_ns()).0 > 0 && !broken!(RetrySeesOldData) {
+            rest::start_over_at_end(&calls.base, root);
+        }
+
         let next = if is_cancelled(&calls.base, root) {
             root.life.borrow_mut().begin_ending();
             Box::pin(attempts::end_cancelled(calls, root)).await
@@ -134,6 +139,7 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
         }
         Setback::StartOver
         | Setback::Moved
+        | Setback::Waited
         | Setback::TooEarly(_)
         | Setback::QueueFull(_)
         | Setback::Stopping

@@ -9,14 +9,13 @@ use halfmoon_channel::{EndReason, ErrorKind, Outcome as Answer, Refusal};
 use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, Worker, WorkerLost};
-use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::{Fault, Stop};
 use halfmoon_wire::wait::child;
 use halfmoon_wire::{InstanceId, broken};
 
 use super::steps::Steps;
 use super::{Session, Unanswered};
-use crate::base::journal::{Asked, Kind, Recorded, Recorder, Replay};
+use crate::base::journal::{Asked, Copied, Kind, Recorded, Recorder, Replay};
 
 /// A worker whose answers are recorded.
 pub(super) struct RecordedWorker {
@@ -112,6 +111,18 @@ impl RecordedWorker {
         value: &Value,
         kind: ValueAnswer,
     ) -> Result<bool, WorkerLost> {
+        let was_whole = false;
+        self.reply_and_record(id, value, kind, was_whole)
+    }
+
+    /// See [`Recorder::copy`] for `was_whole`.
+    fn reply_and_record(
+        &self,
+        id: u64,
+        value: &Value,
+        kind: ValueAnswer,
+        was_whole: bool,
+    ) -> Result<bool, WorkerLost> {
         if kind == ValueAnswer::CalleeFailed && ErrorKind::split(&value.bytes()).1.is_cancelled() {
             self.has_told.set(true);
         }
@@ -121,16 +132,19 @@ impl RecordedWorker {
         };
 
         // The bytes are taken first, because the worker may get the buffer in which they lie.
-        let bytes = recorder.has_room_for(value.len_bytes()).then(|| value.bytes());
+        let copied = recorder.copy(value, was_whole);
         let has_room = self.worker.reply_value(id, value, kind);
         if has_room != Ok(false) || recorder.asked() != Some(Kind::Read) {
-            self.record(
-                recorder,
-                bytes.as_deref().map(|bytes| match kind {
-                    ValueAnswer::Value => Recorded::Value(bytes),
-                    ValueAnswer::CalleeFailed => Recorded::CalleeFailed(bytes),
-                }),
-            );
+            recorder.note_version(&copied);
+            let answer = match (&copied, kind) {
+                (Copied::Whole(bytes), ValueAnswer::Value) => Some(Recorded::Value(bytes)),
+                (Copied::Whole(bytes), ValueAnswer::CalleeFailed) => {
+                    Some(Recorded::CalleeFailed(bytes))
+                }
+                (Copied::Patched(patch, _), _) => Some(Recorded::Patched(patch.as_bytes())),
+                (Copied::TooLong, _) => None,
+            };
+            self.record(recorder, answer);
         }
         has_room
     }
@@ -138,8 +152,9 @@ impl RecordedWorker {
     /// Gives the function the answer in an entry. Returns false for a call, whose result is kept elsewhere.
     pub(super) fn reply_recorded(&self, id: u64, entry: &[u8]) -> Result<bool, WorkerLost> {
         let reply = |answer| self.reply(id, &answer);
-        let reply_value =
-            |bytes: &[u8], kind| self.reply_value(id, &bytes.to_vec().into(), kind).map(drop);
+        let reply_value = |bytes: &[u8], kind| {
+            self.reply_and_record(id, &bytes.to_vec().into(), kind, true).map(drop)
+        };
 
         match Recorder::answer_in(entry) {
             None | Some(Recorded::Begun) => return Ok(false),
@@ -150,6 +165,11 @@ impl RecordedWorker {
             Some(Recorded::Instance(id)) => reply(Answer::Instance(id)),
             Some(Recorded::Refused(code, text)) => reply(Answer::Refused { code, text }),
             Some(Recorded::Value(bytes)) => reply_value(bytes, ValueAnswer::Value),
+            Some(Recorded::Patched(_)) => {
+                let value = self.journal(|recorder| recorder.patched_value(entry)).flatten();
+                let value = value.expect("the patches of a journal were checked");
+                self.reply_value(id, &value, ValueAnswer::Value).map(drop)
+            }
             Some(Recorded::CalleeFailed(bytes)) => reply_value(bytes, ValueAnswer::CalleeFailed),
         }?;
         Ok(true)

@@ -337,6 +337,7 @@ impl Session {
             AttemptLost::Blamed(_)
                 | AttemptLost::SharedWorker { .. }
                 | AttemptLost::OtherVersion
+                | AttemptLost::BusyObject
                 | AttemptLost::NoMemory(_)
                 | AttemptLost::NoWorker(AcquireError::Declined(_) | AcquireError::Lacks(_))
         );

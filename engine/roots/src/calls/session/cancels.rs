@@ -50,6 +50,21 @@ pub(super) fn cancelled(may_be_sent: bool) -> GivenUp {
     GivenUp { is_cancelled: true, error: tries::cancelled(may_be_sent) }
 }
 
+/// The pattern of the operations for [`Session::take_notice`].
+macro_rules! any_notice {
+    () => {
+        Operation::LimitNext(_)
+            | Operation::KeyNextSpawn { .. }
+            | Operation::FailNextWait { .. }
+            | Operation::AboutNext { .. }
+            | Operation::IsReplaced
+            | Operation::Failing(_)
+            | Operation::IsInTransaction
+            | Operation::Shield
+    };
+}
+pub(super) use any_notice;
+
 impl Session {
     /// Takes note of what the function says about its next operations. Nothing of that is recorded.
     pub(super) fn take_notice(&mut self, id: u64, notice: Operation) -> Result<(), WorkerLost> {

@@ -115,7 +115,11 @@ impl Session {
         };
         // This time does not count towards the limits of functions.
         let _wait = self.tree.begin_reservation_wait(&self.calls.base.executor);
-        let Some(at_ns) = debt.pay(&self.calls, &self.tree).await? else { return Ok(()) };
+        let too_early = debt.pay(&self.calls, &self.tree).await?;
+        self.tree
+            .stopwatch
+            .note_idle(self.tree.present_reservation_wait_ns(self.calls.base.now_ns()));
+        let Some(at_ns) = too_early else { return Ok(()) };
         self.worker.journal(|recorder| recorder.pin(Pin::Effect));
         Err(Unanswered::Attempt(AttemptLost::TooEarly(at_ns.min(end_ns))))
     }

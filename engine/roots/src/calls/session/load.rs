@@ -67,10 +67,14 @@ impl Session {
     pub(super) fn weigh(&mut self) {
         let of_journal = self.worker.journal(|recorder| recorder.len_bytes()).unwrap_or(0);
         let of_results = if self.is_root() { self.tree.result_bytes.get() } else { 0 };
+        let of_transaction = self.attempt.transaction_bytes();
+        if of_transaction > 0 && self.tree.account.get().is_none() {
+            self.tree.account.set(Some(account(&self.plan)));
+        }
         self.memory.set(
             &self.calls.base.memory,
             || account(&self.plan),
-            self.input_bytes + of_journal + of_results,
+            self.input_bytes + of_journal + of_results + of_transaction,
         );
     }
 

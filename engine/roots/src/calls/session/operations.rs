@@ -10,15 +10,15 @@ use halfmoon_host::operation::Operation;
 use halfmoon_host::stages::Stage;
 use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
-use halfmoon_protocol::attempt::{BeginTransaction, Progress};
+use halfmoon_protocol::attempt::Progress;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::payload::Launch;
-use halfmoon_protocol::transaction::Commit;
 use halfmoon_protocol::{INLINE_MAX_BYTES, Protocol, Refused, Stop, TableSpec};
 use halfmoon_wire::wait::child;
 use halfmoon_wire::{broken, many, tag};
 
 use super::callees::cut_text;
+use super::cancels::any_notice;
 use super::{Session, Unanswered};
 use crate::base::journal::Recorder;
 use crate::base::meter::WaitKind;
@@ -44,14 +44,8 @@ impl Session {
                 Box::pin(self.write_at(id, &table, &key, offset, &bytes)).await
             }
             Operation::TxnBegin => self.begin_transaction(id).await,
-            Operation::TxnCommit => {
-                let commit = self.attempt.commit().await?;
-                Ok(self.reply_commit(id, commit)?)
-            }
-            Operation::TxnAbort => {
-                let commit = self.attempt.abandon().await?;
-                Ok(self.reply_commit(id, commit)?)
-            }
+            Operation::TxnCommit => self.commit(id).await,
+            Operation::TxnAbort => Box::pin(self.abort(id)).await,
             Operation::Call { function, input } => self.call(id, &function, input).await,
             Operation::CallBegin { function, input } => self.call_later(id, &function, input).await,
             Operation::Join { call } => self.join_begun(id, call).await,
@@ -70,14 +64,7 @@ impl Session {
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
-            Operation::LimitNext(_)
-            | Operation::KeyNextSpawn { .. }
-            | Operation::FailNextWait { .. }
-            | Operation::AboutNext { .. }
-            | Operation::IsReplaced
-            | Operation::Failing(_)
-            | Operation::IsInTransaction
-            | Operation::Shield => Ok(self.take_notice(id, operation)?),
+            any_notice!() => Ok(self.take_notice(id, operation)?),
             Operation::Ending { undos, has_failed, has_panicked } => {
                 Box::pin(self.take_ending(id, undos, has_failed, has_panicked)).await
             }
@@ -349,29 +336,6 @@ impl Session {
              as Table::new({table:?}).transactional()"
         );
         self.refuse(id, Refusal::NotTransactional, cut_text(&text))
-    }
-
-    async fn begin_transaction(&mut self, id: u64) -> Result<(), Unanswered> {
-        match self.attempt.begin_transaction().await? {
-            BeginTransaction::Run => Ok(self.worker.reply(id, &Answer::Done)?),
-            BeginTransaction::TooManyConflicts => {
-                Ok(self.reply_commit(id, Commit::TooManyConflicts)?)
-            }
-        }
-    }
-
-    /// Tells the function how its transaction has ended.
-    fn reply_commit(&self, id: u64, commit: Commit) -> Result<(), WorkerLost> {
-        self.worker.steps.note_transaction(matches!(commit, Commit::Again));
-        match commit {
-            Commit::Committed => self.worker.reply(id, &Answer::Committed)?,
-            Commit::Again => self.worker.reply(id, &Answer::Conflict)?,
-            Commit::TooManyConflicts => {
-                let text = "the transaction met too many conflicts";
-                self.refuse(id, Refusal::TooManyConflicts, text)?;
-            }
-        }
-        Ok(())
     }
 
     pub(super) fn refuse(&self, id: u64, code: Refusal, text: &str) -> Result<(), WorkerLost> {

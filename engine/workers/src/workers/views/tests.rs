@@ -28,7 +28,7 @@ fn large() -> Rc<StoredValue> {
 
 /// Takes views of new values for as long as there is room.
 fn fill(views: &RefCell<Views>) -> Vec<View> {
-    Vec::from_iter(std::iter::from_fn(|| views.borrow_mut().view_of(&large(), None)))
+    Vec::from_iter(std::iter::from_fn(|| views.borrow_mut().view_of(&large(), &[])))
 }
 
 /// The memory of these views, as a worker gets it.
@@ -63,9 +63,9 @@ fn each_view_has_its_version_for_as_long_as_it_is_held() {
                 3 => {}
                 _ => *random.choice(&mut whole).unwrap() = random.u8(..),
             }
-            let patch = Patch::between(&base.bytes, whole.len(), [&whole], usize::MAX).map(Rc::new);
+            let patch = Patch::between(&base.bytes, whole.len(), [&whole], usize::MAX);
             let patch = patch.filter(|_| base.bytes != whole);
-            if let Some(view) = views.borrow_mut().view_of(&base, patch.as_ref()) {
+            if let Some(view) = views.borrow_mut().view_of(&base, patch.as_slice()) {
                 assert_eq!(view.offset % BUFFER_ALIGN_BYTES, 0);
                 held.push((view, whole.clone()));
                 shown += 1;
@@ -86,9 +86,8 @@ fn a_value_that_changes_while_it_is_read_is_copied_twice_in_all() {
     let views = AllViews::new(Arc::clone(&metrics)).of("a").unwrap();
     let (book, mut patch, mut last) = (stored(vec![0; MIB]), Patch::empty(MIB), None);
     for number in 1..100 {
-        patch = patch.with_range(number * 1000, &[1]).unwrap();
-        let patch = Rc::new(patch.clone());
-        let view = || views.borrow_mut().view_of(&book, Some(&patch)).unwrap();
+        patch = patch.then(&Patch::of_range(MIB, number * 1000, &[1]).unwrap());
+        let view = || views.borrow_mut().view_of(&book, std::slice::from_ref(&patch)).unwrap();
         assert_eq!(view().offset, last.insert(view()).offset, "two readers share one view");
     }
     assert_eq!(metrics.snapshot().value_bytes_copied_total, 2 * MIB as u64);
@@ -98,7 +97,7 @@ fn a_value_that_changes_while_it_is_read_is_copied_twice_in_all() {
 fn a_namespace_sees_nothing_of_another() {
     let all = AllViews::new(Arc::default());
     let [own, other] = ["a", "b"].map(|namespace| all.of(namespace).unwrap());
-    let view = own.borrow_mut().view_of(&stored(vec![7; 100]), None).unwrap();
+    let view = own.borrow_mut().view_of(&stored(vec![7; 100]), &[]).unwrap();
     assert_eq!(read(&inherited(&all.of("a").unwrap()), &view), [7; 100]);
     assert_eq!(read(&inherited(&other), &view), [0; 100]);
 }

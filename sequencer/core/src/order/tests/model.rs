@@ -7,7 +7,7 @@ use halfmoon_wire::{
 };
 use proptest::prelude::*;
 
-use super::{Machine, Request, conflict, length, nothing_after, point};
+use super::{Machine, Request, conflict, last_is, length, nothing_after, point};
 use crate::order::{SafePointMove, Verdict};
 
 /// The model: the whole log, and what the machine knows of it.
@@ -124,7 +124,9 @@ impl Model {
         let least = if request.horizon == SeqNum::MAX { start } else { safe_point };
         let is_below = |condition: &Condition| match condition {
             Condition::NothingAfter { after, .. } => *after < least,
-            Condition::Length { .. } | Condition::NotBefore { .. } => false,
+            Condition::Length { .. } | Condition::NotBefore { .. } | Condition::LastIs { .. } => {
+                false
+            }
         };
         let is_refused = request.horizon < least || request.conditions.iter().any(is_below);
         is_refused.then(|| self.root_gone())
@@ -146,6 +148,16 @@ impl Model {
                 return last.map(|last| conflict(index, last.seq));
             }
             Condition::NotBefore { .. } => return None,
+            Condition::LastIs { local: wanted, .. } => {
+                let last = records.last().map_or(0, |last| last.seq);
+                let wanted = (request.engine, request.incarnation, wanted.0);
+                let holds = self.records_from(last).next().is_some_and(|(seq, record)| {
+                    matches!(*record, Record::Data { engine, incarnation, local, .. }
+                        if seq == last && (engine, incarnation, local) == wanted)
+                });
+                let winner = if last > request.horizon.0 { last } else { 0 };
+                return (!holds).then(|| conflict(index, winner));
+            }
         };
 
         let length = self.length(tag);
@@ -208,6 +220,7 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
     let condition = prop_oneof![
         (0u64..4, 0u64..4).prop_map(|(tag, records)| length(tag, records)),
         (0u64..4, 0u64..40).prop_map(|(tag, after)| nothing_after(tag, after)),
+        (0u64..4, 1u64..12).prop_map(|(tag, local)| last_is(tag, local)),
     ];
     let append = (
         (1u32..3, 1u64..3, 1u64..12),

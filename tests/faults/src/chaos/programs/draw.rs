@@ -74,9 +74,12 @@ impl Dice {
     pub(super) fn add_changes(&mut self, ops: &mut Vec<Op>, has_ranges: bool) {
         let book = Object(Table::Transactional, 0);
         for _ in 0..=self.0.index(3) {
-            let change = |is_range| (book, if is_range { Action::Amend } else { Action::Bump });
-            let body =
-                (0..=self.0.index(2)).map(|_| change(has_ranges && self.one_in(2))).collect();
+            let change = |kind| match kind {
+                0 if has_ranges => (book, Action::Scatter),
+                1..8 if has_ranges => (book, Action::Amend),
+                _ => (book, Action::Bump),
+            };
+            let body = (0..=self.0.index(2)).map(|_| change(self.0.below(16))).collect();
             ops.insert(self.0.index(ops.len() + 1), Op::Transaction(body));
         }
         if self.one_in(3) {

@@ -58,7 +58,7 @@ impl Model {
         let mut values = Vec::new();
         for (object, action) in accesses.iter().copied() {
             let old = self.objects.get(&object).copied();
-            if matches!(action, Action::Read | Action::Bump | Action::Amend) {
+            if matches!(action, Action::Read | Action::Bump | Action::Amend | Action::Scatter) {
                 self.read_bytes += old.map_or(0, |Stamp(_, len)| len);
                 values.extend((object.0 != Table::Unlogged).then_some(old));
             }
@@ -66,7 +66,9 @@ impl Model {
                 Action::Read => None,
                 Action::Write(stamp) => self.objects.insert(object, stamp),
                 Action::Delete => self.objects.remove(&object),
-                Action::Bump | Action::Amend => self.objects.insert(object, action.after(old)),
+                Action::Bump | Action::Amend | Action::Scatter => {
+                    self.objects.insert(object, action.after(old))
+                }
             };
         }
         values

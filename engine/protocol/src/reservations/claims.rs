@@ -1,0 +1,322 @@
+//! The claims of all engines, and whose turn it is (Q4 to Q6).
+//!
+//! ```text
+//! claim:  tag that ends it u64 | duration in ns u64 | count u32 | tags of objects
+//! ```
+//!
+//! The record that ends a turn is a claim without objects, and has that tag, too. An earlier release claims
+//! for one transaction, and names the tag of its steps. So each release honours the claims of the other.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use halfmoon_wire::{DecodeError, Evict, Incarnation, NodeId, Reader, Tag, Writer, tag};
+
+use super::{RESERVATION_MIN_NS, RESERVATION_OBJECTS_MAX, Request};
+
+/// The most claims that an engine knows of. Beyond that, transactions go on without turns.
+pub const CLAIMS_MAX: usize = 1024;
+/// The longest time for which an engine waits for one turn of another, in ns.
+pub const CLAIM_MAX_NS: u64 = 60_000_000_000;
+/// An engine claims again if it has not found its claim in the log after this time, in ns.
+const SENT_FOR_NS: u64 = 8 * RESERVATION_MIN_NS;
+
+pub(super) type Engine = (NodeId, Incarnation);
+
+/// A record that an engine has to append. Nobody waits for its answer.
+#[derive(Clone, Debug)]
+pub struct ClaimRecord {
+    /// The tags.
+    pub tags: Vec<Tag>,
+    /// The payload.
+    pub payload: Vec<u8>,
+}
+
+/// A request for a turn.
+#[derive(Clone, Debug)]
+pub(super) struct Claim {
+    /// The tag of the record that ends the turn. It is also the name of the claim.
+    pub(super) turn: Tag,
+    /// For how long the others wait for the next commit of the turn.
+    pub(super) duration_ns: u64,
+    pub(super) objects: BTreeSet<Tag>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Stage {
+    /// The claim is this engine's, and is not in the log yet.
+    Sent { until_ns: u64 },
+    /// Earlier claims have some of the objects.
+    Waiting(Engine),
+    /// It is the turn of another engine.
+    Foreign { engine: Engine, since_ns: u64, until_ns: u64 },
+    /// It is this engine's turn.
+    Own { members: usize },
+}
+
+/// The claims that have not ended, as one engine knows them.
+#[derive(Clone, Debug)]
+pub(super) struct Claims {
+    me: Engine,
+    all: BTreeMap<Tag, (Claim, Stage)>,
+    /// The claims of each object. Those in the log are in its order.
+    of_objects: BTreeMap<Tag, Vec<Tag>>,
+    /// The claims that end by themselves, by that time.
+    ends: BTreeSet<(u64, Tag)>,
+    /// The objects whose claims have changed.
+    changed: BTreeSet<Tag>,
+    records: Vec<ClaimRecord>,
+    /// The number of claims that this engine has made.
+    made: u64,
+}
+
+impl Claim {
+    fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        let mut out = Writer(&mut bytes);
+        out.tag(self.turn)
+            .u64(self.duration_ns)
+            .u32(u32::try_from(self.objects.len()).unwrap_or(u32::MAX));
+        self.objects.iter().for_each(|object| _ = out.tag(*object));
+        bytes
+    }
+
+    pub(super) fn decode(claim: &[u8]) -> Result<Self, DecodeError> {
+        let mut reader = Reader::new(claim, "claim");
+        let (turn, duration_ns) = (reader.tag()?, reader.u64()?.min(CLAIM_MAX_NS));
+        let count = reader.count(RESERVATION_OBJECTS_MAX)?;
+        let objects = (0..count).map(|_| reader.tag()).collect::<Result<_, _>>()?;
+        reader.finish()?;
+        Ok(Self { turn, duration_ns, objects })
+    }
+}
+
+/// Checks that a claim parses.
+pub(crate) fn check_claim(claim: &[u8]) -> Result<(), DecodeError> {
+    Claim::decode(claim).map(drop)
+}
+
+impl Stage {
+    const fn until_ns(self) -> Option<u64> {
+        match self {
+            Self::Sent { until_ns } | Self::Foreign { until_ns, .. } => Some(until_ns),
+            Self::Waiting(_) | Self::Own { .. } => None,
+        }
+    }
+}
+
+impl Claims {
+    pub(super) fn new(engine: NodeId, incarnation: Incarnation) -> Self {
+        let (all, of_objects, ends, changed, records) = Default::default();
+        Self { me: (engine, incarnation), all, of_objects, ends, changed, records, made: 0 }
+    }
+
+    pub(super) fn is_own(&self, engine: Engine) -> bool {
+        engine == self.me
+    }
+
+    pub(super) fn has(&self, object: Tag) -> bool {
+        self.of_objects.contains_key(&object)
+    }
+
+    pub(super) fn take_records(&mut self) -> Vec<ClaimRecord> {
+        std::mem::take(&mut self.records)
+    }
+
+    /// Takes an object whose claims have changed.
+    pub(super) fn next_changed(&mut self) -> Option<Tag> {
+        self.changed.pop_first()
+    }
+
+    pub(super) fn next_end_ns(&self) -> Option<u64> {
+        self.ends.first().map(|(until_ns, _)| *until_ns)
+    }
+
+    fn of(&self, object: Tag) -> impl Iterator<Item = &(Claim, Stage)> {
+        self.of_objects.get(&object).into_iter().flatten().filter_map(|turn| self.all.get(turn))
+    }
+
+    /// Whether an object has a claim, apart from a turn of this engine that has begun.
+    fn is_claimed(&self, object: Tag) -> bool {
+        self.of(object).any(|(_, stage)| !matches!(stage, Stage::Own { .. }))
+    }
+
+    /// Whether a transaction that is no member of a turn has to wait for one.
+    pub(super) fn hold_up(&self, request: &Request) -> bool {
+        request.objects.iter().any(|object| self.is_claimed(*object))
+    }
+
+    /// Whether a transaction can be a member of this turn (Q5).
+    pub(super) fn serves(&self, turn: Tag, request: &Request) -> bool {
+        let Some((claim, _)) = self.all.get(&turn) else { return false };
+        let is_free = |object: &Tag| {
+            !request.needs_turn && !self.is_claimed(*object) || broken!(AnyTurnServes)
+        };
+        let lasts =
+            request.duration_ns.min(CLAIM_MAX_NS) <= claim.duration_ns + RESERVATION_MIN_NS / 2;
+        lasts && request.objects.difference(&claim.objects).all(is_free)
+    }
+
+    /// Claims a turn for a transaction, unless one is to come. Returns false if there are too many claims.
+    pub(super) fn claim_for(&mut self, request: &Request, now_ns: u64) -> bool {
+        let mut known = request.objects.iter().flat_map(|object| self.of(*object));
+        let is_to_come = known.any(|(claim, stage)| {
+            (matches!(stage, Stage::Sent { .. }) || *stage == Stage::Waiting(self.me))
+                && self.serves(claim.turn, request)
+        });
+        drop(known);
+        if is_to_come || self.all.len() >= CLAIMS_MAX || broken!(WaiterNeverClaims) {
+            return is_to_come;
+        }
+
+        self.made += 1;
+        let objects =
+            request.objects.iter().filter(|it| request.needs_turn || self.is_claimed(**it));
+        let claim = Claim {
+            turn: tag::turn(self.me.0, self.me.1, self.made),
+            duration_ns: request.duration_ns.min(CLAIM_MAX_NS),
+            objects: objects.copied().collect(),
+        };
+        let is_made = !claim.objects.is_empty();
+        if is_made {
+            self.records.push(ClaimRecord { tags: vec![tag::claims()], payload: claim.encode() });
+            self.insert(claim, Stage::Sent { until_ns: now_ns.saturating_add(SENT_FOR_NS) });
+        }
+        is_made
+    }
+
+    /// Handles a claim in the log.
+    pub(super) fn add(&mut self, engine: Engine, claim: Claim) {
+        // Only this engine ends its own turns, so that each member finds its turn.
+        if matches!(self.all.get(&claim.turn), Some((_, Stage::Own { .. }))) {
+            return;
+        }
+        self.remove(claim.turn);
+        let is_ignored =
+            !self.is_own(engine) && (self.all.len() >= CLAIMS_MAX || broken!(ClaimIgnored));
+        if !claim.objects.is_empty() && !is_ignored {
+            self.insert(claim, Stage::Waiting(engine));
+        }
+    }
+
+    /// Handles a tag of another engine's record. It may end a claim, or show that a turn gets on (Q6).
+    pub(super) fn note_record(&mut self, from: Engine, tag: Tag, now_ns: u64) {
+        if let Some((_, Stage::Waiting(engine) | Stage::Foreign { engine, .. })) =
+            self.all.get(&tag)
+            && !self.is_own(*engine)
+        {
+            return self.remove(tag);
+        }
+        if let Some((claim, Stage::Foreign { engine, since_ns, .. })) = self.first(tag)
+            && *engine == from
+        {
+            let until_ns = (now_ns + claim.duration_ns).min(since_ns + CLAIM_MAX_NS);
+            self.set_stage(
+                claim.turn,
+                Stage::Foreign { engine: from, since_ns: *since_ns, until_ns },
+            );
+        }
+    }
+
+    /// Ends the claims of an engine that is evicted.
+    pub(super) fn evict(&mut self, evict: &Evict) {
+        let is_evicted = |stage: &Stage| match *stage {
+            Stage::Waiting(engine) | Stage::Foreign { engine, .. } => {
+                engine == (evict.engine, evict.incarnation)
+            }
+            Stage::Sent { .. } | Stage::Own { .. } => false,
+        };
+        let ended: Vec<_> =
+            self.all.values().filter(|it| is_evicted(&it.1)).map(|it| it.0.turn).collect();
+        ended.into_iter().for_each(|turn| self.remove(turn));
+    }
+
+    pub(super) fn expire(&mut self, now_ns: u64) {
+        while let Some((until_ns, turn)) = self.ends.first().copied()
+            && until_ns <= now_ns
+            && !broken!(TurnWithoutEnd)
+        {
+            self.remove(turn);
+        }
+    }
+
+    /// The first claim of an object in the log.
+    fn first(&self, object: Tag) -> Option<&(Claim, Stage)> {
+        self.of(object).find(|(_, stage)| !matches!(stage, Stage::Sent { .. }))
+    }
+
+    /// Begins the next turn on an object, if it is next on all of its objects. Returns the turn and these
+    /// objects, if it is this engine's.
+    pub(super) fn begin_next(&mut self, object: Tag, now_ns: u64) -> Option<(Tag, BTreeSet<Tag>)> {
+        let (Claim { turn, duration_ns, objects }, Stage::Waiting(engine)) =
+            self.first(object)?.clone()
+        else {
+            return None;
+        };
+        let is_next =
+            |object: &Tag| self.first(*object).is_some_and(|(first, _)| first.turn == turn);
+        if !objects.iter().all(is_next) && !broken!(TurnsOverlap) {
+            return None;
+        }
+        if !self.is_own(engine) {
+            self.set_stage(
+                turn,
+                Stage::Foreign { engine, since_ns: now_ns, until_ns: now_ns + duration_ns },
+            );
+            return None;
+        }
+        self.set_stage(turn, Stage::Own { members: 0 });
+        self.changed.extend(&objects);
+        Some((turn, objects))
+    }
+
+    /// Sets the number of members of this engine's turn. Without any, the turn ends.
+    pub(super) fn set_members(&mut self, turn: Tag, members: usize) {
+        if members > 0 {
+            return self.set_stage(turn, Stage::Own { members });
+        }
+        self.remove(turn);
+        let end = Claim { turn, duration_ns: 0, objects: BTreeSet::new() };
+        if !broken!(TurnEndsUnannounced) {
+            self.records
+                .push(ClaimRecord { tags: vec![tag::claims(), turn], payload: end.encode() });
+        }
+    }
+
+    /// Notes that a member is done.
+    pub(super) fn leave(&mut self, turn: Tag) {
+        if let Some(&(_, Stage::Own { members })) = self.all.get(&turn) {
+            self.set_members(turn, members - 1);
+        }
+    }
+
+    fn insert(&mut self, claim: Claim, stage: Stage) {
+        claim
+            .objects
+            .iter()
+            .for_each(|object| self.of_objects.entry(*object).or_default().push(claim.turn));
+        self.changed.extend(&claim.objects);
+        self.ends.extend(stage.until_ns().map(|until_ns| (until_ns, claim.turn)));
+        self.all.insert(claim.turn, (claim, stage));
+    }
+
+    fn set_stage(&mut self, turn: Tag, new: Stage) {
+        let Some((_, stage)) = self.all.get_mut(&turn) else { return };
+        if let Some(until_ns) = std::mem::replace(stage, new).until_ns() {
+            self.ends.remove(&(until_ns, turn));
+        }
+        self.ends.extend(new.until_ns().map(|until_ns| (until_ns, turn)));
+    }
+
+    fn remove(&mut self, turn: Tag) {
+        let Some((claim, stage)) = self.all.remove(&turn) else { return };
+        if let Some(until_ns) = stage.until_ns() {
+            self.ends.remove(&(until_ns, turn));
+        }
+        for object in claim.objects {
+            let mut turns = self.of_objects.remove(&object).unwrap_or_default();
+            turns.retain(|other| *other != turn);
+            self.of_objects.extend((!turns.is_empty()).then_some((object, turns)));
+            self.changed.insert(object);
+        }
+    }
+}

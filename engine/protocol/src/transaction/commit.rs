@@ -1,0 +1,217 @@
+//! The end of a run: it commits, or finds that another attempt has, or is lost.
+
+use halfmoon_wire::{Condition, SeqNum, tag};
+
+use super::{Commit, Frame, Recorded, Run, Sight, outcome_in, recorded, writes};
+use crate::change::Writes;
+use crate::following::{Listing, Premises};
+use crate::payload::{Body, Followed};
+use crate::reservations::Reservation as _;
+use crate::step_log::Logged;
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop};
+
+/// Tries to commit a run of the body. Another attempt may have committed the transaction already.
+pub(super) async fn commit<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+    run: Run,
+) -> ProtocolResult<Commit, O> {
+    loop {
+        match recorded(attempt, run.transaction).await? {
+            Some(Recorded::Commit { cursor, followed, .. })
+                if !repeats(frame, cursor, followed) =>
+            {
+                return Ok(run_again(attempt, run, cursor));
+            }
+            Some(Recorded::Commit { .. }) => {
+                return attempt.replay().await.map(|_| Commit::Committed);
+            }
+            Some(Recorded::TooManyConflicts) => {
+                return attempt.replay().await.map(|_| Commit::TooManyConflicts);
+            }
+            None if leaves_no_record(attempt, frame, run) => return Ok(Commit::Committed),
+            None => {}
+        }
+
+        attempt.prepare_init_for_step().await?;
+        if let Some((seq, entry)) = attempt.peek().await? {
+            match outcome_in(seq, &entry.body, run.transaction) {
+                Some(_) => continue,
+                None => return attempt.nondeterministic(&entry.body, "a transaction"),
+            }
+        }
+
+        // A checkpoint goes before the transaction, and the body runs again after it (T7).
+        if attempt.wants_checkpoint
+            && attempt.checkpoint_before_transaction(run.transaction, run.cursor_moves).await?
+        {
+            attempt.rerun = Some(Run { cursor: attempt.point.cursor, is_first: true, ..run });
+            return Ok(Commit::Again);
+        }
+
+        let waits =
+            has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
+        if waits && has_changed_in_turn(attempt, frame).await? {
+            return lose(attempt, frame, run, SeqNum::ZERO).await;
+        }
+        let plan = writes::plan(attempt, frame).await?;
+        let must_reserve = plan.has_puts() && !frame.reads.is_empty() && !waits; // T9
+        if must_reserve
+            && !halfmoon_wire::broken!(RivalsStore)
+            && has_changed_in_turn(attempt, frame).await?
+        {
+            return lose(attempt, frame, run, SeqNum::ZERO).await;
+        }
+
+        let writes = plan.store(attempt, frame).await?;
+        match append(attempt, frame, run, writes).await? {
+            Logged::Step(step) => {
+                if frame.predecessors().is_some() && !broken!(CheckpointAtCursor) {
+                    attempt.move_reads_after(run.cursor_moves, step.seq.prev()); // J4
+                }
+                return Ok(Commit::Committed);
+            }
+            Logged::PlaceTaken => {}
+            Logged::ConditionFailed(winner) => {
+                // The sequencer may have put one of them off. Until that is over, no follower has a chance.
+                if let Some(commits) = frame.predecessors() {
+                    attempt.ops.until_settled(commits).await;
+                }
+                return lose(attempt, frame, run, winner).await;
+            }
+        }
+    }
+}
+
+/// Whether a run has read the same as that of a recorded commit (T1, J4).
+fn repeats<V>(frame: &Frame<V>, cursor: SeqNum, followed: Option<Followed>) -> bool {
+    match frame.sight {
+        _ if broken!(CommitCursorIgnored) => true,
+        Sight::Replay(_) => true,
+        _ if broken!(EqualCursors) => cursor == frame.cursor,
+        Sight::Log => cursor == frame.cursor && followed.is_none(),
+        Sight::Following(_) => false,
+    }
+}
+
+/// Whether the run leaves no record, by rule T2.
+fn leaves_no_record<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, run: Run) -> bool {
+    let is_first = run.is_first
+        || broken!(RetryWithoutRecord)
+        || broken!(FollowerAnswersEarly) && frame.predecessors().is_some();
+    let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncoveredReadOnly);
+    frame.writes.is_empty() && is_first && !follows_log_free_write
+}
+
+/// Whether the commit has conditions, by the rules T6 and J3.
+fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
+    let follows_log_free_write = attempt.point.counter > 0 && !broken!(UncheckedReadOnly);
+    let follows_commits = frame.predecessors().is_some() && !broken!(FollowingReaderUnchecked);
+    !frame.writes.is_empty() || follows_log_free_write || follows_commits
+}
+
+/// Whether other transactions have reserved one of the objects, or have a pending write of it (J8).
+fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
+    let (Some(reservation), pending) = (&attempt.reservation, attempt.ops.pending().borrow())
+    else {
+        return false;
+    };
+    frame
+        .objects()
+        .map(Object::tag)
+        .any(|it| reservation.is_contended(it) || pending.is_written(it))
+}
+
+async fn reserve<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+) -> ProtocolResult<(), O> {
+    let Some(reservation) = &mut attempt.reservation else { return Ok(()) };
+    reservation.reserve(frame.objects()).await.map_err(Stop::Ops)
+}
+
+/// Reserves the objects. Returns whether something that the body has read has changed by then.
+async fn has_changed_in_turn<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+) -> ProtocolResult<bool, O> {
+    reserve(attempt, frame).await?;
+    Ok(!attempt.ops.pending().borrow().are_unchanged(&attempt.ops, &frame.versions()))
+}
+
+/// Prepares the next run, after this one has lost to the record at `winner`, or to an unknown one.
+async fn lose<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+    mut run: Run,
+    winner: SeqNum,
+) -> ProtocolResult<Commit, O> {
+    if attempt.reservation.as_mut().is_some_and(|reservation| reservation.lose()) {
+        reserve(attempt, frame).await?;
+    }
+    run.lost_following = run.lost_following.saturating_add(frame.predecessors().is_some().into());
+    let pending = (!run.may_follow()).then(|| attempt.ops.pending().borrow().predecessors());
+    if let Some(commits) = pending.flatten() {
+        attempt.ops.until_settled(&commits).await;
+    }
+    Ok(run_again(attempt, run, winner.max(frame.cursor)))
+}
+
+/// Prepares the next run of the body, which reads at `cursor` or later.
+fn run_again<O: Ops>(attempt: &mut Attempt<O>, run: Run, cursor: SeqNum) -> Commit {
+    attempt.rerun = Some(Run { cursor, is_first: false, ..run });
+    Commit::Again
+}
+
+/// Appends the commit record.
+async fn append<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+    run: Run,
+    writes: Writes,
+) -> ProtocolResult<Logged, O> {
+    let needs_record = !frame.writes.is_empty() || !run.is_first || attempt.point.counter > 0;
+    assert_rule!(needs_record, "T2: a first run that only reads leaves no record");
+    let is_latest = run.transaction == attempt.transactions.wrapping_sub(1);
+    assert_rule!(is_latest, "T3: a commit has the number of its transaction");
+    assert_rule!(frame.is_within_limit(), "T8: only small values are held beyond the limit");
+
+    let is_checked = has_conditions(attempt, frame) && !broken!(UncheckedReads);
+    assert_rule!(is_checked || writes.is_empty(), "T6: a commit that writes checks every read");
+    let reads = if is_checked { frame.versions() } else { Vec::new() };
+    let mut conditions: Vec<_> =
+        reads.iter().map(|(tag, it)| it.condition(&attempt.ops, *tag)).collect();
+    // Otherwise, the function could be told an earlier time after its commit.
+    conditions.extend(
+        frame.is_ahead_of_log.then_some(Condition::NotBefore { time_ns: frame.earliest_now_ns }),
+    );
+
+    let may_be_followed = attempt.reservation.as_ref().is_some_and(|it| it.is_held());
+    let listed_writes = (may_be_followed && attempt.ops.has_following()).then(|| writes.clone());
+    let followed =
+        frame.predecessors().map(|_| Followed { earliest_now_ns: frame.earliest_now_ns });
+    let body =
+        Body::Commit { transaction: run.transaction, cursor: frame.cursor, followed, writes };
+    let Some((writes, mut reservation)) =
+        listed_writes.and_then(|it| Some((it, attempt.reservation.take()?)))
+    else {
+        return attempt.append_step(body, &conditions).await;
+    };
+
+    let premises =
+        Premises { step: (tag::step(attempt.identity.instance), attempt.log.next), reads };
+    let now_ns = attempt.earliest_now_ns.max(frame.earliest_now_ns);
+    let logged = attempt.append_step_by(body, &conditions, async |ops, append| {
+        let is_accepted = ops.pending().borrow().accepts(ops, &premises);
+        let (local, answer) = ops.send_commit(append, is_accepted && reservation.is_awaited());
+        let listing = local.filter(|_| is_accepted);
+        let listing = listing.map(|it| Listing::new(ops.pending(), it, premises, writes, now_ns));
+        if listing.is_some() {
+            reservation.hand_on(); // J8
+        }
+        answer.await
+    });
+    let logged = Box::pin(logged).await;
+    attempt.reservation = Some(reservation);
+    logged
+}
