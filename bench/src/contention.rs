@@ -86,6 +86,15 @@ struct Pair {
     many: Load,
 }
 
+/// The same clients on one counter, and on a counter each, measured one right after the other.
+#[derive(Clone, Debug, Serialize)]
+struct Objects {
+    /// The number of engines that get the calls.
+    engines: usize,
+    one: Load,
+    many: Load,
+}
+
 impl Load {
     /// Whether each call took effect exactly once.
     const fn is_exact(&self) -> bool {
@@ -158,6 +167,31 @@ async fn compare(
     Ok(pairs)
 }
 
+/// Compares one counter with many, several times for one engine and for all. Call this after [`run_rounds`].
+async fn compare_objects(
+    gateways: &Arc<Gateways>,
+    clients: u32,
+    lasting: Duration,
+) -> anyhow::Result<Vec<Objects>> {
+    let mut all = Vec::new();
+    for (number, engines) in
+        [1, gateways.cluster().engines()].repeat(PAIRS as usize).into_iter().enumerate()
+    {
+        let counters = async |objects| {
+            let name =
+                move |client: u32| format!("{objects}-objects-{number}-{}", client % objects);
+            let add_one = move |client, _| ("bump", json!(name(client)));
+            let mut load = load_on(gateways, engines, clients, lasting, add_one).await;
+            for client in 0..objects {
+                load.happened += count(gateways, "tally", &name(client)).await?;
+            }
+            anyhow::Ok(load)
+        };
+        all.push(Objects { engines, one: counters(1).await?, many: counters(clients).await? });
+    }
+    Ok(all)
+}
+
 /// Runs clients that keep adding one to the counter `name`. Then reads the counter.
 async fn load_counter(
     gateways: &Arc<Gateways>,
@@ -198,12 +232,23 @@ async fn load(
     lasting: Duration,
     next_call: impl Fn(u32, u64) -> (&'static str, serde_json::Value) + Clone + Send + 'static,
 ) -> Load {
+    load_on(gateways, gateways.cluster().engines(), clients, lasting, next_call).await
+}
+
+/// Like [`load`], with only so many of the engines.
+async fn load_on(
+    gateways: &Arc<Gateways>,
+    engines: usize,
+    clients: u32,
+    lasting: Duration,
+    next_call: impl Fn(u32, u64) -> (&'static str, serde_json::Value) + Clone + Send + 'static,
+) -> Load {
     let gateways = Arc::clone(gateways);
     let call = move |client: u32, call: u64| {
         let gateways = Arc::clone(&gateways);
         let (function, input) = next_call(client, call);
         async move {
-            let engine = client as usize % gateways.cluster().engines();
+            let engine = client as usize % engines;
             invoke(&gateways, engine, function, &input).await.map(drop)
         }
     };

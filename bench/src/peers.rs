@@ -73,6 +73,11 @@ const SIZED_UPDATE: Work = Work {
     input: |seed, bytes| json!([seed, bytes]),
 };
 
+/// The same for one object that all clients want.
+const ONE_OBJECT: Work = Work { function: "update_one", ..SIZED_UPDATE };
+/// Another system gets these numbers of clients for that, too. It may be faster with fewer.
+const FEWER_CLIENTS: [u32; 4] = [1, 2, 4, 16];
+
 /// The change of a word in a value of some size.
 const RANGE: Work = Work { name: "range", function: "write_range", ..SIZED_UPDATE };
 /// The sizes of the values in which only Halfmoon changes a word, too: a small one, and the largest one.
@@ -172,6 +177,8 @@ enum Request {
     Call(Work),
     /// The request has an idempotency key, and replaces a value of this size.
     Update { bytes: u32 },
+    /// The same, and all requests replace the same value.
+    OneObject { bytes: u32 },
     /// The request changes eight bytes in a value of this size.
     Range { bytes: u64 },
 }
@@ -250,6 +257,24 @@ impl Options {
         }
         loads
     }
+
+    /// The loads on one object: the most clients for Halfmoon, and up to that many for the other system.
+    fn loads_on_one_object(&self, servers: &Servers) -> Vec<Kind> {
+        let clients = self.clients.iter().copied().max().filter(|clients| *clients > 1);
+        let Some((clients, &bytes)) = clients.zip(self.value_bytes.iter().min()) else {
+            return Vec::new();
+        };
+        let own = Kind {
+            work: Request::OneObject { bytes },
+            clients,
+            offered_per_s: None,
+            system: HALFMOON,
+        };
+        let counts = FEWER_CLIENTS.into_iter().filter(|fewer| *fewer < clients).chain([clients]);
+        let system = servers.running.first().map(|server| server.peer.name());
+        let others = counts.filter_map(|clients| Some(Kind { clients, system: system?, ..own }));
+        [own].into_iter().chain(others).collect()
+    }
 }
 
 impl Kind {
@@ -274,6 +299,7 @@ impl Request {
             Self::Append { bytes } => format!("append {bytes} bytes"),
             Self::Call(work) => format!("call: {}", work.name),
             Self::Update { bytes } => format!("keyed update of {bytes} bytes"),
+            Self::OneObject { .. } => "keyed update of one object".to_owned(),
             Self::Range { bytes } if bytes < 1 << 20 => format!("change 8 of {bytes} bytes"),
             Self::Range { bytes } => format!("change 8 bytes of {} MiB", bytes >> 20),
         }
@@ -333,6 +359,9 @@ pub fn calls(
         Subject::Functions | Subject::Records => WORK.map(Request::Call).to_vec(),
     };
     let mut loads = options.loads(&requests, &servers);
+    if subject == Subject::Updates {
+        loads.extend(options.loads_on_one_object(&servers));
+    }
     if subject == Subject::Ranges {
         let alone = |work| Kind { work, clients: 1, offered_per_s: None, system: HALFMOON };
         loads.extend(OTHER_RANGE_BYTES.map(|bytes| alone(Request::Range { bytes })));
@@ -342,6 +371,7 @@ pub fn calls(
         let (work, bytes) = match load.work {
             Request::Call(work) => (work, 0),
             Request::Update { bytes } => (SIZED_UPDATE, bytes.into()),
+            Request::OneObject { bytes } => (ONE_OBJECT, bytes.into()),
             Request::Range { bytes } => (RANGE, bytes),
             Request::Append { .. } => anyhow::bail!("the benchmark of calls cannot append records"),
         };
@@ -479,7 +509,7 @@ async fn load_other(
     keep: Duration,
 ) -> anyhow::Result<Calls> {
     match load.work {
-        Request::Update { bytes } => {
+        Request::Update { bytes } | Request::OneObject { bytes } => {
             return by_hand::load(server, bytes, (load, lasting), keep).await;
         }
         Request::Range { .. } => return ranges::load(server, load, lasting, keep).await,

@@ -183,6 +183,7 @@ pub(crate) fn add_to(app: App) -> App {
             Function::new_async("ten_reads_and_writes", json_async(ten_reads_and_writes)).batched(),
         )
         .function_with(Function::new_async("read_objects", json_async(read_objects)).read_only())
+        .async_function("update_one", json_async(update_one))
         .async_function("update_sized", json_async(update_sized))
         .async_function("write_range", json_async(write_range))
         .async_function("update_object", json_async(update_object))
@@ -274,6 +275,12 @@ async fn update_sized(ctx: &mut AsyncCtx, (seed, bytes): (u64, usize)) -> Result
     let value = noise(seed, bytes);
     let key = format!("{bytes}/{}", key(random_from(seed)));
     ctx.update(UPDATED, key, |_| value.clone()).await.map(drop)
+}
+
+/// The same for one object that all calls want.
+async fn update_one(ctx: &mut AsyncCtx, (seed, bytes): (u64, usize)) -> Result<()> {
+    let value = noise(seed, bytes);
+    ctx.update(UPDATED, "one", |_| value.clone()).await.map(drop)
 }
 
 /// Bytes that cannot be compressed.

@@ -5,15 +5,31 @@ use std::time::Duration;
 
 use halfmoon_cluster::options::Common;
 use halfmoon_cluster::output::print;
+use serde::Serialize;
 use serde_json::json;
 
-use super::{Load, Pair, Round, compare, run_rounds};
+use super::{Load, Objects, Pair, Round, compare, compare_objects, run_rounds};
 use crate::cluster::{Local, Shape, run_until_interrupted};
 use crate::report::exit_code;
 use crate::rounds::median;
 
 /// The rate of one client is compared with that of this many clients.
 const MANY_CLIENTS: u32 = 64;
+
+/// The engines of the cluster.
+const ENGINES: usize = 2;
+
+/// The rate on one counter, as a multiple of that on many.
+#[derive(Serialize)]
+struct OneToMany {
+    engines: usize,
+    /// The medians of the rates.
+    one_per_s: f64,
+    many_per_s: f64,
+    /// The median of the ratios, and their range.
+    ratio: f64,
+    range: [f64; 2],
+}
 
 /// The options of the command.
 #[derive(Debug, clap::Args)]
@@ -40,19 +56,28 @@ pub struct Arguments {
 }
 
 pub(crate) fn run(options: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
-    let (rounds, pairs) = measure(options, common)?;
-    let is_exact = rounds.iter().all(Round::is_exact) && pairs.iter().all(Pair::is_exact);
+    let (rounds, pairs, objects) = measure(options, common)?;
+    let is_exact = rounds.iter().all(Round::is_exact)
+        && pairs.iter().all(Pair::is_exact)
+        && objects.iter().all(|it| it.one.is_exact() && it.many.is_exact());
+    let objects = Vec::from_iter(
+        [1, ENGINES].into_iter().filter_map(|engines| one_to_many(&objects, engines)),
+    );
     if options.json {
-        print(&as_json(options, &rounds, ratio(&pairs), is_exact).to_string());
+        print(&as_json(options, &rounds, ratio(&pairs), &objects, is_exact).to_string());
     } else {
+        objects.iter().for_each(print_one_to_many);
         show(options, ratio(&pairs), is_exact);
     }
     Ok(exit_code(is_exact))
 }
 
 /// Runs the loads on a new cluster. Returns a round for each number of clients, and the pairs of measurements
-/// that compare one client with [`MANY_CLIENTS`].
-fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Round>, Vec<Pair>)> {
+/// that compare one client with [`MANY_CLIENTS`], and one object with many.
+fn measure(
+    options: &Arguments,
+    common: &Common,
+) -> anyhow::Result<(Vec<Round>, Vec<Pair>, Vec<Objects>)> {
     let lasting = Duration::from_secs(if options.quick { 1 } else { options.seconds });
     let say = |round: &Round| {
         if !options.json {
@@ -76,7 +101,11 @@ fn measure(options: &Arguments, common: &Common) -> anyhow::Result<(Vec<Round>, 
                 true => compare(&gateways, MANY_CLIENTS, lasting / 2).await?,
                 false => Vec::new(),
             };
-            Ok((rounds, pairs))
+            let objects = match options.clients.contains(&MANY_CLIENTS) {
+                true => compare_objects(&gateways, MANY_CLIENTS, lasting / 4).await?,
+                false => Vec::new(),
+            };
+            Ok((rounds, pairs, objects))
         })
     })
 }
@@ -102,6 +131,29 @@ fn ratio(pairs: &[Pair]) -> Option<f64> {
     (!pairs.is_empty()).then(|| median(ratios))
 }
 
+fn one_to_many(all: &[Objects], engines: usize) -> Option<OneToMany> {
+    let all = all.iter().filter(|it| it.engines == engines);
+    let ratios = all.clone().map(|it| it.one.rate_per_s / it.many.rate_per_s);
+    Some(OneToMany {
+        engines,
+        range: [ratios.clone().reduce(f64::min)?, ratios.clone().reduce(f64::max)?],
+        ratio: median(ratios),
+        one_per_s: median(all.clone().map(|it| it.one.rate_per_s)),
+        many_per_s: median(all.map(|it| it.many.rate_per_s)),
+    })
+}
+
+fn print_one_to_many(
+    OneToMany { engines, one_per_s, many_per_s, ratio, range: [low, high] }: &OneToMany,
+) {
+    let engines =
+        if *engines == 1 { "one engine".to_owned() } else { format!("{engines} engines") };
+    print(&format!(
+        "{MANY_CLIENTS} clients, {engines}: one counter takes {one_per_s:.0} calls/s, and many take \
+         {many_per_s:.0}: {ratio:.2} times as fast ({low:.2} to {high:.2})"
+    ));
+}
+
 /// Prints the summary. `is_exact` says whether each call took effect exactly once.
 fn show(options: &Arguments, ratio: Option<f64>, is_exact: bool) {
     if let Some(ratio) = ratio {
@@ -124,13 +176,15 @@ fn as_json(
     options: &Arguments,
     rounds: &[Round],
     ratio: Option<f64>,
+    objects: &[OneToMany],
     is_exact: bool,
 ) -> serde_json::Value {
     json!({
         "rounds": rounds,
         "ratio_64_to_1": ratio,
+        "one_object_to_many": objects,
         "exact": is_exact,
-        "engines": 2,
+        "engines": ENGINES,
         "durability": "flush",
         "transport": options.local.settings.transport.on_one_machine(),
     })

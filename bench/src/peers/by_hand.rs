@@ -15,9 +15,9 @@ use halfmoon_api::http::Stopwatch;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls};
 
-use super::Kind;
 use super::connection::Address;
 use super::server::Server;
+use super::{Kind, Request};
 use crate::apps::work::VALUE_COUNT;
 use crate::demo::fresh_seed;
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
@@ -97,7 +97,8 @@ pub(super) async fn load(
         bytes / 32,
         bytes % 32
     );
-    let key = |seed| [1 + random_from(seed) % VALUE_COUNT];
+    let is_one = matches!(load.0.work, Request::OneObject { .. });
+    let key = if is_one { |_| [1] } else { |seed| [1 + random_from(seed) % VALUE_COUNT] };
     keyed_load(primary, &update, key, load, keep).await
 }
 

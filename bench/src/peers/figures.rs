@@ -53,15 +53,21 @@ impl Measured {
     /// this machine.
     fn floor_of(&self, load: Kind) -> Option<f64> {
         let appends = match load.work {
-            Request::Append { .. } | Request::Update { .. } | Request::Range { .. } => 1,
+            Request::Append { .. }
+            | Request::Update { .. }
+            | Request::OneObject { .. }
+            | Request::Range { .. } => 1,
             Request::Call(work) => work.appends,
         };
         self.floor_ms.filter(|_| load.clients == 1).map(|append_ms| f64::from(appends) * append_ms)
     }
 
     /// Groups the loads that are compared with each other. The loads in a group differ only in the system.
+    /// On one object, each system counts with its best number of clients.
     fn compared(&self) -> impl Iterator<Item = &[Load]> {
-        let key = |load: &Load| (load.kind.amount(), load.kind.work.name());
+        let amount =
+            |kind: Kind| (!matches!(kind.work, Request::OneObject { .. })).then(|| kind.amount());
+        let key = move |load: &Load| (amount(load.kind), load.kind.work.name());
         self.loads.chunk_by(move |one, next| key(one) == key(next))
     }
 
@@ -168,7 +174,9 @@ fn compare_with_best(loads: &[Load]) -> Option<String> {
     let Some(best) = others.iter().max_by(by_rate) else {
         return Some(format!("{work}, {amount}: {} a second.", digits(own.rate_per_s)));
     };
-    let (system, best) = (best.kind.system, &best.overall);
+    let at_best =
+        (best.kind.amount() != amount).then(|| format!(" (at its best, {})", best.kind.amount()));
+    let (system, at_best, best) = (best.kind.system, at_best.unwrap_or_default(), &best.overall);
 
     let (figures, times_as_fast) = if is_alone || is_scheduled {
         let amount = if is_alone { "one at a time" } else { &amount };
@@ -177,7 +185,8 @@ fn compare_with_best(loads: &[Load]) -> Option<String> {
         (figures, best.p50_ms / own.p50_ms)
     } else {
         let (own_rate, best_rate) = (digits(own.rate_per_s), digits(best.rate_per_s));
-        let figures = format!("{amount}, per second: Halfmoon {own_rate}, {system} {best_rate}");
+        let figures =
+            format!("{amount}, per second: Halfmoon {own_rate}, {system} {best_rate}{at_best}");
         (figures, own.rate_per_s / best.rate_per_s)
     };
 
@@ -206,7 +215,9 @@ impl Figures for Measured {
         let mut plots = String::new();
         for loads in self.compared() {
             // There is nothing to compare if only Halfmoon got the load.
-            if loads.len() > 1 && !matches!(loads[0].kind.work, Request::Update { .. }) {
+            if loads.len() > 1
+                && !matches!(loads[0].kind.work, Request::Update { .. } | Request::OneObject { .. })
+            {
                 plots += &self.plot(loads);
             }
         }
