@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use halfmoon_reactor::Waker;
 use halfmoon_transport::regions::Target;
 use halfmoon_transport::{Access, LaneId, Memory, RegionId};
+use halfmoon_wire::broken;
 
 use crate::note::NoteKind;
 use crate::registrar::Registrar;
@@ -228,7 +229,7 @@ impl Exposures {
     ) -> Vec<Rc<Registration>> {
         let Some(exposure) = self.exposed.remove(&region.0) else { return Vec::new() };
         let registrations = exposure.registrations;
-        if !registrations.is_empty() && !lanes.is_empty() {
+        if !registrations.is_empty() && !lanes.is_empty() && !broken!(RegionRevokedAtOnce) {
             let deadline = Instant::now() + LEAVE_TIME;
             let withdrawn = Withdrawn { registrations: registrations.clone(), lanes, deadline };
             self.withdrawn.insert(region.0, withdrawn);
@@ -245,7 +246,7 @@ impl Exposures {
     pub(crate) fn note_left(&mut self, region: u32, lane: LaneId) {
         let Some(withdrawn) = self.withdrawn.get_mut(&region) else { return };
         withdrawn.lanes.retain(|writer| *writer != lane);
-        if withdrawn.lanes.is_empty() {
+        if withdrawn.lanes.is_empty() || broken!(RegionRevokedAfterFirstPeer) {
             self.withdrawn.remove(&region);
         }
     }

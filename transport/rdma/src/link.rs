@@ -17,6 +17,8 @@
 mod inbound;
 mod outbound;
 mod proof;
+#[cfg(test)]
+mod recount;
 
 use std::collections::VecDeque;
 use std::io;

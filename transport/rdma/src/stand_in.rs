@@ -26,8 +26,8 @@ use halfmoon_reactor::SharedReactor;
 use crate::addresses::Host;
 use crate::library::{Library, Missing};
 use crate::{Choice, PortName, Rdma, Settings};
-pub use model::Counts;
 use model::Model;
+pub use model::{Allowance, Counts};
 use port::Port;
 
 /// The name of the adapter. Its address is that of the loopback interface.
@@ -180,6 +180,16 @@ impl StandIn {
     /// Lets processors see all writes in order, as they usually do on x86.
     pub fn show_writes_in_order(&self) {
         self.model().short_bytes = usize::MAX;
+    }
+
+    /// Lets the adapter of the first or the second machine do only this much from now on.
+    pub fn allow(&self, machine: usize, allowance: Allowance) {
+        self.model().allowances[machine] = allowance;
+    }
+
+    /// Makes all work requests of a queue pair fail, also those that wait.
+    pub fn break_queue_pair(&self, number: u32) {
+        self.model().break_pair(number);
     }
 
     /// Makes registrations of more than this many bytes fail.

@@ -6,8 +6,9 @@ use std::sync::atomic::Ordering;
 use halfmoon_transport::memory::{self, WORD};
 use halfmoon_transport::regions::MAX_REGIONS;
 use halfmoon_transport::{DownReason, Memory, RegionId, RemoteSpan, Token};
+use halfmoon_wire::broken;
 
-use super::{ANSWERS_MAX, Link, NOTE_SLOT_BYTES, PeerWord, Remote};
+use super::{ANSWERS_MAX, Item, Link, NOTE_SLOT_BYTES, PeerWord, Remote};
 use crate::note::{Immediate, NOTE_BYTES, Note, NoteKind};
 use crate::verbs::{NOTES_DEPTH, RECEIVE_GROUP};
 use crate::work::{Failure, Finished, Outcome};
@@ -134,6 +135,13 @@ impl Link {
     /// Asks the peer to stop writing to a region. Words that it still publishes there are dropped.
     pub(crate) fn withdraw(&mut self, region: RegionId) {
         self.peer_word.take_if(|word| word.region == region);
+        // An answer that the region is withdrawn overtakes the queue, and the region is revoked then. So the
+        // peer must not get its key afterwards.
+        for item in self.queue.iter_mut().filter(|_| !broken!(WithdrawnRegionIsAnnounced)) {
+            if matches!(item, Item::Note(NoteKind::Exposed { region: it, .. }) if *it == region.0) {
+                *item = Item::Note(NoteKind::Counters);
+            }
+        }
         self.push_note(NoteKind::Withdrawn { region: region.0 });
     }
 
@@ -181,7 +189,9 @@ impl Link {
                 self.resume_queue(region);
             }
             NoteKind::Withdrawn { region } => {
-                self.remotes.remove(&region);
+                if !broken!(WritesGoOnAfterLeaving) {
+                    self.remotes.remove(&region);
+                }
                 self.push_note(NoteKind::Left { region });
                 self.queued_answers += 1;
                 if [self.asked_region, self.prepared_region].contains(&Some(region)) {

@@ -9,6 +9,7 @@ use halfmoon_transport::memory::WORD;
 use halfmoon_transport::{
     HeapMemory, Memory as _, PostError, RegionId, RemoteSpan, Source, Token, memory,
 };
+use halfmoon_wire::broken;
 
 use super::{
     DIRECT_BYTES, Data, ITEM_BYTES, Item, Link, NOTE_SLOT_BYTES, PIECE_BYTES, QUEUE_BYTES,
@@ -240,7 +241,7 @@ impl Link {
             && last.len + len <= PIECE_BYTES;
         if is_continued {
             last.len += len;
-            self.queued_bytes += len;
+            self.queued_bytes += if broken!(MergedBytesAreNotCounted) { 0 } else { len };
         }
 
         is_continued
@@ -313,14 +314,16 @@ impl Link {
         let owes_slots = self.unreturned_notes() >= RETURN_AFTER;
         // The peer does not know yet that some of its signalled writes are in place.
         let owes_completions = self.counts.peer_placed > self.counts.reported_placed;
-        owes_slots && self.peer_has_room(0)
+        owes_slots && self.peer_has_room(u32::from(broken!(ReservedSlotStaysUnused)))
             || owes_completions && self.peer_has_room(RESERVED_NOTES)
     }
 
     /// Whether the chain can take another write with a note after it, or another note.
     #[inline]
     fn can_add(&self) -> bool {
-        self.peer_has_room(RESERVED_NOTES) && self.adapter_has_room()
+        let has_slot = self.peer_has_room(RESERVED_NOTES)
+            || broken!(WriteTakesReservedSlot) && self.peer_has_room(0);
+        has_slot && self.adapter_has_room()
     }
 
     /// Whether the peer has a free slot for another note, and `reserved` more free slots besides.
@@ -490,6 +493,9 @@ impl Link {
     fn end_batch(&mut self) {
         if self.unreported.requests > 0 && self.pair.report_last() {
             self.unreported.staged_until = self.staged_until();
+            if broken!(StagedBytesFreedBeforeReport) {
+                self.staging.give_back(self.unreported.staged_until);
+            }
             self.batches.push_back(std::mem::take(&mut self.unreported));
             self.wants_report = false;
         }
@@ -504,7 +510,9 @@ impl Link {
             }
             Item::Write(_) | Item::Note(_) => None,
         };
-        self.queue.iter().find_map(position_before).unwrap_or_else(|| self.staging.position())
+        let first_queued = self.queue.iter().find_map(position_before);
+        let first_queued = first_queued.filter(|_| !broken!(StagedBytesFreedWhileQueued));
+        first_queued.unwrap_or_else(|| self.staging.position())
     }
 }
 
@@ -532,7 +540,7 @@ impl Remote {
 
 impl Item {
     /// What the item adds to the queued bytes.
-    fn cost(&self) -> usize {
+    pub(super) fn cost(&self) -> usize {
         match self {
             Self::Note(_) => ITEM_BYTES,
             Self::Write(write) => ITEM_BYTES + write.len,
@@ -542,7 +550,7 @@ impl Item {
 
 impl Data {
     /// Whether the bytes have to be copied to `staging` before they leave.
-    const fn is_unstaged(&self) -> bool {
+    pub(super) const fn is_unstaged(&self) -> bool {
         matches!(self, Self::Bytes(_) | Self::Memory { .. })
     }
 }

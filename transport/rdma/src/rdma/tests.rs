@@ -40,6 +40,7 @@ impl Node {
     fn turn(&mut self) {
         self.transport.poll(&mut self.occurrences);
         self.transport.flush();
+        assert_counters(&mut self.transport);
         self.reactor.borrow_mut().wait(Duration::from_millis(1)).unwrap();
     }
 
@@ -68,6 +69,14 @@ impl Node {
         let last = all.iter().rfind(|finished| finished.id == rogue::REQUEST_ID)?;
         if let Outcome::Failed(failure) = last.outcome { Some(failure.status) } else { None }
     }
+}
+
+/// Checks the counters of all links.
+fn assert_counters(transport: &mut Rdma) {
+    transport.links.lanes_where(|link| {
+        link.assert_counters();
+        false
+    });
 }
 
 /// Calls `is_done` until it returns `true`. `what` names what is waited for.

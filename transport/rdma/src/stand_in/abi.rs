@@ -286,10 +286,11 @@ unsafe extern "C" fn ibv_ack_cq_events(queue: *mut ibv_cq, events: c_uint) {
 }
 
 unsafe extern "C" fn poll_cq(queue: *mut ibv_cq, room: c_int, entries: *mut ibv_wc) -> c_int {
-    let mut model = open((*queue).context).network.model();
+    let Context { network, machine, .. } = open((*queue).context);
+    let mut model = network.model();
     model.work();
     for count in 0..room {
-        let Some(finished) = model.next_report((*queue).handle) else { return count };
+        let Some(finished) = model.next_report(*machine, (*queue).handle) else { return count };
         let mut entry = ibv_wc { wr_id: finished.id, ..zeroed() };
         match finished.outcome {
             // Some adapters set this flag for the sender, too.

@@ -41,11 +41,27 @@ pub struct Counts {
     pub queues: u64,
 }
 
+/// How much an adapter does before it stands still.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// How often it tries to do a work request.
+    pub requests: usize,
+    /// How many reports it shows to programs.
+    pub reports: usize,
+}
+
+impl Allowance {
+    /// The adapter never stands still.
+    pub const UNLIMITED: Self = Self { requests: usize::MAX, reports: usize::MAX };
+}
+
 /// All objects have their numbers from one counter. That of a region is also its key.
 pub(super) struct Model {
     profile: Profile,
     /// The port of each machine.
     pub(super) ports: [Port; 2],
+    /// What the adapter of each machine may still do.
+    pub(super) allowances: [Allowance; 2],
     /// The service level and the traffic class that the network carries.
     pub(super) class: (u8, u8),
     pub(super) is_taken_away: bool,
@@ -125,6 +141,7 @@ impl Model {
         Self {
             profile,
             ports: Port::both(profile),
+            allowances: [Allowance::UNLIMITED; 2],
             class: (0, 0),
             is_taken_away: false,
             counts: Counts::default(),
@@ -272,9 +289,11 @@ impl Model {
         (fits && pair.state >= IBV_QPS_RTS).then(|| pair.sends.push_back(request))
     }
 
-    /// Takes the next report from a completion queue.
-    pub(super) fn next_report(&mut self, queue: u32) -> Option<Finished> {
+    /// Takes the next report from a completion queue of a machine.
+    pub(super) fn next_report(&mut self, machine: usize, queue: u32) -> Option<Finished> {
+        let reports_left = self.allowances[machine].reports.checked_sub(1)?;
         let (finished, pair, freed) = self.queue(queue).entries.pop_front()?;
+        self.allowances[machine].reports = reports_left;
         self.pairs.entry(pair).and_modify(|pair| pair.send_room += freed);
         Some(finished)
     }
@@ -308,6 +327,10 @@ impl Model {
     /// Tries to do a request. Returns whether it is done, or the status of its failure.
     fn transmit(&mut self, number: u32, request: &Request) -> Result<bool, u32> {
         let takes_slot = request.to.is_none() || request.immediate.is_some();
+        let allowance = &mut self.allowances[self.pairs[&number].machine];
+        let Some(requests_left) = allowance.requests.checked_sub(1) else { return Ok(false) };
+        allowance.requests = requests_left;
+
         let pair = self.pair(number);
         if pair.state == IBV_QPS_ERR {
             return Err(status::IBV_WC_WR_FLUSH_ERR);
@@ -416,7 +439,7 @@ impl Model {
     }
 
     /// Makes all further requests of a queue pair fail.
-    fn break_pair(&mut self, number: u32) {
+    pub(super) fn break_pair(&mut self, number: u32) {
         self.pair(number).state = IBV_QPS_ERR;
         for (id, _) in std::mem::take(&mut self.pair(number).receives) {
             self.report(number, id, failed(status::IBV_WC_WR_FLUSH_ERR), 0);

@@ -1,5 +1,7 @@
 //! Tests of what Soft-RoCE cannot show: InfiniBand, bad networks, slow registrations, and counts.
 
+mod random;
+
 use std::sync::atomic::Ordering;
 
 use super::*;
@@ -280,6 +282,35 @@ fn watermarks_flow_while_a_large_region_is_registered() {
         pair.node.transport.withdraw(landing);
         pair.run_until("the release of the memory", |_| Arc::strong_count(&arena) == 1);
     }
+}
+
+#[test]
+fn a_withdrawn_region_is_not_announced() {
+    let mut pair = Pair::new(Profile::MLX5);
+    assert_eq!(pair.dial(), OVER_RDMA);
+    let hold_up_node = |pair: &mut Pair, len| {
+        let region = pair.peer.transport.expose(Arc::new(HeapMemory::new(len)), Access::Any);
+        let to = RemoteSpan { region: region.unwrap(), offset: 0 };
+        pair.node.transport.post_write(pair.to_peer, to, Source::bytes(&[1]), None).unwrap();
+    };
+
+    // The notes about the region wait, each behind a write whose target the node has to ask for.
+    let machine = pair.machine.clone();
+    hold_up_node(&mut pair, 2 << 20);
+    let memory = Arc::new(HeapMemory::new(4096));
+    let region = pair.node.transport.expose(memory.clone(), Access::Lane(pair.to_peer)).unwrap();
+    let held = machine.hold_registrations();
+    hold_up_node(&mut pair, 4096);
+    pair.node.transport.withdraw(region);
+
+    // The answer to a question overtakes them. The peer leaves the region, and so it is revoked.
+    pair.write(region, 1);
+    pair.run_until("the revocation", |_| Arc::strong_count(&memory) == 1);
+    drop(held);
+    pair.run_until("the notes", |pair| {
+        assert_eq!(pair.peer.link(pair.to_node).remote(region), None, "the key is not valid");
+        pair.node.link(pair.to_peer).is_empty()
+    });
 }
 
 #[test]
