@@ -32,7 +32,7 @@ const GATHER_NS: u64 = 10_000_000;
 /// The most appends of a [group](Log::append_in_group), and how long its first one waits for the others, in
 /// ns. Longer groups save little more, and leave the nodes idle meanwhile.
 const GROUP_MAX: u32 = 24;
-const GROUP_NS: u64 = 1_000_000;
+const GROUP_NS: u64 = 3_000_000;
 
 /// A handle to the log, for tasks of one thread. Its clones belong to the same client.
 #[derive(Clone)]
@@ -158,9 +158,18 @@ impl Log {
         more_come: bool,
     ) -> (PendingAppend, bool) {
         let before = self.0.grouped.replace(self.0.grouped.get().saturating_add(1));
-        let waits = more_come && before < GROUP_MAX - 1;
-        let by_ns = if waits { self.0.executor.now_ns().saturating_add(GROUP_NS) } else { 0 };
+        let by_ns = self.group_by_ns(more_come && before < GROUP_MAX - 1);
         (self.append_by(request, by_ns), before == 0)
+    }
+
+    /// Appends a record together with the [group](Self::append_in_group) that waits. Without one, it is sent
+    /// in this turn.
+    pub fn append_with_group(&self, request: &AppendRequest<'_>) -> PendingAppend {
+        self.append_by(request, self.group_by_ns(self.0.grouped.get() > 0))
+    }
+
+    fn group_by_ns(&self, waits: bool) -> u64 {
+        if waits { self.0.executor.now_ns().saturating_add(GROUP_NS) } else { 0 }
     }
 
     /// Sends the records of [`Self::append_later`] at once, because somebody waits for one of them now.

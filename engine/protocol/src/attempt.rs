@@ -140,6 +140,8 @@ pub struct Attempt<O: Ops> {
     pub(crate) rerun: Option<Run>,
     /// The reservation of the transaction under way.
     pub(crate) reservation: Option<O::Reservation>,
+    /// Set until its next run has waited for a reservation: the objects of the run before.
+    pub(crate) to_reserve: Option<Vec<Object>>,
 }
 
 /// How far an attempt had come at some moment. [`Attempt::go_back`] returns there.
@@ -195,6 +197,7 @@ impl<O: Ops> Attempt<O> {
             transaction: None,
             rerun: None,
             reservation: None,
+            to_reserve: None,
         }
     }
 
@@ -409,6 +412,7 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<Option<O::Value>, O> {
         let object = self.object(table, key)?;
         if self.transaction.is_some() {
+            transaction::wait_if_due(self, Some(&object)).await?;
             return transaction::read(self, object).await;
         }
 
@@ -492,6 +496,11 @@ impl<O: Ops> Attempt<O> {
         transaction::begin(self).await
     }
 
+    /// Whether the next operation may change the [`Self::predecessors`] (T10 in [`transaction`]).
+    pub const fn may_move(&self) -> bool {
+        self.to_reserve.is_some()
+    }
+
     /// Ends the body of the transaction, and commits it.
     pub async fn commit(&mut self) -> ProtocolResult<Commit, O> {
         transaction::end(self, Writes::Kept).await
@@ -518,6 +527,7 @@ impl<O: Ops> Attempt<O> {
         if !broken!(CallBeforeBatch) {
             self.end_batch().await?;
         }
+        transaction::wait_if_due(self, None).await?;
         call::begin(self, function, input, read_only).await
     }
 
@@ -567,6 +577,7 @@ impl<O: Ops> Attempt<O> {
     /// the root's beginning, or than a time that this root or one of its callees was told before.
     pub async fn now(&mut self) -> ProtocolResult<u64, O> {
         self.end_batch().await?;
+        transaction::wait_if_due(self, None).await?;
         if let Some(time_ns) = self.time_before_checkpoint() {
             return Ok(time_ns);
         }
@@ -635,9 +646,11 @@ impl<O: Ops> Attempt<O> {
         self.question = question.map(|question| (question, is_compared));
     }
 
-    /// The position of the log that the function sees now. A transaction may see later commits, too.
+    /// The position of the log that the function sees now. A transaction may see later commits, too. Its
+    /// present run does not move from now on.
     #[must_use]
-    pub fn reads_at(&self) -> SeqNum {
+    pub fn reads_at(&mut self) -> SeqNum {
+        self.to_reserve.take_if(|_| self.transaction.is_some());
         self.transaction.as_ref().map_or(self.point.cursor, |open| open.frame.cursor)
     }
 

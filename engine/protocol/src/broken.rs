@@ -139,6 +139,10 @@ pub enum Broken {
     FollowerStays,
     /// Each read looks at the list of pending commits as it is then.
     LiveView,
+    /// A run moves to the end of the log although something that it has read has changed.
+    MovesOverChange,
+    /// A run moves after it was told the time.
+    MovesAfterTime,
     /// A first run follows.
     FirstRunFollows,
     /// The sequencer only checks that the commit which a run has followed is in the log.

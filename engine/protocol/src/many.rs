@@ -26,6 +26,7 @@ impl<O: Ops> Attempt<O> {
         let objects = keys.iter().map(|key| self.object(table, key));
         let objects = objects.collect::<Result<Vec<_>, _>>()?;
         self.end_batch().await?;
+        transaction::wait_if_due(self, None).await?;
 
         let values = if self.transaction.is_some() || table.is_in_log() {
             let values = self.read_many_log_free(table, objects).await?;

@@ -58,6 +58,7 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<(), O> {
         let object = self.object(table, key)?;
         self.check_may_have_effects()?;
+        transaction::wait_if_due(self, Some(&object)).await?;
         let Some(open) = &self.transaction else { return Err(Refused::NoTransaction.into()) };
 
         let large_len = match open.frame.writes.get(&object) {

@@ -25,6 +25,9 @@
 //!   so no other reader finds it. Ranges have a limit of their own,
 //!   [`TXN_RANGES_MAX_BYTES`](crate::TXN_RANGES_MAX_BYTES).
 //! - T9. A commit that has to store a value reserves its objects first. So its rivals store nothing in vain.
+//! - T10. After a lost run, the function is told at once. The next run waits for its reservation only when it
+//!   reads an object that others want, or before it learns anything but values. It then moves to the end of
+//!   the log, unless that has changed what it has read. So others hardly wait for the function.
 //!
 //! `patches.rs` has the rules for changes of large values, and [`crate::following`] those for a body that
 //! reads what is not in the log yet.
@@ -39,7 +42,7 @@ use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, Followed};
 use crate::reservations::Reservation;
-use crate::{Attempt, Mode, Ops, ProtocolResult, Refused};
+use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop};
 pub use frame::Frame;
 use frame::Sight;
 pub(crate) use frame::{Buffered, Whole, change, note_read, read, write};
@@ -121,7 +124,9 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         }
     };
 
-    let frame = match recorded(attempt, run.transaction).await? {
+    let recorded = recorded(attempt, run.transaction).await?;
+    attempt.to_reserve.take_if(|_| recorded.is_some());
+    let frame = match recorded {
         Some(Recorded::Commit { seq, cursor, followed: Some(Followed { earliest_now_ns }) }) => {
             let earliest_now_ns = if broken!(TimeUnrecorded) { 0 } else { earliest_now_ns };
             Frame::new(cursor, Sight::Replay(seq), earliest_now_ns)
@@ -132,6 +137,9 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         Some(Recorded::TooManyConflicts) => {
             attempt.replay().await?;
             return Ok(BeginTransaction::TooManyConflicts);
+        }
+        None if attempt.to_reserve.is_some() => {
+            Frame::new(run.cursor.max(attempt.ops.applied()), Sight::Log, 0)
         }
         Some(Recorded::Commit { .. }) | None => new_frame(&attempt.ops, run),
     };
@@ -144,12 +152,53 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
     attempt.cursor_moves = run.cursor_moves;
     attempt.forget_later_answers();
     attempt.cursor_moves += 1;
-    if let Some(reservation) = &mut attempt.reservation {
+    if let (Some(reservation), None) = (&mut attempt.reservation, &attempt.to_reserve) {
         reservation.begin_run();
     }
 
     attempt.transaction = Some(Open { frame, own: Some(run) });
     Ok(BeginTransaction::Run)
+}
+
+/// Lets a run that may still move wait for its reservation, if it is time for that (T10). The body is about
+/// to read `next`. `None`: it is about to learn more than one value.
+pub(crate) async fn wait_if_due<O: Ops>(
+    attempt: &mut Attempt<O>,
+    next: Option<&Object>,
+) -> ProtocolResult<(), O> {
+    let Some(objects) = &attempt.to_reserve else { return Ok(()) };
+    let is_wanted = |object: &Object| commit::is_wanted(attempt, object);
+    let is_due = match next {
+        Some(next) => is_wanted(next) || !objects.iter().any(is_wanted),
+        None => !broken!(MovesAfterTime),
+    };
+    if is_due { Box::pin(wait_and_move(attempt, next)).await } else { Ok(()) }
+}
+
+async fn wait_and_move<O: Ops>(
+    attempt: &mut Attempt<O>,
+    next: Option<&Object>,
+) -> ProtocolResult<(), O> {
+    let Attempt { ops, transaction, reservation, to_reserve, .. } = attempt;
+    let (Some(Open { frame, own: Some(run) }), Some(reservation)) = (transaction, reservation)
+    else {
+        return Ok(());
+    };
+    let objects = to_reserve.take().unwrap_or_default();
+    let all = objects.iter().chain(frame.objects()).chain(next);
+    reservation.reserve(all).await.map_err(Stop::Ops)?;
+    let pending = (!run.may_follow()).then(|| ops.pending().borrow().predecessors());
+    if let Some(commits) = pending.flatten() {
+        ops.until_settled(&commits).await;
+    }
+
+    let is_unchanged = ops.pending().borrow().are_unchanged(ops, &frame.versions());
+    if is_unchanged || broken!(MovesOverChange) {
+        let Frame { cursor, sight, earliest_now_ns, .. } = new_frame(ops, *run);
+        (frame.cursor, frame.sight, frame.earliest_now_ns) = (cursor, sight, earliest_now_ns);
+    }
+    reservation.begin_run();
+    Ok(())
 }
 
 /// What happens to the buffered writes when the body ends.
@@ -174,6 +223,7 @@ pub(crate) async fn end<O: Ops>(
         return Err(Refused::NoTransaction.into());
     };
 
+    attempt.to_reserve = None;
     if writes == Writes::Forgotten {
         frame.writes.clear();
     }

@@ -176,8 +176,9 @@ extern "C" fn personality(_version: c_int, actions: c_int) -> c_int {
 /// thread. Returns `what` with the place of the throw, as UTF-8, and valid as the bytes of hm_keep are.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_report_throw(what: *const c_char) -> *const c_char {
+    let what = if what.is_null() { c"".as_ptr() } else { what };
     // SAFETY: by the header's rules a text ends with a NUL.
-    let what = if what.is_null() { c"" } else { unsafe { CStr::from_ptr(what) } }.to_string_lossy();
+    let what = unsafe { CStr::from_ptr(what) }.to_string_lossy();
     let place = halfmoon_crash::print_throw(&what).map(|place| format!(", {place}"));
     KeptCopy::of(format!("{what}{}\0", place.unwrap_or_default()).as_bytes()).first().cast()
 }

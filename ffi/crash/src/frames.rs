@@ -179,17 +179,17 @@ pub fn note_throw(personality: usize) {
 #[must_use]
 pub fn print_throw(line: &str) -> Option<String> {
     print(format_args!("\n{line}"));
-    Located::new(THROWN.replace([0; FRAMES_MAX])).print(false)
+    Located::new(&THROWN.replace([0; FRAMES_MAX])).print(false)
 }
 
 impl Located {
     /// The thread that has crashed has to call this, because it may hold the loader's lock. Allocates
     /// nothing.
     pub(super) fn of_crash() -> Self {
-        Self::new(FOUND.each_ref().map(|address| address.load(Ordering::SeqCst)))
+        Self::new(&FOUND.each_ref().map(|address| address.load(Ordering::SeqCst)))
     }
 
-    fn new(addresses: [usize; FRAMES_MAX]) -> Self {
+    fn new(addresses: &[usize; FRAMES_MAX]) -> Self {
         Self(addresses.map(|address| (address != 0).then(|| Origin::of(address))))
     }
 

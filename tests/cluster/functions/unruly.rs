@@ -52,7 +52,7 @@ fn crash(_: &mut Ctx, _: &[u8]) -> Result<Vec<u8>> {
 
 /// Overflows its stack.
 fn recurse(depth: u64) -> u64 {
-    if std::hint::black_box(false) { 0 } else { std::hint::black_box(recurse(depth + 1)) }
+    if std::hint::black_box(false) { depth } else { std::hint::black_box(recurse(depth + 1)) }
 }
 
 /// Never returns.

@@ -91,12 +91,7 @@ fn samples() -> Vec<Message<'static>> {
                 local: LocalId(3),
                 kind: RecordKind::Data,
                 horizon: SeqNum(8),
-                conditions: vec![
-                    Condition::Length { tag: Tag(1), length: 3 },
-                    Condition::NothingAfter { tag: Tag(2), after: SeqNum(4) },
-                    Condition::NotBefore { time_ns: 5 },
-                    Condition::LastIs { tag: Tag(3), local: LocalId(6) },
-                ],
+                conditions: condition_samples(),
                 tags: vec![Tag(1), Tag(9)],
                 payload: b"payload",
             },
@@ -151,6 +146,15 @@ fn samples() -> Vec<Message<'static>> {
     ]);
     samples.extend([Message::AskPace, Message::Pace { flush_ns: 90_000, transport: "rdma" }]);
     samples.into_iter().chain(health_samples().map(Message::Health)).collect()
+}
+
+fn condition_samples() -> Vec<Condition> {
+    vec![
+        Condition::Length { tag: Tag(1), length: 3 },
+        Condition::NothingAfter { tag: Tag(2), after: SeqNum(4) },
+        Condition::NotBefore { time_ns: 5 },
+        Condition::LastIs { tag: Tag(3), local: LocalId(6) },
+    ]
 }
 
 fn health_samples() -> impl Iterator<Item = Health> {

@@ -182,6 +182,30 @@ fn a_deferred_append_is_sent_with_the_next_one_or_alone_after_a_short_wait() {
 }
 
 #[test]
+fn a_group_leaves_with_its_last_append() {
+    let mut world = World::new();
+    world.ready();
+    let (log, now_ns) = (world.driver.log(), world.now_ns);
+    let (first, is_first) = log.append_in_group(&request(&[], &[]), true);
+    let (first, beside) = (world.start(first), log.append_with_group(&request(&[], &[])));
+    let beside = world.start(beside);
+    for _ in 0..10 {
+        world.now_ns = now_ns;
+        world.round();
+    }
+    assert_eq!((is_first, world.sequencer().appends_seen), (true, 0));
+
+    let (last, is_first) = log.append_in_group(&request(&[], &[]), false);
+    assert_eq!((is_first, world.run(last)), (false, Ok(Appended::At(SeqNum(4)))));
+    assert_eq!(*first.borrow(), Some(Ok(Appended::At(SeqNum(2)))));
+    assert_eq!(*beside.borrow(), Some(Ok(Appended::At(SeqNum(3)))));
+
+    // Neither of these waits for ever.
+    assert!(world.run(log.append_with_group(&request(&[], &[]))).is_ok());
+    assert!(world.run(log.append_in_group(&request(&[], &[]), true).0).is_ok());
+}
+
+#[test]
 fn an_append_is_sent_again_if_the_sequencer_is_overloaded() {
     let mut world = World::new();
     world.ready();

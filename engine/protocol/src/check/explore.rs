@@ -56,6 +56,8 @@ pub(crate) struct Explorer<'a> {
 pub(crate) fn make_stage(scenario: &Rc<Scenario>) -> Stage {
     let stage = Stage::default();
     stage.0.borrow_mut().has_reservations = scenario.has_reservations;
+    let tag_of = |it| tag::object(&scenario.tables[usize::from(it)].name, b"k");
+    stage.0.borrow_mut().uncontended = scenario.uncontended.map(tag_of);
     stage.0.borrow_mut().on_engine = scenario.on_engine;
     stage.0.borrow_mut().is_slow = scenario.is_slow;
     stage.0.borrow_mut().has_slow_replays = scenario.has_slow_replays;

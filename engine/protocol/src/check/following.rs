@@ -17,6 +17,7 @@ use super::stage::When::{self, AtOnce, AtTail};
 type State = [u32; 2];
 
 /// What a transaction makes of a state. `None`: the judge does not know this body.
+#[expect(clippy::wildcard_enum_match_arm, reason = "these scenarios have no other operations")]
 fn after(op: Op, [s, u]: State) -> Option<State> {
     Some(match op {
         Transaction(Increment(S) | IncrementAmongMany(S)) => [s + 1, u],
@@ -70,11 +71,15 @@ fn simple(name: &'static str, bodies: &[TransactionBody], on_engine: &'static [u
     )
 }
 
+/// A body reads one object before it waits for the other one (T10).
+fn moving() -> Scenario {
+    Scenario { uncontended: Some(S), ..simple("following: a run moves", &[Transfer; 3], &[0, 1]) }
+}
+
 pub(super) fn scenarios() -> Vec<Scenario> {
     let (once, twice): (&[When], &[When]) = (&[AtOnce], &[AtOnce, AtOnce]);
     let (add, heir): (&[Op], &[When]) =
         (&[Transaction(Increment(S))], &[AtOnce, When::Init(root_id(0))]);
-    let skew = [WriteSkew(S, U, S), WriteSkew(S, U, S), WriteSkew(S, U, U)];
     let cancelled = |scenario| Scenario { cancel: Some(0), ..scenario };
     let mut callee = following(
         "following: through a callee",
@@ -86,7 +91,7 @@ pub(super) fn scenarios() -> Vec<Scenario> {
     let marks = [7, 6].map(|index| [Transaction(Mark(S, index))]);
     vec![
         simple("following: transfers", &[Transfer; 3], &[0, 1, 2]),
-        simple("following: write skew", &skew, &[0, 1]),
+        simple("following: write skew", &[S, S, U].map(|it| WriteSkew(S, U, it)), &[0, 1]),
         simple(
             "following: another engine",
             &[Increment(S), IncrementAmongMany(S), Increment(S)],
@@ -140,5 +145,6 @@ pub(super) fn scenarios() -> Vec<Scenario> {
         )
         .with_books(),
         callee,
+        moving(),
     ]
 }

@@ -52,7 +52,10 @@ impl Reservation for MockReservation {
     fn begin_run(&mut self) {}
 
     fn is_contended(&self, object: Tag) -> bool {
-        self.mock.stage.0.borrow().has_reservations && !self.reserved.contains(&object)
+        let stage = self.mock.stage.0.borrow();
+        stage.has_reservations
+            && stage.uncontended != Some(object)
+            && !self.reserved.contains(&object)
     }
 
     fn is_held(&self) -> bool {

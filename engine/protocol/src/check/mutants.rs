@@ -56,6 +56,8 @@ const MUTANTS: &[(Broken, &str)] = &[
     (Broken::PlaceUnjudged, "following: rivals on one engine"),
     (Broken::FollowerStays, "following: a cancel"),
     (Broken::LiveView, "following: transfers"),
+    (Broken::MovesOverChange, "following: a run moves"),
+    (Broken::MovesAfterTime, "following: times"),
     (Broken::FirstRunFollows, "following: a reader"),
     (Broken::PredecessorOnlyLogged, "following: another engine"),
     (Broken::AnyOwnPredecessor, "following: a plain write"),

@@ -145,6 +145,8 @@ pub(crate) struct Scenario {
     pub(crate) keeps_deletions: bool,
     /// Whether transactions wait for a reservation before they commit.
     pub(crate) has_reservations: bool,
+    /// The object that nobody seems to have reserved all the same.
+    pub(crate) uncontended: Option<u8>,
     /// The attempts that run on [the engine](super::following).
     pub(crate) on_engine: &'static [usize],
     /// The checkpoints that the first root wants.

@@ -122,6 +122,7 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         collects: false,
         keeps_deletions: false,
         has_reservations: false,
+        uncontended: None,
         on_engine: &[],
         checkpoints: WantedCheckpoints { count: 0, from: 0 },
         renews: false,
@@ -526,6 +527,8 @@ fn patches() -> Vec<Scenario> {
             &[root(0, true, &[When::AtOnce, When::AtOnce]), once(1)],
         )
     };
+    let many_marks: Vec<_> =
+        [Write(S, 1)].into_iter().chain((2..=9).rev().map(mark)).chain([Read(S)]).collect();
     let all = [
         case("patches: ranges", &[store, &[mark(9), Read(S)], &[mark(8)]], roots),
         case(
@@ -569,18 +572,7 @@ fn patches() -> Vec<Scenario> {
         .checkpoints(1, 4),
         case(
             "patches: one stored patch after another",
-            &[&[
-                Write(S, 1),
-                mark(9),
-                mark(8),
-                mark(7),
-                mark(6),
-                mark(5),
-                mark(4),
-                mark(3),
-                mark(2),
-                Read(S),
-            ]],
+            &[&many_marks],
             std::slice::from_ref(&first),
         ),
     ];

@@ -780,6 +780,7 @@ impl Session<'_> {
     }
 
     /// Runs the body of a transaction.
+    #[expect(clippy::too_many_lines, reason = "it has one short arm for each kind of body")]
     async fn body(
         &mut self,
         attempt: &mut Attempt<Mock>,
@@ -847,7 +848,7 @@ impl Session<'_> {
                 (U, second + 1)
             }
             TransactionBody::Stamp => {
-                let (last, now) = (self.read(attempt, at, S).await?, attempt.now().await?);
+                let (now, last) = (attempt.now().await?, self.read(attempt, at, S).await?);
                 if now < last.into() {
                     self.mock.violated(format!("at the time {now}, a body reads the time {last}"));
                 }

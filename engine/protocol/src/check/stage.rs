@@ -184,6 +184,8 @@ pub(crate) struct StageState {
     pub(super) clock: u64,
     /// Whether transactions wait for their reservation before they commit.
     pub(crate) has_reservations: bool,
+    /// The object that nobody seems to have reserved all the same.
+    pub(crate) uncontended: Option<Tag>,
     /// The attempts of roots that run on [the engine](super::following), and the pending commits of that.
     pub(super) on_engine: &'static [usize],
     pub(super) pending: Rc<RefCell<PendingCommits>>,

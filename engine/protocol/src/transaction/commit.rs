@@ -51,8 +51,9 @@ pub(super) async fn commit<O: Ops>(
 
         let waits =
             has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
-        if waits && has_changed_in_turn(attempt, frame).await? {
-            return lose(attempt, frame, run, SeqNum::ZERO).await;
+        let is_hopeless = waits && run.is_first && has_rivals(attempt, frame);
+        if is_hopeless || waits && has_changed_in_turn(attempt, frame).await? {
+            return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         }
         let plan = writes::plan(attempt, frame).await?;
         let must_reserve = plan.has_puts() && !frame.reads.is_empty() && !waits; // T9
@@ -60,7 +61,7 @@ pub(super) async fn commit<O: Ops>(
             && !halfmoon_wire::broken!(RivalsStore)
             && has_changed_in_turn(attempt, frame).await?
         {
-            return lose(attempt, frame, run, SeqNum::ZERO).await;
+            return Ok(lose(attempt, frame, run, SeqNum::ZERO));
         }
 
         let writes = plan.store(attempt, frame).await?;
@@ -77,7 +78,7 @@ pub(super) async fn commit<O: Ops>(
                 if let Some(commits) = frame.predecessors() {
                     attempt.ops.until_settled(commits).await;
                 }
-                return lose(attempt, frame, run, winner).await;
+                return Ok(lose(attempt, frame, run, winner));
             }
         }
     }
@@ -110,24 +111,21 @@ fn has_conditions<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool
     !frame.writes.is_empty() || follows_log_free_write || follows_commits
 }
 
-/// Whether other transactions have reserved one of the objects, or have a pending write of it (J8).
-fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
-    let (Some(reservation), pending) = (&attempt.reservation, attempt.ops.pending().borrow())
-    else {
-        return false;
-    };
-    frame
-        .objects()
-        .map(Object::tag)
-        .any(|it| reservation.is_contended(it) || pending.is_written(it))
+/// Whether other transactions have reserved an object, or have a pending write of it (J8).
+pub(super) fn is_wanted<O: Ops>(attempt: &Attempt<O>, object: &Object) -> bool {
+    let tag = object.tag();
+    let is_reserved = |it: &O::Reservation| it.is_contended(tag);
+    attempt.reservation.as_ref().is_some_and(is_reserved)
+        || attempt.ops.pending().borrow().is_written(tag)
 }
 
-async fn reserve<O: Ops>(
-    attempt: &mut Attempt<O>,
-    frame: &Frame<O::Value>,
-) -> ProtocolResult<(), O> {
-    let Some(reservation) = &mut attempt.reservation else { return Ok(()) };
-    reservation.reserve(frame.objects()).await.map_err(Stop::Ops)
+fn is_contended<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
+    frame.objects().any(|object| is_wanted(attempt, object))
+}
+
+/// Whether others want an object that the run has read and changed. They will hardly leave it as it is.
+fn has_rivals<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>) -> bool {
+    frame.writes.keys().any(|object| frame.reads.contains(object) && is_wanted(attempt, object))
 }
 
 /// Reserves the objects. Returns whether something that the body has read has changed by then.
@@ -135,26 +133,24 @@ async fn has_changed_in_turn<O: Ops>(
     attempt: &mut Attempt<O>,
     frame: &Frame<O::Value>,
 ) -> ProtocolResult<bool, O> {
-    reserve(attempt, frame).await?;
+    if let Some(reservation) = &mut attempt.reservation {
+        reservation.reserve(frame.objects()).await.map_err(Stop::Ops)?;
+    }
     Ok(!attempt.ops.pending().borrow().are_unchanged(&attempt.ops, &frame.versions()))
 }
 
 /// Prepares the next run, after this one has lost to the record at `winner`, or to an unknown one.
-async fn lose<O: Ops>(
+fn lose<O: Ops>(
     attempt: &mut Attempt<O>,
     frame: &Frame<O::Value>,
     mut run: Run,
     winner: SeqNum,
-) -> ProtocolResult<Commit, O> {
-    if attempt.reservation.as_mut().is_some_and(|reservation| reservation.lose()) {
-        reserve(attempt, frame).await?;
-    }
+) -> Commit {
     run.lost_following = run.lost_following.saturating_add(frame.predecessors().is_some().into());
-    let pending = (!run.may_follow()).then(|| attempt.ops.pending().borrow().predecessors());
-    if let Some(commits) = pending.flatten() {
-        attempt.ops.until_settled(&commits).await;
-    }
-    Ok(run_again(attempt, run, winner.max(frame.cursor)))
+    let must_reserve = attempt.reservation.as_mut().is_some_and(|reservation| reservation.lose());
+    attempt.to_reserve =
+        (must_reserve || !run.may_follow()).then(|| frame.objects().cloned().collect());
+    run_again(attempt, run, winner.max(frame.cursor))
 }
 
 /// Prepares the next run of the body, which reads at `cursor` or later.

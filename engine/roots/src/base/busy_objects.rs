@@ -37,6 +37,8 @@ pub(crate) struct Contention {
     /// The object for which it waits.
     awaited: RefCell<Option<Rc<Object>>>,
     pub(crate) standing: RefCell<Standing>,
+    /// Whether its last append was a commit that has left together with others.
+    pub(crate) was_grouped: Cell<bool>,
     /// The place of a transaction whose attempt has broken off.
     pub(crate) place: Cell<Option<Place>>,
     /// The pending commits that its open transactions follow, by the place of their instance in the tree.

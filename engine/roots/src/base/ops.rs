@@ -370,7 +370,10 @@ impl Ops for EngineOps {
 
     async fn append(&self, append: Append) -> Result<AppendOutcome, OpsError> {
         let (began_ns, lap) = (self.base.now_ns(), self.lap(Stage::Flush));
-        let outcome = self.submit(append, Log::append).await;
+        // Mostly, this is the call's end. Sent at once, it would cut the next group short.
+        let was_grouped = self.tree.contention.was_grouped.take();
+        let send = if was_grouped { Log::append_with_group } else { Log::append };
+        let outcome = self.submit(append, send).await;
         drop(lap);
         self.note_ordered(began_ns, &outcome);
         self.measure(WaitKind::Append, began_ns);
@@ -383,6 +386,7 @@ impl Ops for EngineOps {
         has_followers: bool,
     ) -> (Option<LocalId>, impl Future<Output = Result<AppendOutcome, OpsError>>) {
         let (pending, is_first) = self.base.log.append_in_group(&request(&append), has_followers);
+        self.tree.contention.was_grouped.set(has_followers || !is_first);
         count(&self.base.metrics.commits_grouped_total);
         self.base.metrics.commit_groups_total.fetch_add(is_first.into(), Ordering::Relaxed);
 

@@ -473,7 +473,9 @@ impl Session {
                 self.flight = None;
             }
             match message {
-                Message::Ask(id, operation @ cancels::any_notice!()) => self.take_notice(id, operation)?,
+                Message::Ask(id, operation @ cancels::any_notice!()) => {
+                    self.take_notice(id, operation)?
+                }
                 Message::Ask(id, operation) => {
                     self.has_operated |= !matches!(
                         operation,
@@ -556,10 +558,14 @@ impl Session {
         }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
         self.worker.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
+        let may_move = self.attempt.may_move();
         let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
             replayed => replayed.map(drop),
         };
+        if may_move {
+            self.note_followed();
+        }
 
         match done {
             Err(Unanswered::Stop(Stop::Refused(refused))) => {

@@ -66,6 +66,16 @@ fn init(root: u128) -> Init {
     }
 }
 
+/// A commit that has followed others, with a patch of each format.
+fn following_commit() -> Body {
+    let patch = || crate::patch::Patch::empty(9);
+    let writes = [None, Some(crate::patch::Basis { digest: 1, stored_patch: Some(ValueId(2)) })]
+        .map(|basis| Patched { id: ValueId(5), basis, patch: patch() })
+        .map(|patched| (object(), Some(Stored::Patched(Box::new(patched)))));
+    let followed = Some(Followed { earliest_now_ns: 7 });
+    Body::Commit { transaction: 3, cursor: SeqNum(9), followed, writes: writes.into() }
+}
+
 /// Bodies of all kinds.
 fn bodies() -> Vec<Body> {
     let small = || Stored::Inline(b"small".to_vec());
@@ -83,19 +93,7 @@ fn bodies() -> Vec<Body> {
         Body::WriteDone { object: object() },
         Body::Batch { writes: writes.clone() },
         Body::Commit { transaction: 3, cursor: SeqNum(9), followed: None, writes: writes.clone() },
-        Body::Commit {
-            transaction: 3,
-            cursor: SeqNum(9),
-            followed: Some(Followed { earliest_now_ns: 7 }),
-            writes: [None, Some(crate::patch::Basis { digest: 1, stored_patch: Some(ValueId(2)) })]
-                .map(|basis| Patched {
-                    id: ValueId(5),
-                    basis,
-                    patch: crate::patch::Patch::empty(9),
-                })
-                .map(|patched| (object(), Some(Stored::Patched(Box::new(patched)))))
-                .into(),
-        },
+        following_commit(),
         Body::TooManyConflicts { transaction: 4 },
         Body::SideEffect { name: None, result: large() },
         Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },

@@ -191,6 +191,7 @@ impl Session {
         count(&self.calls.base.metrics.calls_total);
         let input = Input { value: input, fingerprint: 0 };
         let begun = self.attempt.begin_call(&callee.name, input, callee.spec.read_only).await?;
+        self.note_followed();
         self.note_begun(slot);
         Ok(Some(Call::Live(match begun {
             BeginCall::Recorded(outcome) => {

@@ -36,7 +36,7 @@ impl Session {
 
     /// Tells the function whether its version is replaced. That decides which bytes it writes, so all
     /// attempts get the same answer. A write that the journal has is not made again.
-    pub(super) fn reply_if_replaced(&self, id: u64) -> Result<(), WorkerLost> {
+    pub(super) fn reply_if_replaced(&mut self, id: u64) -> Result<(), WorkerLost> {
         let at = self.attempt.reads_at().max(self.plan.positions.declared_at);
         let is_replaced = self.calls.base.registry.borrow().is_replaced(&self.plan.function, at)
             && !self.has_entries_ahead()

@@ -51,7 +51,7 @@ impl Session {
     }
 
     /// Tells the root on which commits a failure of this function depends (J7 in the protocols).
-    fn note_followed(&self) {
+    pub(super) fn note_followed(&self) {
         let instance = place_in_tree(&self.plan, self.attempt.identity().known_as);
         self.tree.contention.note_followed(instance, self.attempt.predecessors());
     }
