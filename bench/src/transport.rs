@@ -5,10 +5,15 @@
 //! The two ends of a lane are two processes, as nodes are. Over `local`, they are two threads of one process.
 //! The other end stops after one measurement: if it kept spinning, it would take processor time away from the
 //! next measurement.
+//!
+//! Between two hosts with RDMA, a *check* (`check.rs`) comes before the measurements.
 
+mod check;
 mod command;
+mod diagnosis;
 mod end;
 mod other_host;
+mod pattern;
 mod peer;
 pub mod perftest;
 pub mod raw;
@@ -18,7 +23,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use anyhow::{Context as _, bail};
-use halfmoon_rdma::Choice;
+use halfmoon_rdma::{Choice, Rdma};
 use halfmoon_reactor::{Options, Polling, Reactor};
 use halfmoon_transport::{Carrier, LocalNet, Transport};
 use hdrhistogram::Histogram;
@@ -36,8 +41,6 @@ const DELAY_MAX_NS: u64 = 10_000_000_000;
 const RATE_MESSAGES: usize = 50_000;
 /// The size of each of these small messages.
 pub const RATE_BYTES: usize = SMALL_BYTES;
-/// The number of large writes in a round, whose bandwidth is measured.
-const LARGE_WRITES: usize = 64;
 
 /// The transport of a lane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -159,10 +162,7 @@ impl Measured {
         let reactor = Reactor::shared(options(polling))?;
         let wire = halfmoon_rdma::wire(reactor.clone(), transport.choice());
         let mut end = End::dial(reactor, wire, address)?;
-        if let (TransportKind::Rdma, Some(Carrier::Tcp(why))) = (transport, end.carrier()) {
-            let failure = end.transport().last_failure().map(|failure| format!("; {failure}"));
-            bail!("the lane goes over TCP ({}): {why}{}", why.name(), failure.unwrap_or_default());
-        }
+        check_carrier(transport, end.carrier(), end.transport())?;
         self.add_round(&mut end, plan)
     }
 
@@ -211,9 +211,9 @@ impl Measured {
 
         let source = end.large_source()?;
         let begin = Instant::now();
-        let bytes = end.write_large(&source, LARGE_WRITES)?;
+        let bytes = end.write_large(&source)?;
         self.bandwidths_per_s.push(per_second(bytes, begin));
-        Ok(())
+        end.ask_for_verdict()
     }
 }
 
@@ -233,6 +233,16 @@ pub fn serve(
     let end = End::listen(reactor, wire, &address.to_string())?;
     announce(end.address());
     end.serve()
+}
+
+/// Fails if a lane that has to use RDMA goes over TCP.
+fn check_carrier(wanted: TransportKind, found: Option<Carrier>, wire: &Rdma) -> anyhow::Result<()> {
+    let (TransportKind::Rdma, Some(Carrier::Tcp(why))) = (wanted, found) else { return Ok(()) };
+    let failure = wire.last_failure().map(|failure| format!("; {failure}")).unwrap_or_default();
+    bail!(
+        "the lane goes over TCP ({}): {why}{failure}; docs/operating/rdma.md says what to do",
+        why.name()
+    )
 }
 
 fn options(polling: Polling) -> Options {

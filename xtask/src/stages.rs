@@ -178,7 +178,11 @@ const IN_LEDGER: &[Stage] = &[
     stage(Ci, "hosts --zones", 120, Faults(&["hosts --zones=2"])).due_by(PLAYBOOKS),
     stage(Ci, "hosts --release", 120, Faults(&["hosts --release=trixie"])).due_by(PLAYBOOKS),
     stage(Ci, "hosts --rdma", 150, Faults(&["hosts --rdma"])).due_by(PLAYBOOKS),
-    stage(Ci, "rdma --two-machines", 120, Faults(&["rdma --two-machines"])).due_by(RDMA),
+    stage(Ci, "rdma --two-machines", 120, Faults(&["rdma --two-machines"])).due_by(&[
+        "transport/rdma",
+        "tests/faults/src/rdma*",
+        "bench/src/transport*",
+    ]),
     stage(Ci, "rdma --loss", 90, Faults(&["rdma --loss"])).due_by(RDMA),
     stage(Ci, "clippy without MongoDB", 30, Code(ci::clippy_without_mongodb)).due_by(MONGODB),
     stage(Ci, "rustdoc", 30, Code(ci::documentation)).due_by(&[]),

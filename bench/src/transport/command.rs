@@ -18,8 +18,10 @@ use halfmoon_reactor::Polling;
 use halfmoon_reactor::pinning::{self, Pinned};
 use serde_json::{Value, json};
 
+use super::check::{self, Checked};
+use super::diagnosis::{Baseline, Diagnosis};
 use super::other_host::{self, OtherHost};
-use super::peer::Peer;
+use super::peer::{self, Peer};
 use super::perftest::{self, Perftest, Server};
 use super::{Delays, Measured, Plan, RATE_BYTES, TransportKind, raw, serve};
 use crate::benchmark::Results;
@@ -38,7 +40,7 @@ const P99_SAMPLES_MIN: u64 = 1000;
 /// The options of the command.
 #[derive(Debug, clap::Args)]
 pub struct Arguments {
-    /// Transports to measure; may be given several times.
+    /// Transports to measure; may be given several times. With `rdma`, the command fails if RDMA is missing.
     #[arg(long, value_enum, value_delimiter = ',', default_values_t = [MeasuredTransport::All])]
     transport: Vec<MeasuredTransport>,
 
@@ -59,7 +61,8 @@ pub struct Arguments {
         value_parser = clap::value_parser!(u32).range(1..=1_048_576))]
     size: Vec<u32>,
 
-    /// Measure between this machine and another one, on which `--serve` waits.
+    /// Measure between this machine and another one, on which `--serve` waits. With RDMA, first check each
+    /// byte of a load like that of a cluster.
     #[arg(long, value_name = "ADDRESS:PORT")]
     other_host: Option<SocketAddr>,
 
@@ -107,6 +110,8 @@ enum PeerName {
     Tcp,
     /// Lanes over RDMA.
     Rdma,
+    /// The lanes of the check between two hosts.
+    Check,
 }
 
 /// A row of the report: one transport with one way to wait for messages. Each round measures it once.
@@ -120,8 +125,11 @@ struct Row {
 /// The results of all rounds.
 struct Report {
     rows: Vec<Row>,
-    /// The name of each requested transport that this machine lacks, with the reason.
+    /// The name of each requested transport that this machine lacks, with the reason. The check is among
+    /// these if the other host has none.
     skipped: Vec<(&'static str, String)>,
+    /// What the check between two hosts has covered.
+    checked: Option<Checked>,
     /// The port that lanes over RDMA use on this machine.
     route: Option<Route>,
     /// The figures of perftest, the usual benchmark for RDMA, or the reason why it did not run.
@@ -144,20 +152,71 @@ pub(crate) fn run(options: &Arguments) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
 
-    let other_host = options.other_host.map(OtherHost::connect).transpose()?;
-    let report = measure(options, other_host)?;
-    if options.json {
-        print(&report.json(options).to_string());
-    } else {
-        report.lines().iter().for_each(|line| print(line));
+    let mut other_host = options.other_host.map(OtherHost::connect).transpose()?;
+    let needs_rdma = options.transport.contains(&MeasuredTransport::Rdma);
+    let tries_rdma = |host: &&OtherHost| {
+        needs_rdma || options.wants(MeasuredTransport::Rdma) && adapter(Some(host)).is_ok()
+    };
+    let baseline = other_host.as_ref().filter(tries_rdma).map(|host| Baseline::take(host.local));
+
+    let report = measure(options, other_host.as_mut());
+    // The hosts matter most if the run has failed.
+    let hosts = baseline
+        .zip(other_host)
+        .map(|(baseline, mut host)| [Ok(baseline.diagnose(&options.rdma)), host.diagnose()]);
+    print_report(options, &report, hosts.as_ref().map_or(&[], |hosts| hosts));
+
+    let skipped = report?.skipped;
+    match skipped.iter().find(|(name, _)| needs_rdma && *name == TransportKind::Rdma.name()) {
+        Some((_, why)) => anyhow::bail!(
+            "RDMA is missing: {why}; check `rdma link`, and the lines of `halfmoon doctor` that begin with \
+             `rdma` or `listen`; docs/operating/rdma.md says how to set up a host"
+        ),
+        None => Ok(ExitCode::SUCCESS),
     }
-    Ok(ExitCode::SUCCESS)
+}
+
+/// Prints the results if there are any, and the diagnoses of the hosts.
+fn print_report(
+    options: &Arguments,
+    report: &anyhow::Result<Report>,
+    hosts: &[Result<Diagnosis, String>],
+) {
+    if !options.json {
+        for host in hosts {
+            let lacking = |why| vec![format!("doctor of the other host: skipped: {why}")];
+            host.as_ref()
+                .map_or_else(lacking, Diagnosis::lines)
+                .iter()
+                .for_each(|line| print(line));
+        }
+        return report.iter().flat_map(Report::lines).for_each(|line| print(&line));
+    }
+
+    let mut object = match report {
+        Ok(report) => report.json(options),
+        Err(_) if hosts.is_empty() => return,
+        Err(error) => json!({ "error": format!("{error:#}") }),
+    };
+    let host = |host: &Result<Diagnosis, String>| match host {
+        Ok(diagnosis) => json!(diagnosis),
+        Err(why) => json!({ "skipped": why }),
+    };
+    object["hosts"] = hosts.iter().map(host).collect();
+    print(&object.to_string());
+}
+
+impl Arguments {
+    fn wants(&self, name: MeasuredTransport) -> bool {
+        self.transport.contains(&name) || self.transport.contains(&MeasuredTransport::All)
+    }
 }
 
 /// Measures the transport to another machine, as a part of `bench all`. If a firewall is in the way, the
 /// report says so.
 pub(crate) fn results(options: &Arguments, address: SocketAddr) -> Results {
-    let measured = OtherHost::connect(address).and_then(|host| measure(options, Some(host)));
+    let measured =
+        OtherHost::connect(address).and_then(|mut host| measure(options, Some(&mut host)));
     let (summary, rows, figures) = match measured {
         Ok(report) => (report.summary(), report.table_rows(), report.json(options)),
         Err(error) => (vec![format!("not measured: {error:#}")], Vec::new(), Value::Null),
@@ -203,6 +262,7 @@ fn serve_as_peer(
         PeerName::Raw => raw::serve(polling, address, sizes, print),
         PeerName::Tcp => serve(TransportKind::Tcp, polling, address, print),
         PeerName::Rdma => serve(TransportKind::Rdma, polling, address, print),
+        PeerName::Check => check::serve(address, print),
     }
 }
 
@@ -244,7 +304,7 @@ fn adapter(other_host: Option<&OtherHost>) -> Result<(IpAddr, Route), String> {
     Ok((local, halfmoon_rdma::route(local).map_err(|why| format!("{local}: {why}"))?))
 }
 
-fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Result<Report> {
+fn measure(options: &Arguments, mut other_host: Option<&mut OtherHost>) -> anyhow::Result<Report> {
     let pings_max =
         other_host.as_ref().map(|host| PINGS_WITHIN.div_duration_f64(host.round_trip) as usize);
     let plan = Plan {
@@ -252,10 +312,8 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
         pings: (options.pings as usize).min(pings_max.unwrap_or(usize::MAX)).max(1),
     };
 
-    let wants = |name: MeasuredTransport| {
-        options.transport.contains(&name) || options.transport.contains(&MeasuredTransport::All)
-    };
-    let adapter = adapter(other_host.as_ref());
+    let wants = |name| options.wants(name);
+    let adapter = adapter(other_host.as_deref());
 
     // Plain sockets are always measured.
     let mut transports = vec![None];
@@ -283,13 +341,33 @@ fn measure(options: &Arguments, mut other_host: Option<OtherHost>) -> anyhow::Re
         }
     }
 
-    let measured = measure_rounds(options, &plan, &mut rows, other_host.as_mut());
+    let checks = wants(MeasuredTransport::Rdma) && adapter.is_ok();
+    let checked = other_host.as_deref_mut().filter(|_| checks).map(|host| run_check(options, host));
+    let measured = checked.transpose().and_then(|checked| {
+        Ok((checked, measure_rounds(options, &plan, &mut rows, other_host.as_deref_mut())?))
+    });
     // If lanes have failed, perftest shows whether the network is to blame.
     let route = adapter.as_ref().ok().map(|(_, route)| route.clone());
-    let perftest = adapter.and_then(|adapter| run_perftest(&adapter, other_host.as_mut()));
-    let pinned =
+    let perftest = adapter.and_then(|adapter| run_perftest(&adapter, other_host));
+    let (checked, pinned) =
         measured.map_err(|error| anyhow::anyhow!("{error:#}; {}", perftest_line(&perftest)))?;
-    Ok(Report { rows, skipped, route, perftest, pinned, pings: plan.pings })
+    skipped.extend(checked.and_then(Result::err).map(|why| (peer::CHECK, why.to_owned())));
+    let checked = checked.and_then(Result::ok);
+    Ok(Report { rows, skipped, checked, route, perftest, pinned, pings: plan.pings })
+}
+
+/// Runs the check between two hosts. Returns what it has covered, or why the other host has no check.
+fn run_check(
+    options: &Arguments,
+    host: &mut OtherHost,
+) -> anyhow::Result<Result<Checked, &'static str>> {
+    if !options.json {
+        print("checking rdma …");
+    }
+    match host.start_check()? {
+        Ok(address) => check::run(&address).context("checking rdma").map(Ok),
+        Err(why) => Ok(Err(why)),
+    }
 }
 
 /// Measures each row in each round. Returns whether each end had a processor of its own. If both ends spin on
@@ -345,7 +423,8 @@ impl Row {
                 }
                 Some(TransportKind::Local | TransportKind::Tcp) | None => LOCALHOST,
             };
-            let peer = Peer::start(*transport, *polling, sizes, (host, 0).into(), rdma, processor)?;
+            let name = peer::name(*transport);
+            let peer = Peer::start(name, *polling, sizes, (host, 0).into(), rdma, processor)?;
             (peer.address.clone(), Some(peer))
         };
         match transport {
@@ -412,6 +491,7 @@ impl Report {
             "small_message_bytes": RATE_BYTES,
             "ends_on_processors_of_their_own": self.pinned,
             "rdma_port": self.route.as_ref().map(|route| route.port.to_string()),
+            "check": self.checked,
             "rows": self.rows.iter().map(row).collect::<Vec<_>>(),
             "skipped": self
                 .skipped
@@ -430,6 +510,7 @@ impl Report {
         let mut lines =
             vec!["plain sockets are the floor; one way is half of a round trip".to_owned()];
         lines.extend(self.route_line());
+        lines.extend(self.check_line());
         lines.extend(self.skipped.iter().map(|(name, why)| format!("{name}: skipped: {why}")));
         lines.extend(self.route.as_ref().map(|_| perftest_line(&self.perftest)));
         lines
@@ -489,6 +570,7 @@ impl Report {
         }
 
         lines.extend(self.route_line());
+        lines.extend(self.check_line());
         for (transport, why) in &self.skipped {
             lines.push(format!("{transport}: skipped: {why}"));
         }
@@ -499,6 +581,15 @@ impl Report {
     fn route_line(&self) -> Option<String> {
         let Route { port, packet_bytes, .. } = self.route.as_ref()?;
         Some(format!("rdma: the port is {port}, with packets of up to {packet_bytes} bytes"))
+    }
+
+    fn check_line(&self) -> Option<String> {
+        let Checked { lanes, busy_lanes_max, redials, writes, bytes } = self.checked?;
+        Some(format!(
+            "check: {lanes} lanes, up to {busy_lanes_max} busy at once, {redials} redials under load, \
+             {writes} writes into the memory of a worker; all {} MiB were right",
+            bytes >> 20
+        ))
     }
 
     fn delay_line(&self, row: &Row, delays: &Delays) -> String {
@@ -546,7 +637,9 @@ mod tests {
         for transport in [TransportKind::Tcp, TransportKind::Rdma] {
             assert!(PeerName::from_str(transport.name(), false).is_ok());
         }
-        assert!(PeerName::from_str("raw", false).is_ok());
+        for name in [peer::name(None), peer::CHECK] {
+            assert!(PeerName::from_str(name, false).is_ok());
+        }
         for polling in Polling::ALL {
             let name = PollingName::from_str(polling.name(), false).unwrap();
             assert_eq!(name.polling(), polling);
@@ -572,6 +665,7 @@ mod tests {
         let report = Report {
             rows,
             skipped,
+            checked: None,
             route: None,
             perftest: Err("no device".to_owned()),
             pinned: false,

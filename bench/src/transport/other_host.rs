@@ -11,9 +11,11 @@ use halfmoon_cluster::settings::RdmaSettings;
 use halfmoon_reactor::Polling;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use super::TransportKind;
-use super::peer::Peer;
+use super::diagnosis::{Baseline, Diagnosis};
+use super::peer::{self, Peer};
 use super::perftest::{Server, Test};
 
 /// How long the other machine may take to accept the connection.
@@ -22,7 +24,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(10);
 const SERVES_WITHIN: Duration = Duration::from_secs(2);
 /// How long one side waits for a line. A measurement ends well within this time.
 const LINE_WAIT_MAX: Duration = Duration::from_secs(600);
-const LINE_MAX_BYTES: u64 = 4096;
+/// The longest line is a diagnosis, which has a few KiB for each port of the host.
+const LINE_MAX_BYTES: u64 = 1 << 20;
 /// The most sizes of messages in one measurement.
 const SIZES_MAX: usize = 1024;
 
@@ -33,6 +36,33 @@ struct Request {
     sizes: usize,
     /// Asks for a server of perftest, in place of a peer. Releases before 0.5.0 ignore this.
     perftest: Option<Test>,
+    /// Asks for something else than a peer of a measurement. Releases before 0.8.0 ignore this.
+    task: Option<Task>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+enum Task {
+    /// Start the other end of the check, and answer with its address.
+    Check,
+    Diagnose,
+}
+
+/// The answer to a [`Task`].
+#[derive(Serialize, Deserialize)]
+struct Done<T> {
+    done: T,
+}
+
+/// Why the other machine does no [`Task`].
+const TOO_OLD: &str = "the other host runs a release before 0.8.0";
+
+impl Request {
+    /// Asks for a peer with plain sockets. Older releases take requests that they do not know for this one.
+    fn plain() -> Self {
+        let polling = Polling::Sleeping.name().to_owned();
+        Self { transport: None, polling, sizes: 1, perftest: None, task: None }
+    }
 }
 
 /// The connection to a machine that serves.
@@ -65,17 +95,35 @@ impl OtherHost {
         polling: Polling,
         sizes: usize,
     ) -> anyhow::Result<String> {
-        send(
-            &mut self.connection,
-            &Request { transport, polling: polling.name().to_owned(), sizes, perftest: None },
-        )?;
+        let polling = polling.name().to_owned();
+        send(&mut self.connection, &Request { transport, polling, sizes, ..Request::plain() })?;
         receive(&mut self.connection)?.context("the other host has gone away")
+    }
+
+    /// Has the other machine start its end of the check. Returns the address at which that listens, or why
+    /// the machine has no check.
+    pub(super) fn start_check(&mut self) -> anyhow::Result<Result<String, &'static str>> {
+        self.ask(Task::Check)
+    }
+
+    /// The other machine's diagnosis, or why there is none.
+    pub(super) fn diagnose(&mut self) -> Result<Diagnosis, String> {
+        Ok(self.ask(Task::Diagnose).map_err(|error| format!("{error:#}"))??)
+    }
+
+    fn ask<T: DeserializeOwned>(&mut self, task: Task) -> anyhow::Result<Result<T, &'static str>> {
+        send(&mut self.connection, &Request { task: Some(task), ..Request::plain() })?;
+        let answer: Value =
+            receive(&mut self.connection)?.context("the other host has gone away")?;
+        if answer.is_string() {
+            return Ok(Err(TOO_OLD));
+        }
+        Ok(Ok(serde_json::from_value::<Done<T>>(answer)?.done))
     }
 
     /// Has the other machine start a server of perftest. Returns the address at which that listens.
     pub(super) fn start_perftest(&mut self, test: Test) -> Result<SocketAddr, String> {
-        let polling = Polling::Sleeping.name().to_owned();
-        let request = Request { transport: None, polling, sizes: 1, perftest: Some(test) };
+        let request = Request { perftest: Some(test), ..Request::plain() };
         let answer =
             send(&mut self.connection, &request).and_then(|()| receive(&mut self.connection));
         let answer =
@@ -118,10 +166,16 @@ pub(super) fn serve(
     let claim = processor::candidates(host).into_iter().skip(1).find_map(Claim::of);
     let processor = claim.as_ref().map(|claim| claim.processor);
 
+    let baseline = Baseline::take(host);
     let (mut peer, mut server) = (None, None);
-    while let Some(Request { transport, polling, sizes, perftest }) = receive(&mut connection)? {
+    while let Some(request) = receive(&mut connection)? {
+        let Request { transport, polling, sizes, perftest, task } = request;
         // The last process may still spin.
         drop((peer.take(), server.take()));
+        if task == Some(Task::Diagnose) {
+            send(&mut connection, &Done { done: baseline.diagnose(rdma) })?;
+            continue;
+        }
         drop(listen(address)?);
         if let Some(test) = perftest {
             let started =
@@ -133,9 +187,12 @@ pub(super) fn serve(
         let polling = Polling::ALL.into_iter().find(|known| known.name() == polling);
         let polling = polling.context("the other host names an unknown way of polling")?;
         anyhow::ensure!(sizes <= SIZES_MAX, "{sizes} sizes are more than {SIZES_MAX}");
-        let started =
-            peer.insert(Peer::start(transport, polling, sizes, address, rdma, processor)?);
-        send(&mut connection, &started.address)?;
+        let name = if task == Some(Task::Check) { peer::CHECK } else { peer::name(transport) };
+        let started = peer.insert(Peer::start(name, polling, sizes, address, rdma, processor)?);
+        match task {
+            Some(_) => send(&mut connection, &Done { done: &started.address })?,
+            None => send(&mut connection, &started.address)?,
+        }
     }
     Ok(())
 }

@@ -10,6 +10,14 @@ use halfmoon_reactor::Polling;
 
 use super::TransportKind;
 
+/// The value of `--peer` for the other end of the check.
+pub(super) const CHECK: &str = "check";
+
+/// The value of `--peer` for the other end of a measurement. `None` means plain sockets.
+pub(super) fn name(transport: Option<TransportKind>) -> &'static str {
+    transport.map_or("raw", TransportKind::name)
+}
+
 /// The process of the other end. The process is killed when this value is dropped.
 pub(super) struct Peer {
     child: Child,
@@ -20,14 +28,13 @@ pub(super) struct Peer {
 impl Peer {
     /// Starts the process. It listens at `address`.
     pub(super) fn start(
-        transport: Option<TransportKind>,
+        name: &str,
         polling: Polling,
         sizes: usize,
         address: SocketAddr,
         rdma: &RdmaSettings,
         processor: Option<usize>,
     ) -> anyhow::Result<Self> {
-        let name = transport.map_or("raw", TransportKind::name);
         // The other end only needs to know how many sizes there are, so it gets a list of ones.
         let sizes = vec!["1"; sizes].join(",");
         let mut child = Command::new(std::env::current_exe()?)

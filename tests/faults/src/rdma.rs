@@ -5,6 +5,7 @@
 //! can run programs that were built here. These tests show whether verbs are used correctly. They say nothing
 //! about the speed.
 
+mod bench;
 mod cluster;
 mod image;
 mod machine;
@@ -30,8 +31,8 @@ pub(crate) struct Arguments {
     /// values
     #[arg(long, conflicts_with = "filter")]
     whole: bool,
-    /// Run only a cluster on two machines, joined by a wire: the demo, kills on both machines, and a check of
-    /// the disks. This takes some minutes
+    /// Run only two machines, joined by a wire. First `bench transport` runs between them. Then they are a
+    /// cluster, with the demo, kills on both machines, and a check of the disks. This takes some minutes
     #[arg(long, conflicts_with_all = ["filter", "whole"])]
     two_machines: bool,
     /// Run only the tests of the contract, on a wire that loses 1 % of the packets

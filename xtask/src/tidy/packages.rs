@@ -169,6 +169,7 @@ const PACKAGES: &[Package] = &[
             "halfmoon",
             "halfmoon-storage",
             "halfmoon-verify",
+            "halfmoon-channel",
             "halfmoon-client",
             "halfmoon-cluster",
             "halfmoon-host",

@@ -1,4 +1,4 @@
-//! One cluster on two emulated machines, each with a Soft-RoCE device on a wire between them.
+//! Two emulated machines, each with a Soft-RoCE device on a wire between them, and one cluster on them.
 
 use std::fs;
 use std::path::Path;
@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use super::cluster::{Traffic, bytes_written, check_audit, program};
 use super::machine::{Machine, Outcome};
-use super::{Image, image};
+use super::{Image, bench, image};
 use crate::run::{Tally, has, target};
 
 /// How long the machines may take.
 const TIME_MAX: Duration = Duration::from_secs(1200);
 
-/// The machines' scripts.
+/// The machines' scripts for the cluster.
 const SCRIPTS: [&str; 2] = [include_str!("wire-a.sh"), include_str!("wire-b.sh")];
 
 /// The prefixes of the lines that the machines print.
@@ -25,22 +25,34 @@ const COMMON: &str = include_str!("wire.sh");
 /// far it has got.
 const CUES: &str = "cues";
 
-/// Runs the cluster.
+/// Runs `bench transport` between the machines, and then the cluster.
 pub(super) fn run() -> anyhow::Result<Tally> {
-    let name = "a cluster on two machines";
-    if !has("etcd") {
-        return Ok(Tally::skip(name, "etcd is missing (package etcd-server)"));
-    }
-    match image()? {
-        Ok(image) => run_machines(&image, &target().join("rdma")),
-        Err(why) => Ok(Tally::skip(name, why)),
-    }
+    let image = match image()? {
+        Ok(image) => image,
+        Err(why) => return Ok(Tally::skip("two machines", why)),
+    };
+    let (program, folder) = (program()?, target().join("rdma"));
+    let run = |scripts| run_machines(&image, &program, &folder, scripts);
+
+    let verdict = run(bench::SCRIPTS)?.and_then(|outcomes| bench::judge(&outcomes));
+    let mut tally = Tally::judged("rdma, bench transport between two machines", verdict);
+    tally.add(if has("etcd") {
+        Tally::judged("rdma, two machines", run(SCRIPTS)?.and_then(|outcomes| judge(&outcomes)))
+    } else {
+        Tally::skip("a cluster on two machines", "etcd is missing (package etcd-server)")
+    });
+    Ok(tally)
 }
 
-fn run_machines(image: &Image, folder: &Path) -> anyhow::Result<Tally> {
-    let program = program()?;
+/// Runs a script on each machine. Returns what they have printed, or why one has failed.
+fn run_machines(
+    image: &Image,
+    program: &Path,
+    folder: &Path,
+    scripts: [&str; 2],
+) -> anyhow::Result<Result<[Outcome; 2], String>> {
     let mut machines = Vec::new();
-    for (index, (prefix, script)) in PREFIXES.into_iter().zip(SCRIPTS).enumerate() {
+    for (index, (prefix, script)) in PREFIXES.into_iter().zip(scripts).enumerate() {
         let machine = Machine::named(prefix, image.clone(), folder)?;
         let file = machine.share().join(format!("wire-{}.sh", index + 1));
         fs::write(&file, format!("{COMMON}\n{script}"))?;
@@ -48,7 +60,7 @@ fn run_machines(image: &Image, folder: &Path) -> anyhow::Result<Tally> {
     }
 
     let share = folder.join("share");
-    fs::copy(&program, share.join("halfmoon"))?;
+    fs::copy(program, share.join("halfmoon"))?;
     let cues = share.join(CUES);
     if cues.exists() {
         fs::remove_dir_all(&cues)?;
@@ -76,15 +88,16 @@ fn run_machines(image: &Image, folder: &Path) -> anyhow::Result<Tally> {
         threads.into_iter().map(|thread| thread.join().ok()).collect::<Vec<_>>()
     });
     let outcomes = outcomes.into_iter().flatten().collect::<anyhow::Result<Vec<Outcome>>>()?;
-    Ok(Tally::judged("rdma, two machines", judge(&outcomes)))
+    if let Some((outcome, name)) =
+        outcomes.iter().zip(["a", "b"]).find(|(it, _)| it.status != Some(0))
+    {
+        return Ok(Err(format!("the script of {name} ended with {:?}", outcome.status)));
+    }
+    Ok(outcomes.try_into().map_err(|_| "a machine did not run".to_owned()))
 }
 
-fn judge(outcomes: &[Outcome]) -> Result<(), String> {
-    let [first, second] = outcomes else { return Err("a machine did not run".to_owned()) };
+fn judge([first, second]: &[Outcome; 2]) -> Result<(), String> {
     for (outcome, name) in [(first, "a"), (second, "b")] {
-        if outcome.status != Some(0) {
-            return Err(format!("the script of {name} ended with {:?}", outcome.status));
-        }
         match bytes_written(&outcome.lines, &format!("machine {name}"))? {
             Traffic { rdma: 0, .. } => return Err(format!("nothing went over RDMA on {name}")),
             Traffic { tcp: 0, .. } => {}

@@ -3,11 +3,12 @@ META=etcd://10.9.0.1:2379
 HALFMOON=/mnt/halfmoon
 CUES=/mnt/cues
 
-# Makes a Soft-RoCE device on the wire. The link also gets an IPv6 link-local address. The pause lets the
+# Gives this machine an address on the wire. The link also gets an IPv6 link-local address. The pause lets the
 # kernel finish duplicate address detection for it.
-device() {
-    ip addr add "$1/24" dev eth0 && ip link set eth0 up && sleep 2 && rdma link add rxe0 type rxe netdev eth0
-}
+link_up() { ip addr add "$1/24" dev eth0 && ip link set eth0 up && sleep 2; }
+
+# The same, with a Soft-RoCE device.
+device() { link_up "$1" && rdma link add rxe0 type rxe netdev eth0; }
 
 # Gives the other machine a cue: makes a file in the folder that both share.
 cue() { touch "$CUES/$1"; }
