@@ -40,3 +40,7 @@ pub fn in_reply_to(id: &[u8], status: u16, len: u64) -> Vec<u8> {
     let (status, len) = (status_text.format(status).as_bytes(), len_text.format(len).as_bytes());
     [id, b"; status=", status, b"; length=", len].concat()
 }
+
+/// The headers without which a call would begin too early, or read old data. A proxy may strip them, so
+/// clients repeat them in the query, under the same names. Releases before 0.8.0 skip them there.
+pub const ALSO_IN_QUERY: [&str; 3] = [START_AT, CONSISTENCY, CURSOR];

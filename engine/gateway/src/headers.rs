@@ -23,6 +23,22 @@ pub(super) fn trace_of(headers: &HeaderMap) -> Caller {
     header.map_or(Caller::Silent, Caller::parse)
 }
 
+/// Adds the headers that only the query has, because a proxy has stripped them.
+pub(super) fn with_those_of_query<'a>(
+    headers: &'a HeaderMap,
+    query: Option<&str>,
+) -> Result<Cow<'a, HeaderMap>, Problem> {
+    let mut all = Cow::Borrowed(headers);
+    for (field, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
+        let is_lost = |name: &&str| *name == field && !headers.contains_key(*name);
+        if let Some(name) = header::ALSO_IN_QUERY.into_iter().find(is_lost) {
+            let refusal = |_| Problem::bad_request(format!("{name} has a control character"));
+            all.to_mut().append(name, value.parse().map_err(refusal)?);
+        }
+    }
+    Ok(all)
+}
+
 /// An idempotency key.
 #[derive(Debug)]
 pub(super) struct Key {

@@ -249,7 +249,7 @@ async fn parse(
 
     let headers = request.headers();
     let Options { time_limit, cursor, consistency, start_at_ns, trace, wants_timing } =
-        Options::of(headers)?;
+        Options::of(&*headers::with_those_of_query(headers, request.uri().query())?)?;
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
     let key = Key::of(headers, request.uri().query())?;

@@ -152,7 +152,7 @@ class Gateway(Server):
 
     def _answer_to(self, request: Request, number: int) -> str:
         headers = {} if "headers" in self._strips else request.headers
-        in_query = "" if "query" in self._strips else request.path.partition("?idempotency_key=")[2]
+        in_query = "" if "query" in self._strips else request.path.partition("idempotency_key=")[2]
         key = headers.get("idempotency-key", in_query)
         asked = request.path.partition("/v1/invocations/")[2][:32]
         id = asked or (request.call(key) if key else f"{len(self._effects):032x}")

@@ -78,3 +78,5 @@ def test_a_call_sees_earlier_ones_and_avoids_an_engine_that_failed(monkeypatch: 
     assert later.headers["halfmoon-cursor"] == "7"
     (own,) = requests_of(cluster, "k", **{"Halfmoon-Cursor": "3"})
     assert (own.headers["halfmoon-cursor"], own.headers["halfmoon-consistency"]) == ("3", "linearizable")
+    # A proxy may strip these headers.
+    assert b"?halfmoon-consistency=linearizable&halfmoon-cursor=3&idempotency_key=k " in own.encode("1")[0]

@@ -579,10 +579,15 @@ impl http::Client {
             headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
             headers.push((name, value));
         }
+        let in_query = |&(name, value): &(&str, _)| {
+            let name =
+                header::ALSO_IN_QUERY.into_iter().find(|it| it.eq_ignore_ascii_case(name))?;
+            path.starts_with(path::FUNCTIONS).then_some((name, value))
+        };
         let keyed_call = request.keyed_call().filter(|_| !broken!(KeyOnlyInHeader));
-        let with_key = keyed_call.map(|(_, key)| with_query(path, &[(path::KEY_PARAMETER, key)]));
-        let (method, path, body) =
-            (method.clone(), with_key.as_ref().unwrap_or(path), body.clone());
+        let key = keyed_call.map(|(_, key)| (path::KEY_PARAMETER, key));
+        let repeated = Vec::from_iter(headers.iter().filter_map(in_query).chain(key));
+        let (method, path, body) = (method.clone(), &with_query(path, &repeated), body.clone());
         let call = Call { method, path, headers: &headers, body, timeout: *timeout };
         let reply = self.send_with(call, patience, &|reply| expected.check(reply)).await;
         let reply = reply.map_err(Failure::from);

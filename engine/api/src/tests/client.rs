@@ -78,6 +78,17 @@ fn client_of(addresses: [SocketAddr; 2]) -> Client {
 }
 
 #[tokio::test]
+async fn the_query_repeats_what_a_call_must_not_lose_in_a_proxy() {
+    let (listener, address) = listen().await;
+    let request =
+        Request::invoke("f", "").cursor(7).linearizable().header(crate::header::START_AT, "9+1");
+    let client = Client::from(address);
+    let (_, sent) = tokio::join!(client.send(&request), answer(&listener, "200 OK", ""));
+    let query = "?halfmoon-cursor=7&halfmoon-consistency=linearizable&halfmoon-start-at=9%2B1 ";
+    assert!(sent.contains(query), "{sent}");
+}
+
+#[tokio::test]
 async fn requests_go_below_the_path_of_their_server() {
     let (listener, address) = listen().await;
     let client = Client::new(&format!("http://{address}/a/b:c/"), &Credentials::default()).unwrap();

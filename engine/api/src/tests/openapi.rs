@@ -199,6 +199,10 @@ impl Operation<'_> {
             "in": "query", "name": path::KEY_PARAMETER, "schema": key,
             "description": "The idempotency key, if the request has no such header.",
         }));
+        self.parameters.extend(header::ALSO_IN_QUERY.map(|name| {
+            let description = "The header of this name, if the request lacks it.";
+            json!({ "in": "query", "name": name, "schema": text, "description": description })
+        }));
         self.in_path("name", "The function: NAME or NAMESPACE.NAME.", &name_pattern("\\."))
             .header(header::IDEMPOTENCY_KEY, "Requests with the same key are one call.", &key)
             .header(

@@ -310,6 +310,21 @@ fn the_key_in_the_query_counts_if_the_header_is_missing() {
 }
 
 #[test]
+fn a_time_and_a_cursor_in_the_query_count_if_their_headers_are_missing() {
+    let (fixture, invocations) = answer_invocations(|_| ended(Ended::Returned(Bytes::new())));
+    let query = "halfmoon-start-at=1970-01-01T01%3A00%3A02%2B01%3A00&halfmoon-cursor=7";
+    for (headers, cursor) in [("", 7), ("halfmoon-cursor: 8\r\n", 8)] {
+        assert_eq!(fixture.send("POST", &format!("{INVOKE}?{query}"), headers, "").status, 200);
+        let invoke = invocations.recv().unwrap();
+        assert_eq!((invoke.start_at_ns, invoke.cursor.0), (Some(2_000_000_000), cursor));
+    }
+    for refused in ["consistency=strong", "cursor=%0A", "cursor=1&halfmoon-cursor=2"] {
+        let reply = fixture.send("POST", &format!("{INVOKE}?halfmoon-{refused}"), "", "");
+        assert_eq!(reply.code(), "bad_request", "{refused}");
+    }
+}
+
+#[test]
 fn a_call_with_a_key_is_unavailable_only_if_the_key_is_known_to_be_unused() {
     for (is_unused, code) in
         [(Some(true), "unavailable"), (Some(false), "unknown"), (None, "unknown")]

@@ -71,6 +71,14 @@ class Server:
         return "\r\n".join([*lines, "", ""]).encode() + body
 
 
+# A proxy may strip these headers of a call, so the query repeats them, under these names.
+_IN_QUERY = {
+    "halfmoon-consistency": "halfmoon-consistency",
+    "halfmoon-cursor": "halfmoon-cursor",
+    "idempotency-key": "idempotency_key",
+}
+
+
 @dataclass(frozen=True)
 class Request:
     server: Server
@@ -92,8 +100,9 @@ class Request:
     def encode(self, id: str) -> tuple[bytes, float]:
         """The bytes of the request if it is sent now, and the seconds for its answer."""
         path, headers, wait_s = self.path, self.headers | {REQUEST_ID: id}, 0.0
-        if (key := headers.get("idempotency-key")) is not None:
-            path += f"?idempotency_key={quote(key, safe='')}"
+        repeated = [f"{to}={quote(headers[it], safe='')}" for it, to in _IN_QUERY.items() if it in headers]
+        if repeated and path.startswith("/v1/functions/"):
+            path += "?" + "&".join(repeated)
         if self.wait_s is not None:
             wait_s = max(min(self.wait_s, self.end - time.monotonic()), 0.0)
             if self.method == "GET":

@@ -88,7 +88,7 @@ impl Gateway {
     fn answer(&mut self, request: &Request) -> Option<String> {
         let passes = |part| !self.strips.contains(&part);
         let header = |name| request.headers.get(name).filter(|_| passes(Part::Headers));
-        let in_query = request.path.split_once("?idempotency_key=").filter(|_| passes(Part::Query));
+        let in_query = request.path.split_once("idempotency_key=").filter(|_| passes(Part::Query));
         let key = header("idempotency-key").map(String::as_str).or(in_query.map(|(_, key)| key));
 
         let mut effects = self.effects.lock().unwrap();
