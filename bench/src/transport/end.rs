@@ -29,6 +29,8 @@ const LARGE_WRITES: usize = 64;
 const LARGE_IN_FLIGHT_MAX: usize = 8;
 /// How long the other end may take to answer.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(20);
+/// How long all small messages of a round may take. An emulated adapter carries about a thousand in a second.
+const SMALL_WITHIN: Duration = Duration::from_secs(120);
 /// The longest wait between two turns. A transport checks its deadlines only in a turn.
 pub(super) const WAIT_MAX: Duration = Duration::from_millis(100);
 
@@ -255,7 +257,7 @@ impl<T: Transport> End<T> {
             }
         }
         self.endpoint.flush();
-        let echo = self.next(&|arrival| matches!(arrival, Arrival::Echo(_)))?;
+        let echo = self.next_within(SMALL_WITHIN, &|it| matches!(it, Arrival::Echo(_)))?;
         let is_same =
             matches!(echo, Arrival::Echo(echo) if echo[1..] == PATTERN[small_part(messages - 1)]);
         anyhow::ensure!(is_same, "a message of {SMALL_BYTES} bytes has come back changed");
@@ -313,7 +315,15 @@ impl<T: Transport> End<T> {
 
     /// Waits for an arrival that is wanted, and skips all others.
     fn next(&mut self, is_wanted: &dyn Fn(&Arrival) -> bool) -> anyhow::Result<Arrival> {
-        let deadline = Instant::now() + ANSWER_WITHIN;
+        self.next_within(ANSWER_WITHIN, is_wanted)
+    }
+
+    fn next_within(
+        &mut self,
+        time: Duration,
+        is_wanted: &dyn Fn(&Arrival) -> bool,
+    ) -> anyhow::Result<Arrival> {
+        let deadline = Instant::now() + time;
         while Instant::now() < deadline {
             for arrival in self.turn()? {
                 if is_wanted(&arrival) {
