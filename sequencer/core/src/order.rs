@@ -156,7 +156,7 @@ impl Order {
             last_epoch: Epoch(0),
             time_ns: 0,
             tags: Tags::new(),
-            origins: VecDeque::new(),
+            origins: VecDeque::with_capacity(ORIGINS_KEPT),
             engines: FxHashMap::default(),
             forgotten_evictions: SeqNum::ZERO,
             latest_safe_point: NO_SAFE_POINT,
