@@ -132,8 +132,9 @@ pub(crate) fn make_standard(fd: BorrowedFd<'_>, number: c_int) -> Result<(), Err
     checked(unsafe { libc::dup2(fd.as_raw_fd(), number) }.into())
 }
 
+/// The error of this thread's last call that has failed. It must not panic, even if no call has failed.
 fn last_error() -> Errno {
-    io::Error::last_os_error().raw_os_error().map_or(Errno::IO, Errno::from_raw_os_error)
+    Errno::from_io_error(&io::Error::last_os_error()).unwrap_or(Errno::IO)
 }
 
 /// Turns the return value of a system call into a result.
@@ -233,4 +234,16 @@ pub(crate) fn install_filter(program: &[sock_filter]) -> Result<(), Errno> {
     checked(unsafe {
         libc::syscall(libc::SYS_seccomp, libc::SECCOMP_SET_MODE_FILTER, 0, &raw const program)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_in_which_no_call_has_failed_can_ask_for_its_last_error() {
+        // SAFETY: the pointer leads to this thread's own `errno`.
+        unsafe { *libc::__errno_location() = 0 };
+        assert_eq!(last_error(), Errno::IO);
+    }
 }
