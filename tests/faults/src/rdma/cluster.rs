@@ -91,13 +91,13 @@ fn check(machine: &Machine, Check { name, script, judge }: &Check) -> anyhow::Re
 }
 
 /// The bytes that nodes have written over each transport.
-pub(super) struct Traffic {
-    pub(super) rdma: u64,
-    pub(super) tcp: u64,
+struct Traffic {
+    rdma: u64,
+    tcp: u64,
 }
 
 /// Finds the last line with `label`, and parses how many bytes nodes have written.
-pub(super) fn bytes_written(lines: &[String], label: &str) -> Result<Traffic, String> {
+fn bytes_written(lines: &[String], label: &str) -> Result<Traffic, String> {
     let bytes = lines.iter().rev().find_map(|line| {
         let rest = line.split_once(label)?.1.strip_prefix(": ")?;
         let (rdma, rest) = rest.split_once(" bytes over RDMA, ")?;
@@ -148,7 +148,7 @@ fn judge_removed(lines: &[String]) -> Result<(), String> {
 }
 
 /// The number after `label`, in the last line that has both.
-fn number(lines: &[String], label: &str) -> Result<u64, String> {
+pub(super) fn number(lines: &[String], label: &str) -> Result<u64, String> {
     let number = |line: &String| line.split_once(label)?.1.strip_prefix(": ")?.trim().parse().ok();
     lines.iter().rev().find_map(number).ok_or_else(|| format!("no line says: {label}"))
 }

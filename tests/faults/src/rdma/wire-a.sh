@@ -25,14 +25,11 @@ tail -f /srv/demo.log --pid $demo &
 tail=$!
 # Waits until the demo has printed a text, or has ended.
 await_output() { while ! grep -q "$1" /srv/demo.log && kill -0 $demo 2>/dev/null; do sleep 0.5; done; }
-await_output 'deployed and populated'
-before=$(written /srv/dev/*/lanes.prom)
-cue load
 await_output 'mix, slice 2'
 cue storage
 await_output 'kills under'
 # Each machine has a sequencer, and both are killed, because either one may be active.
-kill_node sequencer 10 /srv/dev/sequencer-10
+kill_node sequencer 10
 sleep 5
 cue engine
 sleep 5
@@ -45,7 +42,7 @@ kill $dev
 wait $dev
 cue end
 await stopped
-print_bytes a "$before" "$(written /srv/dev/*/lanes.prom)"
+print_transports /srv/dev
 mv /mnt/cues/storage-* /srv/dev
 $HALFMOON verify --data-dir /srv/dev && exit $status
 exit 1

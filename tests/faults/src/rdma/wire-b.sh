@@ -22,18 +22,16 @@ while [ "$($HALFMOON node list --meta $META | grep -Ec '^ *(102|103|31|11) ')" -
     checks=$((checks + 1))
 done
 cue joined
-await load
-before=$(written /srv/*/lanes.prom)
 await storage
-kill_node storage 102 /srv/storage-102
+kill_node storage 102
 await engine
-kill_node engine 31 /srv/engine-31
+kill_node engine 31
 await sequencer
-kill_node sequencer 11 /srv/sequencer-11
+kill_node sequencer 11
 await end
 pkill -f "$HALFMOON run"
 wait
-print_bytes b "$before" "$(written /srv/*/lanes.prom)"
+print_transports /srv
 [ -e $CUES/end ] || tail -n 60 /srv/*.log
 cp -r /srv/storage-102 /srv/storage-103 $CUES
 cue stopped

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use super::cluster::{Traffic, bytes_written, check_audit, program};
+use super::cluster::{check_audit, number, program};
 use super::machine::{Machine, Outcome};
 use super::{Image, bench, image};
 use crate::run::{Tally, has, target};
@@ -98,10 +98,11 @@ fn run_machines(
 
 fn judge([first, second]: &[Outcome; 2]) -> Result<(), String> {
     for (outcome, name) in [(first, "a"), (second, "b")] {
-        match bytes_written(&outcome.lines, &format!("machine {name}"))? {
-            Traffic { rdma: 0, .. } => return Err(format!("nothing went over RDMA on {name}")),
-            Traffic { tcp: 0, .. } => {}
-            Traffic { tcp, .. } => return Err(format!("{tcp} bytes went over TCP on {name}")),
+        if number(&outcome.lines, "bytes over RDMA")? == 0 {
+            return Err(format!("nothing went over RDMA on {name}"));
+        }
+        if let Some(line) = outcome.lines.iter().find(|line| line.starts_with("not over RDMA")) {
+            return Err(format!("on {name}, a lane was {line}"));
         }
     }
 
@@ -120,16 +121,14 @@ mod tests {
 
     #[test]
     fn a_run_needs_only_rdma_on_both_machines_a_clean_audit_and_sound_disks() {
-        let verdict = |tcp: u64, flaws: u64, lost: u64| {
-            let a = format!(
-                "lost {lost}, doubled 0\nmachine a: 7 bytes over RDMA, 0 bytes over TCP\nflaws {flaws}"
-            );
-            let b = format!("machine b: 7 bytes over RDMA, {tcp} bytes over TCP");
-            judge(&[outcome(&a), outcome(&b)])
+        let verdict = |b: &str, flaws: u64, lost: u64| {
+            let a = format!("lost {lost}, doubled 0\nbytes over RDMA: 7\nflaws {flaws}");
+            judge(&[outcome(&a), outcome(b)])
         };
-        assert_eq!(verdict(0, 0, 0), Ok(()));
-        assert!(verdict(1, 0, 0).is_err());
-        assert!(verdict(0, 1, 0).is_err());
-        assert!(verdict(0, 0, 1).is_err());
+        assert_eq!(verdict("bytes over RDMA: 7", 0, 0), Ok(()));
+        assert!(verdict("bytes over RDMA: 0", 0, 0).is_err());
+        assert!(verdict("bytes over RDMA: 7\nnot over RDMA: WARN", 0, 0).is_err());
+        assert!(verdict("bytes over RDMA: 7", 1, 0).is_err());
+        assert!(verdict("bytes over RDMA: 7", 0, 1).is_err());
     }
 }

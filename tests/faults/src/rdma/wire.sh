@@ -21,24 +21,15 @@ await() {
     until [ -e "$CUES/$1" ] || [ -e $CUES/over ]; do sleep 0.5; done
 }
 
-# Prints how many bytes nodes have written over RDMA and over TCP, according to their files `lanes.prom`.
-# `/srv/killed` has the counts of killed processes.
-written() {
-    cat "$@" /srv/killed 2>/dev/null | awk '
-        /^halfmoon_lane_bytes_rdma_total/ { rdma += $2 }
-        /^halfmoon_lane_bytes_tcp_total/ { tcp += $2 }
-        END { printf "%d %d\n", rdma, tcp }'
+# Prints how many bytes the nodes in the folder $1 have written over RDMA, and their warnings about TCP. The
+# bytes over TCP say nothing: whoever asks a node for its status uses TCP, such as the demo for its report.
+print_transports() {
+    awk '/^halfmoon_lane_bytes_rdma_total/ { sum += $2 } END { printf "bytes over RDMA: %d\n", sum }' \
+        "$1"/*/lanes.prom
+    grep -h 'WARN.*TCP' /srv/*.log | sed 's/^/not over RDMA: /'
 }
 
-# Prints the difference between two results of `written`, $2 and $3, for the machine named $1. Commands such
-# as `node list` must not run in between, because they talk to nodes over TCP.
-print_bytes() {
-    echo "$2 $3" | awk -v name="$1" '
-        { printf "machine %s: %d bytes over RDMA, %d bytes over TCP\n", name, $3 - $1, $4 - $2 }'
-}
-
-# Kills a node by its role, number and folder. The node is then restarted.
+# Kills a node by its role and number. The node is then restarted.
 kill_node() {
-    cat "$3/lanes.prom" >>/srv/killed
     pkill -9 -f "role $1 .*node $2 " && echo "killed: $1 $2"
 }
