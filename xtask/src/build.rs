@@ -18,8 +18,8 @@ const OPTIMIZED: &[&str] = &[
     "--example=programs",
 ];
 
-/// The commit of the last release, 0.7.0.
-const LAST_RELEASE: &str = "a4fccd5a";
+/// The commit of the last release, 0.8.0.
+const LAST_RELEASE: &str = "99263d42";
 
 /// The variable that names the command which `tests/cluster` runs.
 pub(crate) const PROGRAM_UNDER_TEST: &str = "PROGRAM_UNDER_TEST";

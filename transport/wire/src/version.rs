@@ -17,6 +17,7 @@
 //! | 10 | engines tell their [fitness](crate::health), and storage nodes their [troubles](crate::StoreTroubles); a scan of the state names what does not read back; a deployment counts only the functions and tables that exist; steps may have questions; functions may be private; short results are packed |
 //! | 11 | nodes [tell](crate::health::ProbeAnswer) their clocks and their settings; a safe point has the [retention](crate::Retention) of results; a commit may have [patches](crate::patch), and storage nodes only [name](crate::StateReply::StoredBase) the stored value of a base |
 //! | 12 | the [tail](crate::Message::Tail) says if its time is in doubt; an image may have a [timer](crate::wait::Timer); a patch has a [basis](crate::patch::Basis); journals and histories may have patches; a commit may have [followed](crate::payload::Followed) others, with the condition [`LastIs`](crate::Condition::LastIs) |
+//! | 13 | a write is checked against its call's read |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Code that sends or writes something new first compares the version with a constant from this file.
@@ -110,6 +111,9 @@ pub const STORED_PATCHES: u16 = 12;
 /// From this version on, a commit may follow commits that are not in the log yet.
 pub const FOLLOWING: u16 = 12;
 
+/// From this version on, new calls get the rules of 0.9.0, and their records may have what those rules need.
+pub const SAFE_DEFAULTS: u16 = 13;
+
 /// The versions that a node speaks: the oldest one, the newest one, and all between them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Versions {
@@ -119,7 +123,7 @@ pub struct Versions {
 
 impl Versions {
     /// The versions that this release speaks.
-    pub const OURS: Self = Self { oldest: 3, newest: 12 };
+    pub const OURS: Self = Self { oldest: 3, newest: 13 };
 
     /// The version `oldest`, and the next `newer` versions after it.
     #[must_use]
