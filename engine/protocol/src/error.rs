@@ -81,11 +81,11 @@ pub enum Fault {
         /// The side effect of this attempt, in words.
         now: Box<str>,
     },
-    /// Another version has made a step with other arguments.
+    /// An earlier attempt has made a step with other arguments.
     #[error(
-        "step {place} is {what} that another version has made with other arguments. If both mean the same \
-         work, `resume --accept-inputs` lets the earlier one count for it. `resume --version recorded` goes \
-         on with the version that the call began with"
+        "step {place} is {what} that an earlier attempt has made with other arguments. If both mean the same \
+         work, `resume --accept-inputs` lets the earlier one count for it. After a change of the version, \
+         `resume --version recorded` goes on with the one that the call began with"
     )]
     OtherQuestion {
         /// The place among the instance's steps.

@@ -3,6 +3,7 @@
 
 use halfmoon_wire::{SeqNum, ValueId};
 
+use crate::ops::Written;
 use crate::payload::Body;
 use crate::step_log::store_all;
 use crate::{Object, Ops, ProtocolResult, change, halfmoon_read};
@@ -13,7 +14,16 @@ pub async fn read<O: Ops>(
     object: &Object,
     at: SeqNum,
 ) -> ProtocolResult<Option<O::Value>, O> {
-    Ok(halfmoon_read::last_written(ops, object, at).await?.and_then(|written| written.value))
+    Ok(last_write(ops, object, at).await?.and_then(|written| written.value))
+}
+
+/// Like [`read`], with the position of the write. `None`: there was none.
+pub async fn last_write<O: Ops>(
+    ops: &O,
+    object: &Object,
+    at: SeqNum,
+) -> ProtocolResult<Option<Written<O::Value>>, O> {
+    halfmoon_read::last_written(ops, object, at).await
 }
 
 /// Writes objects in one record, and returns its position. An object without a value is deleted. Writes

@@ -162,14 +162,14 @@ pub fn detached_run(root: InstanceId) -> RunId {
 /// The seed of the detached root `root`, which a function of a tree with the seed `above` starts.
 pub(crate) fn detached_seed(above: Seed, root: InstanceId) -> Seed {
     let secret = Hasher::new("halfmoon detached seed").u128(above.secret).u128(root.0).id();
-    Seed { secret, began_ns: 0, has_key: false }
+    Seed { secret, began_ns: 0, has_key: false, ..above }
 }
 
 /// The id and the seed of the run that a schedule with this secret has at the time `at_ns`.
 #[must_use]
-pub fn scheduled(secret: u128, at_ns: u64) -> (InstanceId, Seed) {
+pub fn scheduled(secret: u128, at_ns: u64, is_compared: bool) -> (InstanceId, Seed) {
     let root = InstanceId(Hasher::new("halfmoon schedule").u128(secret).u64(at_ns).id());
-    (root, detached_seed(Seed { secret, began_ns: 0, has_key: false }, root))
+    (root, detached_seed(Seed { secret, is_compared, ..Seed::default() }, root))
 }
 
 /// The id of the root that is started when the root `failed`, which has this seed, is started again.

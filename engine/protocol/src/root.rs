@@ -163,6 +163,8 @@ pub struct Beginning {
 pub enum Cancel {
     /// The log takes no further step of the root's tree.
     AtOnce,
+    /// The same, unless the root has made a step since it was looked at. It may then have something to undo.
+    IfIdle,
     /// The function is told at its next wait, and goes on.
     AtWait,
 }
@@ -375,7 +377,7 @@ pub async fn cancel<O: Ops>(
     awake_at: SeqNum,
 ) -> ProtocolResult<bool, O> {
     let (own_tag, body) = match how {
-        Cancel::AtOnce => (tag::cancel(root), Body::Cancel),
+        Cancel::AtOnce | Cancel::IfIdle => (tag::cancel(root), Body::Cancel),
         Cancel::AtWait => (tag::inbox(root), Body::Ask),
     };
     let entry = Entry { instance: root, run: RunId(0), init: None, question: None, body };
@@ -396,7 +398,8 @@ pub async fn cancel<O: Ops>(
             Condition::NothingAfter { tag: wait::image(root).tag(), after: awake_at },
         ];
         if tries < CANCEL_TRIES_MAX {
-            conditions.push(Condition::NothingAfter { tag: tag::step(root), after: applied });
+            let after = if how == Cancel::IfIdle { awake_at } else { applied };
+            conditions.push(Condition::NothingAfter { tag: tag::step(root), after });
         }
         let append = Append::of(&entry, vec![own_tag], conditions, SeqNum::MAX);
 
@@ -404,6 +407,9 @@ pub async fn cancel<O: Ops>(
             // A conflict means that the root is cancelled already.
             AppendOutcome::Appended(_) | AppendOutcome::Conflict { condition: 0, .. } => break,
             AppendOutcome::Conflict { condition: 1, .. } => return Ok(false),
+            AppendOutcome::Conflict { .. } | AppendOutcome::RootGone if how == Cancel::IfIdle => {
+                return Ok(false);
+            }
             AppendOutcome::Conflict { .. } | AppendOutcome::RootGone => {}
             AppendOutcome::Gap { .. } => return Err(Stop::RootGone),
         }

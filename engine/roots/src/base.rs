@@ -43,7 +43,7 @@ use halfmoon_protocol::intents::{Intents, Owner};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
-use halfmoon_wire::version::{LINEAGES, REPAIRS};
+use halfmoon_wire::version::{LINEAGES, REPAIRS, SAFE_DEFAULTS};
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
 use ages::Ages;
@@ -252,6 +252,11 @@ impl Base {
     /// Whether all nodes are known to speak the version [`LINEAGES`].
     pub(crate) fn has_lineages(&self) -> bool {
         self.log.lane_version() >= LINEAGES
+    }
+
+    /// The same for the version [`SAFE_DEFAULTS`].
+    pub(crate) fn has_safe_defaults(&self) -> bool {
+        self.log.lane_version() >= SAFE_DEFAULTS
     }
 
     /// Whether the engine has applied the log up to the tail that the log had when the engine started.

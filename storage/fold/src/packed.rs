@@ -20,6 +20,7 @@ const HAS_CURSOR: u8 = 0x40;
 const HAS_KEY: u8 = 0x20;
 const HAS_FINGERPRINT: u8 = 0x10;
 const HAS_TRAIL: u8 = 0x08;
+const IS_COMPARED: u8 = 0x04;
 /// The lowest bits of the flags choose one of these.
 const STATUSES: [Status; 4] = [Status::Returned, Status::Failed, Status::Cancelled, Status::Parked];
 
@@ -56,7 +57,8 @@ impl Names {
         short_until(&kept, result.len())?;
         let (mut init, End { status, result, point, kept_until_ns, trail }) =
             (kept.init, kept.end?);
-        let (Seed { secret, began_ns, has_key }, cursor) = (init.seed.take()?, init.cursor.take());
+        let (Seed { secret, began_ns, has_key, is_compared }, cursor) =
+            (init.seed.take()?, init.cursor.take());
         let Provenance { key, caller, at_ns } = take(&mut init.provenance);
         let (input, result) = (inline(&init.input)?, inline(&result)?);
         let has_fingerprint = init.fingerprint != hash(input) && !broken!(FingerprintNotPacked);
@@ -66,6 +68,7 @@ impl Names {
             (HAS_KEY, has_key),
             (HAS_FINGERPRINT, has_fingerprint),
             (HAS_TRAIL, trail.is_some()),
+            (IS_COMPARED, is_compared),
         ];
         let flags: u8 = flags.into_iter().map(|(flag, is_set)| flag * u8::from(is_set)).sum();
         let mut out = Vec::with_capacity(128);
@@ -124,7 +127,12 @@ impl Names {
             version: name(version?)?.try_into().ok()?,
             input: Stored::Inline(input),
             fingerprint,
-            seed: Some(Seed { secret, began_ns, has_key: has(HAS_KEY) }),
+            seed: Some(Seed {
+                secret,
+                began_ns,
+                has_key: has(HAS_KEY),
+                is_compared: has(IS_COMPARED),
+            }),
             provenance: Provenance { key: text?, caller: caller?.try_into().ok()?, at_ns: at_ns? },
             ..KeptRoot::decode(&[&[0; BLANK_BYTES], reader.rest()].concat()).ok()?.init
         };

@@ -291,6 +291,9 @@ pub struct Seed {
     pub began_ns: u64,
     /// Whether the root's id comes from an idempotency key.
     pub has_key: bool,
+    /// Whether a replay has to repeat the arguments of its own version. That holds for calls that have begun
+    /// since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS), and for those that they start.
+    pub is_compared: bool,
 }
 
 /// What is special about the start of a root. Since version [`WAITING`](crate::version::WAITING).
@@ -626,8 +629,8 @@ impl Init {
         if let Some(Trace { id, span }) = self.trace {
             out.u128(id).u64(span);
         }
-        if let Some(Seed { secret, began_ns, has_key }) = self.seed {
-            out.u128(secret).u64(began_ns).u8(u8::from(has_key));
+        if let Some(Seed { secret, began_ns, has_key, is_compared }) = self.seed {
+            out.u128(secret).u64(began_ns).u8(u8::from(has_key) | u8::from(is_compared) << 1);
         }
         match self.launch {
             Launch::Plain => {}
@@ -678,7 +681,11 @@ impl Init {
         }
         if flags & SEEDED != 0 {
             let (secret, began_ns) = (reader.u128()?, reader.u64()?);
-            init.seed = Some(Seed { secret, began_ns, has_key: reader.flag()? });
+            let (has_key, is_compared) = match reader.u8()? {
+                bits @ ..4 => (bits & 1 != 0, bits & 2 != 0),
+                other => return Err(reader.invalid_value(other.into())),
+            };
+            init.seed = Some(Seed { secret, began_ns, has_key, is_compared });
         }
         init.launch = match flags & (DELAYED | CHILD) {
             0 => Launch::Plain,

@@ -186,7 +186,12 @@ impl RootSession<'_> {
         let secret = if draws && spec.keyed { self.number as u128 } else { 0 };
         // The engine believes that the sequencer's clock is a little ahead of the log.
         let is_ahead = self.index == 1 && !self.scenario.on_engine.is_empty();
-        Seed { secret, began_ns: if is_ahead { 500 } else { 0 }, has_key: spec.keyed }
+        Seed {
+            secret,
+            began_ns: if is_ahead { 500 } else { 0 },
+            has_key: spec.keyed,
+            is_compared: true,
+        }
     }
 
     /// Makes an attempt. It begins at `cursor`, unless the log has an Init of the root.

@@ -158,7 +158,8 @@ fn run_at(
     planned_at: Option<SeqNum>,
 ) -> Run {
     let secret = past.map(|past| past.secret).filter(|_| !broken!(ScheduleSeedDrawn));
-    let (root, seed) = ids::scheduled(secret.unwrap_or_else(|| base.random.draw()), due.at_ns);
+    let secret = secret.unwrap_or_else(|| base.random.draw());
+    let (root, seed) = ids::scheduled(secret, due.at_ns, base.has_safe_defaults());
     let caused_at = planned_at.filter(|_| base.has_lineages() && !broken!(GuardNotInherited));
 
     let input = due.text().into_bytes();

@@ -122,7 +122,7 @@ fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engin
         read_only: false,
         keeps_result: true,
         trace: None,
-        seed: Some(Seed { secret: 1, began_ns: 0, has_key: true }),
+        seed: Some(Seed { secret: 1, has_key: true, ..Seed::default() }),
         launch: Default::default(),
         provenance: Default::default(),
         lineage: Lineage::default(),

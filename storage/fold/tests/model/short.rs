@@ -58,6 +58,7 @@ fn usual() -> KeptRoot {
             secret: u128::from_le_bytes(*b"sixteen secrets!"),
             began_ns: 4,
             has_key: true,
+            is_compared: false,
         }),
         provenance: Provenance { key: b"key".to_vec(), ..Provenance::default() },
         ..init(7, Stored::Inline(Vec::new()))
@@ -87,7 +88,10 @@ pub(super) fn each_result_is_unpacked_to_its_bytes() {
         |init, _| (init.version, init.input) = ([1; 32], Stored::Inline(vec![0xff; 200])),
         |init, _| (init.mode, init.read_only) = (Mode::Boki, true),
         |init, _| init.trace = Some(Trace { id: 1, span: 2 }),
-        |init, _| init.seed = Some(Seed { secret: 0, began_ns: u64::MAX, has_key: false }),
+        |init, _| {
+            init.seed =
+                Some(Seed { secret: 0, began_ns: u64::MAX, has_key: false, is_compared: true })
+        },
         |init, _| (init.launch, init.lineage.round) = (Launch::ChildOf(InstanceId(3)), 4),
         |init, _| {
             init.provenance = Provenance { key: vec![], caller: "é".into(), at_ns: u64::MAX }

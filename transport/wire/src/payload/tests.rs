@@ -36,7 +36,12 @@ fn init(root: u128) -> Init {
         read_only: true,
         keeps_result: root == 1,
         trace: (root == 1).then_some(Trace { id: 11, span: 12 }),
-        seed: (root == 1).then_some(Seed { secret: 13, began_ns: 14, has_key: true }),
+        seed: (root == 1).then_some(Seed {
+            secret: 13,
+            began_ns: 14,
+            has_key: true,
+            is_compared: false,
+        }),
         launch: Launch::Plain,
         provenance: match root {
             1 => Provenance { key: b"k1".to_vec(), caller: "token ci".to_owned(), at_ns: 15 },

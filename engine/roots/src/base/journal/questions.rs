@@ -119,14 +119,17 @@ impl Questions {
 
     pub(super) fn encode(&self, out: &mut Writer<'_>) {
         out.u32(u32::try_from(self.0.len()).unwrap_or(u32::MAX));
-        for (number, Question { digest, version }) in &self.0 {
-            out.u32(*number).u64(*digest).u64(*version);
+        for (number, Question { digest, version, .. }) in &self.0 {
+            out.u32(*number).u64(digest.unwrap_or_default()).u64(*version);
         }
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         let all = (0..reader.count(JOURNALS_MAX_BYTES)?).map(|_| {
-            Ok((reader.u32()?, Question { digest: reader.u64()?, version: reader.u64()? }))
+            Ok((
+                reader.u32()?,
+                Question { digest: Some(reader.u64()?), version: reader.u64()?, own: None },
+            ))
         });
         all.collect::<Result<_, _>>().map(Self)
     }

@@ -26,7 +26,11 @@ impl Session {
             return Ok(());
         };
 
-        let now = Question { digest, version: self.plan.function.version.short() };
+        let now = Question {
+            digest: Some(digest),
+            version: self.plan.function.version.short(),
+            own: None,
+        };
         let accepts =
             self.tree.journals.borrow().are_inputs_accepted(self.plan.positions.declared_at);
         self.attempt.set_question((!broken!(QuestionNotLogged)).then_some(now), !accepts);

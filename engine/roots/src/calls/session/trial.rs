@@ -305,7 +305,11 @@ impl Instance<'_> {
         let (digest, key) =
             (self.asking.digest(operation, is_in_transaction, true), self.next_key.take());
         self.asking.forget_subject();
-        let question = digest.map(|digest| Question { digest, version: version.short() });
+        let question = digest.map(|digest| Question {
+            digest: Some(digest),
+            version: version.short(),
+            own: None,
+        });
         if let Some(fault) =
             question.and_then(|now| self.journal(|recorder| other_question(recorder, now)))
         {
