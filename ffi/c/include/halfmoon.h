@@ -259,7 +259,7 @@ void hm_value_keep(const hm_value *value);
  * and a use of an older one is a crash. halfmoon.hpp does this for temporaries. */
 const uint8_t *hm_keep(const uint8_t *data, size_t len);
 
-/* The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first. */
+/* The bytes of a draft. They begin at a multiple of 64 bytes, and are zero at first. */
 uint8_t *hm_draft_data(hm_draft *draft);
 
 /* Frees a draft that is not written. Null is allowed. */

@@ -12,6 +12,7 @@
 #ifndef HALFMOON_HPP
 #define HALFMOON_HPP
 
+#include <algorithm>
 #include <array>
 #include <cstdio>
 #include <cstdlib>
@@ -167,6 +168,76 @@ template <class T> constexpr void expect_plain() {
     static_assert(alignof(T) <= 64, "values begin at a multiple of 64 bytes");
 }
 
+// Whether the language itself says that a T has no padding. It does not for structs with floats.
+template <class T, class Item = std::remove_cv_t<std::remove_all_extents_t<T>>>
+inline constexpr bool is_dense =
+    std::has_unique_object_representations_v<Item> || std::is_same_v<Item, float> || std::is_same_v<Item, double>;
+
+#if defined(__clang__)
+
+// In a constant expression, clang treats the padding of a struct as unknown bytes.
+template <class T, class Byte> struct Raw {
+    Byte bytes[sizeof(T) / sizeof(Byte)];
+};
+template <class T, class Byte> constexpr Raw<T, Byte> raw_zeros() {
+    struct Whole {
+        T plain;
+    };
+    return __builtin_bit_cast(Raw<T, Byte>, __builtin_bit_cast(Whole, Raw<T, Byte>{}));
+}
+template <class T> constexpr Raw<T, unsigned char> mask_of_fields() {
+    const auto raw = raw_zeros<T, unsigned char>();
+    Raw<T, unsigned char> mask{};
+    for (size_t at = 0; at < sizeof(T); at++) {
+        mask.bytes[at] = __builtin_constant_p(raw.bytes[at]) ? 0xff : 0;
+    }
+    return mask;
+}
+
+// Only an unsigned char may be unknown. Words keep the work of the compiler low.
+template <class T> using Word = std::conditional_t<sizeof(T) % 4 == 0, uint32_t, signed char>;
+template <class T, class = void> inline constexpr bool has_only_fields = false;
+template <class T>
+inline constexpr bool has_only_fields<T, std::enable_if_t<raw_zeros<T, Word<T>>().bytes[0] == 0>> = true;
+template <class T, class = void> inline constexpr bool has_mask = false;
+template <class T> inline constexpr bool has_mask<T, std::enable_if_t<mask_of_fields<T>().bytes[0] >= 0>> = true;
+
+template <class T> void clear_padding([[maybe_unused]] T *plain) {
+    if constexpr (!has_only_fields<T>) {
+        static_assert(has_mask<T>, "clang cannot find the padding of this struct. Make its constructors "
+                                   "constexpr, avoid unions and bit-fields, or fill its gaps with fields");
+        static constexpr auto mask = mask_of_fields<T>();
+        for (size_t at = 0; at < sizeof(T); at++) {
+            reinterpret_cast<unsigned char *>(plain)[at] &= mask.bytes[at];
+        }
+    }
+}
+
+#elif __GNUC__ >= 11
+
+template <class T> void clear_padding(T *plain) { __builtin_clear_padding(plain); }
+
+#else
+
+template <class T> void clear_padding(T *) {
+    static_assert(is_dense<T>, "this struct may have padding, and only gcc 11 or clang can clear that");
+}
+
+#endif
+
+template <class T> bool has_padding() {
+    static const bool has = [] {
+        struct alignas(T) Ones {
+            uint8_t bytes[sizeof(T)];
+        };
+        const auto ones = std::make_unique<Ones>();
+        std::fill_n(ones->bytes, sizeof(T), 0xff);
+        clear_padding(reinterpret_cast<T *>(ones->bytes));
+        return !std::all_of(ones->bytes, ones->bytes + sizeof(T), [](uint8_t byte) { return byte == 0xff; });
+    }();
+    return has;
+}
+
 template <class T, class Byte> std::optional<Span<T>> cast(Byte *data, size_t size) {
     expect_plain<T>();
     if (size % sizeof(T) != 0 || reinterpret_cast<uintptr_t>(data) % alignof(T) != 0) {
@@ -207,12 +278,9 @@ public:
     Bytes(const std::string &&text) : Bytes(Bytes(text).kept()) {}
     Bytes(const char *text) : Bytes(std::string_view(text)) {}
 
-    // The bytes of a plain struct. Give it no padding, because that differs between attempts.
-    template <class T> static Bytes of(const T &plain) {
-        detail::expect_plain<T>();
-        return {reinterpret_cast<const uint8_t *>(&plain), sizeof plain};
-    }
-    template <class T> static Bytes of(const T &&plain) { return of<T>(plain).kept(); }
+    // The bytes of a plain struct. If it has padding, they are a copy (see hm_keep) in which that is zero.
+    template <class T> static Bytes of(const T &plain) { return of(plain, false); }
+    template <class T> static Bytes of(const T &&plain) { return of(plain, true); }
 
     std::string_view text() const { return {reinterpret_cast<const char *>(data()), size()}; }
 
@@ -229,6 +297,19 @@ public:
 
 private:
     Bytes kept() const { return {hm_keep(data(), size()), size()}; }
+
+    template <class T> static Bytes of(const T &plain, bool is_temporary) {
+        detail::expect_plain<T>();
+        const Bytes bytes(reinterpret_cast<const uint8_t *>(&plain), sizeof plain);
+        if constexpr (!detail::is_dense<T>) {
+            if (detail::has_padding<T>()) {
+                const Bytes copy = bytes.kept();
+                detail::clear_padding(reinterpret_cast<T *>(const_cast<uint8_t *>(copy.data())));
+                return copy;
+            }
+        }
+        return is_temporary ? bytes.kept() : bytes;
+    }
 };
 
 // A value from the engine. Its bytes and views are valid for as long as it lives.
@@ -260,7 +341,7 @@ private:
     std::unique_ptr<hm_value, detail::Deleter<hm_value_free>> handle_;
 };
 
-// Memory for plain structs, from which they go to storage without a copy. They are arbitrary at first.
+// Memory for plain structs, from which they go to storage without a copy. They are zero at first.
 template <class T> class Draft : public Span<T> {
 public:
     Draft(hm_draft *handle, size_t count)
@@ -279,7 +360,15 @@ public:
     [[deprecated("give the draft a name")]] T *end() const && { return end(); }
     [[deprecated("give the draft a name")]] T &operator[](size_t index) const && { return data()[index]; }
 
-    hm_draft *release() { return handle_.release(); }
+    // The assignment of a struct may have copied its padding, so this clears that.
+    hm_draft *release() {
+        if constexpr (!detail::is_dense<T>) {
+            if (handle_ && detail::has_padding<T>()) {
+                std::for_each(begin(), end(), [](T &plain) { detail::clear_padding(&plain); });
+            }
+        }
+        return handle_.release();
+    }
 
 private:
     std::unique_ptr<hm_draft, detail::Deleter<hm_draft_free>> handle_;

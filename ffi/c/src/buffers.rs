@@ -288,7 +288,7 @@ pub unsafe extern "C" fn hm_keep(data: *const u8, len: usize) -> *const u8 {
     unsafe { pointers::bytes(data, len) }.map_or(ptr::null(), |bytes| KeptCopy::of(bytes).first())
 }
 
-/// The bytes of a draft. They begin at a multiple of 64 bytes, and are arbitrary at first.
+/// The bytes of a draft. They begin at a multiple of 64 bytes, and are zero at first.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_draft_data(draft: *mut hm_draft) -> *mut u8 {
     // SAFETY: by the header's rules `draft` is null or was neither written nor freed.

@@ -4,6 +4,12 @@ project(@NAME@ @LANGUAGE@)
 set(CMAKE_@LANGUAGE@_STANDARD @STANDARD@)
 set(CMAKE_EXPORT_COMPILE_COMMANDS ON)
 add_compile_options(-Wall -Wextra -Wpedantic)
+# Variables and the padding of structs begin as zeros. So no value that is stored has bytes of another call.
+include(CheckCompilerFlag)
+check_compiler_flag(@LANGUAGE@ -ftrivial-auto-var-init=zero CAN_CLEAR_VARIABLES)
+if(CAN_CLEAR_VARIABLES)
+    add_compile_options(-ftrivial-auto-var-init=zero)
+endif()
 # With debug information, a crash names its file and line.
 if(NOT CMAKE_BUILD_TYPE)
     set(CMAKE_BUILD_TYPE RelWithDebInfo)

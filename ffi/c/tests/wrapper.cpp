@@ -1,5 +1,6 @@
 // Tests halfmoon.hpp, and with it the transactions, the texts of errors and the engine for tests of halfmoon.h.
 #include <cstdlib>
+#include <cstring>
 #include <iostream>
 #include <stdexcept>
 #include <string>
@@ -137,6 +138,57 @@ void test_clock() {
     expect_true(sum == 10, "a loop over a temporary", test);
 }
 
+// It has gaps after each `side`.
+struct Quote {
+    uint8_t side;
+    double price;
+    struct {
+        uint16_t lot;
+        uint8_t side;
+    } last[2];
+};
+
+struct Point {
+    double x, y;
+};
+
+// Sets each field to zero, in memory that was used before.
+void clear_fields(Quote &quote) {
+    std::memset(&quote, 0xee, sizeof quote);
+    quote.side = quote.last[0].side = quote.last[1].side = 0;
+    quote.last[0].lot = quote.last[1].lot = 0;
+    quote.price = 0;
+}
+
+bool is_zero(Bytes bytes) {
+    return bytes.size() > 0 && bytes.text().find_first_not_of('\0') == std::string_view::npos;
+}
+
+void test_padding() {
+    const auto draft = [](Ctx &ctx, Bytes) -> Status {
+        auto quotes = ctx.draft<Quote>(3);
+        HALFMOON_TRY(quotes);
+        std::for_each(quotes->begin(), quotes->end(), clear_fields);
+        (*quotes)[2].price = 1;
+        return ctx.write_draft("plain", "quotes", *std::move(quotes));
+    };
+    Test test(App().table("plain").function("draft", draft));
+    expect_true(bool(test.call("draft", "")), "a draft", test);
+    const auto stored = test.read("plain", "quotes");
+    expect_true(is_zero({Bytes(*stored).data(), 2 * sizeof(Quote)}), "the padding of a draft", test);
+    expect_true((*stored->views<Quote>())[2].price == 1, "the fields of a draft", test);
+
+    Quote quotes[2];
+    std::for_each(quotes, quotes + 2, clear_fields);
+    const Quote &&temporary = static_cast<Quote &&>(quotes[0]);
+    expect_true(is_zero(Bytes::of(quotes[0])) && is_zero(Bytes::of(quotes)), "padding", test);
+    expect_true(is_zero(Bytes::of(static_cast<const Quote &&>(temporary))), "that of a temporary", test);
+    quotes[0].last[1].side = 7;
+    expect_true(Bytes::of(quotes[0]).view<Quote>()->last[1].side == 7, "a field beside padding", test);
+    const Point point{1, 2};
+    expect_true(Bytes::of(point).view<Point>() == &point, "no copy without padding", test);
+}
+
 App make_app() {
     App app;
     app.transactional_table("accounts").table("plain");
@@ -195,6 +247,7 @@ int main() {
     failures += is_cast ? 1 : 0;
 
     test_clock();
+    test_padding();
 
     App wrong;
     wrong.table(nullptr).function("credit", credit);

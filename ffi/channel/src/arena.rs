@@ -100,6 +100,8 @@ pub(crate) struct Allocator {
     used: Vec<Allocation>,
     /// The generation of the last buffer.
     generation: u32,
+    /// No buffer has ever reached beyond this, so the bytes from here on are still zero.
+    untouched: usize,
 }
 
 impl Allocator {
@@ -112,7 +114,7 @@ impl Allocator {
     }
 
     fn new(from: usize, to: usize) -> Self {
-        Self { from, to, used: Vec::with_capacity(BUFFERS_MAX), generation: 0 }
+        Self { from, to, used: Vec::with_capacity(BUFFERS_MAX), generation: 0, untouched: from }
     }
 
     pub(crate) const fn count(&self) -> usize {
@@ -129,6 +131,13 @@ impl Allocator {
         self.used.iter().any(|allocation| allocation.is_given)
     }
 
+    /// Like [`Self::alloc`]. Also returns how many of the first bytes an earlier buffer may have used.
+    pub(crate) fn alloc_to_clear(&mut self, len: usize) -> Result<(Buffer, usize), AllocError> {
+        let untouched = self.untouched;
+        let buffer = self.alloc(len)?;
+        Ok((buffer, untouched.saturating_sub(buffer.start()).min(len)))
+    }
+
     /// Allocates a buffer of `len` bytes. The bytes are not cleared.
     pub(crate) fn alloc(&mut self, len: usize) -> Result<Buffer, AllocError> {
         if len > VALUE_MAX_BYTES {
@@ -141,6 +150,7 @@ impl Allocator {
         let capacity = len.max(1).next_multiple_of(BUFFER_ALIGN_BYTES);
         let (index, start) = self.gap(capacity).ok_or(AllocError::Full { len })?;
         self.generation = self.generation.wrapping_add(1);
+        self.untouched = self.untouched.max(start + capacity);
 
         let number = |value: usize| u32::try_from(value).expect("the arena is below 4 GiB");
         let buffer =
@@ -339,6 +349,16 @@ mod tests {
         lent.remove(at(0, VALUE_MAX_BYTES));
         assert!(!lent.add(at(15, 2 * MIB)), "there would be 15 MiB before and after this buffer");
         assert!(lent.add(at(0, MIB)) && lent.add(at(0, 3 * MIB)) && lent.add(at(2, MIB)));
+    }
+
+    #[test]
+    fn only_bytes_that_were_used_have_to_be_cleared() {
+        let mut allocator = Allocator::worker_part(Layout::new(ARENA_BYTES_DEFAULT));
+        for (len, used) in [(MIB, 0), (3 * MIB, MIB), (100, 100), (4 * MIB, 3 * MIB)] {
+            let (buffer, found) = allocator.alloc_to_clear(len).unwrap();
+            assert_eq!(found, used);
+            allocator.free(buffer).unwrap();
+        }
     }
 
     #[test]

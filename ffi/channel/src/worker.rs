@@ -507,9 +507,7 @@ impl Sender {
         if bytes.len() <= INLINE_MAX_BYTES {
             return Ok(None);
         }
-        let mut draft = self.draft(bytes.len())?;
-        draft.copy_from_slice(bytes);
-        Ok(Some(draft))
+        self.hub.buffers.draft_of(bytes).map(Some)
     }
 }
 

@@ -57,10 +57,20 @@ impl WorkerBuffers {
         is_allowed.then(|| ArenaValue { buffers: Arc::clone(self), buffer })
     }
 
-    /// Allocates a buffer in the worker's part.
+    /// Allocates zeros in the worker's part. Pages that were never used are not touched.
     pub(crate) fn draft(self: &Arc<Self>, len: usize) -> Result<Draft, crate::AllocError> {
-        let buffer = lock(&self.drafts).alloc(len)?;
-        Ok(Draft { buffers: Arc::clone(self), buffer, is_lent: false })
+        let (buffer, used) = lock(&self.drafts).alloc_to_clear(len)?;
+        let mut draft = Draft { buffers: Arc::clone(self), buffer, is_lent: false };
+        draft[..used].fill(0);
+        Ok(draft)
+    }
+
+    /// Copies bytes into the worker's part.
+    pub(crate) fn draft_of(self: &Arc<Self>, bytes: &[u8]) -> Result<Draft, crate::AllocError> {
+        let buffer = lock(&self.drafts).alloc(bytes.len())?;
+        let mut draft = Draft { buffers: Arc::clone(self), buffer, is_lent: false };
+        draft.copy_from_slice(bytes);
+        Ok(draft)
     }
 
     /// Whether the worker has lent buffers to the engine, and still waits for their release.
@@ -131,7 +141,7 @@ impl fmt::Debug for ArenaValue {
 /// A value that the function builds in the arena. From there it goes to storage, without another copy in the
 /// function.
 ///
-/// At first, the buffer has arbitrary bytes. To use the draft in a write, call [`Draft::lend`] first. To use
+/// At first, all its bytes are zero. To use the draft in a write, call [`Draft::lend`] first. To use
 /// it in any other kind of operation, keep it unchanged until the answer arrives.
 pub struct Draft {
     buffers: Arc<WorkerBuffers>,

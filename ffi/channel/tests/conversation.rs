@@ -245,6 +245,17 @@ fn the_buffer_of_a_dropped_draft_is_used_again() {
 }
 
 #[test]
+fn a_draft_has_nothing_of_earlier_buffers() {
+    let (_engine, worker, _inbox) = pair_with_invocation();
+    drop(worker.place(&[0xa5; 100_000]).unwrap());
+    for len in [70_001, 200_000, 1, 300_000] {
+        let mut drafts = [len, len].map(|len| worker.draft(len).unwrap());
+        assert!(drafts.iter().all(|draft| draft.iter().all(|byte| *byte == 0)), "{len}");
+        drafts.iter_mut().for_each(|draft| draft.fill(0xa5));
+    }
+}
+
+#[test]
 fn the_ring_has_room_for_the_replies_to_all_requests() {
     let (mut engine, mut worker, mut inbox) = pair_with_invocation();
     for _ in 0..OUTSTANDING_MAX {
