@@ -93,7 +93,10 @@ impl Attempt {
         self.check_process()?;
         let progress = lock(&self.progress);
         let Progress::Running(_) = &*progress else { return Err(ended()) };
-        Ok(act(&mut *self.take_runner()?))
+        let mut runner = self.take_runner()?;
+        // `act` may run the code of a type, and that may log a line.
+        drop(progress);
+        Ok(act(&mut runner))
     }
 
     /// Begins an operation.

@@ -90,13 +90,18 @@ impl Operations {
     }
 
     /// `rewrite` reads JSON by the table's type, and writes it again. It may raise any exception.
-    fn note_read(&self, table: &str, key: &[u8], value: &[u8], rewrite: Py<PyAny>) -> PyResult<()> {
-        let ignores = move |probe: &[u8]| {
-            let again = Python::attach(|py| rewrite.bind(py).call1((probe,))?.extract::<Vec<u8>>());
-            let nonsense = embed::NONSENSE.trim_matches(['[', ']']);
-            again.is_ok_and(|again| !String::from_utf8_lossy(&again).contains(nonsense))
+    fn note_read(
+        &self,
+        table: &str,
+        key: &[u8],
+        value: &[u8],
+        rewrite: Py<PyAny>,
+        removed: Vec<String>,
+    ) -> PyResult<()> {
+        let rewrite = move |json: &[u8]| {
+            Python::attach(|py| rewrite.bind(py).call1((json,))?.extract::<Vec<u8>>()).ok()
         };
-        self.0.get().with_runner(|it| it.note_read(table, key, value, ignores))
+        self.0.get().with_runner(|it| it.note_read(table, key, value, rewrite, removed))
     }
 
     fn note_refusal(&self, why: &str) -> PyResult<()> {
@@ -118,21 +123,21 @@ impl Operations {
     /// `origins` returns the parts of the value that the function has read.
     fn with_unknown_fields(
         &self,
-        table: Text,
-        key: Bytes,
-        json: Bytes,
-        origins: Py<PyAny>,
-    ) -> PyResult<Step> {
+        table: &str,
+        key: &[u8],
+        json: &[u8],
+        origins: &Bound<'_, PyAny>,
+    ) -> PyResult<Vec<u8>> {
         let origins = move || {
             // Without origins, only the contents of the parts are compared.
-            let found = Python::attach(|py| origins.bind(py).call0()?.extract::<Vec<Origin>>());
+            let found = origins.call0().and_then(|found| found.extract::<Vec<Origin>>());
             let origin =
                 |(path, table, key, stored_path)| embed::Origin { path, table, key, stored_path };
             found.unwrap_or_default().into_iter().map(origin).collect()
         };
-        self.0.get().begin(async move |mut it| {
-            it.with_unknown_fields(&table, &key, json.to_vec(), origins).await
-        })
+        let keep =
+            |it: &mut embed::Runner| it.with_unknown_fields(table, key, json.to_vec(), origins);
+        self.0.get().with_runner(keep)?.map_err(exception)
     }
 
     fn draft(&self, len: usize) -> PyResult<Step> {

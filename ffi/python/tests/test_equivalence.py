@@ -2,7 +2,7 @@
 
 Each saga runs once for each kind of the functions that it calls, and releases change that kind. All have to
 end done, wholly undone, or listed as in doubt, and nothing may happen twice. Other releases add, rename or
-remove a field. No call may end because of that, and no replaced version may erase a field.
+remove a field. No call may end because of that, and no version may erase a field.
 `engine/roots/tests/calls/equivalence.rs` does the same in Rust.
 """
 

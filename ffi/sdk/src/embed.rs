@@ -16,7 +16,7 @@ use halfmoon_channel::{Draft, Incoming, Invocation, RunsAs, Slot, TaskSide, webh
 
 use crate::app::Handler;
 #[cfg(feature = "json")]
-pub use crate::json::parts::{NONSENSE, Origin};
+pub use crate::json::parts::Origin;
 #[cfg(feature = "json")]
 use crate::json::parts::{Origins, Reads};
 use crate::link::{Link, Port};
@@ -261,28 +261,29 @@ impl Runner {
         self.ctx.ops.link.flaws.note_unread_result(&why);
     }
 
-    /// Notes that the function has read an object as JSON. One that does not exist is empty. `ignores` says
-    /// whether the type reads a text, and keeps none of the [`NONSENSE`] in it.
+    /// Notes that the function has read an object as JSON. One that does not exist is empty. `rewrite` reads
+    /// a text by the type, and writes it again. `removed` is as in [`crate::JsonTable::removed`].
     pub fn note_read(
         &mut self,
         table: &str,
         key: &[u8],
         value: &[u8],
-        ignores: impl Fn(&[u8]) -> bool + Send + Sync + 'static,
+        rewrite: impl Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync + 'static,
+        removed: Vec<String>,
     ) {
-        self.ctx.ops.remembered.note(table, key, value, Reads::Foreign(Box::new(ignores)));
+        self.ctx.ops.remembered.note(table, key, value, Reads::Foreign(Box::new(rewrite), removed));
     }
 
     /// The bytes to write for this JSON. `origins` says which parts of it the function has read, and where.
-    /// It is only asked if the function's version is replaced.
-    pub async fn with_unknown_fields(
+    /// It is only asked if there are unknown fields.
+    pub fn with_unknown_fields(
         &mut self,
         table: &str,
         key: &[u8],
         json: Vec<u8>,
         origins: impl FnOnce() -> Vec<Origin>,
     ) -> Result<Vec<u8>> {
-        self.ctx.ops.before_write(table, key, json, || Origins::of(&origins())).await
+        self.ctx.ops.before_write(table, key, json, || Origins::of(&origins()))
     }
 }
 

@@ -182,7 +182,7 @@ impl Ctx {
         value: &impl Serialize,
     ) -> Result<()> {
         let json = self.ops.encode_value(value)?;
-        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), json))?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json)?;
         self.write(table, key, json)
     }
 
@@ -255,7 +255,7 @@ impl Txn<'_> {
         value: &impl Serialize,
     ) -> Result<()> {
         let json = self.ops.encode_value(value)?;
-        let json = ready(self.ops.with_unknown_fields(table, key.as_ref(), json))?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json)?;
         self.write(table, key, json)
     }
 }
@@ -289,7 +289,7 @@ impl AsyncCtx {
         value: &impl Serialize,
     ) -> Result<()> {
         let json = self.ops.encode_value(value)?;
-        let json = self.ops.with_unknown_fields(table, key.as_ref(), json).await?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json)?;
         self.write(table, key, json).await
     }
 
@@ -359,7 +359,7 @@ impl AsyncTxn<'_> {
         value: &impl Serialize,
     ) -> Result<()> {
         let json = self.ops.encode_value(value)?;
-        let json = self.ops.with_unknown_fields(table, key.as_ref(), json).await?;
+        let json = self.ops.with_unknown_fields(table, key.as_ref(), json)?;
         self.write(table, key, json).await
     }
 }

@@ -53,7 +53,8 @@ macro_rules! release {
                 #[serde(default)]
                 tags: BTreeMap<String, Value>,
             }
-            const POLICIES: JsonTable<Policy> = JsonTable::new("policies");
+            const POLICIES: JsonTable<Policy> =
+                JsonTable::new("policies").removed(if $is_second { &["blocked", "lines.old"] } else { &[] });
 
             app($is_second, JsonFunction::new("f").declare(|ctx, Claim { does, .. }| {
                 before_wait(ctx, &does, $is_second)?;

@@ -67,18 +67,19 @@ class Handle:
             raise
         if table._codec.decode is not bytes:
             place, data = (table.name, key_bytes(key)), data or b""
-            self._operations.note_read(*place, data, table._rewrite)
+            self._operations.note_read(*place, data, table._rewrite, table.removed)
             self._attempt.origins.note(*place, value if table._has_fields else None, len(data))
         return value
 
-    async def _encode(self, table: Table[T], key: Key, value: T) -> bytes:
-        """A replaced version keeps the fields of the object that it does not know."""
+    def _encode(self, table: Table[T], key: Key, value: T) -> bytes:
+        """Keeps the fields of the object that its type does not know."""
         (encode, decode), origins = table._codec, self._attempt.origins
         data = encode(value)
         if decode is bytes or (b"{" not in data and not origins):
             return data
         keep = self._operations.with_unknown_fields
-        return await self._do(keep, table.name, key_bytes(key), data, lambda: origins.of(value))
+        with self._turn:
+            return keep(table.name, key_bytes(key), data, lambda: origins.of(value))
 
     def _callee(self, function: Function[Any, Any] | str) -> Function[Any, Any]:
         if isinstance(function, str):
@@ -149,7 +150,7 @@ class AsyncTxn(Handle):
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object when the transaction commits."""
         with self._refusals:
-            data = await self._encode(table, key, value)
+            data = self._encode(table, key, value)
             await self._do(self._operations.write_in_transaction, table.name, key_bytes(key), data)
 
     async def write_at(self, table: Table[bytes], key: Key, offset: int, data: Buffer) -> None:
@@ -218,7 +219,7 @@ class AsyncCtx(Handle):
     async def write(self, table: Table[T], key: Key, value: T) -> None:
         """Writes an object."""
         with self._refusals:
-            data = await self._encode(table, key, value)
+            data = self._encode(table, key, value)
             await self._do(self._operations.write, table.name, key_bytes(key), data)
 
     async def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:

@@ -1,6 +1,6 @@
 """Remembers where a function has read each part of a value.
 
-A replaced version keeps the fields that it does not know. Two elements of a list may look alike, but they
+A write keeps the fields that its type does not know. Two elements of a list may look alike, but they
 are two objects of Python. So the parts of a value that is written tell which stored ones they are.
 """
 

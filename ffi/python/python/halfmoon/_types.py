@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
@@ -39,6 +39,8 @@ class TableOptions(TypedDict, total=False):
     """Lets functions wait on the table's objects. The table is then transactional, too."""
     store: str
     """Keeps the table in PostgreSQL. The secret with this name has the address."""
+    removed: Sequence[str]
+    """Fields that the type does not have any more, such as `lines.fragile`. Writes keep all others."""
     protocol: Literal["auto", "halfmoon-read", "halfmoon-write", "boki", "unlogged"]
     order: Literal["sequential", "relaxed"]
     prefer: Literal["time", "space"]
@@ -54,7 +56,10 @@ class Table(Generic[T]):
     def __init__(self, name: str, values: object, **options: Unpack[TableOptions]) -> None:
         if unknown := options.keys() - TableOptions.__optional_keys__:
             raise TypeError(f"a table has no option {min(unknown)}")
+        if isinstance(options.get("removed"), str):
+            raise TypeError("removed= takes a list of the names of fields")
         self.name = name
+        self.removed = [*options.get("removed", ())]
         self.transactional = options.get("transactional", False)
         self.watched = options.get("watched", False)
         self.store = options.get("store")

@@ -34,7 +34,7 @@ class Policy:
 
 
 app = hm.App()
-policies = app.table("policies", Policy, transactional=True)
+policies = app.table("policies", Policy, transactional=True, removed=["blocked", "lines.old"] * IS_SECOND)
 promises = app.table("promises", bool, watched=True)
 as_bytes = hm.Table("policies", bytes)
 if IS_SECOND:

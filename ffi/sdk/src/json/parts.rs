@@ -2,34 +2,94 @@
 //!
 //! A field that a new value lacks may have been removed on purpose, such as an entry of a map. It may have
 //! another name now, too. Only the type can tell. So the type is *probed*: it reads the stored value with
-//! nonsense in that field. If it does not mind, it does not know the field.
+//! nonsense in that field. If it does not mind, it does not know the field. Such a field is
+//! kept, unless the program has declared it as removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::ops::Range;
 
+use halfmoon_channel::broken;
 use serde_json::value::RawValue;
 
 use super::exact::DEPTH_MAX;
+use super::shapes::has_all_shapes;
 
 /// No type takes this for a value. With this name in it, not even `serde_json::Value` does.
-#[cfg_attr(not(feature = "async"), expect(unreachable_pub, reason = "`embed` exports it"))]
-pub const NONSENSE: &str = r#"[[[[[[{"$serde_json::private::RawValue":0}]]]]]]"#;
-/// The most bytes that a type reads in the probes of one value.
-const PROBED_MAX_BYTES: usize = 256 << 20;
+const NONSENSE: &str = r#"[[[[[[{"$serde_json::private::RawValue":0}]]]]]]"#;
+/// The most bytes that a type reads in the probes of one value. The longest value may then have 128 fields.
+const PROBED_MAX_BYTES: usize = 2 << 30;
 /// If a map has more entries than this, they count as values of one type.
 const ENTRIES_APART_MAX: usize = 16;
 /// A float keeps this many digits of any number.
 const FLOAT_DIGITS: usize = 15;
 
-/// Whether a type reads a text, and keeps none of the [`NONSENSE`] in it.
+/// The type that has read a value, and the paths of the fields that are declared as removed from it.
 pub(crate) enum Reads {
-    Rust(fn(&[u8]) -> bool),
+    /// The function says whether the type reads a text.
+    Rust(fn(&[u8]) -> bool, &'static [&'static str]),
     #[cfg(feature = "async")]
-    Foreign(Box<Ignores>),
+    Foreign(Box<Rewrite>, Vec<String>),
 }
 
-type Ignores = dyn Fn(&[u8]) -> bool + Send + Sync;
+/// Reads a text by a type, and writes it again. `None`: one of the two fails.
+#[cfg(feature = "async")]
+type Rewrite = dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync;
+
+impl Reads {
+    /// For an object whose value was not read.
+    pub(super) const NOTHING: Self = Self::Rust(|_| false, &[]);
+
+    /// Whether a value has a field to keep. That also holds if the probes cannot tell.
+    pub(super) fn skips_field_of(&self, stored: &[u8]) -> bool {
+        if self.rewrite(stored).is_some_and(|again| has_all_shapes(stored, &again)) {
+            return false;
+        }
+        let mut whole = Part::whole(stored, Place::NEW);
+        whole.probe(stored, self).is_err() || whole.unknown().is_some()
+    }
+
+    #[cfg_attr(not(feature = "async"), expect(unused_variables, reason = "only `Foreign` writes"))]
+    fn rewrite(&self, json: &[u8]) -> Option<Vec<u8>> {
+        match self {
+            Self::Rust(..) => None,
+            #[cfg(feature = "async")]
+            Self::Foreign(rewrite, _) => rewrite(json),
+        }
+    }
+
+    /// Whether the type reads a text, and keeps none of the [`NONSENSE`] in it.
+    fn ignores(&self, probe: &[u8]) -> bool {
+        match self {
+            Self::Rust(reads, _) => reads(probe),
+            #[cfg(feature = "async")]
+            Self::Foreign(rewrite, _) => rewrite(probe).is_some_and(|again| {
+                !String::from_utf8_lossy(&again).contains(NONSENSE.trim_matches(['[', ']']))
+            }),
+        }
+    }
+
+    fn removed(&self) -> Vec<&str> {
+        match self {
+            Self::Rust(_, removed) => removed.to_vec(),
+            #[cfg(feature = "async")]
+            Self::Foreign(_, removed) => removed.iter().map(String::as_str).collect(),
+        }
+    }
+}
+
+/// What is left of these paths within a field. An empty one names the field itself.
+fn paths_within<'a>(paths: &[&'a str], name: &str) -> Vec<&'a str> {
+    let step = |path: &'a str| {
+        let rest = path.strip_prefix(name)?;
+        if rest.is_empty() { Some(rest) } else { rest.strip_prefix('.') }
+    };
+    let left = |path: &&'a str| match path.strip_prefix("*.") {
+        Some(rest) => [Some(*path), step(rest)],
+        None => [None, step(path)],
+    };
+    paths.iter().flat_map(left).flatten().collect()
+}
 
 /// Says that a part of a new value is one that the function has read. A language knows that if its values
 /// have an identity. A path has the names of fields, and the indexes of elements.
@@ -47,7 +107,7 @@ pub struct Origin {
 
 /// The place of a stored part for the place of a new one, as far as that is known. `None`: the language
 /// cannot know that.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Origins(Option<BTreeMap<Place, Place>>);
 
 /// A hash of a path. For a stored part, it has the table and the key, too.
@@ -120,14 +180,9 @@ impl<'a> Part<'a> {
         part
     }
 
-    /// Marks the unknown fields of this part, which is the whole of `stored`.
+    /// Marks the unknown fields of this part, which is the whole of `stored`. Leaves out the removed ones.
     pub(super) fn probe(&mut self, stored: &[u8], reads: &Reads) -> Result<(), String> {
-        let ignores: &Ignores = match reads {
-            Reads::Rust(reads) => reads,
-            #[cfg(feature = "async")]
-            Reads::Foreign(ignores) => &**ignores,
-        };
-        Probes { stored, ignores, answers: BTreeMap::new() }.mark(self, 0)
+        Probes { stored, reads, answers: BTreeMap::new() }.mark(self, 0, &reads.removed())
     }
 
     pub(super) fn range_in(&self, whole: &[u8]) -> Range<usize> {
@@ -200,22 +255,22 @@ pub(super) struct Unknown {
     hash: u64,
 }
 
-fn hash(value: impl Hash) -> u64 {
+pub(super) fn hash(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
 /// Asks a type about the fields of a stored value.
 struct Probes<'a> {
     stored: &'a [u8],
-    ignores: &'a Ignores,
+    reads: &'a Reads,
     /// The answers so far, by a hash of the place in the type. All elements of an array share them.
     answers: BTreeMap<u64, bool>,
 }
 
 impl Probes<'_> {
-    /// Marks the unknown fields within a part.
-    fn mark(&mut self, part: &mut Part<'_>, place: u64) -> Result<(), String> {
-        part.elements.iter_mut().try_for_each(|element| self.mark(element, hash(place)))?;
+    /// Marks the unknown fields within a part. The paths of the removed ones begin there.
+    fn mark(&mut self, part: &mut Part<'_>, place: u64, removed: &[&str]) -> Result<(), String> {
+        part.elements.iter_mut().try_for_each(|it| self.mark(it, hash(place), removed))?;
         if part.fields.is_empty() {
             return Ok(());
         }
@@ -230,20 +285,25 @@ impl Probes<'_> {
             field.is_unknown =
                 !is_map && self.ignores(hash((place, shape, name)), range, NONSENSE)?;
             if !field.is_unknown {
-                self.mark(field, hash((place, (!are_alike).then_some(name))))?;
+                let place = hash((place, (!are_alike).then_some(name)));
+                self.mark(field, place, &paths_within(removed, name))?;
             }
         }
+        let is_removed =
+            |name: &str| paths_within(removed, name).contains(&"") && !broken!(CurrentKeepsFields);
+        part.fields.retain(|name, field| !(field.is_unknown && is_removed(name)));
         Ok(())
     }
 
     /// Whether the type ignores this text in place of a range.
     fn ignores(&mut self, place: u64, range: Range<usize>, text: &str) -> Result<bool, String> {
-        let Self { stored, ignores, answers } = self;
+        let Self { stored, reads, answers } = self;
         if answers.len() * stored.len() > PROBED_MAX_BYTES {
             return Err("the value has too many fields to find the unknown ones".to_owned());
         }
-        let probe =
-            || ignores(&[&stored[..range.start], text.as_bytes(), &stored[range.end..]].concat());
+        let probe = || {
+            reads.ignores(&[&stored[..range.start], text.as_bytes(), &stored[range.end..]].concat())
+        };
         Ok(*answers.entry(place).or_insert_with(probe))
     }
 }

@@ -1,15 +1,16 @@
-//! Reads and writes objects as JSON. A call of a replaced version keeps the [fields](super::fields) that it
-//! does not know, so each attempt remembers the objects that it has read.
+//! Reads and writes objects as JSON. A write keeps the [fields](super::fields) that its type does not know,
+//! so each attempt remembers the objects that it has read.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use halfmoon_channel::{Answer, Operation};
+use halfmoon_channel::broken;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::fields::{Survey, Written};
-use super::parts::{Origins, Place, Reads};
-use super::shapes::{COMPARED_MAX_BYTES, Samples, has_all_shapes};
+use super::parts::{Origins, Place, Reads, hash};
+use super::shapes::{has_all_shapes, names_of, shapes_of};
 use super::{BYTE_ORDER_MARK, encode_stored};
 use crate::ops::Ops;
 use crate::{Error, Result, Value};
@@ -25,11 +26,18 @@ pub(crate) struct Remembered {
     objects: BTreeMap<Place, Object>,
     bytes: usize,
     written_bytes: usize,
-    /// The tables whose objects have had to make room.
+    /// The tables whose objects with unknown fields have had to make room.
     forgotten: BTreeSet<String>,
-    samples: Samples,
-    /// The objects that are not among the samples yet. An attempt that only reads needs none.
-    unsampled: BTreeSet<Place>,
+    /// Hashes of the names in the objects. A write without any of them has taken no part of an object.
+    names: BTreeSet<u64>,
+    /// The objects whose names are not among those yet. An attempt that only reads needs none.
+    unlisted: BTreeSet<Place>,
+    /// The objects whose names are, and that no write has resembled yet.
+    listed: BTreeSet<Place>,
+    /// Hashes of tables, each with the shapes of an object that has no unknown field.
+    known_shapes: BTreeSet<u64>,
+    /// Whether any unknown field was found.
+    has_unknown: bool,
 }
 
 struct Object {
@@ -37,9 +45,10 @@ struct Object {
     /// The value that was read; empty if it has no fields.
     stored: Vec<u8>,
     reads: Reads,
+    /// `None`: the type was not asked yet.
+    has_unknown: Option<bool>,
     is_deleted: bool,
-    /// The last write since then, if that may have lost a field. The journal may have answered it, so its
-    /// survey is made when a later write needs it.
+    /// The last write since then, if that may have lost a field.
     written: Option<Vec<u8>>,
     survey: Option<Box<Survey>>,
 }
@@ -47,7 +56,27 @@ struct Object {
 impl Object {
     fn new(table: &str, stored: &[u8], reads: Reads) -> Self {
         let (table, stored) = (table.to_owned(), stored.to_vec());
-        Self { table, stored, reads, is_deleted: false, written: None, survey: None }
+        Self {
+            table,
+            stored,
+            reads,
+            has_unknown: None,
+            is_deleted: false,
+            written: None,
+            survey: None,
+        }
+    }
+
+    fn has_unknown(&mut self) -> bool {
+        *self.has_unknown.get_or_insert_with(|| self.reads.skips_field_of(&self.stored))
+    }
+
+    /// The same, but one object stands for all of its table that have these shapes. Most have the same.
+    fn has_unknown_like(&mut self, shapes: &[u64], known_shapes: &mut BTreeSet<u64>) -> bool {
+        let kind = hash((&self.table, shapes));
+        let has_unknown = !known_shapes.contains(&kind) && self.has_unknown();
+        known_shapes.extend((!has_unknown).then_some(kind));
+        has_unknown
     }
 
     /// Makes the survey. Returns what is written, with the unknown fields.
@@ -69,8 +98,11 @@ impl Remembered {
         bytes: 0,
         written_bytes: 0,
         forgotten: BTreeSet::new(),
-        samples: Samples::NONE,
-        unsampled: BTreeSet::new(),
+        names: BTreeSet::new(),
+        unlisted: BTreeSet::new(),
+        listed: BTreeSet::new(),
+        known_shapes: BTreeSet::new(),
+        has_unknown: false,
     };
 
     /// Notes the value of an object, and the type that has read it. One that does not exist is empty.
@@ -83,14 +115,11 @@ impl Remembered {
 
         let weight = |value: &[u8]| OVERHEAD_BYTES + key.len() + value.len();
         if self.bytes + weight(value) > REMEMBERED_MAX_BYTES {
-            let objects = std::mem::take(&mut self.objects).into_values();
-            self.forgotten.extend(objects.map(|object| object.table));
-            (self.bytes, self.written_bytes) = (0, 0);
-            self.unsampled.clear();
+            self.forget();
         }
         self.bytes += weight(value);
         let place = Place::of_object(table, key);
-        self.unsampled.insert(place);
+        self.unlisted.insert(place);
         if let Some(earlier) = self.objects.insert(place, Object::new(table, value, reads)) {
             self.bytes -= weight(&earlier.stored);
             self.written_bytes -= earlier.written.map_or(0, |json| json.len());
@@ -101,32 +130,95 @@ impl Remembered {
         if self.objects.is_empty() { None } else { self.objects.get(&Place::of_object(table, key)) }
     }
 
-    /// Whether a write of this JSON may lose a field, of this object or of another one. This is quick.
-    pub(super) fn is_at_risk(&mut self, table: &str, key: &[u8], json: &[u8]) -> bool {
-        let own = self.find(table, key);
-        let is_own_safe =
-            own.map_or(!self.forgotten.contains(table), |Object { stored, .. }| {
-                stored.is_empty()
-                    || stored.len().max(json.len()) <= COMPARED_MAX_BYTES
-                        && has_all_shapes(stored, json)
-            });
-        if !is_own_safe || self.objects.len() == usize::from(own.is_some()) {
-            return !is_own_safe;
+    /// Whether a write of this JSON may lose a field, of this object or of another one. This is quick, unless
+    /// a type has to be asked about a value. That happens once for each.
+    fn is_at_risk(&mut self, table: &str, key: &[u8], json: &[u8]) -> bool {
+        if self.objects.is_empty() {
+            return self.forgotten.contains(table);
         }
+        let place = Place::of_object(table, key);
+        let is_own_at_risk = match self.objects.get_mut(&place) {
+            Some(own) => {
+                !own.stored.is_empty() && !has_all_shapes(&own.stored, json) && own.has_unknown()
+            }
+            None => self.forgotten.contains(table),
+        };
+        self.has_unknown |= is_own_at_risk;
 
-        for place in std::mem::take(&mut self.unsampled) {
-            self.samples.add(&self.objects[&place].stored);
+        self.unlisted.retain(|other| {
+            if *other != place {
+                names_of(&self.objects[other].stored, |name| _ = self.names.insert(name));
+                self.listed.insert(*other);
+            }
+            *other == place
+        });
+        let mut shares_name = false;
+        if !self.names.is_empty() {
+            names_of(json, |name| shares_name |= self.names.contains(&name));
         }
-        self.samples.may_have_lost_field_in(json)
+        if shares_name {
+            self.ask_about_listed(json);
+        }
+        is_own_at_risk || self.has_unknown && shares_name
     }
 
-    /// Notes a write that is at risk. The error says why its fields could not be kept.
-    pub(super) fn note_write(
+    /// Finds out whether a listed object has unknown fields, unless `json` has all of them.
+    fn ask_about_listed(&mut self, json: &[u8]) {
+        let (listed, written) =
+            (std::mem::take(&mut self.listed), LazyCell::new(|| shapes_of(json)));
+        for place in listed {
+            let Some(object) = self.objects.get_mut(&place) else { continue };
+            let shapes = shapes_of(&object.stored);
+            self.has_unknown |= !shapes.iter().all(|shape| written.binary_search(shape).is_ok())
+                && object.has_unknown_like(&shapes, &mut self.known_shapes);
+        }
+    }
+
+    /// Makes room. Only the objects with unknown fields are missed afterwards.
+    fn forget(&mut self) {
+        let Self { objects, mut forgotten, mut known_shapes, .. } =
+            std::mem::replace(self, Self::NOTHING);
+        for mut object in objects.into_values() {
+            if !forgotten.contains(&object.table)
+                && object.has_unknown_like(&shapes_of(&object.stored), &mut known_shapes)
+            {
+                forgotten.insert(object.table);
+            }
+        }
+        self.forgotten = forgotten;
+    }
+
+    /// The bytes to write for this JSON. The error says why a field would be lost.
+    pub(super) fn write(
         &mut self,
         table: &str,
         key: &[u8],
-        json: &[u8],
-    ) -> Result<(), String> {
+        json: Vec<u8>,
+        origins: impl FnOnce() -> Origins,
+    ) -> Result<Vec<u8>, String> {
+        if !self.is_at_risk(table, key, &json) || broken!(ReplacedErasesFields) {
+            return Ok(json);
+        }
+        self.note_write(table, key, &json)?;
+        self.keep_fields(table, key, &origins())
+    }
+
+    /// Notes a deletion. Fails if that would end a move to another key, and so lose a field.
+    pub(super) fn delete(&mut self, table: &str, key: &[u8]) -> Result<(), String> {
+        let Some(object) = self.objects.get_mut(&Place::of_object(table, key)) else {
+            self.note(table, key, &[], Reads::NOTHING);
+            return Ok(());
+        };
+        self.written_bytes -= object.written.take().map_or(0, |json| json.len());
+        (object.is_deleted, object.survey) = (true, None);
+        if object.stored.is_empty() || self.written_bytes == 0 {
+            return Ok(());
+        }
+        self.keep_fields(table, key, &Origins::default()).map(drop)
+    }
+
+    /// Notes a write that is at risk. The error says why its fields could not be kept.
+    fn note_write(&mut self, table: &str, key: &[u8], json: &[u8]) -> Result<(), String> {
         let place = Place::of_object(table, key);
         let weight = OVERHEAD_BYTES + key.len();
         if !self.objects.contains_key(&place) {
@@ -140,7 +232,7 @@ impl Remembered {
             self.written_bytes = 0;
         }
 
-        let unread = || Object::new(table, &[], Reads::Rust(|_| false));
+        let unread = || Object::new(table, &[], Reads::NOTHING);
         let object = self.objects.entry(place).or_insert_with(unread);
         self.written_bytes += json.len();
         self.written_bytes -= object.written.replace(json.to_vec()).map_or(0, |json| json.len());
@@ -148,20 +240,9 @@ impl Remembered {
         Ok(())
     }
 
-    /// Notes a deletion. Returns whether the fields of the object may have been moved to another one.
-    pub(super) fn note_deletion(&mut self, table: &str, key: &[u8]) -> bool {
-        let Some(object) = self.objects.get_mut(&Place::of_object(table, key)) else {
-            self.note(table, key, &[], Reads::Rust(|_| false));
-            return false;
-        };
-        self.written_bytes -= object.written.take().map_or(0, |json| json.len());
-        (object.is_deleted, object.survey) = (true, None);
-        !object.stored.is_empty() && self.written_bytes > 0
-    }
-
     /// The bytes of the write that was just noted, with the unknown fields. The error says why one of them
     /// has no certain place.
-    pub(super) fn keep_fields(
+    fn keep_fields(
         &mut self,
         table: &str,
         key: &[u8],
@@ -184,16 +265,18 @@ impl Remembered {
 }
 
 impl Ops {
-    /// Parses the value of an object. The error names the object.
+    /// Parses the value of an object. The error names the object. `removed` has the fields that a later write
+    /// drops.
     pub(crate) fn parse_stored<T: DeserializeOwned>(
         &mut self,
         table: &str,
         key: &[u8],
         value: Option<&[u8]>,
+        removed: &'static [&'static str],
     ) -> Result<Option<T>> {
         let parsed = value.map(|value| parse_object(value, table, key)).transpose()?;
         let reads = |json: &[u8]| serde_json::from_slice::<T>(json).is_ok();
-        self.remembered.note(table, key, value.unwrap_or_default(), Reads::Rust(reads));
+        self.remembered.note(table, key, value.unwrap_or_default(), Reads::Rust(reads, removed));
         Ok(parsed)
     }
 
@@ -203,7 +286,7 @@ impl Ops {
         key: &[u8],
     ) -> Result<Option<T>> {
         let value = self.read(table, key).await?;
-        self.parse_stored(table, key, value.as_deref())
+        self.parse_stored(table, key, value.as_deref(), &[])
     }
 
     pub(super) async fn read_latest_json<T: DeserializeOwned>(
@@ -212,7 +295,7 @@ impl Ops {
         key: &[u8],
     ) -> Result<Option<T>> {
         let value = self.read_latest(table, key).await?;
-        self.parse_stored(table, key, value.as_deref())
+        self.parse_stored(table, key, value.as_deref(), &[])
     }
 
     pub(super) async fn update_json<T: Serialize + DeserializeOwned>(
@@ -222,61 +305,45 @@ impl Ops {
         mut change: impl FnMut(Option<T>) -> T,
     ) -> Result<T> {
         let change = async |ops: &mut Self, old: Option<Value>| {
-            let new = change(ops.parse_stored(table, key, old.as_deref())?);
+            let new = change(ops.parse_stored(table, key, old.as_deref(), &[])?);
             drop(old);
-            ops.with_unknown_fields(table, key, encode_stored(&new)?).await.map(|json| (new, json))
+            ops.with_unknown_fields(table, key, encode_stored(&new)?).map(|json| (new, json))
         };
         Ok(self.update(table, key, change).await?.0)
     }
 
     /// The bytes to write for this JSON.
-    pub(crate) async fn with_unknown_fields(
+    pub(crate) fn with_unknown_fields(
         &mut self,
         table: &str,
         key: &[u8],
         json: Vec<u8>,
     ) -> Result<Vec<u8>> {
-        self.before_write(table, key, json, Origins::default).await
+        self.before_write(table, key, json, Origins::default)
     }
 
     /// The same, in a language that knows the origins of the value's parts.
-    pub(crate) async fn before_write(
+    pub(crate) fn before_write(
         &mut self,
         table: &str,
         key: &[u8],
         json: Vec<u8>,
         origins: impl FnOnce() -> Origins,
     ) -> Result<Vec<u8>> {
-        if !self.remembered.is_at_risk(table, key, &json) {
-            return Ok(json);
-        }
-        let noted = self.remembered.note_write(table, key, &json);
-        if !self.is_replaced().await? {
-            return Ok(json);
-        }
-        let kept = noted.and_then(|()| self.remembered.keep_fields(table, key, &origins()));
+        let kept = self.remembered.write(table, key, json, origins);
         kept.map_err(|why| self.end_before_loss(table, key, &why))
     }
 
     /// Fails if a deletion would end a move to another key, and so lose a field.
-    pub(crate) async fn before_delete(&mut self, table: &str, key: &[u8]) -> Result<()> {
-        if !self.remembered.note_deletion(table, key) || !self.is_replaced().await? {
-            return Ok(());
-        }
-        let kept = self.remembered.keep_fields(table, key, &Origins::default());
-        kept.map(drop).map_err(|why| self.end_before_loss(table, key, &why))
-    }
-
-    async fn is_replaced(&mut self) -> Result<bool> {
-        Ok(self.link.knows_releases()
-            && matches!(self.link.request(&Operation::IsReplaced).await?, Answer::Done))
+    pub(crate) fn before_delete(&mut self, table: &str, key: &[u8]) -> Result<()> {
+        self.remembered.delete(table, key).map_err(|why| self.end_before_loss(table, key, &why))
     }
 
     /// Ends the attempt, because a write would erase a field.
     fn end_before_loss(&mut self, table: &str, key: &[u8], why: &str) -> Error {
         self.link.end_with(Error::retry(format!(
-            "table {table}, key {:?}: a replaced version has to keep all fields, but {why}. Resume the call \
-             with the current version",
+            "table {table}, key {:?}: a function has to keep the fields that it does not know, but {why}. \
+             Resume the call with a version that has all fields, or that declares them as `removed`",
             String::from_utf8_lossy(key)
         )))
     }

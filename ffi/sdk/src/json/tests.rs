@@ -31,36 +31,40 @@ enum State {
     Closed,
 }
 
-/// The reads and writes of a replaced version.
-struct Replaced(Remembered);
+/// The reads and writes of an attempt.
+struct Attempt(Remembered);
 
-impl Replaced {
+impl Attempt {
     fn read<T: DeserializeOwned>(&mut self, key: &str, stored: &str) -> T {
+        self.read_without(&[], key, stored)
+    }
+
+    fn read_without<T: DeserializeOwned>(
+        &mut self,
+        removed: &'static [&str],
+        key: &str,
+        stored: &str,
+    ) -> T {
         let reads = |json: &[u8]| serde_json::from_slice::<T>(json).is_ok();
-        self.0.note("t", key.as_bytes(), stored.as_bytes(), Reads::Rust(reads));
+        self.0.note("t", key.as_bytes(), stored.as_bytes(), Reads::Rust(reads, removed));
         serde_json::from_str(stored).unwrap()
     }
 
     /// What is written. `None`: the attempt fails.
     fn write(&mut self, key: &str, value: &impl Serialize, origins: &Origins) -> Option<String> {
-        let (key, mut json) = (key.as_bytes(), encode(value).unwrap());
-        if self.0.is_at_risk("t", key, &json) {
-            self.0.note_write("t", key, &json).ok()?;
-            json = self.0.keep_fields("t", key, origins).ok()?;
-        }
-        String::from_utf8(json).ok()
+        let json = self.0.write("t", key.as_bytes(), encode(value).unwrap(), || origins.clone());
+        String::from_utf8(json.ok()?).ok()
     }
 
     /// Whether the attempt goes on.
     fn delete(&mut self, key: &str) -> bool {
-        !self.0.note_deletion("t", key.as_bytes())
-            || self.0.keep_fields("t", key.as_bytes(), &Origins::default()).is_ok()
+        self.0.delete("t", key.as_bytes()).is_ok()
     }
 }
 
-/// What a replaced version writes after this change.
+/// What is written after this change.
 fn rewritten<T: Serialize + DeserializeOwned>(stored: &str, change: fn(&mut T)) -> Option<String> {
-    let mut attempt = Replaced(Remembered::NOTHING);
+    let mut attempt = Attempt(Remembered::NOTHING);
     let mut value = attempt.read("k", stored);
     change(&mut value);
     attempt.write("k", &value, &Origins::default())
@@ -98,7 +102,7 @@ fn a_field_follows_its_element_or_the_write_is_refused() {
 fn other_objects_are_written_as_usual_unless_a_field_may_have_moved() {
     let (policy, none) = (|paid| Policy { paid, note: None }, &Origins::default());
     let begin = || {
-        let mut attempt = Replaced(Remembered::NOTHING);
+        let mut attempt = Attempt(Remembered::NOTHING);
         attempt.read::<Policy>("a", r#"{"paid":5,"id":1}"#);
         attempt.read::<Policy>("b", r#"{"paid":7,"id":2}"#);
         attempt
@@ -114,6 +118,59 @@ fn other_objects_are_written_as_usual_unless_a_field_may_have_moved() {
     assert!(removal.delete("a") && removal.write("log", &json!({ "removed": 5 }), none).is_some());
     assert_eq!(removal.write("new", &policy(1), none), None);
     assert_eq!(begin().write("a", &policy(7), none), None);
+}
+
+#[test]
+fn only_the_fields_at_the_paths_of_a_removal_are_dropped() {
+    #[derive(Serialize, Deserialize)]
+    struct Book {
+        list: Vec<Policy>,
+        map: BTreeMap<String, Policy>,
+    }
+    let book = |list, map, own| {
+        format!(r#"{{"list":[{{"paid":1{list}}}],"map":{{"id":{{"paid":2{map}}}}}{own}}}"#)
+    };
+    let id = r#","id":0"#;
+    let cases: [(&[&str], _); 6] = [
+        (&["id"], book(id, id, "")),
+        (&["list.id"], book("", id, id)),
+        (&["map.*.id", "list.paid"], book(id, "", id)),
+        (&["*.id"], book("", "", "")),
+        (&["*"], book(id, id, id)),
+        (&["i", "list", "map.id"], book(id, id, id)),
+    ];
+    for (removed, left) in cases {
+        let mut attempt = Attempt(Remembered::NOTHING);
+        let value: Book = attempt.read_without(removed, "k", &book(id, id, id));
+        assert_eq!(attempt.write("k", &value, &Origins::default()).unwrap(), left, "{removed:?}");
+    }
+}
+
+#[test]
+fn an_attempt_may_read_any_amount_unless_it_has_unknown_fields() {
+    let (note, none) = ("n".repeat(1 << 20), &Origins::default());
+    for (more, is_written) in [("", true), (r#","id":1"#, false)] {
+        let mut attempt = Attempt(Remembered::NOTHING);
+        let first: Policy = attempt.read("first", &format!(r#"{{"paid":1{more}}}"#));
+        for key in 0..33 {
+            attempt.read::<Policy>(&key.to_string(), &format!(r#"{{"paid":1,"note":"{note}"}}"#));
+        }
+        assert_eq!(attempt.write("first", &first, none).is_some(), is_written);
+    }
+}
+
+#[test]
+fn an_ordinary_write_asks_no_type() {
+    let mut attempt = Remembered::NOTHING;
+    let mut read = |key: &[u8], stored: &[u8]| {
+        attempt.note("t", key, stored, Reads::Rust(|_| panic!("a probe"), &[]));
+    };
+    read(b"a", br#"{"map":{"x":{"n":1}},"list":[{"n":1}]}"#);
+    read(b"b", br#"{"list":[],"map":{}}"#);
+    let grown = br#"{"map":{"w":{"n":1},"x":{"n":2}},"list":[{"n":2},{"n":3}]}"#;
+    for (key, json) in [(b"c", &br#"{"other":1}"#[..]), (b"a", grown)] {
+        assert_eq!(attempt.write("t", key, json.to_vec(), Origins::default).unwrap(), json);
+    }
 }
 
 #[test]

@@ -145,7 +145,7 @@ impl Ops {
     /// Sends the deletion of an object. [`Self::wait_until_done`] waits for its answer.
     pub(crate) async fn begin_delete(&mut self, table: &str, key: &[u8]) -> Result<u64> {
         #[cfg(feature = "json")]
-        self.before_delete(table, key).await?;
+        self.before_delete(table, key)?;
         self.link.send(&Operation::Write { table, key, value: None }).await
     }
 
@@ -222,7 +222,7 @@ impl Ctx {
     }
 
     /// Allocates memory in which to build a long value. From there, the value goes to storage without another
-    /// copy.
+    /// copy. At first, all its bytes are zero.
     pub fn draft(&mut self, len: usize) -> Result<Draft> {
         ready(self.ops.link.draft(len))
     }
@@ -281,7 +281,7 @@ impl AsyncCtx {
     }
 
     /// Allocates memory in which to build a long value. From there, the value goes to storage without another
-    /// copy.
+    /// copy. At first, all its bytes are zero.
     pub async fn draft(&mut self, len: usize) -> Result<Draft> {
         self.ops.link.draft(len).await
     }

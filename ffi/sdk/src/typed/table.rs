@@ -20,9 +20,11 @@ use crate::{Error, Result, Table, Until, Value};
 /// result of the call. The attempt fails with [`Error::Retry`], so the call can be resumed with a version
 /// that reads the value. That also holds if the function wraps the error.
 ///
-/// If a call of a replaced version writes an object that it has read, the fields that `T` lacks are kept.
+/// If a call writes an object that it has read, the fields that `T` lacks are kept, unless they are
+/// [removed](Self::removed).
 pub struct JsonTable<T> {
     name: &'static str,
+    removed: &'static [&'static str],
     values: PhantomData<fn() -> T>,
 }
 
@@ -39,7 +41,17 @@ impl<T> JsonTable<T> {
     /// The table with this name. [`App::table`](crate::App::table) has to declare it.
     #[must_use]
     pub const fn new(name: &'static str) -> Self {
-        Self { name, values: PhantomData }
+        Self { name, removed: &[], values: PhantomData }
+    }
+
+    /// Declares fields that `T` does not have any more. A write drops them from an object that was read
+    /// with this handle.
+    ///
+    /// Each is a path with dots, such as `lines.fragile`. The elements of a list have the path of the list.
+    /// A `*` stands for any number of names, as in `stock.*.fragile` for the entries of a map.
+    #[must_use]
+    pub const fn removed(self, fields: &'static [&'static str]) -> Self {
+        Self { removed: fields, ..self }
     }
 
     /// The name of the table.
@@ -57,7 +69,7 @@ impl<T> JsonTable<T> {
     ) -> C::Answer<'a, ()> {
         let value = ctx.scope().ops.encode_value(&value);
         C::answer(async move {
-            let json = ctx.scope().ops.with_unknown_fields(self.name, key.as_ref(), value?).await?;
+            let json = ctx.scope().ops.with_unknown_fields(self.name, key.as_ref(), value?)?;
             ctx.scope().write(self.name, key.as_ref(), Some(&json)).await
         })
     }
@@ -157,7 +169,7 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
                 let old = self.parse(ops, key, old).map_err(|why| ops.link.refusals.note(why))?;
                 let new = change(old);
                 let json = ops.encode_value(&new)?;
-                ops.with_unknown_fields(self.name, key, json).await.map(|json| (new, json))
+                ops.with_unknown_fields(self.name, key, json).map(|json| (new, json))
             };
             if scope.transaction.is_none() {
                 return Ok(scope.ops.update(self.name, key, change).await?.0);
@@ -198,7 +210,7 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
                 return Ok(None);
             };
             loop {
-                let why = match ops.parse_stored(self.name, key, Some(&value)) {
+                let why = match ops.parse_stored(self.name, key, Some(&value), self.removed) {
                     Ok(parsed) => return Ok(parsed),
                     Err(why) => why.to_string(),
                 };
@@ -224,7 +236,8 @@ impl<'a, T: DeserializeOwned + 'a> JsonTable<T> {
     }
 
     fn parse(self, ops: &mut Ops, key: &[u8], value: Option<Value>) -> Result<Option<T>> {
-        ops.parse_stored(self.name, key, value.as_deref()).map_err(|why| unreadable(ops, why))
+        ops.parse_stored(self.name, key, value.as_deref(), self.removed)
+            .map_err(|why| unreadable(ops, why))
     }
 }
 

@@ -1,4 +1,4 @@
-//! A replaced version does random things to lots whose owners it does not know. Each lot has a hidden
+//! A function does random things to lots whose owners it does not know. Each lot has a hidden
 //! identity, so the test knows whose it is. If the writes pass, each lot has its own owner.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::super::parts::{Origin, Origins};
-use super::{Remembered, Replaced};
+use super::{Attempt, Remembered};
 
 const SEEDS: u64 = 1000;
 const KEYS: [&str; 2] = ["a", "b"];
@@ -67,7 +67,7 @@ fn pointer(path: &[String; 2]) -> String {
 }
 
 /// Draws the books, and lets an attempt read them.
-fn read(rng: &mut Rng, attempt: &mut Replaced) -> (Vec<Book>, Vec<Stored>) {
+fn read(rng: &mut Rng, attempt: &mut Attempt) -> (Vec<Book>, Vec<Stored>) {
     let mut books = Vec::from(KEYS.map(|_| Book {
         lots: (0..rng.usize(..4)).map(|_| Lot::draw(rng)).collect(),
         named: NAMES[..rng.usize(..3)].iter().map(|it| (it.to_string(), Lot::draw(rng))).collect(),
@@ -151,7 +151,7 @@ fn is_disguised(books: &mut [Book], stored: &[Stored]) -> bool {
 
 /// Runs one attempt. Returns whether it has changed lots with owners, and its writes have passed.
 fn passes(seed: u64, has_origins: bool) -> bool {
-    let (rng, mut attempt) = (&mut Rng::with_seed(seed), Replaced(Remembered::NOTHING));
+    let (rng, mut attempt) = (&mut Rng::with_seed(seed), Attempt(Remembered::NOTHING));
     let (mut books, stored) = read(rng, &mut attempt);
     let before = json!(books);
     (0..rng.u8(1..5)).for_each(|_| change(rng, &mut books));
