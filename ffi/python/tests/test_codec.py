@@ -207,3 +207,27 @@ def test_a_byte_order_mark_and_unknown_fields_are_skipped() -> None:
 def test_wrong_bytes_are_invalid(hint: object, data: bytes, message: str) -> None:
     with pytest.raises(hm.Invalid, match=message):
         codec_of(hint, "it").decode(data)
+
+
+@dataclass
+class Priced:
+    count: int
+    cents: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.cents = self.count * 900
+
+
+def test_an_input_cannot_set_a_computed_field() -> None:
+    class Cart(pydantic.BaseModel):
+        item: Priced
+
+    cheap = b'{"count": 3, "cents": 1}'
+    assert codec_of(list[Priced | None], "it", "input").decode(b"[%s]" % cheap)[0].cents == 2700
+    assert codec_of(Cart, "it", "input").decode(b'{"item": %s}' % cheap).item.cents == 2700
+
+    # A function may have changed the field of a stored value. Its callee would not see that.
+    discounted = codec_of(Priced, "it", "table").decode(cheap)
+    assert discounted.cents == 1
+    with pytest.raises(Unfit, match="cents"):
+        codec_of(Priced, "it", "input").encode(discounted)

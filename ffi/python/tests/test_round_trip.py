@@ -26,6 +26,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from halfmoon._codec import Unfit, codec_of
+from halfmoon._forms import Use
 
 SEEDS = 400
 T = TypeVar("T")
@@ -62,6 +63,8 @@ class Drawn:
 
 
 class Draws(random.Random):
+    is_input = False
+
     def key(self) -> Drawn:
         hint, values = self.choice(
             [
@@ -158,7 +161,8 @@ class Draws(random.Random):
             data.count = self.randrange(3)
             return data
 
-        return Drawn(kind, value, may_refuse=option in ("changes", "subclass"))
+        is_computed = option == "later" and self.is_input
+        return Drawn(kind, value, may_refuse=option in ("changes", "subclass") or is_computed)
 
     def model(self, parts: list[Drawn]) -> Drawn:
         fields: dict[str, Any] = {}
@@ -239,11 +243,13 @@ def test_y12_a_value_comes_back_equal_or_is_refused() -> None:
     counts = Counter[str]()
     for seed in itertools.takewhile(lambda seed: seed < SEEDS or clock.monotonic() < end, itertools.count()):
         draws = Draws(seed)
+        use: Use = draws.choice(["input", "table", "effect"])
+        draws.is_input = use == "input"
         try:
             drawn = draws.any(draws.randint(1, 3))
         except pydantic.PydanticUserError:
             continue
-        codec = codec_of(drawn.hint, "it", draws.choice(["input", "table", "effect"]))
+        codec = codec_of(drawn.hint, "it", use)
         for _ in range(8):
             value = drawn.value()
             try:

@@ -10,6 +10,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, ParamSpec, Self, cast, overload
 from uuid import UUID
 
+from halfmoon import _scopes
 from halfmoon._attempt import Attempt, Turn, printable
 from halfmoon._codec import is_structure
 from halfmoon._effects import Effect
@@ -262,6 +263,7 @@ class AsyncCtx(Handle):
                 txn, self._refusals.first = AsyncTxn(attempt), attempt.misuse
                 try:
                     result = await body(txn)
+                    _scopes.check(result)
                     attempt.pass_refusal_on()
                 except Fail:
                     if await attempt.do(self._operations.end_transaction(True)):
@@ -424,7 +426,9 @@ class AsyncCtx(Handle):
 
         async def run() -> bytes:
             result = effect(*args, **kwargs)
-            return named.encode_anyhow(await result if inspect.isawaitable(result) else result)
+            result = await result if inspect.isawaitable(result) else result
+            _scopes.check(result)
+            return named.encode_anyhow(result)
 
         return await self._side_effect(named, run)
 
@@ -440,6 +444,7 @@ class AsyncCtx(Handle):
             record = await attempt.do(self._operations.begin_side_effect(key_bytes(name), subject))
             if record is None:
                 self._effect_turn = attempt.new_lock()
+                outer = _scopes.current.set(_scopes.Scope(is_effect=True))
                 try:
                     record = await run()
                 except Fail as failure:
@@ -451,6 +456,7 @@ class AsyncCtx(Handle):
                     raise attempt.end_with(error) from error
                 finally:
                     self._effect_turn = None
+                    _scopes.current.reset(outer)
                 record = await attempt.do(self._operations.end_side_effect(record))
 
         # Y5. The first attempt gets what a later one would.

@@ -25,6 +25,7 @@ from halfmoon._errors import (
     Unreadable,
 )
 from halfmoon._origins import Origins
+from halfmoon._scopes import Scope
 from halfmoon._types import T, to_timedelta
 
 if TYPE_CHECKING:
@@ -45,6 +46,9 @@ class Turn:
         self._lock = threading.Lock()
 
     def __enter__(self) -> None:
+        # The function may have caught its fault. What it does then must leave no trace.
+        if fault := self._attempt.scope.fault:
+            raise self._attempt.end_with(fault)
         if not self._lock.acquire(blocking=False):
             self._attempt.misuse = Misuse(
                 "a context does one operation at a time, and none inside a side effect. In a transaction, "
@@ -99,6 +103,7 @@ class Attempt:
         self.operations = _native.Operations(native)
         # Two operations have overlapped. That may depend on timing, so the attempt has no result.
         self.misuse: Misuse | None = None
+        self.scope = Scope(is_effect=False)
         self.refusals = Refusals()
         self.origins = Origins()
         # The values of the secrets that the function has read.
@@ -160,8 +165,12 @@ class Attempt:
 
     async def finish(self, outcome: bytes | BaseException) -> None:
         """Tells the engine what the function has returned or raised."""
+        if self.scope.tasks and isinstance(outcome, bytes | Fail | InDoubt | NextRound):
+            self.scope.note_left_tasks()
         if self.misuse is not None:
             outcome = self.misuse
+        elif self.scope.fault is not None and not isinstance(outcome, Ended):
+            outcome = self.scope.fault
         # An operation that is still under way ends the attempt anyway.
         with contextlib.suppress(Misuse):
             self.pass_refusal_on()

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, NoReturn, Self, overload
 from uuid import UUID
 
+from halfmoon import _scopes
 from halfmoon._async_ctx import AsyncCtx, AsyncTxn, Level, P
 from halfmoon._attempt import ready
 from halfmoon._effects import Effect
@@ -157,7 +158,7 @@ class Ctx:
         ready(self._inner.write(table, key, value))
 
     def draft(self, length: int) -> memoryview:
-        """Allocates memory in which to build a long value. At first, it has arbitrary bytes."""
+        """Allocates memory in which to build a long value. At first, all its bytes are zero."""
         return ready(self._inner.draft(length))
 
     def write_draft(self, table: Table[Any], key: Key, draft: memoryview) -> None:
@@ -353,6 +354,7 @@ class Ctx:
             if inspect.iscoroutine(result):
                 result.close()
                 raise TypeError(f"{named.name} is async, so only an async function can make this side effect")
+            _scopes.check(result)
             return named.encode_anyhow(result)
 
         result: T = ready(self._inner._side_effect(named, run))

@@ -213,7 +213,8 @@ class Forms:
             except TypeError:
                 # The class has to make such a field by itself, so it is written only for other readers.
                 later[name] = Form(self.of(Any).write, _refuse)
-        if later:
+        # The class computes such a field, so a caller has no say in it.
+        if later and self._use != "input":
             read = functools.partial(_read_with_later_fields, read, later)
         self.runs_code |= bool(later) or _has_own_code(kind, hints)
         writers = [(field.name, (given | later)[field.name].write) for field in fields]

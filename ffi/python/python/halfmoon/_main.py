@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from halfmoon import _attempt, _logging, _native
 from halfmoon._app import App
-from halfmoon._worker import Worker
+from halfmoon._worker import Worker, watch_functions
 
 
 def main(bundle: str, entry: str) -> NoReturn:
@@ -19,6 +19,8 @@ def main(bundle: str, entry: str) -> NoReturn:
     if describes:
         os.dup2(2, 1)
 
+    # The application may import the functions that this wraps by their names.
+    watch_functions()
     try:
         # Y8. No call comes before the application is imported to its end.
         app = _find_app(entry)

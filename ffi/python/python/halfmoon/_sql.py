@@ -20,7 +20,7 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import tuple_row
 
-from halfmoon import _native
+from halfmoon import _native, _scopes
 from halfmoon._codec import Unfit
 from halfmoon._effects import Effect
 from halfmoon._errors import Fail, Retry
@@ -172,6 +172,7 @@ class Job:
             raise _failure_of(connection) or error from None
         if failure := _failure_of(connection):
             raise failure
+        _scopes.check(result)
 
         # After the commit, it would be too late to fail.
         try:

@@ -6,13 +6,14 @@ Y9. Python starts each thread, and keeps it. So `threading.local` lasts from cal
 from __future__ import annotations
 
 import asyncio
+import functools
 import os
 import sys
 import threading
 from collections.abc import Callable
 from typing import NoReturn
 
-from halfmoon import _native
+from halfmoon import _native, _requests, _scopes
 from halfmoon._app import App, Handler
 from halfmoon._async_ctx import AsyncCtx
 from halfmoon._attempt import Attempt, describe, ready
@@ -24,16 +25,31 @@ from halfmoon._logging import running
 STACK_BYTES = 8 * 1024 * 1024
 
 
+@functools.cache
+def watch_functions() -> None:
+    """Y14, Y15. This changes nothing for code that no function runs."""
+    _scopes.install()
+    _requests.install()
+
+
+def _new_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.new_event_loop()
+    loop.set_task_factory(_scopes.make_task)
+    return loop
+
+
 class Worker:
     def __init__(self, app: App) -> None:
+        watch_functions()
         self._handlers = {handler.name: handler for handler in app._handlers}
 
     def serve_process(self, first: _native.Thread, tasks: _native.Tasks | None) -> NoReturn:
         """Serves until the engine asks this process to end."""
         threading.stack_size(STACK_BYTES)
         if tasks is not None:
+            serve = EventLoop(self, tasks).serve
             try:
-                _start("async functions", lambda: asyncio.run(EventLoop(self, tasks).serve()))
+                _start("async functions", lambda: asyncio.Runner(loop_factory=_new_loop).run(serve()))
             except RuntimeError:
                 first.lacks_thread()
                 raise
@@ -42,7 +58,7 @@ class Worker:
     def serve_thread(self, channel: _native.Thread) -> None:
         """Runs the attempts of one thread, one after another."""
         # An async function gets a thread if it is isolated, or in a test. The loop is made for the first one.
-        loop = asyncio.Runner()
+        loop = asyncio.Runner(loop_factory=_new_loop)
         try:
             while begun := channel.next_attempt():
                 native, more = begun
@@ -71,19 +87,21 @@ class Worker:
         handler = self._handlers.get(attempt.native.function)
         if handler is None:
             return Retry(f"this program has no function {attempt.native.function!r}")
-        before = running.set(attempt)
+        before, outer = running.set(attempt), _scopes.current.set(attempt.scope)
         try:
             return await _call(handler, attempt)
         except BaseException as error:
             return error
         finally:
             running.reset(before)
+            _scopes.current.reset(outer)
 
 
 async def _call(handler: Handler, attempt: Attempt) -> bytes:
     ctx = AsyncCtx(attempt, handler.function)
     inputs = [handler.function._input.decode(attempt.native.input)] if handler.takes_input else []
     result = await handler.body(ctx, *inputs) if handler.is_async else handler.body(Ctx(ctx), *inputs)
+    _scopes.check(result)
     return handler.function._output.encode(result)
 
 

@@ -73,8 +73,12 @@ def divide(ctx: hm.Ctx, by: int) -> float:
 @app.function
 def count_in_thread(ctx: hm.Ctx, gate: int) -> tuple[int, str, int]:
     local.calls = getattr(local, "calls", 0) + 1
-    with socket.create_connection(("127.0.0.1", gate)) as connection:
-        connection.recv(1)
+
+    def wait_at_gate() -> None:
+        with socket.create_connection(("127.0.0.1", gate)) as connection:
+            connection.recv(1)
+
+    ctx.side_effect(wait_at_gate)
     return os.getpid(), f"{threading.get_native_id()}", local.calls
 
 
@@ -102,9 +106,9 @@ async def crowd(ctx: hm.AsyncCtx, gate: int) -> int:
     global running
     running += 1
     found = running
-    await pass_gate(gate)
+    await ctx.side_effect(pass_gate, gate)
     running -= 1
-    return await ctx.side_effect(lambda: found)
+    return found
 
 
 @app.function
@@ -112,7 +116,7 @@ async def hold_room(ctx: hm.AsyncCtx, gate: int) -> int:
     """A worker has room for two such drafts."""
     global before_draft
     before_draft += 1
-    await pass_gate(gate)
+    await ctx.side_effect(pass_gate, gate)
     before_draft -= 1
     if before_draft == 0:
         all_have_asked.set()
