@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
-/// Whether each field of `stored` is in `new`, at the same path. An object in an array needs one with just the
-/// same names there. Then the type knows all fields of `stored`.
+/// Whether each field of `stored` is in `new`, at the same path. An object in an array needs one with just
+/// the same names there. Then the type knows all fields of `stored`.
 pub(super) fn has_all_shapes(stored: &[u8], new: &[u8]) -> bool {
     let shapes = shapes_of(new);
     shapes_of(stored).iter().all(|shape| shapes.binary_search(shape).is_ok())
