@@ -25,6 +25,10 @@
 -- run with its role, and the row is written with that of the user. Those of `after_end.sql` follow `commit`
 -- and `rollback`. They are in the same message, so that a pooler gives them the same session.
 --
+-- Each `begin` names its isolation level, which is `serializable` unless the program has chosen another.
+-- The statements of `gone_back.sql` come before it, in the same message. They are a transaction of their own,
+-- because their search would let serializable steps conflict with each other.
+--
 -- Now and then, a client deletes old rows, until this returns false:
 --
 --   begin isolation level read committed; select halfmoon.prune(AT_S); commit;
@@ -38,6 +42,8 @@
 -- Q6. The commit is flushed, also on synchronous standbys, whatever the settings of the server are.
 -- Q7. A row that is found is written again. So this commit waits for the standbys, even if the first did not.
 -- Q8. A commit whose wait for the standbys is cancelled succeeds with a warning. Its outcome is unknown.
+-- Q9. No step begins while the database lacks the last step of its function, or the last one that the cluster
+--     knows of. A database keeps its commits in order, so it then has all earlier ones, too.
 
 do $$
 begin

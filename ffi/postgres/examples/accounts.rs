@@ -1,10 +1,10 @@
 //! The functions that `halfmoon bench stores` measures.
 
 use halfmoon::{App, AsyncCtx, Result, json_async};
-use halfmoon_postgres::Postgres;
+use halfmoon_postgres::{Isolation, Postgres};
 
-/// Two engines then have as many connections as the plain transactions of 64 clients.
-const BANK: Postgres = Postgres::new("bank").connections(32);
+/// Two engines then have as many connections as the plain transactions of 64 clients, and the same level.
+const BANK: Postgres = Postgres::new("bank").connections(32).isolation(Isolation::ReadCommitted);
 
 async fn deposit(ctx: &mut AsyncCtx, account: i32) -> Result<i64> {
     BANK.transaction_async(ctx, async |sql| {

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::failure::in_time;
+use crate::gone_back::loss_in;
 use crate::pool::{Lease, Pool, RUNTIME};
 
 /// A transaction that is beginning. Dropping it rolls it back.
@@ -51,8 +52,8 @@ impl Drop for Early {
     }
 }
 
-/// Whether statements without a result have succeeded in time.
+/// Whether statements have succeeded in time, and have found no loss.
 pub(crate) async fn has_run(lease: &Lease, statements: &str, deadline: Instant) -> bool {
-    let answer = lease.connection.client.batch_execute(statements);
-    matches!(in_time(deadline, answer).await, Ok(Ok(())))
+    let answer = lease.connection.client.simple_query(statements);
+    matches!(in_time(deadline, answer).await, Ok(Ok(answer)) if loss_in(&answer).is_none())
 }

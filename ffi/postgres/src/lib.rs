@@ -17,11 +17,12 @@
 //!
 //! A step is a side effect whose transaction also stores its own result, in the table `halfmoon.steps`. An
 //! attempt that finds the result there commits nothing else. `schema.sql` has the table and the rules, Q1 to
-//! Q8. `docs/sql.md` is the manual.
+//! Q9. `docs/sql.md` is the manual.
 #![forbid(unsafe_code)]
 
 mod early;
 mod failure;
+mod gone_back;
 mod outcome;
 mod parameter;
 mod pool;
@@ -44,7 +45,7 @@ pub use tokio_postgres::{Row, types};
 use crate::early::Early;
 use crate::pool::{Pool, RUNTIME};
 pub use crate::sql::{AsyncSql, Parameters, Sql};
-use crate::step::{Job, Step};
+use crate::step::Job;
 
 /// The connections of one worker to one database, unless the program chooses. PostgreSQL allows 100 by
 /// default, and a few workers share them.
@@ -55,14 +56,35 @@ const CONNECTIONS_DEFAULT: u16 = 8;
 pub struct Postgres {
     secret: &'static str,
     connections: u16,
-    is_serializable: bool,
+    isolation: Isolation,
+}
+
+/// The isolation level of a transaction, as PostgreSQL defines it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Isolation {
+    /// Steps act as if they ran one after the other. This is the default.
+    Serializable,
+    /// A step reads one snapshot. Two steps may together break a rule over several rows.
+    RepeatableRead,
+    /// A step that reads a row, and then writes it, may overwrite the change of another one.
+    ReadCommitted,
+}
+
+impl Isolation {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Serializable => "serializable",
+            Self::RepeatableRead => "repeatable read",
+            Self::ReadCommitted => "read committed",
+        }
+    }
 }
 
 impl Postgres {
     /// The database whose address is in the secret with this name.
     #[must_use]
     pub const fn new(secret: &'static str) -> Self {
-        Self { secret, connections: CONNECTIONS_DEFAULT, is_serializable: false }
+        Self { secret, connections: CONNECTIONS_DEFAULT, isolation: Isolation::Serializable }
     }
 
     /// Sets the most connections of one worker. The default is 8. Further calls wait for one.
@@ -75,10 +97,16 @@ impl Postgres {
         Self { connections: count, ..self }
     }
 
-    /// Makes transactions serializable. Without this, they have the isolation level of the database.
+    /// Sets the isolation level of transactions, whatever the database's own default is.
+    #[must_use]
+    pub const fn isolation(self, isolation: Isolation) -> Self {
+        Self { isolation, ..self }
+    }
+
+    /// Makes transactions serializable, as they are by default.
     #[must_use]
     pub const fn serializable(self) -> Self {
-        Self { is_serializable: true, ..self }
+        self.isolation(Isolation::Serializable)
     }
 
     /// Runs `body` in a transaction that commits exactly once, however often the function is attempted.
@@ -95,7 +123,7 @@ impl Postgres {
         ctx: &mut Ctx,
         body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        self.run(ctx, Needs { secret: self.secret, stamp: true }, body)
+        self.run(ctx, Needs { secret: self.secret, writes: true }, body)
     }
 
     /// Runs `body` in a transaction that only reads, and records its result. That costs less than
@@ -105,7 +133,7 @@ impl Postgres {
         ctx: &mut Ctx,
         body: impl FnMut(&mut Sql<'_, '_>) -> Result<T>,
     ) -> Result<T> {
-        self.run(ctx, Needs { secret: self.secret, stamp: false }, body)
+        self.run(ctx, Needs { secret: self.secret, writes: false }, body)
     }
 
     /// [`Postgres::transaction`] for async functions.
@@ -114,7 +142,7 @@ impl Postgres {
         ctx: &mut AsyncCtx,
         body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        self.run_async(ctx, Needs { secret: self.secret, stamp: true }, body).await
+        self.run_async(ctx, Needs { secret: self.secret, writes: true }, body).await
     }
 
     /// [`Postgres::read`] for async functions.
@@ -123,7 +151,7 @@ impl Postgres {
         ctx: &mut AsyncCtx,
         body: impl AsyncFnMut(&mut AsyncSql<'_>) -> Result<T>,
     ) -> Result<T> {
-        self.run_async(ctx, Needs { secret: self.secret, stamp: false }, body).await
+        self.run_async(ctx, Needs { secret: self.secret, writes: false }, body).await
     }
 
     fn run<T: Serialize + DeserializeOwned>(
@@ -156,10 +184,9 @@ impl Postgres {
 
     /// What happens before the engine has said whether the transaction has to run.
     fn preparation(self, attempt: u32) -> impl FnOnce(Given) -> Prepared {
-        move |Given { secret, stamp, is_first, time_limit: of_try }| {
+        move |Given { secret, step, earlier, is_first, time_limit: of_try }| {
             let (pool, limit) = (Pool::of(&self, secret.bytes()), time_limit(of_try));
-            let step = stamp.map(|(id, now_ns)| Step::new(id, now_ns));
-            let job = Job { database: self, pool, step, limit, attempt };
+            let job = Job { database: self, pool, step, earlier, limit, attempt };
             let early = is_first.then(|| job.begin_early()).flatten();
             (job, early)
         }

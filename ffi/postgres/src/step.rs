@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use halfmoon::embed::ErrorKind;
-use halfmoon::{Error, Result, Uuid};
+use halfmoon::embed::{ErrorKind, SqlStep as Step};
+use halfmoon::{Error, Result};
 use tokio::time::{Instant, sleep};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, SimpleQueryMessage};
@@ -18,31 +18,24 @@ use crate::early::{Early, has_run};
 use crate::failure::{Failure, describe, in_time};
 use crate::pool::{Connection, Pool, RUNTIME};
 use crate::survey::Survey;
-use crate::{AsyncSql, Postgres, outcome};
+use crate::{AsyncSql, Isolation, Postgres, gone_back, outcome};
 
 pub(crate) const SCHEMA: &str = include_str!("../schema.sql");
 const BEFORE_END: &str = include_str!("../before_end.sql");
 const AFTER_END: &str = include_str!("../after_end.sql");
 
-/// How often one attempt begins a transaction that meets conflicts. After that, the engine makes further
-/// attempts, with longer pauses.
-const RUNS_MAX: u32 = 8;
+/// The errors of a statement that needs the schema.
+const SCHEMA_IS_MISSING: [SqlState; 3] =
+    [SqlState::UNDEFINED_SCHEMA, SqlState::UNDEFINED_FUNCTION, SqlState::UNDEFINED_TABLE];
+const STRICTEST_ON_STANDBY: Isolation = Isolation::RepeatableRead;
+
+/// How often one attempt begins a transaction that meets conflicts. Of the steps that change one row at the
+/// same time, only one commits. After that, the engine makes further attempts, with longer pauses.
+const RUNS_MAX: u32 = 100;
+/// The longest pause before such a run doubles this often, from 1 ms on. So all runs take about 6 s.
+const DOUBLINGS_MAX: u32 = 7;
 /// How long a worker deletes old steps before it leaves the rest for its next turn.
 const PRUNE_TIME_MAX: Duration = Duration::from_secs(30);
-
-/// What names a step in the database. It is the same in every attempt.
-#[derive(Clone, Copy)]
-pub(crate) struct Step {
-    id: Uuid,
-    /// In seconds since 1970.
-    at_s: u64,
-}
-
-impl Step {
-    pub(crate) const fn new(id: Uuid, now_ns: u64) -> Self {
-        Self { id, at_s: now_ns / 1_000_000_000 }
-    }
-}
 
 /// A transaction that an attempt has to make.
 pub(crate) struct Job {
@@ -51,6 +44,8 @@ pub(crate) struct Job {
     pub(crate) pool: Result<Arc<Pool>, String>,
     /// `None`: the transaction only reads.
     pub(crate) step: Option<Step>,
+    /// Steps that have committed.
+    pub(crate) earlier: Vec<Step>,
     pub(crate) limit: Duration,
     /// The number of the attempt. It begins again at 1 on another engine, so it is only a hint.
     pub(crate) attempt: u32,
@@ -93,14 +88,13 @@ impl Job {
     pub(crate) fn begin_early(&self) -> Option<Early> {
         let pool = self.pool.as_ref().ok()?;
         let survey = match self.first_run() {
-            Run::Read if self.database.is_serializable => return None,
             Run::Read => pool.last_survey(false)?,
             Run::Optimistic(_) => pool.last_survey(true)?,
             Run::Pessimistic(_) => return None,
         };
         Early::begin(
             Arc::clone(pool),
-            self.plain_begin(self.level(), survey),
+            self.begin_with(self.level(survey), &survey.set_limits(self.limit_ms())),
             Instant::now() + self.limit,
         )
     }
@@ -150,7 +144,8 @@ impl Job {
                     refusal = Some(error);
                 }
                 Err(Stop::Failed(Failure::Conflict(_))) if runs < RUNS_MAX => {
-                    sleep(Duration::from_millis(fastrand::u64(..1 << runs))).await;
+                    let pause_ms = fastrand::u64(..1 << runs.min(DOUBLINGS_MAX));
+                    sleep(Duration::from_millis(pause_ms)).await;
                 }
                 Err(Stop::Failed(failure)) => break failure.text(),
             }
@@ -213,7 +208,8 @@ impl Job {
             Run::Read | Run::Optimistic(_) => {
                 let survey = pool.survey(client, self.step.is_some()).await?;
                 let Some(step) = self.step.filter(|_| !survey.has_schema) else {
-                    self.begin_plainly(client, survey).await?;
+                    let limits = survey.set_limits(self.limit_ms());
+                    self.send_begin(client, self.level(survey), &limits).await?;
                     return Ok(Begun::Anew(run));
                 };
                 step
@@ -221,44 +217,53 @@ impl Job {
             Run::Pessimistic(step) => step,
         };
 
-        let (Step { id, at_s }, level, limit_ms) = (step, self.level(), self.limit_ms());
-        let begin = format!(
-            "begin {level}; select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex')"
-        );
-        let mut answer = client.simple_query(&begin).await;
-        let missing = [SqlState::UNDEFINED_SCHEMA, SqlState::UNDEFINED_FUNCTION];
-        if answer.as_ref().is_err_and(|error| error.code().is_some_and(|c| missing.contains(c))) {
-            create_schema(client).await?;
-            answer = client.simple_query(&begin).await;
-        }
-
-        match value_of(&answer?).map(unhex) {
+        let (Step { id, at_s }, limit_ms) = (step, self.limit_ms());
+        let lock = format!("select encode(halfmoon.begin_step('{id}', {at_s}, {limit_ms}), 'hex')");
+        match value_of(&self.send_begin(client, self.database.isolation, &lock).await?).map(unhex) {
             None => Ok(Begun::Anew(Run::Pessimistic(step))),
             Some(Some(stored)) => Ok(Begun::Stored(stored)),
             Some(None) => Err(Failure::Trouble("the stored result is damaged".to_owned())),
         }
     }
 
-    async fn begin_plainly(&self, client: &Client, survey: Survey) -> Result<(), Failure> {
-        let begun = client.batch_execute(&self.plain_begin(self.level(), survey)).await;
-        let code = begun.as_ref().err().and_then(tokio_postgres::Error::code);
-        if self.step.is_some() || code != Some(&SqlState::FEATURE_NOT_SUPPORTED) {
-            return Ok(begun?);
+    /// Begins a transaction with these statements, unless the database has gone back (Q9).
+    async fn send_begin(
+        &self,
+        client: &Client,
+        level: Isolation,
+        first: &str,
+    ) -> Result<Vec<SimpleQueryMessage>, Failure> {
+        let begin = self.begin_with(level, first);
+        let mut answer = client.simple_query(&begin).await;
+        let code = answer.as_ref().err().and_then(tokio_postgres::Error::code);
+        if code.is_some_and(|code| SCHEMA_IS_MISSING.contains(code)) {
+            create_schema(client).await?;
+            answer = client.simple_query(&begin).await;
+        } else if self.step.is_none() && code == Some(&SqlState::FEATURE_NOT_SUPPORTED) {
+            // The survey was of another server.
+            let begin = self.begin_with(STRICTEST_ON_STANDBY, first);
+            answer = client.simple_query(&format!("rollback; {begin}")).await;
         }
 
-        // A standby has no stricter level than this.
-        let begin = self.plain_begin("isolation level repeatable read", survey);
-        Ok(client.batch_execute(&format!("rollback; {begin}")).await?)
+        let answer = answer?;
+        match gone_back::loss_in(&answer) {
+            Some(loss) => Err(Failure::Trouble(loss.to_owned())),
+            None => Ok(answer),
+        }
     }
 
-    /// The statements that begin a read or an optimistic run.
-    fn plain_begin(&self, level: &str, survey: Survey) -> String {
+    fn begin_with(&self, level: Isolation, first: &str) -> String {
+        let (check, level) = (gone_back::check(&self.earlier), level.name());
         let access = if self.step.is_none() { "read only" } else { "" };
-        format!("begin {level} {access}; {}", survey.set_limits(self.limit_ms()))
+        format!("{check} begin isolation level {level} {access}; {first}")
     }
 
-    const fn level(&self) -> &'static str {
-        if self.database.is_serializable { "isolation level serializable" } else { "" }
+    /// The level of a read or an optimistic run.
+    fn level(&self, survey: Survey) -> Isolation {
+        let is_too_strict = self.database.isolation == Isolation::Serializable
+            && self.step.is_none()
+            && survey.is_standby;
+        if is_too_strict { STRICTEST_ON_STANDBY } else { self.database.isolation }
     }
 
     fn limit_ms(&self) -> i64 {

@@ -18,6 +18,7 @@ pub(crate) struct Survey {
     at: Instant,
     /// Whether it has the procedure with which an optimistic run ends.
     pub(crate) has_schema: bool,
+    pub(crate) is_standby: bool,
     /// Its own value of each of [`LIMITS`], in ms; 0 is no limit.
     limits_ms: [i64; 2],
 }
@@ -29,12 +30,14 @@ impl Survey {
             .map(|name| format!("(select setting::bigint from pg_settings where name = '{name}')"));
         let query = format!(
             "select {first}, {second}, exists (select from pg_proc join pg_namespace n \
-             on n.oid = pronamespace where nspname = 'halfmoon' and proname = 'add_step')"
+             on n.oid = pronamespace where nspname = 'halfmoon' and proname = 'add_step'), \
+             pg_is_in_recovery()"
         );
 
         let row = client.query_typed_one(&query, &[]).await?;
         let limits_ms = [row.try_get(0)?, row.try_get(1)?];
-        Ok(Self { at: Instant::now(), has_schema: row.try_get(2)?, limits_ms })
+        let (has_schema, is_standby) = (row.try_get(2)?, row.try_get(3)?);
+        Ok(Self { at: Instant::now(), has_schema, is_standby, limits_ms })
     }
 
     pub(crate) fn is_recent(&self) -> bool {

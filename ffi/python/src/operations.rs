@@ -299,6 +299,18 @@ impl Operations {
             .begin(async move |mut it| it.end_side_effect(result.to_vec()).await.map(Copied))
     }
 
+    fn earlier_sql_steps(&self, secret: Text) -> PyResult<Step> {
+        self.0.get().begin(async move |mut it| {
+            let steps = it.earlier_sql_steps(&secret).await?;
+            Ok(Vec::from_iter(steps.into_iter().map(|step| (step.id.0, step.at_s))))
+        })
+    }
+
+    fn note_sql_step(&self, secret: Text, id: u128, at_s: u64, has_run: bool) -> PyResult<Step> {
+        let step = embed::SqlStep { id: halfmoon::Uuid(id), at_s };
+        self.0.get().begin(async move |mut it| it.note_sql_step(&secret, step, has_run).await)
+    }
+
     fn secret(&self, name: Text) -> PyResult<Step> {
         self.0.get().begin(async move |mut it| Ok(Copied(it.ctx.secret(&name).await?.into())))
     }

@@ -212,7 +212,7 @@ def test_y15_a_coroutine_that_is_dropped_fails_the_attempt_before_its_next_opera
             await ctx.write(numbers, "k", 1)
 
         async def before_failure(ctx: hm.AsyncCtx) -> None:
-            forget(ctx)
+            _kept = forget(ctx)
             raise hm.Fail("declined")
 
         async def in_transaction(ctx: hm.AsyncCtx) -> None:
@@ -229,7 +229,8 @@ def test_y15_a_coroutine_that_is_dropped_fails_the_attempt_before_its_next_opera
             await ctx.side_effect(effect)
 
         for body in (last, before_write, before_failure, in_transaction, in_side_effect):
-            assert_parks(body, rf"Misuse: {name}\(\) was never awaited, at line \d+ of test_scopes.py")
+            assert_parks(body, rf"Misuse: {name}\(\) was never awaited")
+        assert_parks(last, r"at line \d+ of test_scopes.py; put `await` before it")
 
     check(lambda ctx: ctx.write(numbers, "other", 1), "write")
     check(save, "save")

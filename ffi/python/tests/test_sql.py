@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import shutil
 import signal
@@ -25,7 +26,7 @@ from halfmoon import _native
 from halfmoon._sql_pool import done, pool_of
 
 Sql = psycopg.Connection[Any]
-TILL = hm.Postgres("till_db", serializable=True)
+TILL = hm.Postgres("till_db")
 BLOCKING: hm.Function[Any, Any] = hm.Function("blocking", Any, Any)
 CASES = tomllib.loads((ROOT / "ffi/postgres/cases.toml").read_text())
 
@@ -148,6 +149,8 @@ async def with_asyncio(sql: Sql) -> None:
         (lambda sql: (sql.execute("rollback"), insert(sql))[1], "has ended its transaction", []),
         (lambda sql: (insert(sql), sql.execute("commit"))[0], "outcome of SQL step .* is unknown", [5]),
         (with_asyncio, "a plain function needs a plain body", []),
+        (lambda sql: (insert(sql), os.system("true"))[1], "starts a program in the body of a SQL step", []),
+        (lambda sql: (insert(sql), bool(asyncio.sleep(0)))[1], r"sleep\(\) was never awaited", []),
     ],
 )
 def test_a_mistake_is_no_result_and_doubles_nothing(
@@ -162,6 +165,9 @@ def test_a_mistake_is_no_result_and_doubles_nothing(
 def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
     app = hm.App()
 
+    def database_of(call: dict[str, Any]) -> hm.Postgres:
+        return dataclasses.replace(database, isolation=call["isolation"]) if "isolation" in call else database
+
     @app.function
     def blocking(ctx: hm.Ctx, call: dict[str, Any]) -> object:
         def body(sql: Sql) -> object:
@@ -170,7 +176,9 @@ def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
                     cursor = sql.execute(statement)
             return cursor.fetchall()[0][0] if cursor.description else None
 
-        return (ctx.sql_read if call.get("is_read") else ctx.sql)(database, body)
+        for first in call.get("first", []):
+            ctx.sql(database, lambda sql, it=first: sql.execute(it).rowcount)  # type: ignore[misc]
+        return (ctx.sql_read if call.get("is_read") else ctx.sql)(database_of(call), body)
 
     @app.function
     async def with_asyncio(ctx: hm.AsyncCtx, call: dict[str, Any]) -> object:
@@ -180,7 +188,13 @@ def engine_of_cases(address: str, database: hm.Postgres) -> hm.testing.Engine:
                     cursor = await sql.execute(statement)
             return (await cursor.fetchall())[0][0] if cursor.description else None
 
-        return await (ctx.sql_read if call.get("is_read") else ctx.sql)(database, body)
+        for first in call.get("first", []):
+
+            async def make_first(sql: psycopg.AsyncConnection[Any], statement: Any = first) -> None:
+                await sql.execute(statement)
+
+            await ctx.sql(database, make_first)
+        return await (ctx.sql_read if call.get("is_read") else ctx.sql)(database_of(call), body)
 
     engine = hm.testing.Engine(app)
     engine.set_secret("db", address)
@@ -250,7 +264,7 @@ def test_verify_full_trusts_the_authorities_of_the_machine(
 
 def test_a_serializable_read_works_on_a_standby() -> None:
     with run_server(is_standby=True) as address:
-        engine = engine_of_cases(address, hm.Postgres("db", serializable=True))
+        engine = engine_of_cases(address, hm.Postgres("db"))
         call = {"is_read": True, "statements": ["show transaction_isolation"]}
         assert engine.call(BLOCKING, call) == "repeatable read"
 
@@ -341,6 +355,15 @@ def test_a_read_writes_nothing(address: str) -> None:
     with pytest.raises(hm.Parked, match="read-only transaction"):
         engine.call(read, "delete from payments returning id")
     assert query(address, "select to_regnamespace('halfmoon')") == [None]
+
+
+def test_an_open_connection_is_no_way_around_a_step(address: str) -> None:
+    app = hm.App()
+    with psycopg.connect(address, autocommit=True) as connection:
+        function = app.function(name="f")(lambda ctx: insert(connection))
+        with pytest.raises(hm.Parked, match="sends a request outside of a side effect"):
+            hm.testing.Engine(app).call(function, None)
+    assert query(address, "select cents from payments") == []
 
 
 def engine_of_backends(address: str, before: Callable[[int], object]) -> hm.testing.Engine:

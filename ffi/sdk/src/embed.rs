@@ -23,7 +23,7 @@ use crate::link::{Link, Port};
 pub use crate::mailbox::ROOM_PAUSE;
 use crate::mailbox::{self, Mailbox, Timer};
 use crate::ops::Ops;
-pub use crate::ops::databases::{Given, Needs, in_database, in_database_async};
+pub use crate::ops::databases::{Given, Needs, SqlStep, in_database, in_database_async};
 use crate::ops::transactions::Writes;
 use crate::serve::{Threads, conclude};
 use crate::webhook::{Request, Response, Webhook};
@@ -191,6 +191,22 @@ impl Runner {
     /// Records the result of a side effect. Returns the result that counts.
     pub async fn end_side_effect(&mut self, result: Vec<u8>) -> Result<Value> {
         self.ctx.ops.end_side_effect(Ok(result)).await
+    }
+
+    /// The steps that the database in this secret has to have, as in [`Given::earlier`].
+    pub async fn earlier_sql_steps(&mut self, secret: &str) -> Result<Vec<SqlStep>> {
+        let request = self.ctx.ops.ask_for_last_step(secret).await?;
+        self.ctx.ops.take_earlier_steps(secret, request).await
+    }
+
+    /// Notes a SQL step whose outcome is recorded. `has_run`: this attempt has been to the database for it.
+    pub async fn note_sql_step(
+        &mut self,
+        secret: &str,
+        step: SqlStep,
+        has_run: bool,
+    ) -> Result<()> {
+        self.ctx.ops.note_sql_step(secret, step, has_run).await
     }
 
     /// Begins a run of a transaction's body. Reads and calls of `ctx` then belong to it.

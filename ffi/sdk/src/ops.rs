@@ -27,6 +27,8 @@ pub(crate) mod transactions;
 mod unjoined;
 pub(crate) mod waits;
 
+#[cfg(feature = "async")]
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use halfmoon_channel::{Answer, Refusal};
@@ -71,6 +73,9 @@ pub(crate) struct Ops {
     last_after: Option<waits::After>,
     /// What decides the kind of the function's error.
     met: errors::Met,
+    /// The last SQL step in each database, by the name of its secret. A namespace has few secrets.
+    #[cfg(feature = "async")]
+    sql_steps: BTreeMap<String, databases::SqlStep>,
     #[cfg(feature = "json")]
     pub(crate) remembered: Remembered,
 }
@@ -96,6 +101,8 @@ impl Ops {
             next_limits: Limits::new(),
             last_after: None,
             met: errors::Met::NOTHING,
+            #[cfg(feature = "async")]
+            sql_steps: BTreeMap::new(),
             #[cfg(feature = "json")]
             remembered: Remembered::NOTHING,
         }
@@ -114,6 +121,8 @@ impl Ops {
         self.undos.clear();
         self.next_limits = Limits::new();
         self.met = errors::Met::NOTHING;
+        #[cfg(feature = "async")]
+        self.sql_steps.clear();
         (self.link.flaws, self.link.refusals) = (Flaws::NONE, Refusals::NONE);
     }
 

@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use super::server::{Server, becomes_true};
 use super::{End, SHOP, call, engine, returned};
-use crate::Sql;
 use crate::step::SCHEMA;
+use crate::{Isolation, Postgres, Sql};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -34,6 +34,8 @@ struct Call {
     meanwhile: Vec<String>,
     statements: Vec<String>,
     is_read: bool,
+    isolation: Option<String>,
+    first: Vec<String>,
     ignores_errors: bool,
     returns: Option<String>,
     fails: Option<String>,
@@ -46,7 +48,14 @@ fn list() -> List {
 }
 
 fn step(ctx: &mut Ctx, call: Call) -> Result<String> {
-    let Call { statements, is_read, ignores_errors, .. } = call;
+    let Call { statements, is_read, isolation, first, ignores_errors, .. } = call;
+    let levels = [Isolation::Serializable, Isolation::RepeatableRead, Isolation::ReadCommitted];
+    let named = levels.into_iter().filter(|it| isolation.as_deref() == Some(it.name()));
+    let database = named.fold(SHOP.connections(1), Postgres::isolation);
+    for statement in first {
+        database.transaction(ctx, |sql| sql.execute(&statement, &[]))?;
+    }
+
     let body = |sql: &mut Sql<'_, '_>| {
         let mut last = String::new();
         for statement in &statements {
@@ -60,7 +69,6 @@ fn step(ctx: &mut Ctx, call: Call) -> Result<String> {
         }
         Ok(last)
     };
-    let database = SHOP.connections(1);
     if is_read { database.read(ctx, body) } else { database.transaction(ctx, body) }
 }
 
@@ -137,6 +145,6 @@ fn a_serializable_read_works_on_a_standby() {
     let level = |sql: &mut Sql<'_, '_>| {
         Ok(sql.query_one("show transaction_isolation", &[])?.get::<_, String>(0))
     };
-    let end = call(&server.address(), move |ctx| SHOP.serializable().read(ctx, level));
+    let end = call(&server.address(), move |ctx| SHOP.read(ctx, level));
     assert_eq!(end, returned("\"repeatable read\""));
 }

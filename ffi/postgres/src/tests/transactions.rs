@@ -5,13 +5,14 @@ use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use halfmoon::embed::SqlStep;
 use halfmoon::limits::VALUE_MAX_BYTES;
 use halfmoon::{App, AsyncCtx, Ctx, Error, Result};
 
 use super::server::becomes_true;
 use super::{End, PAY, SHOP, call, call_anew, engine, from_attempt, pay, payments, returned, shop};
 use crate::pool::Pool;
-use crate::step::{Job, Step};
+use crate::step::Job;
 use crate::{AsyncSql, Postgres, RUNTIME, Sql};
 
 async fn pay_twice(ctx: &mut AsyncCtx, (): ()) -> Result<i64> {
@@ -174,7 +175,7 @@ fn a_body_runs_again_after_a_conflict() {
         let pay_first = move |ctx: &mut Ctx| {
             assert_eq!(ctx.attempt(), 1);
             (0..earlier_draws).try_for_each(|_| ctx.random().map(drop))?;
-            SHOP.serializable().transaction(ctx, |sql| {
+            SHOP.transaction(ctx, |sql| {
                 let is_first = sql.query("select from payments", &[])?.is_empty();
                 if runs.fetch_add(1, Ordering::SeqCst) < 2 {
                     both_have_read.wait();
@@ -196,7 +197,7 @@ fn the_server_ends_the_transaction_of_a_worker_that_hangs() {
     server.sql(crate::step::SCHEMA);
     server.sql("alter database postgres set idle_in_transaction_session_timeout = '1d'");
 
-    let (step, limit) = (Some(Step::new(halfmoon::Uuid(1), 0)), Duration::from_secs(2));
+    let (step, limit) = (Some(SqlStep { id: halfmoon::Uuid(1), at_s: 0 }), Duration::from_secs(2));
     let hang = async |sql: &mut AsyncSql<'_>| {
         sql.execute(PAY, &[&7]).await?;
         server.sql("set lock_timeout = '1min'; begin; lock payments; commit");
@@ -204,7 +205,7 @@ fn the_server_ends_the_transaction_of_a_worker_that_hangs() {
     };
     for attempt in [1, 2] {
         let pool = Pool::of(&SHOP, server.address().as_bytes());
-        let job = Job { database: SHOP, pool, step, limit, attempt };
+        let job = Job { database: SHOP, pool, step, earlier: Vec::new(), limit, attempt };
         assert!(matches!(RUNTIME.block_on(job.run(None, hang)), Err(Error::Retry { .. })));
         assert_eq!(payments(&server), 0);
     }
@@ -305,8 +306,9 @@ fn a_transaction_that_began_early_is_used_or_rolled_back_or_replaced() {
     assert!(pool.take_turn_to_prune());
     server.sql(crate::step::SCHEMA);
 
-    let (step, limit) = (Some(Step::new(halfmoon::Uuid(1), 1 << 31)), Duration::from_secs(600));
-    let job = Job { database: OWN, pool: Ok(pool), step, limit, attempt: 1 };
+    let (step, limit) =
+        (Some(SqlStep { id: halfmoon::Uuid(1), at_s: 2 }), Duration::from_secs(600));
+    let job = Job { database: OWN, pool: Ok(pool), step, earlier: Vec::new(), limit, attempt: 1 };
     assert!(job.begin_early().is_none(), "there is no connection yet");
     assert_eq!(call(&address, |ctx| OWN.transaction(ctx, |_| Ok(()))), returned("null"));
     let session = server.sql(&format!("select pid {SESSIONS}"));

@@ -434,6 +434,9 @@ class AsyncCtx(Handle):
 
     async def _side_effect(self, effect: Effect, run: Callable[[], Awaitable[bytes]]) -> Any:
         """`run` makes the effect, and returns its record."""
+        return self._outcome(effect, await self._record(effect, run))
+
+    async def _record(self, effect: Effect, run: Callable[[], Awaitable[bytes]]) -> bytes:
         attempt = self._attempt
         with self._turn:
             # Y2. With its name, a side effect cannot get the result of another one.
@@ -444,7 +447,7 @@ class AsyncCtx(Handle):
             record = await attempt.do(self._operations.begin_side_effect(key_bytes(name), subject))
             if record is None:
                 self._effect_turn = attempt.new_lock()
-                outer = _scopes.current.set(_scopes.Scope(is_effect=True))
+                outer = _scopes.current.set(_scopes.Scope(_scopes.Code.SIDE_EFFECT))
                 try:
                     record = await run()
                 except Fail as failure:
@@ -458,13 +461,15 @@ class AsyncCtx(Handle):
                     self._effect_turn = None
                     _scopes.current.reset(outer)
                 record = await attempt.do(self._operations.end_side_effect(record))
+        return record
 
-        # Y5. The first attempt gets what a later one would.
+    def _outcome(self, effect: Effect, record: bytes) -> Any:
+        """Y5. The first attempt gets what a later one would."""
         try:
             return effect.decode(record)
         except Unreadable as error:
             # The effect has happened, so the function must not go on as if it had failed.
-            raise attempt.end_with(error) from None
+            raise self._attempt.end_with(error) from None
 
     async def sql(self, database: Postgres, body: Callable[[AsyncConnection[Any]], Awaitable[T]]) -> T:
         """Runs `body` in a transaction of PostgreSQL that commits exactly once."""
@@ -482,13 +487,18 @@ class AsyncCtx(Handle):
         # Q2
         step = None if only_reads else _sql.Step(await self.uuid(), await self.now_ns() // 10**9)
         address, effect = await self.secret(database.secret), Effect(body)
-        limit = self._operations.time_limit_of_next()
+        earlier = await self._do(self._operations.earlier_sql_steps, database.secret)
+        limit, has_run = self._operations.time_limit_of_next(), False
 
         async def run() -> bytes:
-            pool = _sql_pool.pool_of(database, address.text(), is_async=is_async)
-            return await _sql.Job(database, pool, step, limit, effect, body).run()
+            nonlocal has_run
+            pool, has_run = _sql_pool.pool_of(database, address.text(), is_async=is_async), True
+            return await _sql.Job(database, pool, step, earlier, limit, effect, body).run()
 
-        result: T = await self._side_effect(effect, run)
+        record = await self._record(effect, run)
+        if step:
+            await self._do(self._operations.note_sql_step, database.secret, step.id.int, step.at_s, has_run)
+        result: T = self._outcome(effect, record)
         return result
 
     # Waits

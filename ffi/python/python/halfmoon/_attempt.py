@@ -25,7 +25,7 @@ from halfmoon._errors import (
     Unreadable,
 )
 from halfmoon._origins import Origins
-from halfmoon._scopes import Scope
+from halfmoon._scopes import Code, Scope
 from halfmoon._types import T, to_timedelta
 
 if TYPE_CHECKING:
@@ -103,7 +103,7 @@ class Attempt:
         self.operations = _native.Operations(native)
         # Two operations have overlapped. That may depend on timing, so the attempt has no result.
         self.misuse: Misuse | None = None
-        self.scope = Scope(is_effect=False)
+        self.scope = Scope(Code.FUNCTION)
         self.refusals = Refusals()
         self.origins = Origins()
         # The values of the secrets that the function has read.

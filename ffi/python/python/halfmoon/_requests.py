@@ -17,6 +17,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 from halfmoon import _scopes
+from halfmoon._scopes import Code
 
 # What these packages do is no request of the function: imports, lines of a log, pools of processes,
 # debuggers, and questions about the machine.
@@ -29,6 +30,11 @@ FREE_FUNCTIONS = frozenset({"__del__", "_start_shutdown"})
 CONNECTS = "opens a connection"
 SENDS = "sends a request"
 STARTS = "starts a program"
+# Why code must not do that.
+REASONS = {
+    Code.FUNCTION: "outside of a side effect{}. It would do that again after each wait or crash",
+    Code.SQL_BODY: "in the body of a SQL step{}. It would do that again after each conflict",
+}
 
 
 def install() -> None:
@@ -45,9 +51,14 @@ def install() -> None:
 
 def _guard_psycopg(psycopg: ModuleType) -> None:
     """Its sockets belong to libpq. It drives each statement with `wait`."""
+
+    def is_in_step(_: object) -> bool:
+        scope = _scopes.current.get()
+        return scope is not None and scope.code is Code.SQL_BODY
+
     for kind in (psycopg.Connection, psycopg.AsyncConnection):
-        kind.connect = classmethod(_guarded(kind.connect.__func__, CONNECTS))
-        _guard(kind, ["wait"], SENDS)
+        kind.connect = classmethod(_guarded(kind.connect.__func__, CONNECTS, is_in_step))
+        _guard(kind, ["wait"], SENDS, is_in_step)
     vars(psycopg)["connect"] = psycopg.Connection.connect
 
 
@@ -60,12 +71,11 @@ def _guarded(function: Any, does: str, unless: Callable[[Any], bool] | None = No
     @functools.wraps(function)
     def guarded(*args: Any, **kwargs: Any) -> Any:
         scope = _scopes.responsible()
-        is_own = scope and not scope.is_effect and not (unless and unless(args[0]))
-        if scope and is_own and not any(map(_is_free, _scopes.frames())):
+        reason = scope and not (unless and unless(args[0])) and REASONS.get(scope.code)
+        if scope and reason and not any(map(_is_free, _scopes.frames())):
             raise scope.note(
-                f"the function {does} outside of a side effect{_scopes.place()}. It would do that again "
-                "after each wait or crash. Move it into a function, such as `send`, and call "
-                "`ctx.side_effect(send, ...)`. For PostgreSQL, there is `ctx.sql`"
+                f"the function {does} {reason.format(_scopes.place())}. Move it into a function of its own, "
+                "such as `send`, and call `ctx.side_effect(send, ...)`. For PostgreSQL, there is `ctx.sql`"
             )
         return function(*args, **kwargs)
 

@@ -5,6 +5,7 @@ Y15. A coroutine that never runs fails the attempt. So does a task that its func
 
 import asyncio
 import contextvars
+import enum
 import gc
 import inspect
 import os
@@ -17,13 +18,19 @@ from typing import Any
 from halfmoon._errors import Misuse
 
 
+class Code(enum.Enum):
+    FUNCTION = enum.auto()
+    SIDE_EFFECT = enum.auto()
+    SQL_BODY = enum.auto()
+
+
 class Scope:
-    """One run of a function, or of a side effect."""
+    """One run of some code."""
 
-    __slots__ = ("fault", "is_effect", "tasks")
+    __slots__ = ("code", "fault", "tasks")
 
-    def __init__(self, *, is_effect: bool) -> None:
-        self.is_effect = is_effect
+    def __init__(self, code: Code) -> None:
+        self.code = code
         # The first mistake of this code. It counts even if the code catches it.
         self.fault: Misuse | None = None
         # The tasks that a function has made, and that are not done.
@@ -85,7 +92,7 @@ def make_task(loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any
     """The task factory of the loops that run functions."""
     task, scope = asyncio.Task(coroutine, loop=loop, **options), current.get()
     # A side effect may start the tasks of a client that lasts. The loop closes generators by tasks, too.
-    if scope and not scope.is_effect and inspect.iscoroutine(coroutine):
+    if scope and scope.code is Code.FUNCTION and inspect.iscoroutine(coroutine):
         scope.tasks.add(task)
         task.add_done_callback(scope.tasks.discard)
     return task

@@ -33,14 +33,25 @@ CLASSES_OF_DATA = ("21", "22", "23", "27", "44", "P0")
 CLASS_OF_CONFLICTS = "40"
 # An earlier body has prepared a statement with the same name. A new connection does not have it.
 DUPLICATE_STATEMENT = "42P05"
-# How often one attempt begins a transaction that meets conflicts. Then the engine makes further attempts.
-RUNS_MAX = 8
+SCHEMA_IS_MISSING = (
+    psycopg.errors.InvalidSchemaName,
+    psycopg.errors.UndefinedFunction,
+    psycopg.errors.UndefinedTable,
+)
+# How often one attempt begins a transaction that meets conflicts. Of the steps that change one row at the
+# same time, only one commits. Then the engine makes further attempts.
+RUNS_MAX = 100
+# The longest pause before such a run doubles this often, from 1 ms on. So all runs take about 6 s.
+DOUBLINGS_MAX = 7
 # How often a worker deletes old steps, and for how long at most.
 PRUNE_PAUSE_S = 60.0
 PRUNE_TIME_MAX_S = 30.0
 
 # The setting ends with the transaction. So it tells whether the body has ended that.
-BEGIN = "select halfmoon.begin_step(%s, %s, %s), set_config('halfmoon.step', %s, true)"
+BEGIN = """
+    begin isolation level {level};
+    select halfmoon.begin_step('{id}', {at_s}, {ms}), set_config('halfmoon.step', '{id}', true)
+"""
 END = """
     do $$ begin
         if current_setting('halfmoon.step', true) is distinct from '{id}' then
@@ -51,9 +62,10 @@ END = """
 """
 # Stricter limits of the server stay.
 BEGIN_READ = """
-    select set_config(name, %(ms)s::text, true)
+    begin isolation level {level} read only;
+    select set_config(name, '{ms}', true)
     from unnest(array['statement_timeout', 'idle_in_transaction_session_timeout']) name
-    where current_setting(name) = '0' or current_setting(name)::interval > %(ms)s * interval '1 ms'
+    where current_setting(name) = '0' or current_setting(name)::interval > {ms} * interval '1 ms'
 """
 
 
@@ -73,6 +85,8 @@ class Job:
     pool: Pool
     # `None`: the transaction only reads.
     step: Step | None
+    # The id and the time of steps that have committed.
+    earlier: list[tuple[int, int]]
     time_limit: timedelta | None
     effect: Effect
     body: Callable[[Any], object | Awaitable[object]]
@@ -95,7 +109,7 @@ class Job:
                     if self.step is None:
                         return self._refusal
                 elif _is_of_class(error, (CLASS_OF_CONFLICTS, DUPLICATE_STATEMENT)):
-                    pause_s = random.uniform(0, 2**run / 1000)
+                    pause_s = random.uniform(0, 2 ** min(run, DOUBLINGS_MAX) / 1000)
                     await done((asyncio.sleep if self.pool.loop else time.sleep)(pause_s))
                 else:
                     break
@@ -131,48 +145,55 @@ class Job:
 
     async def _begin(self, connection: Connection) -> bytes | None:
         """Returns the record that an earlier attempt has stored."""
-        if self.database.serializable:
-            await done(connection.set_isolation_level(psycopg.IsolationLevel.SERIALIZABLE))
-        if self.step is None:
-            await self._begin_read(connection)
-            return None
-
-        parameters = [self.step.id, self.step.at_s, self._limit_ms(), str(self.step.id)]
+        begin = self._begin_at(self.database.isolation)
         try:
-            cursor = await _execute(connection, BEGIN, parameters)
-        except (psycopg.errors.InvalidSchemaName, psycopg.errors.UndefinedFunction):
+            cursor = await _execute(connection, begin)
+        except SCHEMA_IS_MISSING:
             await _create_schema(connection)
-            cursor = await _execute(connection, BEGIN, parameters)
-        stored, _ = await done(cursor.fetchone())
+            cursor = await _execute(connection, begin)
+        except psycopg.errors.FeatureNotSupported:
+            if self.step:
+                raise
+            # A standby has no stricter level than this.
+            cursor = await _execute(connection, self._begin_at("repeatable read"))
+
+        while cursor.nextset():
+            is_check = cursor.description and cursor.description[0].name == "gone_back"
+            if is_check and (loss := await done(cursor.fetchone())):  # Q9
+                raise psycopg.OperationalError(loss[0])
+        stored = (await done(cursor.fetchone()))[0] if self.step else None
         return None if stored is None else bytes(stored)
 
-    async def _begin_read(self, connection: Connection) -> None:
-        await done(connection.set_read_only(True))
-        try:
-            await _execute(connection, BEGIN_READ, {"ms": self._limit_ms()})
-        except psycopg.errors.FeatureNotSupported:
-            # A standby has no stricter level than this.
-            if connection.info.transaction_status != TransactionStatus.IDLE:
-                await _execute(connection, "rollback")
-            await done(connection.set_isolation_level(psycopg.IsolationLevel.REPEATABLE_READ))
-            await _execute(connection, BEGIN_READ, {"ms": self._limit_ms()})
+    def _begin_at(self, level: str) -> str:
+        """psycopg begins a transaction of its own before these statements."""
+        rows = ", ".join(f"('{UUID(int=id)}'::uuid, {at_s})" for id, at_s in self.earlier)
+        check = _native.SQL_GONE_BACK.replace("EARLIER", rows) if rows else ""
+        if step := self.step:
+            begin = BEGIN.format(level=level, id=step.id, at_s=step.at_s, ms=self._limit_ms())
+        else:
+            begin = BEGIN_READ.format(level=level, ms=self._limit_ms())
+        return f"rollback; {check} {begin}"
 
     async def _run_body(self, connection: Connection) -> bytes:
         """The failure of a statement counts even if the body has ignored it. The body may only put a refusal
         of its data into its own words."""
+        outer = _scopes.current.set(_scopes.Scope(_scopes.Code.SQL_BODY))
         try:
             result = await self._call_body(connection)
+            _scopes.check(result)
         except psycopg.Rollback:
             raise Fail("the transaction was rolled back") from None
         except Fail:
+            _scopes.check(None)
             if (failure := _failure_of(connection)) and not _is_about_data(failure):
                 raise failure from None
             raise
         except psycopg.Error as error:
             raise _failure_of(connection) or error from None
+        finally:
+            _scopes.current.reset(outer)
         if failure := _failure_of(connection):
             raise failure
-        _scopes.check(result)
 
         # After the commit, it would be too late to fail.
         try:
@@ -221,10 +242,10 @@ class Job:
             print(f"PostgreSQL {self.database.secret}: cannot delete old steps: {why}", file=sys.stderr)
 
 
-async def _execute(connection: Connection, statements: str, parameters: Any = None) -> Any:
+async def _execute(connection: Connection, statements: str) -> Any:
     # A body may have given the connection other kinds of cursors and rows.
     kind: Any = psycopg.AsyncCursor if isinstance(connection, AsyncSession) else psycopg.Cursor
-    return await done(kind(connection, row_factory=tuple_row).execute(statements.encode(), parameters))
+    return await done(kind(connection, row_factory=tuple_row).execute(statements.encode()))
 
 
 async def _commit(connection: Connection, store: str) -> None:

@@ -6,7 +6,18 @@ from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, lru_cache
-from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple, TypedDict, TypeVar, Unpack, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Generic,
+    Literal,
+    NamedTuple,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    get_args,
+    overload,
+)
 
 from halfmoon._codec import Codec, codec_of
 from halfmoon._errors import Fail, Invalid, Retry, Unreadable
@@ -25,6 +36,7 @@ Out_co = TypeVar("Out_co", covariant=True)
 Key = str | bytes
 # A number is in seconds.
 Duration = float | timedelta
+Isolation = Literal["serializable", "repeatable read", "read committed"]
 
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 TIME_MAX_NS = 2**64 - 1
@@ -188,14 +200,18 @@ class Postgres:
     secret: str
     """The name of the secret with the database's address."""
     _: KW_ONLY
-    serializable: bool = False
-    """Makes transactions serializable. Otherwise, they have the isolation level of the database."""
+    isolation: Isolation = "serializable"
+    """The isolation level of transactions, whatever the database's own default is."""
+    serializable: Literal[True] = True
+    """Says what holds by default. For another level, set `isolation`."""
     connections: int = 8
     """The most connections of a worker's plain functions, and as many for its async ones."""
 
     def __post_init__(self) -> None:
         if self.connections < 1:
             raise ValueError("a database needs one connection at least")
+        if self.isolation not in get_args(Isolation) or not self.serializable:
+            raise ValueError(f"set isolation= to one of {', '.join(map(repr, get_args(Isolation)))}")
 
 
 class Secret:

@@ -10,6 +10,7 @@ import functools
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from typing import NoReturn
 
@@ -18,7 +19,7 @@ from halfmoon._app import App, Handler
 from halfmoon._async_ctx import AsyncCtx
 from halfmoon._attempt import Attempt, describe, ready
 from halfmoon._ctx import Ctx
-from halfmoon._errors import Retry
+from halfmoon._errors import Fail, NextRound, Retry
 from halfmoon._logging import running
 
 # The stack of a thread, as in the Rust SDK. Only the used part takes memory.
@@ -90,6 +91,10 @@ class Worker:
         before, outer = running.set(attempt), _scopes.current.set(attempt.scope)
         try:
             return await _call(handler, attempt)
+        except (Fail, NextRound) as error:
+            # Y15. A variable of the function may still have a coroutine.
+            traceback.clear_frames(error.__traceback__)
+            return error
         except BaseException as error:
             return error
         finally:

@@ -1,5 +1,5 @@
 //! Side effects in a database, for `ffi/postgres`. Each needs a secret, and most need an id and the time.
-//! These functions ask for all of that at once, so the engine is woken once and not four times.
+//! These functions ask for all of that at once, so the engine is woken only once.
 
 use std::time::Duration;
 
@@ -14,16 +14,27 @@ use crate::{AsyncCtx, Ctx, Error, Result, Secret, Uuid, Value};
 pub struct Needs<'a> {
     /// The name of a secret.
     pub secret: &'a str,
-    /// Whether it needs a [`Given::stamp`].
-    pub stamp: bool,
+    /// Whether it needs a [`Given::step`].
+    pub writes: bool,
+}
+
+/// What names a step in its database. It is the same in every attempt.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SqlStep {
+    /// The result of [`Ctx::uuid`].
+    pub id: Uuid,
+    /// That of [`Ctx::now_ns`], in seconds.
+    pub at_s: u64,
 }
 
 /// What a side effect in a database gets.
 pub struct Given {
     /// The result of [`Ctx::secret`].
     pub secret: Secret,
-    /// The results of [`Ctx::uuid`] and [`Ctx::now_ns`].
-    pub stamp: Option<(Uuid, u64)>,
+    /// The name of the step, if it writes.
+    pub step: Option<SqlStep>,
+    /// Steps that have committed. If the database lacks one, it has gone back.
+    pub earlier: Vec<SqlStep>,
     /// Whether this is the attempt's first side effect. No later one has to wait for the Init.
     pub is_first: bool,
     /// The time that the side effect may take.
@@ -72,7 +83,8 @@ impl Ops {
         let is_first = !self.has_begun_effect;
         let time_limit = self.time_limit_of_next();
         let secret = self.ask_for_secret(needs.secret).await?;
-        let stamp = match needs.stamp {
+        let last = self.ask_for_last_step(needs.secret).await?;
+        let stamp = match needs.writes {
             true => Some((
                 self.link.send(&Operation::Random).await?,
                 self.link.send(&Operation::Now).await?,
@@ -82,19 +94,51 @@ impl Ops {
         let begin = self.ask_for_side_effect().await?;
 
         let secret = self.take_secret(secret).await?;
-        let stamp = match stamp {
-            Some((draw, time)) => {
-                Some((Uuid::of_draw(self.take_draw(draw).await?), self.take_time(time).await?))
-            }
+        let earlier = self.take_earlier_steps(needs.secret, last).await?;
+        let step = match stamp {
+            Some((draw, time)) => Some(SqlStep {
+                id: Uuid::of_draw(self.take_draw(draw).await?),
+                at_s: self.take_time(time).await? / 1_000_000_000,
+            }),
             None => None,
         };
 
-        let prepared = prepare(Given { secret, stamp, is_first, time_limit });
-        if let Some(recorded) = self.take_side_effect(begin).await? {
-            return Ok(recorded);
+        let prepared = prepare(Given { secret, step, earlier, is_first, time_limit });
+        let (record, has_run) = match self.take_side_effect(begin).await? {
+            Some(recorded) => (recorded, false),
+            None => {
+                let result = effect(prepared).await;
+                (self.end_side_effect(result).await?, true)
+            }
+        };
+        if let Some(step) = step {
+            self.note_sql_step(needs.secret, step, has_run).await?;
         }
+        Ok(record)
+    }
 
-        let result = effect(prepared).await;
-        self.end_side_effect(result).await
+    /// Asks for the last step that the cluster knows of. `None`: the engine does not keep one.
+    pub(crate) async fn ask_for_last_step(&self, _secret: &str) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    /// The last step of this function.
+    pub(crate) async fn take_earlier_steps(
+        &self,
+        secret: &str,
+        _request: Option<u64>,
+    ) -> Result<Vec<SqlStep>> {
+        Ok(Vec::from_iter(self.sql_steps.get(secret).copied()))
+    }
+
+    /// Notes a step whose outcome is recorded.
+    pub(crate) async fn note_sql_step(
+        &mut self,
+        secret: &str,
+        step: SqlStep,
+        _has_run: bool,
+    ) -> Result<()> {
+        self.sql_steps.insert(secret.to_owned(), step);
+        Ok(())
     }
 }
