@@ -38,9 +38,9 @@ pub(crate) enum InvocationsCommand {
     Resume(InvocationsResume),
     /// Run cancelled or failed invocations again, with the same input and the version that is deployed now.
     ///
-    /// The effects of the old invocation stay, and the new one repeats them. From then on, requests with the
-    /// idempotency key of the old invocation get the answer of the new one.
-    Retry(InvocationIds),
+    /// The new invocation would repeat the effects of the old one. So if there are any, this only names them.
+    /// After a retry, requests with the idempotency key of the old invocation get the answer of the new one.
+    Retry(InvocationsRetry),
 }
 
 impl Invocations {
@@ -51,9 +51,8 @@ impl Invocations {
             Some(InvocationsCommand::List(list)) => &mut list.target,
             Some(InvocationsCommand::Show(show)) => &mut show.target,
             Some(InvocationsCommand::Cancel(cancel)) => &mut cancel.named.target,
-            Some(InvocationsCommand::Dismiss(named) | InvocationsCommand::Retry(named)) => {
-                &mut named.target
-            }
+            Some(InvocationsCommand::Dismiss(named)) => &mut named.target,
+            Some(InvocationsCommand::Retry(retry)) => &mut retry.named.target,
             Some(InvocationsCommand::Resume(resume)) => &mut resume.named.target,
         }
     }
@@ -106,6 +105,16 @@ pub(crate) struct InvocationIds {
 
     #[command(flatten)]
     pub(crate) target: Target,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct InvocationsRetry {
+    /// Retry even if the invocation has had effects. Its function makes them again.
+    #[arg(long)]
+    pub(crate) repeat_effects: bool,
+
+    #[command(flatten)]
+    pub(crate) named: InvocationIds,
 }
 
 #[derive(Debug, Args)]

@@ -42,10 +42,14 @@ pub(crate) fn run(options: &Invocations) -> anyhow::Result<ExitCode> {
         Some(InvocationsCommand::Dismiss(named)) => {
             request_for_each(&named.ids, &named.target, Request::dismiss, |_| "dismissed")
         }
-        Some(InvocationsCommand::Retry(named)) => {
-            request_for_each(&named.ids, &named.target, Request::retry, |outcome| match outcome {
-                Outcome::Returned(_) => "had ended",
-                Outcome::Running(invocation) => outcome_text(invocation),
+        Some(InvocationsCommand::Retry(options)) => {
+            let retry =
+                if options.repeat_effects { Request::retry_with_effects } else { Request::retry };
+            request_for_each(&options.named.ids, &options.named.target, retry, |outcome| {
+                match outcome {
+                    Outcome::Returned(_) => "had ended",
+                    Outcome::Running(invocation) => outcome_text(invocation),
+                }
             })
         }
         Some(InvocationsCommand::Resume(options)) => {

@@ -158,7 +158,7 @@ fn the_books_agree_after_kills_a_second_version_and_a_rollback() {
     run(&dev, &["invocations", "cancel", &stuck, "--force"]);
     block_on(until_state(&dev, &stuck, "finished"));
     run(&dev, &["table", "put", "customers", "c007", &record(7).to_string()]);
-    run(&dev, &["invocations", "retry", &stuck]);
+    run(&dev, &["invocations", "retry", &stuck, "--repeat-effects"]);
     provider.until_it_has(CUSTOMERS, "charges");
     provider.until_it_has(late_payers().count() - 1, "reminders");
 

@@ -316,7 +316,7 @@ fn repair_one(browser: &Browser, dev: &Dev) {
     act(browser, "Resume", &[]);
     act(browser, "Cancel", &[]);
     browser.until_shown("h1 ~ .badge", "cancelled");
-    act(browser, "Retry", &[]);
+    act(browser, "Repeat effects", &[]);
     check(browser, ".summary dd", "retry of");
 
     // The undo call of `keep` fails.
@@ -328,7 +328,7 @@ fn repair_one(browser: &Browser, dev: &Dev) {
     visit(browser, dev, "calls?state=failed&function=refuse");
     browser.click("td a", "");
     check(browser, ".summary dd", &format!("undo in call {}", &id[..12]));
-    assert_eq!(browser.texts("main button"), ["Retry", "Dismiss"]);
+    assert_eq!(browser.texts("main button"), ["Retry", "Repeat effects", "Dismiss"]);
     act(browser, "Dismiss", &[]);
     visit(browser, dev, "calls?state=failed&function=refuse");
     check(browser, "section", "no such call");

@@ -107,6 +107,18 @@ async fn park_and_cancel(client: &Client) {
         }
     };
     assert_eq!(cancelled.unwrap_err().code, ErrorCode::Cancelled);
+
+    let refusal = send(client, Request::retry(&id)).await.unwrap_err();
+    assert_eq!(refusal.code(), Some(&ErrorCode::HadEffects), "{refusal}");
+    assert!(refusal.to_string().contains("repeats: transaction writes "), "{refusal}");
+    let shown = send(client, Request::invocation(&id)).await.unwrap().progress;
+    assert!(matches!(shown, Progress::Finished { .. }), "{shown:?}");
+    send(client, Request::retry_with_effects(&id)).await.unwrap();
+    // The same request again finds the new call.
+    send(client, Request::retry(&id)).await.unwrap();
+    assert!(
+        send(client, Request::history(&id)).await.unwrap().caller.unwrap().starts_with("retry of")
+    );
 }
 
 /// A cluster with three engines, their addresses, and a client that uses all of them.

@@ -12,7 +12,7 @@ mod spread;
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, RandomState};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -39,18 +39,12 @@ pub struct Client {
     servers: Servers,
     /// The index of the server that is tried first.
     preferred: AtomicUsize,
+    /// Whether a request of this client has ever succeeded. If so, a page of a proxy is a passing trouble.
+    has_succeeded: AtomicBool,
     /// The namespace of the functions that [`Self::call`] gets without one.
     namespace: Option<String>,
     /// Set if calls go to all engines, with the time since which they do.
     spread: Option<(Mutex<Spread>, Instant)>,
-}
-
-/// Whether a call may have begun before a request is sent.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Sending {
-    First,
-    /// The request goes only to a server that is known to pass keys (K3).
-    Again,
 }
 
 impl Client {
@@ -72,7 +66,8 @@ impl Client {
     }
 
     pub(crate) const fn of(servers: Servers) -> Self {
-        Self { servers, preferred: AtomicUsize::new(0), namespace: None, spread: None }
+        let (preferred, has_succeeded) = (AtomicUsize::new(0), AtomicBool::new(false));
+        Self { servers, preferred, has_succeeded, namespace: None, spread: None }
     }
 
     /// The address that is tried first.
@@ -108,14 +103,10 @@ impl Client {
     /// within seconds that it is there, and is not too old for the request. A request that an engine may have
     /// received is never sent again: only the caller knows whether that is safe.
     pub async fn send<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        self.try_send(request, Sending::First).await.map_err(|failure| failure.error)
+        self.try_send(request).await.map_err(|failure| failure.error)
     }
 
-    pub(crate) async fn try_send<T>(
-        &self,
-        request: &Request<T>,
-        sending: Sending,
-    ) -> Result<T, Failure> {
+    pub(crate) async fn try_send<T>(&self, request: &Request<T>) -> Result<T, Failure> {
         let mut servers = self.servers.current();
         let chosen = self.choose(request, servers.len());
         let first = chosen.unwrap_or_else(|| self.preferred.load(Ordering::Relaxed));
@@ -136,7 +127,7 @@ impl Client {
                 false => Patience::Short,
             };
             let server = Arc::clone(&servers[index]);
-            let failure = match self.ask((index, &server), request, sending, patience).await {
+            let failure = match self.ask((index, &server), request, patience).await {
                 Ok(answer) => {
                     prefer(index);
                     return Ok(answer);
@@ -182,7 +173,6 @@ impl Client {
         &self,
         (engine, server): (usize, &Arc<http::Client>),
         request: &Request<T>,
-        sending: Sending,
         patience: Patience,
     ) -> Result<T, Failure> {
         let spread = self.with_spread(|spread, now| (spread.need(now), now));
@@ -197,27 +187,14 @@ impl Client {
             }
         };
 
-        let has_passed_keys = server.passes_keys() || broken!(KeysAreTakenToPass);
-        let checked = match sending {
-            Sending::Again if !has_passed_keys && !broken!(SecondServerIsNotChecked) => {
-                server.check_keys(request, patience).await
-            }
-            Sending::First | Sending::Again => Ok(()),
-        };
-        let reply = match checked {
-            Ok(()) => server.exchange(request, further, patience).await,
-            Err(doubt) => Err(doubt.into()),
-        };
+        let reply = server.exchange(request, further, patience).await;
+        if reply.as_ref().is_ok_and(|reply| reply.status.is_success()) {
+            self.has_succeeded.store(true, Ordering::Relaxed);
+        }
         let cursor = reply.as_ref().ok().and_then(|reply| reply.number(header::CURSOR));
-        let mut answer = reply.and_then(|reply| {
+        let answer = reply.and_then(|reply| {
             request.read(&reply).map_err(|error| Failure::of_answer(error, &reply))
         });
-        if let Err(Failure { error: Error::Unknown { .. }, doubted, .. }) = &mut answer
-            && sending == Sending::First
-            && !has_passed_keys
-        {
-            *doubted = Some(Arc::clone(server));
-        }
 
         let has_failed = answer.as_ref().is_err_and(|failure| failure.error.is_of_engine());
         self.with_spread(|spread, now| match has_failed {

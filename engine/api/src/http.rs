@@ -93,8 +93,8 @@ pub struct Client {
     pub(crate) lane_version: AtomicU16,
     /// Whether the id of a call has ever followed from its key at this server.
     pub(crate) has_id_followed: AtomicBool,
-    /// Whether the key of a call is known to reach an engine through this server.
-    pub(crate) passes_keys: AtomicBool,
+    /// Until then, the server gets calls without the key in their path.
+    pub(crate) checked_until: Mutex<Option<std::time::Instant>>,
     /// Until then, the server gets no probe. `None`: it has not answered yet, or has failed since.
     trusted_until: Mutex<Option<Instant>>,
 }
@@ -203,7 +203,7 @@ impl Client {
             idle: Mutex::new(Vec::new()),
             lane_version: AtomicU16::new(0),
             has_id_followed: AtomicBool::new(false),
-            passes_keys: AtomicBool::new(false),
+            checked_until: Mutex::new(None),
             trusted_until: Mutex::new(None),
         }
     }

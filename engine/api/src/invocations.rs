@@ -183,6 +183,16 @@ pub struct CancelQuery {
     pub force: bool,
 }
 
+/// The query of a request to retry an invocation.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct RetryQuery {
+    /// Retries the invocation even if it has had effects. Its function makes them again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub repeat_effects: bool,
+}
+
 /// The query of a request for a list of invocations.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]

@@ -6,6 +6,11 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 pub const INVOKE: &str = "/v1/functions/{name}/invoke";
 /// `POST`: calls a function, and waits until the call is durable.
 pub const START: &str = "/v1/functions/{name}/start";
+/// `POST`: like [`INVOKE`], with the idempotency key in hexadecimal digits. A proxy may strip a header or a
+/// query, but passes on the path. Releases before 0.9.0 lack it.
+pub const INVOKE_WITH_KEY: &str = "/v1/functions/{name}/keys/{key}/invoke";
+/// `POST`: the same for [`START`].
+pub const START_WITH_KEY: &str = "/v1/functions/{name}/keys/{key}/start";
 /// `GET`, `POST`: calls a webhook.
 pub const WEBHOOK: &str = "/v1/webhooks/{name}";
 /// `GET`: shows an invocation.
@@ -92,6 +97,10 @@ pub const READY: &str = "/readyz";
 /// The parameter of [`INVOKE`] and [`START`] that has the idempotency key, for proxies that strip its header.
 /// Releases before 0.8.0 skip it.
 pub const KEY_PARAMETER: &str = "idempotency_key";
+
+/// What stands between the function and the key in [`INVOKE_WITH_KEY`] and [`START_WITH_KEY`].
+#[doc(hidden)]
+pub const BEFORE_KEY: &str = "/keys/";
 
 /// The bytes that are encoded in a part of a path.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');

@@ -37,6 +37,8 @@ words! {
         NotParked = "not_parked",
         /// The invocation has not ended with an error.
         NotFailed = "not_failed",
+        /// A retry would repeat effects of the invocation.
+        HadEffects = "had_effects",
         /// The deployment does not fit what is deployed.
         DeployRefused = "deploy_refused",
         /// The engine has no key for secrets, or the cluster cannot take another secret.
@@ -90,6 +92,7 @@ impl ErrorCode {
             Self::Cancelled
             | Self::NotParked
             | Self::NotFailed
+            | Self::HadEffects
             | Self::DeployRefused
             | Self::SecretRefused
             | Self::ResolvedOtherwise

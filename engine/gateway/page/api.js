@@ -91,9 +91,10 @@ export async function getBytes(path, query) {
  * Sends a request that begins a call. Returns the call's id, even if the call has failed already.
  * @param {string} path
  * @param {Content} [content]
+ * @param {Record<string, string>} [query]
  */
-export async function begin(path, content) {
-  const { refusal, call } = await exchange("POST", path, {}, content);
+export async function begin(path, content, query = {}) {
+  const { refusal, call } = await exchange("POST", path, query, content);
   if (refusal && !ENDS.includes(refusal.code ?? "")) throw refusal;
   return call;
 }

@@ -17,6 +17,7 @@ import { counted, short } from "./format.js";
  * @property {string} right the right that a token needs
  * @property {string} about
  * @property {"grave"} [look]
+ * @property {string} [like] the act on whose calls this one works
  * @property {(path: string) => Promise<unknown>} request
  */
 
@@ -31,8 +32,16 @@ const ACTS = {
   retry: {
     verb: "Retry",
     right: "admin",
-    about: "The function runs again, with the same input. What it has done, it does again.",
+    about: "The function runs again, with the same input. If it has had effects, they are only named.",
     request: (path) => begin(`${path}/retry`),
+  },
+  repeat_effects: {
+    verb: "Repeat effects",
+    right: "admin",
+    about: "The function runs again, with the same input. What it has done, it does again.",
+    look: "grave",
+    like: "retry",
+    request: (path) => begin(`${path}/retry`, undefined, { repeat_effects: "true" }),
   },
   dismiss: {
     verb: "Dismiss",
@@ -61,8 +70,8 @@ const ACTS = {
  * @param {string[]} may the rights of the token
  */
 export function callButtons(calls, may) {
-  return Object.entries(ACTS).map(([name, { verb, right, about, look, request }]) => {
-    const ids = idsFor(name, calls);
+  return Object.entries(ACTS).map(([name, { verb, right, about, look, like, request }]) => {
+    const ids = idsFor(like ?? name, calls);
     const run = () => runForAll(verb, ids, short, (id) => request(`v1/invocations/${id}`));
     const act = () => ({ question: `${verb} ${named(ids, calls)}?`, about, run });
     return ids.length > 0 && may.includes(right) && button(verb, act, look);

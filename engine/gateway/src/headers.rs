@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::fmt::Display;
 
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, HeaderName};
+use axum::http::{HeaderMap, HeaderName, Uri};
 use halfmoon_api::{header, path};
 use halfmoon_roots::trace::Caller;
 use halfmoon_wire::limits::IDEMPOTENCY_KEY_MAX_BYTES;
@@ -49,8 +49,30 @@ pub(super) struct Key {
 }
 
 impl Key {
-    /// The key of a call, if it has one. A proxy may strip the header, so clients repeat it in the query.
-    pub(super) fn of(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Self>, Problem> {
+    /// The key of a call, if it has one. A proxy may strip the header and the query, so our clients put the
+    /// key into the path.
+    pub(super) fn of(headers: &HeaderMap, uri: &Uri) -> Result<Option<Self>, Problem> {
+        let beside = Self::beside_path(headers, uri.query())?;
+        let (before_verb, _) = uri.path().rsplit_once('/').unwrap_or_default();
+        let below_functions = before_verb.get(path::FUNCTIONS.len() + 1..).unwrap_or_default();
+        let Some((_, digits)) = below_functions.split_once(path::BEFORE_KEY) else {
+            return Ok(beside);
+        };
+
+        let place = "the key in the path";
+        let sent = from_hex(digits).ok_or_else(|| {
+            Problem::bad_request(format!("{place} needs two hexadecimal digits for each byte"))
+        })?;
+        let key = Self::parse(place, sent.trim_ascii())?;
+        if beside.is_some_and(|other| other.text != key.text) {
+            return Err(Problem::bad_request(format!("{place} is not the request's other key"))
+                .hint("a proxy may have changed Idempotency-Key; let it pass that on"));
+        }
+        Ok(Some(key))
+    }
+
+    /// The key in the header, or else in the query.
+    fn beside_path(headers: &HeaderMap, query: Option<&str>) -> Result<Option<Self>, Problem> {
         if let Some(key) = Self::in_header(headers, &IDEMPOTENCY_KEY)? {
             return Ok(Some(key));
         }
@@ -92,6 +114,12 @@ impl Key {
         let quoted = Some(quote(&self.text)).filter(|quoted| Some(&quoted[..]) != sent);
         sent.into_iter().chain([&self.text[..]]).map(Cow::Borrowed).chain(quoted.map(Cow::Owned))
     }
+}
+
+fn from_hex(digits: &str) -> Option<Vec<u8>> {
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? << 4 | digit(pair.get(1)?)?).ok();
+    digits.as_bytes().chunks(2).map(byte).collect()
 }
 
 /// Checks the length of an idempotency key. `place` says where the request has it.

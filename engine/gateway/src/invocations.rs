@@ -3,6 +3,7 @@
 //! Every engine gives the same answers. If another engine has an invocation, this engine asks that one
 //! ([`Peers`](super::Peers)). If the other engine does not answer, the client is told its number.
 
+mod effects;
 mod history;
 mod list;
 mod locate;
@@ -21,7 +22,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use halfmoon_api::invocations::{
-    CancelQuery, Invocation, Output, Progress, ResumeQuery, ResumeVersion, ShowQuery,
+    CancelQuery, Invocation, Output, Progress, ResumeQuery, ResumeVersion, RetryQuery, ShowQuery,
 };
 use halfmoon_api::{ErrorCode, path};
 use halfmoon_roots::command::{
@@ -348,15 +349,21 @@ async fn try_dismiss(
 pub(super) async fn retry(
     State(context): State<Arc<Context>>,
     InPath(id): InPath,
+    query: Result<Query<RetryQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
+    let Query(RetryQuery { repeat_effects }) =
+        query.map_err(|error| Problem::bad_request(error.body_text()))?;
     let id = whole_id(&context, &requester, &id).await?;
     // If the invocation has not ended, the engine that has it answers.
     if let Location::OtherEngine(peer) = find(&context, &requester, id).await? {
-        return post_to(peer, &context, &requester, id, &path_of(path::RETRY, id)).await;
+        let query = if repeat_effects { "?repeat_effects=true" } else { "" };
+        return post_to(peer, &context, &requester, id, &(path_of(path::RETRY, id) + query)).await;
     }
 
-    match ask_to_change(&context, |reply| Command::Restart(id, reply)).await? {
+    let may_start = repeat_effects || Box::pin(effects::check(&context, &requester, id)).await?;
+    let command = if may_start { Command::Restart } else { Command::FindRestart };
+    match ask_to_change(&context, |reply| command(id, reply)).await? {
         Restarted::Started(outcome) => Ok(answer::invocation(id, outcome)),
         Restarted::NotFailed(status) => Err(not_failed(id, status)),
         Restarted::Gone => {

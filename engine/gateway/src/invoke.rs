@@ -41,7 +41,7 @@ pub(super) async fn invoke(
     State(context): State<Arc<Context>>,
     Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
-    name: Result<Path<String>, PathRejection>,
+    name: Result<Path<Named>, PathRejection>,
     request: Request,
 ) -> Response {
     let call = CallRequest { function: named(name), request, caller: &caller, wait: Wait::Result };
@@ -53,12 +53,18 @@ pub(super) async fn start(
     State(context): State<Arc<Context>>,
     Extension(room): Extension<Room>,
     Extension(caller): Extension<Caller>,
-    name: Result<Path<String>, PathRejection>,
+    name: Result<Path<Named>, PathRejection>,
     request: Request,
 ) -> Response {
     let call =
         CallRequest { function: named(name), request, caller: &caller, wait: Wait::Accepted };
     run(&context, &room, call).await
+}
+
+/// The function in the path of a call. The path may have a key, too.
+#[derive(serde::Deserialize)]
+pub(super) struct Named {
+    name: String,
 }
 
 /// A request to run a function.
@@ -252,7 +258,7 @@ async fn parse(
         Options::of(&*headers::with_those_of_query(headers, request.uri().query())?)?;
 
     // The id of a call with a key is derived from the key, so that all engines give it the same id.
-    let key = Key::of(headers, request.uri().query())?;
+    let key = Key::of(headers, request.uri())?;
     let (id, known_ids) = match &key {
         Some(key) => ids_of(&function, key),
         None => (InstanceId(context.random.draw()), Vec::new()),
@@ -280,8 +286,8 @@ async fn parse(
 }
 
 /// The function with the name in a path.
-fn named(name: Result<Path<String>, PathRejection>) -> Result<FunctionName, Problem> {
-    let Path(name) = name.map_err(|error| Problem::bad_request(error.body_text()))?;
+fn named(name: Result<Path<Named>, PathRejection>) -> Result<FunctionName, Problem> {
+    let Path(Named { name }) = name.map_err(|error| Problem::bad_request(error.body_text()))?;
     FunctionName::parse(&name, DEFAULT_NAMESPACE).map_err(|error| {
         Problem::bad_request(format!("there is no such function: {error}"))
             .hint("functions are called NAME or NAMESPACE.NAME")

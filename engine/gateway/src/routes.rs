@@ -58,9 +58,11 @@ const POST: Method = Method::POST;
 pub(super) const RIGHT_TO_CALL: RequiredRight = InNamespace(Right::Invoke);
 
 /// All requests that the gateway answers, and the right that each needs.
-pub(super) const ROUTES: [Route; 44] = [
+pub(super) const ROUTES: [Route; 46] = [
     route(POST, path::INVOKE, RIGHT_TO_CALL, || post(invoke::invoke)),
     route(POST, path::START, RIGHT_TO_CALL, || post(invoke::start)),
+    route(POST, path::INVOKE_WITH_KEY, RIGHT_TO_CALL, || post(invoke::invoke)),
+    route(POST, path::START_WITH_KEY, RIGHT_TO_CALL, || post(invoke::start)),
     route(POST, path::WEBHOOK, UnlessPublic, || post(webhooks::run)),
     route(GET, path::WEBHOOK, UnlessPublic, || get(webhooks::run)),
     route(POST, path::RESOLVE, InNamespace(Right::Resolve), || post(tables::resolve)),

@@ -74,6 +74,8 @@ pub enum Command {
     Data(Box<DataCommand>),
     /// Start a failed or cancelled root once more.
     Restart(InstanceId, oneshot::Sender<Restarted>),
+    /// Answers like [`Self::Restart`], but starts nothing.
+    FindRestart(InstanceId, oneshot::Sender<Restarted>),
     /// List roots.
     List(Box<Filter>, oneshot::Sender<Listing>),
     /// List the roots of a period, or the newest.
@@ -189,7 +191,10 @@ pub fn carry_out(engine: &Rc<Engine>, command: Command, complete: &mut dyn FnMut
             drop(engine.base.executor.spawn(work));
         }
         Command::Restart(id, reply) => {
-            answer_later(engine, reply, async move { roots::restart(&calls, id).await });
+            answer_later(engine, reply, async move { roots::restart(&calls, id, true).await });
+        }
+        Command::FindRestart(id, reply) => {
+            answer_later(engine, reply, async move { roots::restart(&calls, id, false).await });
         }
         Command::List(filter, reply) => list(engine, calls, (*filter, Search::default()), reply),
         Command::Search(wanted, reply) => list(engine, calls, *wanted, reply),

@@ -154,8 +154,9 @@ class Gateway(Server):
         headers = {} if "headers" in self._strips else request.headers
         in_query = "" if "query" in self._strips else request.path.partition("idempotency_key=")[2]
         key = headers.get("idempotency-key", in_query)
-        asked = request.path.partition("/v1/invocations/")[2][:32]
-        id = asked or (request.call(key) if key else f"{len(self._effects):032x}")
+        if in_path := request.path.partition("/keys/")[2]:
+            key = bytes.fromhex(in_path.partition("/")[0]).decode()
+        id = request.call(key) if key else f"{len(self._effects):032x}"
 
         def error(code: str) -> object:
             return {"error": {"code": code, "message": "no token"}}
@@ -163,9 +164,11 @@ class Gateway(Server):
         answer: tuple[int, object] = 200, 4
         if self._is_dead:
             return ""
-        if asked:
-            answer = 200, {"id": id, "status": "finished", "state": "finished", "result_text": "4"}
-        elif self._first == "is relayed" and self._effects:
+        if in_path and "new paths" in self._strips:
+            return _plain("403 No", "")
+        if in_path and "release" in self._strips:
+            return _plain("404 No", json.dumps(error("no_such_path")))
+        if self._first == "is relayed" and self._effects:
             answer = 401, error("unauthorized")
         elif request.function != "f":
             answer = 404, error("unknown_function")

@@ -17,7 +17,6 @@ from conftest import ROOT
 from halfmoon._answers import Answer
 from halfmoon._exchanges import Cluster
 from halfmoon._ids import id_of
-from halfmoon._keys import CHECK
 
 DOUBLE = hm.Function("double", int, int)
 # The server reads the request, and closes the connection.
@@ -47,11 +46,8 @@ class Handler(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 204 -\r\n\r\n")
             return
         script, key, id = self.server.script, self.headers["idempotency-key"], "ab"
-        if key == CHECK:
-            (status, document), id = problem(404, "unknown_function"), id_of(f"shop.{CHECK}", key.encode())
-        else:
-            self.server.requests.append((self.path, key))
-            status, document = script.pop(0) if len(script) > 1 else script[0]
+        self.server.requests.append((self.path, key))
+        status, document = script.pop(0) if len(script) > 1 else script[0]
         self.close_connection = not status
         if status:
             body = json.dumps(document).encode()
@@ -99,7 +95,7 @@ def test_a_request_is_repeated_with_one_key(
     assert call(f"{closed_port}, {server.address}", key="a b") == 4
 
     [(path, key)] = set(server.requests)
-    assert (path, len(server.requests)) == ("/v1/functions/shop.double/invoke?idempotency_key=a%20b", 6)
+    assert (path, len(server.requests)) == ("/v1/functions/shop.double/keys/612062/invoke", 6)
     for _ in range(2):
         call(server.address)
     assert len({key, None, *(drawn for _, drawn in server.requests[-2:])}) == 4

@@ -237,13 +237,13 @@ def test_a_client_never_multiplies_a_call(kind: type[AnyClient], case: Any) -> N
         call = beside(partial(client.call, "f", 2, key=KEY))
         error = call.exception(GIVE_UP_AFTER_S)
 
-    assert len(effects) == 1
+    assert len(effects) == case.get("effects", 1)
     if case["is"] == "success":
         assert call.result() == 4
     else:
         assert isinstance(error, hm.Unknown)
         assert case["says"] in str(error)
-        assert ("send it again" in str(error)) == ("strips" not in case)
+        assert "send it again" in str(error)
 
 
 def test_a_change_without_a_key_is_not_repeated_after_a_page() -> None:

@@ -127,8 +127,8 @@ def test_a_real_cluster_counts_each_call_once(
     with nginx(proxy, tmp_path, *(urlsplit(it).netloc for it in cluster.engines)) as address:
         for number, caller in enumerate(CALLERS):
             key = f"{proxy['about']} {number}"
-            # A user may repeat a call if its key arrives. With two addresses, a probe comes first.
-            for _ in range(1 if "$args" in proxy["has"] else 2):
+            # A user may repeat a call. With two addresses, a probe comes first.
+            for _ in range(2):
                 time.sleep(PACE_S)
                 outcome, said = caller(f"{address},{address}", "nginx.count", key, key=key)
                 if proxy.get("loses") == "answers":

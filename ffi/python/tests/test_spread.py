@@ -79,4 +79,4 @@ def test_a_call_sees_earlier_ones_and_avoids_an_engine_that_failed(monkeypatch: 
     (own,) = requests_of(cluster, "k", **{"Halfmoon-Cursor": "3"})
     assert (own.headers["halfmoon-cursor"], own.headers["halfmoon-consistency"]) == ("3", "linearizable")
     # A proxy may strip these headers.
-    assert b"?halfmoon-consistency=linearizable&halfmoon-cursor=3&idempotency_key=k " in own.encode("1")[0]
+    assert b"/keys/6b/invoke?halfmoon-consistency=linearizable&halfmoon-cursor=3 " in own.encode("1")[0]

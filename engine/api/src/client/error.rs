@@ -4,13 +4,12 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
 
-use crate::http::{self, Reply, RequestError};
+use crate::http::{Reply, RequestError};
 use crate::{ErrorAnswer, ErrorCode, Problem, header};
 
 /// The longest pause that an answer may ask for.
@@ -206,8 +205,6 @@ pub(crate) struct Failure {
     /// The pause that an overloaded proxy has asked for.
     asked: Option<Duration>,
     pub(super) proxy: Proxy,
-    /// The server through which a call may have run without its key.
-    pub(super) doubted: Option<Arc<http::Client>>,
 }
 
 /// What a proxy has had to do with an error.
@@ -236,7 +233,7 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self { error, asked: None, proxy: Proxy::Unnoticed, doubted: None }
+        Self { error, asked: None, proxy: Proxy::Unnoticed }
     }
 }
 
@@ -245,7 +242,7 @@ impl From<RequestError> for Failure {
         let RequestError::Foreign { reply, .. } = &error else { return Error::from(error).into() };
         let asked = retry_after(reply).filter(|_| reply.status == StatusCode::TOO_MANY_REQUESTS);
         let proxy = if reply.may_pass() { Proxy::Unnoticed } else { Proxy::Distorts };
-        Self { error: error.into(), asked, proxy, doubted: None }
+        Self { error: error.into(), asked, proxy }
     }
 }
 

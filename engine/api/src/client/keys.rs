@@ -1,98 +1,95 @@
-//! Finds out whether idempotency keys reach an engine. A call that loses its key runs each time it is sent.
+//! Brings the idempotency key of a call to the engine. A call that loses its key runs each time it is sent.
 //!
-//! - K1. A call has its key twice: in a header, and in the query.
-//! - K2. Keys are known to pass a server once the id in one of its answers has followed from the key. A
-//!   client can ask for such an answer by a *key check*, the call of a function that does not exist. It
-//!   forgets what it knows if an answer does not count, unless that has the status of a passing trouble.
-//! - K3. A call that may have begun is sent again only to a server that is known to pass keys.
-//! - K4. It is not sent again at all if its first server was not known to, and turns out not to.
-//! - K5. If a call goes on under an id that does not follow from its key, the client asks for that id.
+//! - K1. A call has its key in its path, which no proxy strips.
+//! - K2. Engines before 0.9.0 do not know that path, and a proxy may refuse it. Such a server gets the key in
+//!   a header and in the query, but only after a *key check*. That is the call of a function that does not
+//!   exist. The id in its refusal has to follow from its key.
 //!
 //! Python has the same rules. All clients run the `routes` in `tests/misbehaving.json`.
 
-use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::fmt::Write as _;
+use std::sync::PoisonError;
+use std::time::{Duration, Instant};
+
+use halfmoon_wire::broken;
 
 use super::answers::{PASS_ON, follows};
 use super::error::{Failure, Proxy};
+use super::release::pause_for_proxy;
 use super::{Error, Request};
-use crate::http::{self, Patience, Reply};
-use crate::{ErrorCode, header};
+use crate::http::{self, Patience, Reply, RequestError};
+use crate::{ErrorCode, header, path};
 
 /// The function of a key check, and its key. All releases name an id when they refuse it.
 const CHECK: &str = "halfmoon-checks-that-keys-arrive";
 /// How long a key check may take. The engine needs one answer of the sequencer for it.
 const CHECK_WITHIN: Duration = Duration::from_secs(5);
+/// How long a key check counts. Then the client tries the path again, because the engine may be upgraded.
+const CHECK_LASTS: Duration = Duration::from_secs(60);
 
-/// Why a server is not known to pass keys.
-pub(super) enum Doubt {
-    /// Its answer shows no key. The text says more.
-    Lost(String),
-    /// It has given no answer that says anything about that.
-    Open(Failure),
+/// The path of a call with the key in it (K1). `plain` is its path without the key.
+pub(super) fn path_with_key(plain: &str, key: &str) -> String {
+    let (function, verb) = plain.rsplit_once('/').expect("the path of a call has several parts");
+    let mut path = [function, path::BEFORE_KEY].concat();
+    key.bytes().for_each(|byte| write!(path, "{byte:02x}").expect("a string takes all"));
+    path.extend(["/", verb]);
+    path
 }
 
-impl From<Doubt> for Failure {
-    fn from(doubt: Doubt) -> Self {
-        match doubt {
-            Doubt::Lost(why) => Error::Unknown { why, id: None }.into(),
-            Doubt::Open(failure) => failure,
+/// The answer with which a server has refused the path of a request, if it has.
+pub(super) fn refusal_of_path(reply: &Result<Reply, RequestError>) -> Option<&Reply> {
+    match reply {
+        Ok(reply) if reply.status == ErrorCode::NoSuchPath.status() => {
+            (Error::of_reply(reply).code() == Some(&ErrorCode::NoSuchPath)).then_some(reply)
         }
+        Err(RequestError::Foreign { reply, .. }) if matches!(reply.status.as_u16(), 403 | 404) => {
+            Some(reply)
+        }
+        Ok(_) | Err(_) => None,
     }
 }
 
 impl http::Client {
-    pub(super) fn passes_keys(&self) -> bool {
-        self.passes_keys.load(Ordering::Relaxed)
+    /// Whether this server has refused a key in the path, and has lately passed a key check.
+    pub(super) fn is_checked(&self) -> bool {
+        let until = *self.checked_until.lock().unwrap_or_else(PoisonError::into_inner);
+        until.is_some_and(|until| Instant::now() < until) || broken!(KeyNotInPath)
     }
 
-    /// Notes what the answer to a request shows (K2).
-    pub(super) fn learn_of_keys<T>(&self, request: &Request<T>, reply: &Result<Reply, Failure>) {
-        let Some((function, key)) = request.keyed_call() else { return };
-        match reply {
-            Ok(reply) if !self.passes_keys() => {
-                if reply.header(header::INSTANCE).is_some_and(|id| follows(id, function, key)) {
-                    self.passes_keys.store(true, Ordering::Relaxed);
-                }
-            }
-            Err(failure) if failure.proxy == Proxy::Distorts => {
-                self.passes_keys.store(false, Ordering::Relaxed);
-            }
-            Ok(_) | Err(_) => {}
-        }
-    }
-
-    /// Makes a key check in the namespace of a call, unless keys are known to pass.
-    pub(super) async fn check_keys<T>(
+    /// Makes a key check in the namespace of a function (K2). Before the `refusal`, a proxy may have given
+    /// the call to a later engine. So if the check fails, the outcome of the call is unknown.
+    pub(super) async fn check_keys(
         &self,
-        call: &Request<T>,
+        function: &str,
+        refusal: &Reply,
         patience: Patience,
-    ) -> Result<(), Doubt> {
-        let Some((function, _)) = call.keyed_call().filter(|_| !self.passes_keys()) else {
-            return Ok(());
-        };
+    ) -> Result<(), Failure> {
         let namespace = function.split_once('.').map_or("default", |(namespace, _)| namespace);
-        let check = Request::invoke(&format!("{namespace}.{CHECK}"), "").key(CHECK);
-        let reply = Box::pin(self.exchange(&check.timeout(CHECK_WITHIN), None, patience)).await;
-        if self.passes_keys() {
+        let function = format!("{namespace}.{CHECK}");
+        let check = Request::invoke(&function, "").key(CHECK).timeout(CHECK_WITHIN);
+        pause_for_proxy(refusal).await;
+        let reply = self.send_to(None, &check, None, patience).await?;
+
+        let id = reply.header(header::INSTANCE);
+        if id.is_some_and(|id| follows(id, &function, CHECK)) || broken!(KeysAreTakenToPass) {
+            let until = Instant::now() + CHECK_LASTS;
+            *self.checked_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(until);
+            pause_for_proxy(&reply).await;
             return Ok(());
         }
+        let error = Error::of_reply(&reply);
+        if id.is_none() && error.code() != Some(&ErrorCode::UnknownFunction) {
+            return Err(Failure::of_answer(error, &reply));
+        }
 
-        let why = match reply {
-            Err(failure) if failure.proxy == Proxy::Distorts => failure.error.to_string(),
-            Err(failure) => return Err(Doubt::Open(failure)),
-            Ok(reply) if reply.headers.contains_key(header::INSTANCE) => {
-                format!("a proxy probably strips or changes the key; {PASS_ON}")
-            }
-            Ok(reply) => {
-                let error = Error::of_reply(&reply);
-                if error.code() != Some(&ErrorCode::UnknownFunction) {
-                    return Err(Doubt::Open(error.into()));
-                }
-                format!("a proxy probably strips the header {}; {PASS_ON}", header::INSTANCE)
-            }
-        };
-        let address = self.address();
-        Err(Doubt::Lost(format!("keys are not known to reach an engine at {address}: {why}")))
+        let why = format!(
+            "keys are not known to reach an engine at {}: a proxy probably strips the key, or the header \
+             {}; {PASS_ON}",
+            self.address(),
+            header::INSTANCE
+        );
+        let mut failure = Failure::from(Error::Unknown { why, id: None });
+        failure.proxy = Proxy::Distorts;
+        Err(failure)
     }
 }

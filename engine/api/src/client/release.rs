@@ -22,9 +22,18 @@ pub(super) const OF_0_3: u16 = 7;
 pub(super) const OF_0_4: u16 = 8;
 /// The lane version of 0.6.0.
 pub(super) const OF_0_6: u16 = 10;
+/// The lane version of 0.9.0.
+pub(super) const OF_0_9: u16 = 13;
 
 /// The pause between the question and the request. A proxy that limits the rate counts both.
 const PROXY_PAUSE: Duration = Duration::from_secs(1);
+
+/// Waits before the next request if this answer has come through a proxy.
+pub(super) async fn pause_for_proxy(reply: &Reply) {
+    if reply.names_proxy() {
+        tokio::time::sleep(PROXY_PAUSE).await;
+    }
+}
 
 impl http::Client {
     /// Checks that the engine knows a lane version. An engine that has once passed is not asked again.
@@ -44,8 +53,8 @@ impl http::Client {
         let question = Call { method: Method::GET, path: path::OPENAPI, headers, body, timeout };
         let unanswered = |why| NotSent::Unreachable { address, cause: std::io::Error::other(why) };
         let reply = self.send_with(question, patience, &|reply| expected.check(reply)).await;
-        if reply.as_ref().is_ok_and(Reply::names_proxy) {
-            tokio::time::sleep(PROXY_PAUSE).await;
+        if let Ok(reply) = &reply {
+            pause_for_proxy(reply).await;
         }
         let reply = match reply {
             Ok(reply) => reply,

@@ -14,7 +14,8 @@ use super::answers::{
     is_value,
 };
 use super::error::Failure;
-use super::release::{OF_0_3, OF_0_4, OF_0_6};
+use super::keys::{path_with_key, refusal_of_path};
+use super::release::{OF_0_3, OF_0_4, OF_0_6, OF_0_9};
 use super::{Error, NotSent};
 use crate::access::Access;
 use crate::functions::{
@@ -22,10 +23,10 @@ use crate::functions::{
     Schedules, Undeployed, Versions, VersionsQuery,
 };
 use crate::history::History;
-use crate::http::{self, Call, Patience, Reply};
+use crate::http::{self, Call, Patience, Reply, RequestError};
 use crate::invocations::{
-    CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, Selection,
-    ShowQuery, TimeQuery,
+    CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, RetryQuery,
+    Selection, ShowQuery, TimeQuery,
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
@@ -182,9 +183,17 @@ impl Request<Outcome> {
         Self::call(path::fill(path::START, function), input.into())
     }
 
-    /// Repeats an invocation that has failed or was cancelled.
+    /// Repeats an invocation that has failed or was cancelled. If it may have had effects, the answer is the
+    /// error `had_effects`, which names them.
     pub fn retry(id: &str) -> Self {
         Self::new(Method::POST, path::fill(path::RETRY, id), is_outcome, outcome)
+            .needs_lane_version(OF_0_9)
+    }
+
+    /// Repeats such an invocation even if it has had effects. Its function makes them again.
+    pub fn retry_with_effects(id: &str) -> Self {
+        let path = with_query(&path::fill(path::RETRY, id), &RetryQuery { repeat_effects: true });
+        Self::new(Method::POST, path, is_outcome, outcome)
     }
 
     fn call(path: String, body: Bytes) -> Self {
@@ -229,13 +238,9 @@ impl Request<Invocation> {
     /// Shows an invocation once it has ended or is parked, or after `within`. An engine waits for a minute at
     /// most.
     pub fn await_invocation(id: &str, within: Duration) -> Self {
-        Self::await_end(id, within, false)
-    }
-
-    /// With `exact`, the result has the bytes that the function has returned.
-    pub(super) fn await_end(id: &str, within: Duration, exact: bool) -> Self {
         let wait_ms = Some(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-        let path = with_query(&path::fill(path::INVOCATION, id), &ShowQuery { exact, wait_ms });
+        let path =
+            with_query(&path::fill(path::INVOCATION, id), &ShowQuery { exact: false, wait_ms });
         Self::new(Method::GET, path, is_invocation, json)
             .timeout(within.saturating_add(ANSWER_WITHIN))
     }
@@ -562,7 +567,7 @@ impl http::Client {
         further: Option<(&str, String)>,
         patience: Patience,
     ) -> Result<Reply, Failure> {
-        let Request { method, path, headers, body, timeout, needs, form, .. } = request;
+        let Request { path, timeout, needs, .. } = request;
         // Engines drop empty parts of a path. Without its name, the request would be another one.
         if path.contains("//") || path.contains("/?") || path.ends_with('/') {
             let why = "the name or id is empty".to_owned();
@@ -571,9 +576,29 @@ impl http::Client {
 
         self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout), patience).await?;
 
+        let further = further.as_ref().map(|(name, value)| (*name, &**value));
+        if let Some((function, key)) = request.keyed_call()
+            && !key.is_empty()
+            && !self.is_checked()
+        {
+            let reply = self.send_to(Some(key), request, further, patience).await;
+            let Some(refusal) = refusal_of_path(&reply) else { return Ok(reply?) };
+            Box::pin(self.check_keys(function, refusal, patience)).await?;
+        }
+        Ok(self.send_to(None, request, further, patience).await?)
+    }
+
+    /// Sends a request once. A call whose key is not `in_path` has that in its query.
+    pub(super) async fn send_to<T>(
+        &self,
+        in_path: Option<&str>,
+        request: &Request<T>,
+        further: Option<(&str, &str)>,
+        patience: Patience,
+    ) -> Result<Reply, RequestError> {
+        let Request { method, path, headers, body, timeout, form, .. } = request;
         let expected =
             Expected::new(self, path, request.header_value(header::IDEMPOTENCY_KEY), *form);
-        let further = further.as_ref().map(|(name, value)| (*name, &**value));
         let mut headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
         for (name, value) in further.into_iter().chain([(header::REQUEST_ID, &*expected.id)]) {
             headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
@@ -584,15 +609,15 @@ impl http::Client {
                 header::ALSO_IN_QUERY.into_iter().find(|it| it.eq_ignore_ascii_case(name))?;
             path.starts_with(path::FUNCTIONS).then_some((name, value))
         };
-        let keyed_call = request.keyed_call().filter(|_| !broken!(KeyOnlyInHeader));
+        let keyed_call =
+            request.keyed_call().filter(|_| in_path.is_none() && !broken!(KeyOnlyInHeader));
         let key = keyed_call.map(|(_, key)| (path::KEY_PARAMETER, key));
         let repeated = Vec::from_iter(headers.iter().filter_map(in_query).chain(key));
+        let with_key = in_path.map(|key| path_with_key(path, key));
+        let path = with_key.as_ref().unwrap_or(path);
         let (method, path, body) = (method.clone(), &with_query(path, &repeated), body.clone());
         let call = Call { method, path, headers: &headers, body, timeout: *timeout };
-        let reply = self.send_with(call, patience, &|reply| expected.check(reply)).await;
-        let reply = reply.map_err(Failure::from);
-        self.learn_of_keys(request, &reply);
-        reply
+        self.send_with(call, patience, &|reply| expected.check(reply)).await
     }
 }
 

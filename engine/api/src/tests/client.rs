@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::client::{Sending, id_of};
+use crate::client::id_of;
 use crate::functions::DeployQuery;
 use crate::invocations::{ListQuery, Progress, ResumeQuery, ResumeVersion, State, TimeQuery};
 use crate::tables::{Prefer, Protocol, SetTableQuery};
@@ -282,10 +282,8 @@ async fn refused_clients_pause_as_asked_and_do_not_come_back_together() {
         let of_engine = outcome_of(&head, r#"{"error":{"code":"overloaded"}}"#).await.unwrap_err();
         let (listener, address) = listen().await;
         let (client, request) = (Client::from(address), Request::invoke("f", ""));
-        let of_proxy = tokio::join!(
-            client.try_send(&request, Sending::First),
-            answer_plainly(&listener, &head, "")
-        );
+        let of_proxy =
+            tokio::join!(client.try_send(&request), answer_plainly(&listener, &head, ""));
         let (of_proxy, usual) = (of_proxy.0.unwrap_err(), Duration::from_millis(10));
 
         let is_as_asked = |pause: &Duration| (least_s..=most_s).contains(&pause.as_secs_f64());

@@ -126,6 +126,7 @@ async fn send_all(
         "cancel": Request::force_cancel(id),
         "resolve": Request::resolve("t", "k", "1"),
         "": Request::retry(id),
+        "": Request::retry_with_effects(id),
         "": Request::resume(id, &ResumeQuery::default()),
         "": Request::dismiss(id),
         "": Request::resume_many(&Selection::default(), &ResumeQuery::default()),
@@ -331,12 +332,9 @@ fn each_planted_bug_is_found() {
         ("ClientTriesEachDeadConnection", || {
             run("a balancer keeps connections to an engine that cannot serve");
         }),
-        ("KeyOnlyInHeader", || routes::run("the key is only in the query")),
-        ("KeysAreTakenToPass", || routes::run("no key arrives, and an answer is lost")),
-        ("KeysAreTakenToPass", || routes::run("all is stripped")),
-        ("KeysAreTakenToPass", || routes::run("only the second server passes keys")),
-        ("SecondServerIsNotChecked", || routes::run("only the first server passes keys")),
-        ("RunningCallIsSentAgain", || routes::run("no key arrives, and a call goes on")),
+        ("KeyNotInPath", || routes::run("a gateway without keys dies with its first call")),
+        ("KeyOnlyInHeader", || routes::run("earlier: the key is only in the query")),
+        ("KeysAreTakenToPass", || routes::run("earlier: no key arrives")),
         ("RelayedRefusalIsBelieved", || routes::run("a proxy has tried another engine before")),
         ("ClientKeepsOldAddress", || run("a name moves, and its old address has a page")),
     ]);

@@ -326,6 +326,18 @@ fn add_calls(document: &mut Document) {
         .call()
         .outcomes("The call is durable: it runs even if every process is killed.")
         .add();
+    for (path, name, summary) in [
+        (path::INVOKE_WITH_KEY, "invoke_with_key", "Call a function, with the key in the path"),
+        (path::START_WITH_KEY, "start_with_key", "Start a call, with the key in the path"),
+    ] {
+        let about = "The bytes of the idempotency key, in hexadecimal digits.";
+        document
+            .request(("post", path), name, "invoke", summary)
+            .call()
+            .in_path("key", about, "^([0-9a-fA-F]{2}){1,256}$")
+            .outcomes("The call is durable, and goes on.")
+            .add();
+    }
 }
 
 fn add_promises(document: &mut Document) {
@@ -441,8 +453,9 @@ fn add_invocations(document: &mut Document) {
     document
         .request(("post", path::RETRY), "retry", "admin", "Repeat a failed or cancelled invocation")
         .id()
+        .query::<crate::invocations::RetryQuery>()
         .outcomes("The invocation was started again.")
-        .errors(&[NotFailed, InputGone])
+        .errors(&[NotFailed, ErrorCode::HadEffects, InputGone])
         .add();
 }
 

@@ -8,6 +8,7 @@ use axum::response::Response;
 use halfmoon_api::history::{History, SilentEngine};
 use halfmoon_api::path;
 use halfmoon_roots::command::Command;
+use halfmoon_wire::InstanceId;
 
 use super::{Requester, find, unknown, whole_id};
 use crate::Context;
@@ -32,7 +33,16 @@ pub(crate) async fn history(
     if requester.caller.namespaces().is_some() {
         find(&context, &requester, id).await?;
     }
-    let known = ask(&context, |reply| Command::History(id, reply)).await?;
+    Ok(answer::document(StatusCode::OK, &gather(&context, &requester, id).await?))
+}
+
+/// The history of an invocation, from this engine and all others.
+pub(super) async fn gather(
+    context: &Context,
+    requester: &Requester,
+    id: InstanceId,
+) -> Result<History, Problem> {
+    let known = ask(context, |reply| Command::History(id, reply)).await?;
     let mut known = known.map_err(Problem::unavailable)?;
 
     let answers =
@@ -47,11 +57,9 @@ pub(crate) async fn history(
         }
     }
 
-    known.retain(may_see);
+    known.retain(|function| requester.caller.may_see(function));
     match (known.into_history(), unanswered.first()) {
-        (Some(history), _) => {
-            Ok(answer::document(StatusCode::OK, &History { unanswered, ..history }))
-        }
+        (Some(history), _) => Ok(History { unanswered, ..history }),
         (None, Some(SilentEngine { engine, why })) => Err(Problem::unavailable(format!(
             "the log has no invocation {id}, and engine {engine} does not answer: {why}"
         ))),

@@ -100,7 +100,7 @@ pub(crate) async fn by_key(
     let Query(KeyQuery { key }) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
     let value = HeaderValue::from_bytes(key.as_bytes())
         .map_err(|_| Problem::bad_request("key: no idempotency key has control characters"))?;
-    let sent = Key::of(&HeaderMap::from_iter([(IDEMPOTENCY_KEY, value)]), None)?;
+    let sent = Key::in_header(&HeaderMap::from_iter([(IDEMPOTENCY_KEY, value)]), &IDEMPOTENCY_KEY)?;
     let forms: Vec<_> = sent.iter().flat_map(Key::forms).collect();
 
     let full_name = function.with_namespace();

@@ -43,7 +43,7 @@ impl TokenFile {
 
 /// The path of a request about the namespace `shop`.
 fn path(route: &Route) -> String {
-    let path = route.path.replace("{name}", "shop.f").replace("{id}", "7");
+    let path = route.path.replace("{name}", "shop.f").replace("{id}", "7").replace("{key}", "6b");
     if ["/v1/deploy", "/v1/deploy/start", "/v1/rollback"].contains(&&*path) {
         format!("{path}?namespace=shop")
     } else if ["/v1/invocations/resume", "/v1/invocations/cancel"].contains(&&*path) {
@@ -328,7 +328,8 @@ fn an_engine_asks_another_one_with_the_token_of_its_client() {
 fn the_docs_name_the_right_for_each_request() {
     let page = include_str!("../../../../docs/operating/http.md");
     for route in &ROUTES {
-        let path = route.path.replace("{name}", "NAME").replace("{id}", "ID");
+        let path =
+            route.path.replace("{name}", "NAME").replace("{id}", "ID").replace("{key}", "KEY");
         let request = format!("`{} {path}", route.method);
         // The path ends here, or its query begins.
         let is_row = |line: &&str| {

@@ -289,6 +289,30 @@ fn an_engine_that_has_not_seen_the_end_of_the_log_gives_no_lists() {
 }
 
 #[test]
+fn the_key_in_the_path_is_that_of_the_header() {
+    let (fixture, invocations) = answer_invocations(|_| ended(Ended::Returned(Bytes::new())));
+    let send =
+        |rest: &str, headers| fixture.send("POST", &format!("/v1/functions/{rest}"), headers, "");
+    let id = |rest, headers| {
+        assert_eq!(send(rest, headers).status, 200, "{rest}");
+        let invoke = invocations.recv().unwrap();
+        invoke.keyed.then_some(invoke.id)
+    };
+    let header = "idempotency-key: a/ü\r\n";
+    let of_header = id("keys/invoke", header);
+    assert!(of_header.is_some());
+    assert_eq!(id("keys/keys/612fc3bc/invoke", header), of_header);
+    // A name with an escape goes through the router.
+    for same in ["keys/keys/612FC3BC/start", "%6beys/keys/22612fc3bc22/invoke"] {
+        assert_eq!(id(same, ""), of_header, "{same}");
+    }
+    assert_eq!(id("keys/invoke", ""), None);
+    for (digits, headers) in [("6", ""), ("6x", ""), ("+6", ""), ("20", ""), ("62", header)] {
+        assert_eq!(send(&format!("f/keys/{digits}/invoke"), headers).code(), "bad_request");
+    }
+}
+
+#[test]
 fn the_key_in_the_query_counts_if_the_header_is_missing() {
     let (fixture, invocations) = answer_invocations(|_| ended(Ended::Returned(Bytes::new())));
     let send =

@@ -39,7 +39,7 @@ CODES = {
     405: ("wrong_method",),
     408: ("body_timeout",),
     409: (
-        *("cancelled", "not_parked", "not_failed", "resolved_otherwise"),
+        *("cancelled", "not_parked", "not_failed", "had_effects", "resolved_otherwise"),
         *("deploy_refused", "secret_refused", "table_refused"),
     ),
     410: ("input_gone", "snapshot_gone"),

@@ -127,19 +127,14 @@ class Unavailable(Exception):
 
 
 class Unknown(Exception):
-    """The request may have had an effect. Send it again, a call with this `key`.
-
-    If the text says that a proxy strips headers, mend that first: the key may not reach an engine.
-    """
-
-    _may_lose_key = False
+    """The request may have had an effect. Send it again, a call with this `key`."""
 
     def __init__(self, why: str, key: str | None) -> None:
         super().__init__(why, key)
         self.key = key
 
     def __str__(self) -> str:
-        advice = f"; send it again with the key {self.key!r}" if self.key and not self._may_lose_key else ""
+        advice = f"; send it again with the key {self.key!r}" if self.key else ""
         return f"the outcome is unknown: {self.args[0]}{advice}"
 
 

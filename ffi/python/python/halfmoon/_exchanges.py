@@ -10,7 +10,7 @@ import time
 import uuid
 import zlib
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
@@ -20,15 +20,14 @@ from halfmoon._answers import (
     PASS_ON,
     Answer,
     Form,
-    follows,
     is_invocation,
     is_outcome,
     is_resolved,
 )
 from halfmoon._errors import ApiError, Cancelled, Fail, InDoubt, Parked, Unavailable, Unknown
-from halfmoon._http import NoAnswer, Request, Server
+from halfmoon._http import KEY, NoAnswer, Request, Server
 from halfmoon._json import encode_json
-from halfmoon._keys import KEY, Keys
+from halfmoon._keys import Keys
 from halfmoon._spread import Spread
 from halfmoon._types import Duration, T, to_timedelta
 
@@ -88,6 +87,8 @@ class Cluster:
         self._retry_for_s = to_timedelta(retry_for).total_seconds()
         # The engine that has answered last.
         self._current = 0
+        # Whether a request has ever succeeded. If so, a page of a proxy is a passing trouble.
+        self._has_succeeded = False
         self._keys = Keys()
         self._spread = Spread(len(self.servers), time.monotonic) if spread else None
 
@@ -109,9 +110,6 @@ class Cluster:
             running = Running(json.loads(answer.body)["id"], key)
             if time.monotonic() >= end:
                 return running
-            if not has_begun and not follows(running.id, name, key):
-                result = yield from self._result(running, end)
-                return running if result is None else result
             has_begun = True
 
     def start(
@@ -192,8 +190,6 @@ class Cluster:
         index, failures, distrusted, pause_s = self._current, 0, 0, PAUSE_FIRST_S
         wait_s, end = (None, math.inf) if wait_until is None else (WAIT_MAX_S, wait_until)
         timeout_s = GRACE_S + (WAIT_MAX_S if wait_s is None and method != "GET" else 0)
-        # The server through which the call may have run without its key, and what has happened there.
-        doubted: tuple[Server, str] | None = None
         is_sole, until = len(self.servers) == 1, end
         if self._spread:
             # Requests with one key meet at one engine, which runs the function once for all of them.
@@ -204,21 +200,16 @@ class Cluster:
             request = Request(
                 server, method, path, whole, body, timeout_s, form, is_last, is_sole, wait_s, until
             )
-            if doubted:
-                yield from self._settle(replace(request, server=doubted[0], is_last=False), doubted[1])
-                doubted = None
-
-            is_in_doubt = key is not None and not may_have_begun and not self._keys.pass_through(server)
-            answer = yield from self._ask(index, request, may_have_begun=may_have_begun)
+            answer = yield from self._ask(index, request)
             if isinstance(answer, Answer) and answer.status in (200, 202):
                 return answer
             if isinstance(answer, Answer):
                 answer = _failure_of(answer, key, may_have_begun=may_have_begun and method != "GET")
             index, failures = (index + 1) % len(self.servers), failures + 1
-            if answer.is_distorted and (is_in_doubt or (key is None and method != "GET")):
-                raise self._give_up(request, answer.why)
-            if is_in_doubt and answer.was_sent:
-                doubted = server, answer.why
+            if answer.is_distorted and method != "GET" and (key is None or not self._has_succeeded):
+                # The next request begins at another server.
+                self._current = index
+                raise Unknown(answer.why, key)
 
             pause_s = max(pause_s, 2 * answer.asked_s)
             may_have_begun |= answer.was_sent
@@ -233,33 +224,17 @@ class Cluster:
                 yield min(pause_s * random.uniform(0.5, 1.0), left_s)
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
 
-    def _ask(self, index: int, request: Request, *, may_have_begun: bool) -> Exchange[Answer | NoAnswer]:
-        """Sends a request to one engine, unless that could repeat a call (K3)."""
-        sent, has_key = time.monotonic(), KEY in request.headers
-        answer = (yield from self._keys.check(request)) if has_key and may_have_begun else None
-        if answer is None:
-            answer = yield request
-            assert answer is not None
-            if has_key:
-                self._keys.learn(request, answer)
+    def _ask(self, index: int, request: Request) -> Exchange[Answer | NoAnswer]:
+        """Sends a request to one engine."""
+        sent = time.monotonic()
+        answer = (yield from self._keys.send(request)) if KEY in request.headers else (yield request)
+        assert answer is not None
+        self._has_succeeded |= isinstance(answer, Answer) and answer.status in (200, 202)
         if self._spread:
             _note(self._spread, index, answer, time.monotonic() - sent)
         if isinstance(answer, Answer) and answer.status not in (429, 503):
             self._current = index
         return answer
-
-    def _settle(self, call: Request, why: str) -> Exchange[None]:
-        """Raises `Unknown` if a call has gone to a server that does not pass keys (K4)."""
-        doubt = yield from self._keys.check(call)
-        if isinstance(doubt, NoAnswer) and doubt.is_distorted:
-            raise self._give_up(call, f"{why}; the call is not sent again, because {doubt.why}")
-
-    def _give_up(self, call: Request, why: str) -> Unknown:
-        """The error of a request that may have run without a key. The next one begins at another server."""
-        self._current = (self.servers.index(call.server) + 1) % len(self.servers)
-        error = Unknown(why, call.headers.get(KEY))
-        error._may_lose_key = True
-        return error
 
 
 def _headers_to_see(spread: Spread, given: Mapping[str, str]) -> dict[str, str]:

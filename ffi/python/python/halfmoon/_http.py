@@ -71,11 +71,12 @@ class Server:
         return "\r\n".join([*lines, "", ""]).encode() + body
 
 
+KEY = "idempotency-key"
 # A proxy may strip these headers of a call, so the query repeats them, under these names.
 _IN_QUERY = {
     "halfmoon-consistency": "halfmoon-consistency",
     "halfmoon-cursor": "halfmoon-cursor",
-    "idempotency-key": "idempotency_key",
+    KEY: "idempotency_key",
 }
 
 
@@ -96,13 +97,20 @@ class Request:
     # How long the engine is to wait for the end of the call, if at all, and until when at most.
     wait_s: float | None = None
     end: float = math.inf
+    has_key_in_path: bool = False
 
     def encode(self, id: str) -> tuple[bytes, float]:
         """The bytes of the request if it is sent now, and the seconds for its answer."""
         path, headers, wait_s = self.path, self.headers | {REQUEST_ID: id}, 0.0
-        repeated = [f"{to}={quote(headers[it], safe='')}" for it, to in _IN_QUERY.items() if it in headers]
+        repeated = {
+            it: f"{to}={quote(headers[it], safe='')}" for it, to in _IN_QUERY.items() if it in headers
+        }
+        if self.has_key_in_path:
+            function, _, verb = path.rpartition("/")
+            path = f"{function}/keys/{headers[KEY].encode().hex()}/{verb}"
+            del repeated[KEY]
         if repeated and path.startswith("/v1/functions/"):
-            path += "?" + "&".join(repeated)
+            path += "?" + "&".join(repeated.values())
         if self.wait_s is not None:
             wait_s = max(min(self.wait_s, self.end - time.monotonic()), 0.0)
             if self.method == "GET":
@@ -284,7 +292,7 @@ class AsyncConnections:
 
 
 async def _exchange(connection: Connection, request: Request, judge: Judge) -> Answer | NoAnswer:
-    id, key = os.urandom(8).hex(), request.headers.get("idempotency-key")
+    id, key = os.urandom(8).hex(), request.headers.get(KEY)
     try:
         answer = await connection.exchange(*request.encode(id))
     except (OSError, ValueError) as error:

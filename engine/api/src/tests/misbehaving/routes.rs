@@ -26,6 +26,8 @@ pub(super) struct Route {
     first: First,
     second: Option<Vec<Part>>,
     is: String,
+    /// One, if this is left out.
+    effects: Option<usize>,
     says: Option<String>,
 }
 
@@ -35,6 +37,11 @@ enum Part {
     Headers,
     Query,
     Answer,
+    /// The gateway refuses a path with a key.
+    #[serde(rename = "new paths")]
+    NewPaths,
+    /// The engine is of a release that does not know such a path.
+    Release,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -89,18 +96,24 @@ impl Gateway {
         let passes = |part| !self.strips.contains(&part);
         let header = |name| request.headers.get(name).filter(|_| passes(Part::Headers));
         let in_query = request.path.split_once("idempotency_key=").filter(|_| passes(Part::Query));
+        let in_path = request.path.split_once("/keys/").map(|(_, rest)| {
+            let digits = String::from_iter(KEY.bytes().map(|byte| format!("{byte:02x}")));
+            assert_eq!(rest, format!("{digits}/invoke"));
+            KEY
+        });
         let key = header("idempotency-key").map(String::as_str).or(in_query.map(|(_, key)| key));
+        let key = in_path.or(key);
 
         let mut effects = self.effects.lock().unwrap();
-        let asked = request.path.strip_prefix("/v1/invocations/").map(|rest| rest[..32].to_owned());
-        let id = asked.clone().or(key.map(|key| id_of(request.function(), key)));
+        let id = key.map(|key| id_of(request.function(), key));
         let id = id.unwrap_or_else(|| format!("{:032x}", effects.len()));
         let error = |code| json!({ "error": { "code": code, "message": "no token" } });
         let (status, body) = if self.is_dead {
             return None;
-        } else if asked.is_some() {
-            let state = "finished";
-            (200, json!({ "id": id, "status": state, "state": state, "result_text": "4" }))
+        } else if in_path.is_some() && !passes(Part::NewPaths) {
+            return Some(plain("403 No\r\nconnection: close", ""));
+        } else if in_path.is_some() && !passes(Part::Release) {
+            return Some(plain("404 No\r\nconnection: close", &error("no_such_path").to_string()));
         } else if self.first == First::IsRelayed && !effects.is_empty() {
             (401, error("unauthorized"))
         } else if request.function() != "f" {
@@ -108,7 +121,7 @@ impl Gateway {
         } else if !effects.insert(id.clone()) {
             (200, json!(4))
         } else if effects.len() >= EFFECTS_MAX {
-            return Some(plain("404 No", &error("no_such_path").to_string()));
+            return Some(plain("403 No", &error("forbidden").to_string()));
         } else {
             self.is_dead = self.first == First::Dies;
             match self.first {
@@ -139,11 +152,15 @@ impl Gateway {
 
 /// Makes the call. The error is the text of an unknown outcome.
 #[expect(clippy::unwrap_in_result, reason = "only an unknown outcome is an error")]
-fn call(servers: &[SocketAddr], effects: &Effects, about: &str) -> Result<(), String> {
+fn call(
+    servers: &[SocketAddr],
+    (effects, count): (&Effects, usize),
+    about: &str,
+) -> Result<(), String> {
     let client = Client::of_servers(servers.iter().copied().map(Into::into));
     let call = async { tokio::time::timeout(GIVE_UP_AFTER, client.call("f", KEY, "2")).await };
     let result = block_on(call).unwrap_or_else(|_| panic!("{about}: no end"));
-    assert_eq!(effects.lock().unwrap().len(), 1, "{about}: {result:?}");
+    assert_eq!(effects.lock().unwrap().len(), count, "{about}: {result:?}");
     if let Err(Error::Unknown { why, .. }) = result {
         return Err(why);
     }
@@ -151,11 +168,11 @@ fn call(servers: &[SocketAddr], effects: &Effects, about: &str) -> Result<(), St
     Ok(())
 }
 
-fn run_on(Route { about, strips, first, second, is, says }: &Route) {
+fn run_on(Route { about, strips, first, second, is, effects: count, says }: &Route) {
     let effects = Effects::default();
     let gateways = [strips].into_iter().chain(second);
     let servers = Vec::from_iter(gateways.map(|strips| Gateway::start(strips, *first, &effects)));
-    let result = call(&servers, &effects, about);
+    let result = call(&servers, (&effects, count.unwrap_or(1)), about);
     assert_eq!(result.is_ok(), is == "success", "{about}: {result:?}");
     let why = result.err().unwrap_or_default();
     assert!(says.as_ref().is_none_or(|says| why.contains(says)), "{about}: {why}");
@@ -183,7 +200,7 @@ fn no_call_has_two_effects_behind_nginx() {
             let effects = Effects::default();
             let nginx = Nginx::start(&program, proxy, Gateway::start(&[], *first, &effects));
             // A client with two addresses sends a probe.
-            match call(&[nginx.address; 2], &effects, &proxy.about) {
+            match call(&[nginx.address; 2], (&effects, 1), &proxy.about) {
                 Ok(()) => assert_ne!(proxy.loses.as_deref(), Some("answers"), "{}", proxy.about),
                 Err(why) => {
                     let is_named = why.contains("Idempotency-Key and all headers halfmoon-*");

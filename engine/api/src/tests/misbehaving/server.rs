@@ -203,7 +203,7 @@ fn serve(
             if request.path != "/v1/openapi.json" {
                 return stream.write_all(fill(answer, &request).as_bytes());
             }
-            plain("200 OK\r\nhalfmoon-lane-version: 10", "{}")
+            plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
         } else if number < state.answers_from && state.trouble == Some(Trouble::Refuses) {
             state.lost.push(request.path);
             match state.lost.len() {

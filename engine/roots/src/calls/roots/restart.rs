@@ -122,9 +122,9 @@ fn is_of_earlier_call(restart: &Beginning, root: &Beginning) -> bool {
     restart.position <= root.position
 }
 
-/// Starts the newest root of an invocation once more, if it failed or was cancelled.
-pub(crate) async fn restart(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
-    let restarted = start_again(calls, id).await;
+/// Starts the newest root of an invocation once more, if it failed or was cancelled, and if it `may_start`.
+pub(crate) async fn restart(calls: &Rc<Calls>, id: InstanceId, may_start: bool) -> Restarted {
+    let restarted = start_again(calls, id, may_start).await;
     if let Restarted::Started(Invoked::Accepted | Invoked::Running | Invoked::Ended { .. }) =
         restarted
         && let Err(stop) = dismiss_earlier(calls, id).await
@@ -144,7 +144,7 @@ async fn dismiss_earlier(calls: &Rc<Calls>, mut id: InstanceId) -> Result<(), Ha
     Ok(())
 }
 
-async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
+async fn start_again(calls: &Rc<Calls>, id: InstanceId, may_start: bool) -> Restarted {
     let Newest { id: newest, status, restarts } = newest_root(calls, id).await;
 
     // If the invocation was started again before, this may be the same request, sent twice. So the answer
@@ -186,6 +186,11 @@ async fn start_again(calls: &Rc<Calls>, id: InstanceId) -> Restarted {
         Ok(None) | Err(Stop::SnapshotTooOld) => return Restarted::Gone,
         Err(stop) => return Restarted::Started(Invoked::Unavailable(stop.to_string())),
     };
+
+    if !may_start {
+        let why = "the invocation has ended a moment ago".to_owned();
+        return Restarted::Started(Invoked::Unavailable(why));
+    }
 
     let (reply, started) = oneshot::channel();
     super::invoke(calls, invoke, reply);

@@ -152,7 +152,8 @@ impl<'a> Client<'a> {
         self.stage.note(answered);
         self.stage.note(shown);
 
-        if let Ok(Outcome::Running(_)) = self.stage.gateways.call(Request::retry(id), ANSWER_WITHIN)
+        if let Ok(Outcome::Running(_)) =
+            self.stage.gateways.call(Request::retry_with_effects(id), ANSWER_WITHIN)
         {
             self.programs.count("retries");
         }
