@@ -20,10 +20,10 @@ pub(crate) enum InvocationsCommand {
     List(InvocationsList),
     /// Show an invocation: its state or its result, its key, input and caller, and its steps.
     Show(InvocationsShow),
-    /// Cancel invocations. Their effects so far are not undone.
+    /// Cancel invocations. They make the undo calls that they have noted.
     ///
-    /// An invocation that is parked, or waits for its next attempt, ends at once. A running one ends at its
-    /// next step. A function that waits is told at a wait instead, and can undo what it has done. One that
+    /// A function that waits, or has noted an undo call, is told at a wait or a side effect. Any other
+    /// invocation ends at its next step, or at once if it is parked or waits for its next attempt. One that
     /// has failed is taken off the list, unless it is in doubt. `--state failed` takes those off, too.
     Cancel(InvocationsCancel),
     /// Take invocations off the list of those that have failed unnoticed, or are in doubt.
@@ -161,7 +161,7 @@ pub(crate) struct Logs {
 
 #[derive(Debug, Args)]
 pub(crate) struct InvocationsCancel {
-    /// End the invocations at once, even if their functions wait. Nothing is undone.
+    /// End the invocations at once. Nothing is undone.
     #[arg(long)]
     pub(crate) force: bool,
 
@@ -177,7 +177,7 @@ pub(crate) struct InvocationsResume {
     #[arg(long, value_enum)]
     pub(crate) version: Option<VersionName>,
 
-    /// Resume with the version that is deployed now, even where it gives other inputs to calls and spawns
+    /// Resume with the version that is deployed now, even where it gives other inputs or values to steps
     /// that were made before. Those are not made again: their results count for the new inputs.
     #[arg(long, conflicts_with = "version")]
     pub(crate) accept_inputs: bool,

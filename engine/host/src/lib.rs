@@ -205,6 +205,12 @@ pub trait Worker {
     /// from now on is new.
     fn end_replay(&self) {}
 
+    /// Whether the function, which has sent something, tells of its undo calls and asks before each side
+    /// effect. One with an SDK before 0.9.0 does not.
+    fn is_current(&self) -> bool {
+        true
+    }
+
     /// Marks a worker whose function has panicked, so that it runs nothing else.
     fn mark_panicked(&self);
 
@@ -249,9 +255,22 @@ pub struct TreeNotes {
     /// The number of invocations in the worker where that happened.
     held_up_among: Cell<usize>,
     is_cancelled: Cell<bool>,
+    /// Each try of a side effect that runs on without its attempt has a clone of this.
+    abandoned_tries: Rc<()>,
 }
 
 impl TreeNotes {
+    /// Notes that a try of a side effect runs on without its attempt, until the result is dropped.
+    #[must_use]
+    pub fn abandon_try(&self) -> Rc<()> {
+        Rc::clone(&self.abandoned_tries)
+    }
+
+    /// Whether there is such a try.
+    pub fn has_abandoned_try(&self) -> bool {
+        Rc::strong_count(&self.abandoned_tries) > 1
+    }
+
     /// Notes that a function of the tree may have lost this time to others, in a worker with this many
     /// invocations. Times that overlap count once.
     pub fn note_held_up(&self, time: Range<Duration>, invocations: usize) {

@@ -16,7 +16,9 @@ use halfmoon_protocol::ops;
 use halfmoon_transport::{Memory, memory};
 use halfmoon_wire::crc32c;
 use halfmoon_wire::limits::INLINE_MAX_BYTES;
+use halfmoon_wire::limits::SHORT_MAX_BYTES;
 use halfmoon_wire::patch::{self, Layers, Patch};
+use halfmoon_wire::payload::Question;
 
 use crate::Arena;
 use crate::metrics::Metrics;
@@ -68,6 +70,13 @@ pub struct Loan {
     buffer: Buffer,
     memory: Arc<dyn Memory>,
     crc: u32,
+}
+
+impl Loan {
+    fn is_long_and_ordered(&self) -> bool {
+        let first = || copy_out(&*self.memory, self.buffer.offset.into(), 1)[0];
+        self.len_bytes() > SHORT_MAX_BYTES && !Question::may_be_unordered(first())
+    }
 }
 
 impl StoredValue {
@@ -171,6 +180,23 @@ impl Value {
             }
             Self::Stored(stored, patches) if patches.is_empty() => stored.bytes.clone(),
             Self::Stored(stored, patches) => stored.build(patches),
+        }
+    }
+
+    /// The hash by which a replay compares the value. A long one that is no JSON has its checksum, so it is
+    /// not copied for this.
+    #[must_use]
+    pub fn digest_for_replay(&self) -> u64 {
+        let of_bytes = |bytes: &[u8]| match bytes.first() {
+            Some(first) if bytes.len() > SHORT_MAX_BYTES && !Question::may_be_unordered(*first) => {
+                crc32c(bytes).into()
+            }
+            Some(_) | None => Question::digest_of(bytes),
+        };
+        match self {
+            Self::Bytes(bytes) => of_bytes(bytes),
+            Self::Lent(loan) if loan.is_long_and_ordered() => loan.crc.into(),
+            Self::Lent(_) | Self::Landed(..) | Self::Stored(..) => of_bytes(&self.bytes()),
         }
     }
 

@@ -145,7 +145,6 @@ fn each_planted_bug_is_found() {
         ),
         ("WallsBeforeUpgrade", walls::a_reach_counts_once_no_engine_of_an_older_release_is_left),
         ("StreakOutlastsSuccess", resting::a_failing_function_makes_no_quick_attempts),
-        ("UnaskedEffect", long::side_effects_made_without_asking_are_replayed),
         ("TrimmedChangeMissed", secrets::a_change_is_seen_before_and_after_its_trim),
         ("PlanByEngineClock", plans::an_engine_whose_idea_of_the_time_lags_leaves_the_plan_alone),
         ("TimesForgotten", plans::no_time_runs_twice_whatever_clocks_and_deployments_do),

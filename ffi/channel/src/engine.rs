@@ -623,6 +623,14 @@ impl EngineSide {
             .load(std::sync::atomic::Ordering::Acquire)
     }
 
+    /// Whether the worker, once it has sent something, is one that tells of undo calls, and asks before each
+    /// side effect.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        let word = &self.mapping.words()[crate::layout::WORKER_VERSION];
+        word.load(std::sync::atomic::Ordering::Acquire) >= crate::layout::UNDOS_VERSION.into()
+    }
+
     /// Whether the worker has sent something that was not taken yet.
     #[inline]
     #[must_use]

@@ -14,7 +14,9 @@ use rustix::process::Pid;
 
 use crate::bell;
 use crate::codec::{message_buffer, parse_slot};
-use crate::layout::{ENGINE_SLEEPS, Layout, TO_ENGINE, TO_WORKER, sleep_word};
+use crate::layout::{
+    ENGINE_SLEEPS, Layout, TO_ENGINE, TO_WORKER, UNDOS_VERSION, WORKER_VERSION, sleep_word,
+};
 use crate::limits::{ENTRY_MAX_BYTES, PARALLEL_REQUESTS_MAX, THREADS_MAX};
 use crate::message::{Operation, Request, Slot, ToWorker};
 use crate::ring::{self, Consumer, Producer, PushError};
@@ -39,8 +41,6 @@ pub(crate) struct Hub {
     parent: Option<Pid>,
     /// Whether the engine can give this worker several invocations at once.
     pub(crate) supports_many: bool,
-    /// Whether a function may make a side effect directly after another one, without asking the engine first.
-    pub(crate) may_skip_effect_begin: bool,
     /// Whether the engine takes names of side effects.
     pub(crate) takes_effect_names: bool,
     /// Whether the engine knows limits of steps.
@@ -98,6 +98,7 @@ impl Hub {
         doorbell: OwnedFd,
         parent: Option<Pid>,
     ) -> Self {
+        mapping.words()[WORKER_VERSION].store(UNDOS_VERSION.into(), Ordering::Release);
         let sending = Sending {
             ring: Producer::new(Arc::clone(&mapping), TO_ENGINE),
             message: message_buffer(),
@@ -113,7 +114,6 @@ impl Hub {
         Self {
             buffers: WorkerBuffers::new(Arc::clone(&mapping), layout, views),
             supports_many: Layout::supports_many_invocations(&mapping),
-            may_skip_effect_begin: Layout::may_skip_effect_begin(&mapping),
             takes_effect_names: Layout::takes_effect_names(&mapping),
             knows_step_limits: Layout::knows_step_limits(&mapping),
             knows_releases: Layout::knows_releases(&mapping),

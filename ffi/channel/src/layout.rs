@@ -9,6 +9,7 @@
 //!          word 4: size of the arena
 //!          word 5: newest version of the messages that the engine knows
 //!          word 6: the worker's slots that have no thread, one bit each
+//!          word 7: newest version of the messages that the worker knows
 //! 512      seven words, each in its own cache line: four ring positions, three sleep words
 //! 1024     the sleep words of the worker's other threads, four words apart
 //! 4096     ring engine → worker
@@ -34,13 +35,6 @@ pub const LAYOUT_VERSION: u32 = 2;
 /// say whether they support this version: the engine in the header, and the worker in its hello.
 pub const MANY_INVOCATIONS_VERSION: u32 = 3;
 
-/// From this version of the messages on, a worker may leave out `SideEffectBegin` between two side effects.
-///
-/// Before a side effect, a worker asks whether another attempt has recorded it already. With this version, it
-/// need not ask if it has just recorded another side effect. It may still ask each time. The engine names
-/// this version in the header. The worker does not name it in its hello.
-const EFFECTS_VERSION: u32 = 4;
-
 /// From this version of the messages on, a side effect may have a name, and a function may wait. The engine
 /// names this version in the header. The worker does not name it in its hello.
 const NAMED_EFFECTS_VERSION: u32 = 5;
@@ -63,6 +57,10 @@ pub(crate) const VIEWS_VERSION: u32 = 9;
 /// in its hello.
 const LENGTHS_VERSION: u32 = 10;
 
+/// From this version of the messages on, a worker sends `NoteUndo`, and asks before each side effect. It
+/// names the version in the word [`WORKER_VERSION`].
+pub(crate) const UNDOS_VERSION: u32 = 11;
+
 /// The first word of the memory.
 const MAGIC: u64 = u64::from_le_bytes(*b"halfmoon");
 
@@ -75,6 +73,9 @@ const CACHE_LINE_WORDS: usize = 64 / WORD;
 /// slot is set, the worker cannot run anything, and ends. An engine of [`VIEWS_VERSION`] reads the word.
 pub(crate) const WITHOUT_THREAD: usize = 6;
 const _: () = assert!(THREADS_MAX <= u64::BITS);
+/// Before its hello, the worker writes the newest version of the messages that it knows into this word. Those
+/// before [`UNDOS_VERSION`] leave it at 0.
+pub(crate) const WORKER_VERSION: usize = 7;
 /// The first of the seven words that have a cache line each.
 const CONTROL_WORD: usize = 512 / WORD;
 
@@ -199,7 +200,7 @@ impl Layout {
             self.total_bytes() as u64,
             RING_BYTES as u64,
             self.arena_bytes as u64,
-            u64::from(LENGTHS_VERSION),
+            u64::from(UNDOS_VERSION),
         ];
         for (word, value) in words[1..].iter().zip(header) {
             word.store(value, Ordering::Relaxed);
@@ -211,12 +212,6 @@ impl Layout {
     /// Whether the engine that wrote this header can give a worker several invocations at once.
     pub(crate) fn supports_many_invocations(mapping: &Mapping) -> bool {
         Self::knows(mapping, MANY_INVOCATIONS_VERSION)
-    }
-
-    /// Whether the engine that wrote this header lets a function make a side effect directly after another
-    /// one, without asking first.
-    pub(crate) fn may_skip_effect_begin(mapping: &Mapping) -> bool {
-        Self::knows(mapping, EFFECTS_VERSION)
     }
 
     /// Whether the engine that wrote this header takes names of side effects.
@@ -247,6 +242,11 @@ impl Layout {
     /// Whether the engine that wrote this header takes the length of a wait.
     pub(crate) fn knows_lengths(mapping: &Mapping) -> bool {
         Self::knows(mapping, LENGTHS_VERSION)
+    }
+
+    /// Whether the engine that wrote this header knows `NoteUndo`.
+    pub(crate) fn knows_undos(mapping: &Mapping) -> bool {
+        Self::knows(mapping, UNDOS_VERSION)
     }
 
     fn knows(mapping: &Mapping, version: u32) -> bool {

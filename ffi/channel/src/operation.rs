@@ -203,6 +203,8 @@ pub enum OperationOf<Name, Key, Value> {
         /// The bytes of the range.
         bytes: Value,
     },
+    /// Says that the function has noted its first undo call. This is not recorded. → `Done`.
+    NoteUndo,
 }
 
 /// The outcome of an operation.
@@ -276,6 +278,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::IsReplaced
             | Self::Failing(_)
             | Self::IsInTransaction
+            | Self::NoteUndo
             | Self::Shield => None,
         }
     }
@@ -339,6 +342,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             },
             Self::LimitNext(limits) => OperationOf::LimitNext(limits),
             Self::Shield => OperationOf::Shield,
+            Self::NoteUndo => OperationOf::NoteUndo,
             Self::AboutNext { digest } => OperationOf::AboutNext { digest },
             Self::IsReplaced => OperationOf::IsReplaced,
             Self::Failing(cause) => OperationOf::Failing(cause),
@@ -412,6 +416,7 @@ impl<'a> Operation<'a> {
             Self::FailNextWait { why } => return to.kind(30).key(why),
             Self::Failing(cause) => to.0.u8(31).u8(cause.code()),
             Self::IsInTransaction => to.0.u8(32),
+            Self::NoteUndo => to.0.u8(34),
             Self::WriteAt { table, key, offset, bytes } => {
                 to.kind(33).table(table)?;
                 to.key(key)?;
@@ -480,6 +485,7 @@ impl<'a> Operation<'a> {
             30 => Self::FailNextWait { why: from.key()? },
             31 => Self::Failing(from.code(Cause::from_code)?),
             32 => Self::IsInTransaction,
+            34 => Self::NoteUndo,
             33 => Self::WriteAt {
                 table: from.table()?,
                 key: from.key()?,

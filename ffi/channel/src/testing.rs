@@ -21,13 +21,14 @@ use std::io;
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
+use halfmoon_wire::payload::Question;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use self::crashes::Trial;
 use self::declarations::Declarations;
 use self::failures::{Attempts, Retries};
 use self::journal::{Entry, Kept};
-use self::operations::{OwnedOperation, copy_operation, describe, is_progress, send};
+use self::operations::{Asked, OwnedOperation, copy_operation, is_progress, send};
 use self::queues::{Line, LineId};
 use self::waiting::Sleeper;
 use crate::engine::{ChannelConfig, ChannelError, EngineSide, Inbox, SendError};
@@ -202,9 +203,9 @@ struct Instance {
 }
 
 impl Instance {
-    /// Whether the function of this root is told of a cancel.
-    fn hears_cancel(&self, declared: &Declarations) -> bool {
-        self.is_child || declared.waits(&self.function) != Some(false)
+    /// Whether the function of this root is told of a cancel, after the attempts in this journal.
+    fn hears_cancel(&self, journal: &Journal, declared: &Declarations) -> bool {
+        journal.has_undos || self.is_child || declared.waits(&self.function) != Some(false)
     }
 }
 
@@ -240,6 +241,8 @@ struct Attempt<'a> {
     next_limits: StepLimits,
     /// The key that it has set for its next operation.
     next_key: Option<Vec<u8>>,
+    /// What it has said that its next side effect is about.
+    next_subject: Option<u64>,
     /// The root of its tree, unless no cancel may reach this function.
     cancelled_with: Option<u128>,
     transaction: Option<Transaction>,
@@ -258,7 +261,8 @@ impl Attempt<'_> {
     /// How a function ends that has this result.
     fn end(&self, ended: Ended) -> Result<Ended, FakeError> {
         if let Some((index, entry)) = self.journal.left_out() {
-            let (recorded, now) = (entry.operation.clone(), "the end of the function".to_owned());
+            let (recorded, now) =
+                (entry.operation.text.clone(), "the end of the function".to_owned());
             return Err(FakeError::NotDeterministic { index, recorded, now });
         }
         let why = "the function ended inside a transaction, whose writes are forgotten";
@@ -528,6 +532,7 @@ impl FakeEngine {
             retries: caller.retries,
             next_limits: StepLimits::NONE,
             next_key: None,
+            next_subject: None,
             cancelled_with: caller.cancelled_with,
             transaction,
             is_over: false,
@@ -625,6 +630,7 @@ impl FakeEngine {
 
         // The SDK sends these by itself, so the numbers that a test gives to `interrupt_at` leave them out.
         if let OwnedOperation::AboutNext { .. }
+        | OwnedOperation::NoteUndo
         | OwnedOperation::IsReplaced
         | OwnedOperation::IsInTransaction
         | OwnedOperation::FailNextWait { .. } = operation
@@ -641,10 +647,11 @@ impl FakeEngine {
         }
 
         if let OwnedOperation::SideEffectDone { result } = operation {
-            let begin = describe(&OwnedOperation::SideEffectBegin);
             let first = self.trial.as_mut().and_then(|trial| trial.first_result(attempt, &result));
-            attempt.journal.record_side_effect(begin, first.clone().unwrap_or(result));
-            return Ok(first.map_or(OwnedOutcome::Done, OwnedOutcome::Value));
+            let result = first.unwrap_or(result);
+            attempt.journal.record_side_effect(result.clone());
+            // After `Done`, an older worker makes its next side effect without asking.
+            return Ok(OwnedOutcome::Value(result));
         }
 
         // These have no entry. So each attempt gets the present value of a secret.
@@ -658,11 +665,20 @@ impl FakeEngine {
             return self.execute(attempt, operation);
         }
 
-        let description = describe(&operation);
+        let key = attempt.next_key.as_deref().map(Question::digest_of);
+        let asked = Asked::of(&operation, attempt.next_subject.take().or(key).unwrap_or(0));
+        if let Some((index, entry)) = attempt.journal.begun_effect()
+            && !matches!(operation, OwnedOperation::Join { .. })
+        {
+            let (recorded, now) =
+                (entry.operation.text.clone(), "left without its result".to_owned());
+            return Err(FakeError::NotDeterministic { index, recorded, now });
+        }
+        let are_arguments_free = attempt.journal.has_new_secret;
         if let Some((index, entry)) = attempt.journal.replay(id) {
-            if entry.operation != description {
-                let recorded = entry.operation.clone();
-                return Err(FakeError::NotDeterministic { index, recorded, now: description });
+            if let Some(now) = entry.operation.difference(&asked, are_arguments_free) {
+                let recorded = entry.operation.text.clone();
+                return Err(FakeError::NotDeterministic { index, recorded, now });
             }
             let outcome = entry.outcome.clone();
             (attempt.next_limits, attempt.next_key) = (StepLimits::NONE, None);
@@ -686,9 +702,7 @@ impl FakeEngine {
             attempt.journal.progress += usize::from(is_progress);
             attempt.journal.effect.may_be_sent &= !is_progress;
         }
-        attempt
-            .journal
-            .record(id, Entry { operation: description, outcome: outcome.clone(), kept });
+        attempt.journal.record(id, Entry { operation: asked, outcome: outcome.clone(), kept });
         Ok(outcome)
     }
 }

@@ -399,14 +399,10 @@ impl Sender {
         self.hub.supports_many
     }
 
-    /// Whether the function may leave out [`Operation::SideEffectBegin`] between two side effects in a row.
-    ///
-    /// `SideEffectBegin` asks whether another attempt has recorded the next side effect already. If the
-    /// engine has answered the previous side effect with `Done`, no other attempt is ahead of this one. So
-    /// there is no need to ask.
+    /// Whether the engine knows [`Operation::NoteUndo`].
     #[must_use]
-    pub fn may_skip_effect_begin(&self) -> bool {
-        self.hub.may_skip_effect_begin
+    pub fn knows_undos(&self) -> bool {
+        Layout::knows_undos(&self.hub.mapping)
     }
 
     /// Whether the engine knows [`Operation::NamedEffectBegin`].

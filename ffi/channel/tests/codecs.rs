@@ -98,6 +98,7 @@ impl Parts {
             Operation::Secret { name: "key" },
             Operation::LimitNext(StepLimits { max_attempts: 3, retry_for_ms: 4, timeout_ms: 5 }),
             Operation::Shield,
+            Operation::NoteUndo,
             Operation::AboutNext { digest: 7 },
             Operation::IsReplaced,
             Operation::Failing(Cause::ALL[self.code % Cause::ALL.len()]),

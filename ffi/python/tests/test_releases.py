@@ -42,7 +42,7 @@ def release(cluster: Cluster) -> Release:
 def test_a_case_of_the_list_holds(cluster: Cluster, release: Release, key: str) -> None:
     case, client = CASES[key], release.client
     call = client.find("f", key=key)
-    is_foreseen = ("moves" in case and "parked" in case) or case["does"] == "send the time"
+    is_foreseen = "moves" in case and "parked" in case
     assert bool(release.differs[str(call.id)]) == is_foreseen
 
     if "stored" in case:

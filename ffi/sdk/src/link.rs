@@ -26,10 +26,6 @@ use crate::{Error, Result};
 /// Usually they need it for a moment only.
 const ROOM_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// For this long after a side effect was recorded, the function may make the next one without asking the
-/// engine. After that, another attempt may have overtaken this one.
-const AHEAD_TIME: Duration = Duration::from_millis(10);
-
 /// The bytes of an operation.
 pub(crate) enum Payload<'a> {
     /// Short bytes, or none. They are sent in the message, so nothing has to be kept.
@@ -114,8 +110,8 @@ pub(crate) struct Link {
     end_reason: Option<EndReason>,
     /// Why the function has to be attempted again.
     retry: Option<Retry>,
-    /// When the last side effect was recorded, if no operation was sent since.
-    effect_recorded_at: Option<Instant>,
+    /// Whether the engine has yet to be told of an undo call.
+    owes_undo: bool,
     pub(crate) flaws: Flaws,
     pub(crate) refusals: Refusals,
 }
@@ -137,7 +133,7 @@ impl Link {
             result: None,
             end_reason: None,
             retry: None,
-            effect_recorded_at: None,
+            owes_undo: false,
             flaws: Flaws::NONE,
             refusals: Refusals::NONE,
         }
@@ -151,7 +147,7 @@ impl Link {
                     self.result = None;
                     self.end_reason = None;
                     self.retry = None;
-                    self.effect_recorded_at = None;
+                    self.owes_undo = false;
                     return Ok(Some(invocation));
                 }
                 Incoming::Shutdown => return Ok(None),
@@ -272,7 +268,6 @@ impl Link {
     }
 
     fn ask(&mut self, operation: &Operation<'_>, mut draft: Option<Draft>) -> Result<u64> {
-        self.effect_recorded_at = None;
         self.flaws.note_operation();
         let is_write = matches!(operation, Operation::Write { .. });
         if let Some(draft) = &mut draft
@@ -308,10 +303,13 @@ impl Link {
             }
 
             self.check()?;
-            if self.unanswered.is_empty() || self.port.sender().begin_parallel_request() {
+            if !self.unanswered.is_empty() && !self.port.sender().begin_parallel_request() {
+                self.receive().await?;
+            } else if self.owes_undo {
+                self.send_note_of_undo();
+            } else {
                 return Ok(());
             }
-            self.receive().await?;
         }
     }
 
@@ -326,16 +324,27 @@ impl Link {
         }
     }
 
-    /// Notes that the engine has just recorded a side effect of this attempt.
-    pub(crate) fn note_recorded(&mut self) {
-        self.effect_recorded_at = self.port.sender().may_skip_effect_begin().then(Instant::now);
+    /// Tells the engine that the function has noted an undo call: at once if a request may be sent, and
+    /// otherwise before the next one.
+    pub(crate) fn tell_of_undo(&mut self) {
+        let sender = self.port.sender();
+        self.owes_undo = sender.knows_undos() && self.check().is_ok();
+        let is_allowed = || {
+            self.unanswered.is_empty()
+                || self.unanswered.len() < OUTSTANDING_MAX && sender.begin_parallel_request()
+        };
+        if self.owes_undo && is_allowed() {
+            self.send_note_of_undo();
+        }
     }
 
-    /// Whether this attempt is ahead of all others, because it has just recorded a side effect. If so, no
-    /// attempt can have recorded the next side effect, and the function makes it without asking the engine.
-    pub(crate) fn is_ahead(&self) -> Result<bool> {
-        self.check()?;
-        Ok(self.effect_recorded_at.is_some_and(|at| at.elapsed() < AHEAD_TIME))
+    fn send_note_of_undo(&mut self) {
+        self.owes_undo = false;
+        // If the channel is broken, the next operation finds that out.
+        if let Ok(id) = self.port.sender().ask(&Operation::NoteUndo) {
+            self.unanswered.insert(id, None);
+            self.forget(id);
+        }
     }
 
     /// Ends this attempt because of an error, so that another one is made. From now on, every operation fails

@@ -24,21 +24,12 @@ pub(crate) struct Flights {
 /// A worker that runs a side effect.
 pub(crate) struct Flight {
     pub(crate) worker: Rc<dyn Worker>,
-    pub(crate) position: Position,
+    /// The number of entries in the journal of its function.
+    pub(crate) entries: u32,
     /// The ids of the calls that the function has begun and not joined, in order.
     pub(crate) calls: Vec<u64>,
     /// When its time is over, in ns.
     pub(crate) deadline_ns: u64,
-}
-
-/// Where a function stands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Position {
-    /// The number of entries in its journal.
-    pub(crate) entries: u32,
-    /// Whether the function has asked for the side effect. Directly after another one, it need not. So it may
-    /// as well be doing something else then.
-    pub(crate) has_asked: bool,
 }
 
 /// Keeps a flight among the live ones, until this is dropped.
@@ -83,10 +74,10 @@ impl Flights {
         self.left.borrow_mut().append(&mut self.live.borrow_mut());
     }
 
-    /// Takes the flight that an earlier attempt of an instance has left at this position.
-    pub(crate) fn take(&self, instance: u64, position: Position) -> Option<Flight> {
+    /// Takes the flight that an earlier attempt of an instance has left after so many entries.
+    pub(crate) fn take(&self, instance: u64, entries: u32) -> Option<Flight> {
         let mut left = self.left.borrow_mut();
-        left.get(&instance).filter(|flight| flight.position == position)?;
+        left.get(&instance).filter(|flight| flight.entries == entries)?;
         left.remove(&instance)
     }
 

@@ -21,13 +21,13 @@
 //!   just these calls, whether it fails again or not. The journals are whole, so no attempt has done anything
 //!   beyond that place. A function is not stopped where it may have sent a side effect: it is told there.
 //! - J8. Beside the journals, a tree keeps its [starts]: how each call and spawn was begun, and with which
-//!   input. Another version has to repeat those that have had an effect.
+//!   input. A replay has to repeat them, and another version those that have had an effect.
 //! - J9. A choice of another version takes the starts into the log, for an heir. An attempt that has begun
 //!   before the choice makes no further start.
 //! - J10. The journals of earlier releases have no starts. Before another version replays them, the root's
 //!   own version *rehearses* them: it gets their answers, and nothing is carried out. An input that this does
 //!   not bring out counts as different from any other.
-//! - J11. Beside its entries, a journal keeps the [questions] of its side effects and transactions.
+//! - J11. Beside its entries, a journal keeps the [questions] of its side effects, transactions and writes.
 //! - J12. An attempt that ends at the refusal of a name which is not declared leaves no entry for that. The
 //!   same version gets the refusal again, and a mended one must not.
 //! - J13. The entry that stops a function says whether it had failed at a result that it could not read. It
@@ -35,6 +35,8 @@
 //! - J14. A journal has a long value of an object once. Each further read has a patch for the one before.
 //! - J15. A root that has failed is suspended without its last entries, if they have only looked. No attempt
 //!   has acted on these answers, so the next one gets new ones.
+//! - J16. The journals say so if no function of the tree has noted an undo call. A cancel may then end a root
+//!   that does not wait at once.
 
 mod handover;
 mod kept;
@@ -54,7 +56,7 @@ use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, Reader, Writer};
 
 pub(crate) use handover::Extent;
-pub(crate) use kept::{CallResult, Journals, LastLooks, Pin, Slot};
+pub(crate) use kept::{CallResult, Journals, LastLooks, Pin, Slot, Undos};
 pub(crate) use questions::Asking;
 pub(crate) use recorder::{Copied, Recorder, Replay};
 pub(crate) use starts::{Difference, Start, Way};
@@ -206,6 +208,7 @@ impl Asked {
             | Operation::IsReplaced
             | Operation::Failing(_)
             | Operation::IsInTransaction
+            | Operation::NoteUndo
             | Operation::Shield => return None,
         };
         Some(Self { kind, names })

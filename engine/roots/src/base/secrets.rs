@@ -17,6 +17,7 @@ use bytes::Bytes;
 use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, Stop, guarded};
+use halfmoon_wire::SeqNum;
 use halfmoon_wire::version::WAITING;
 use serde::{Deserialize, Serialize};
 
@@ -137,7 +138,7 @@ pub(crate) async fn reveal(
     name: &str,
 ) -> Result<Result<Vec<u8>, String>, Halt> {
     let sealed = read(base, namespace, name).await?;
-    Ok(open(base, namespace, name, sealed.as_deref()))
+    Ok(open(base, namespace, name, sealed.as_ref().map(|(sealed, _)| &**sealed)))
 }
 
 /// The sealed value of a secret, if it is set.
@@ -145,7 +146,7 @@ pub(crate) async fn read(
     base: &Rc<Base>,
     namespace: &str,
     name: &str,
-) -> Result<Option<Bytes>, Halt> {
+) -> Result<Option<(Bytes, SeqNum)>, Halt> {
     let secret = secret_object(namespace, name);
     let sealed = base.secrets.cache.read(base, &secret).await?;
     // The secret may have been set through another engine a moment ago.

@@ -61,6 +61,11 @@ pub(crate) struct Tree {
     pub(crate) has_lost_batch: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
+    /// Set while the version of a function has to repeat its own arguments: the position at which the root
+    /// has first begun.
+    pub(crate) compared_since: Cell<Option<halfmoon_wire::SeqNum>>,
+    /// Whether the root is a child, or its function is declared to wait.
+    pub(crate) may_wait: Cell<bool>,
     /// False for work that belongs to no root.
     pub(crate) has_root: bool,
     /// The account of the root's function, once that has run.

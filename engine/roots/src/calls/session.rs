@@ -15,6 +15,7 @@ mod joins;
 mod load;
 mod operations;
 mod releases;
+mod replays;
 mod starts;
 mod steps;
 mod stores;
@@ -63,7 +64,7 @@ use effects::BegunEffect;
 pub(crate) use joins::Joins;
 use steps::Steps;
 pub(crate) use watch::Watch;
-use watch::Work;
+use watch::is_progress;
 
 /// How long a worker may take to unwind an attempt that is over, in ns.
 const UNWIND_WITHIN_NS: u64 = 2_000_000_000;
@@ -141,6 +142,8 @@ pub(crate) struct Plan {
     pub(crate) function: Function,
     /// The place of the instance's journal; `None` if it needs none.
     pub(crate) slot: Option<Slot>,
+    /// The digest of the call that has begun a callee.
+    pub(crate) start: Option<u64>,
     /// Whether a person has resumed the root with another version of its function.
     pub(crate) is_version_chosen: bool,
     /// The functions that wait for this one: the root's comes first, and the direct caller last.
@@ -187,7 +190,7 @@ struct Session {
     memory: Charge,
     /// The side effect that the function was told to make, until it has sent the result.
     begun_effect: Option<BegunEffect>,
-    /// Set while the function may be in a side effect.
+    /// Set while the function is in a side effect.
     flight: Option<InFlight>,
     /// The limits that the function has set for its next operation.
     next_limits: StepLimits,
@@ -198,6 +201,8 @@ struct Session {
     /// Why the function has failed, once that is known.
     cause: Option<Cause>,
     asking: Asking,
+    /// The digest of the value that the function writes, if a record has to have the same.
+    value_digest: Option<u64>,
     /// The object that the function wrote last, if no read came after that write.
     last_written: Option<Tag>,
     /// Whether a batch would be open if all tables were under `halfmoon-read`.
@@ -313,6 +318,8 @@ async fn run_on_worker(
 
     let recorder = slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
     let steps = Steps::new(tree, &calls.base.executor, place, &plan);
+    let is_compared = attempt.identity().seed.is_some_and(|seed| seed.is_compared);
+    let asking = Asking::new(plan.function.version.short(), is_compared, plan.start);
     let session = Session {
         calls: Rc::clone(calls),
         tree: Rc::clone(tree),
@@ -330,7 +337,8 @@ async fn run_on_worker(
         next_key: None,
         error_of_wait: None,
         cause: None,
-        asking: Asking::default(),
+        asking,
+        value_digest: None,
         last_written: None,
         would_batch: false,
         tables_read: crate::base::meter::TableSet::EMPTY,
@@ -435,6 +443,7 @@ impl Session {
         let lost = match served {
             Ok(finished) => match self.conclude(finished).await {
                 Ok(result) => {
+                    self.put_question_of_end();
                     let Self { attempt, worker, .. } = self;
                     // The worker is free for the next invocation while the end is logged.
                     drop(worker);
@@ -477,15 +486,19 @@ impl Session {
                     self.take_notice(id, operation)?
                 }
                 Message::Ask(id, operation) => {
+                    if !self.has_operated && !self.worker.is_current() {
+                        self.note_undo();
+                    }
                     self.has_operated |= !matches!(
                         operation,
                         Operation::Secret { .. } | Operation::Now | Operation::Ending { .. }
                     );
                     self.tree.may_have_changed.update(|may| may || changes_something(&operation));
                     self.want_checkpoint_if_due();
-                    let (kind, own_steps) = (Work::of(&operation), self.attempt.own_steps());
+                    let (is_progress, own_steps) =
+                        (is_progress(&operation), self.attempt.own_steps());
                     let answered = self.answer(id, operation).await;
-                    self.note_answered(kind, own_steps);
+                    self.note_answered(is_progress, own_steps);
                     answered?;
                 }
                 Message::Finish(finished) => return Ok(finished),
@@ -494,22 +507,18 @@ impl Session {
     }
 
     /// Notes what follows from the answer to an operation. The attempt had made `own_steps` before it.
-    fn note_answered(&mut self, kind: Work, own_steps: u32) {
+    fn note_answered(&mut self, is_progress: bool, own_steps: u32) {
         (self.next_limits, self.next_key, self.error_of_wait) = (StepLimits::NONE, None, None);
         self.attempt.set_question(None, false);
+        self.value_digest = None;
         if self.begun_effect.is_none() {
             self.asking.forget_subject();
         }
         self.note_reached();
         self.weigh();
         self.note_if_told();
-        if (kind == Work::Progress || broken!(ReadIsProgress))
-            && self.attempt.own_steps() > own_steps
-        {
+        if (is_progress || broken!(ReadIsProgress)) && self.attempt.own_steps() > own_steps {
             self.plan.watch.note_progress();
-        }
-        if kind == Work::Effect && self.begun_effect.is_none() && self.tree.flights.are_any_left() {
-            self.take_unasked_flight();
         }
     }
 
@@ -550,6 +559,9 @@ impl Session {
         let may_join = batches::may_join(&operation);
         self.would_batch &= may_join;
         let mut sent = if may_join { Ok(()) } else { self.send_batch().await };
+        if sent.is_ok() && self.may_be_ended_before(&operation) {
+            sent = Box::pin(self.end_if_cancelled()).await;
+        }
         if sent.is_ok() && !is_in_journal && self.has_guarded_tables() {
             sent = Box::pin(self.admit(&operation)).await;
         }

@@ -46,7 +46,7 @@ pub(crate) use keys::{can_be_listed, list as list_keys};
 use leftovers::Leftovers;
 pub(crate) use missed::missed;
 use pages::{Pages, Topic};
-pub(crate) use requests::{can_be_told, cancel, resolve, resume, wake_moved};
+pub(crate) use requests::{can_be_told, cancel, end_if_idle, resolve, resume, wake_moved};
 pub(crate) use show::{child_in, counts, list, status, total};
 pub(crate) use wakers::{serve, take_deployed_version, wake_if_paced};
 pub(crate) use waves::waves;

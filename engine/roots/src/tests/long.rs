@@ -105,8 +105,7 @@ impl LineWorker {
                 let ask = Line::Ask(Operation::SideEffectBegin);
                 let tell = |byte| Line::Ask(Operation::SideEffectDone { result: value(byte) });
                 let effects = match self.attempt.get() {
-                    // The function makes the second side effect without sending `SideEffectBegin`.
-                    1 => vec![ask, tell(b'x'), tell(b'y')],
+                    1 => vec![ask.clone(), tell(b'x'), ask, tell(b'y'), tell(b'z')],
                     _ => vec![ask.clone(), ask],
                 };
                 let rest = [read("b"), Line::Wait(1), write("a", value(b'1')), Line::Wait(2)];
@@ -318,7 +317,7 @@ fn an_invocation_outlasts_the_records_of_its_first_steps() {
 }
 
 #[test]
-pub(super) fn side_effects_made_without_asking_are_replayed() {
+fn side_effects_are_replayed_and_none_is_recorded_without_asking() {
     let host = Rc::new(LineHost::default());
     let mut engine = TestEngine::new(World::new(), Rc::clone(&host) as Rc<dyn Host>, MANIFEST);
     engine.set(b"1");
@@ -336,7 +335,8 @@ pub(super) fn side_effects_made_without_asking_are_replayed() {
     engine.until("the end", |_| answer.try_recv().is_ok_and(|answer| has_returned(&answer)));
 
     let answers = host.answers.borrow();
-    assert_eq!(answers[0], ["Go", "Done", "Done", "1", "Done"]);
+    let refused = r#"Refused { code: NotAllowed, text: "no side effect is under way" }"#;
+    assert_eq!(answers[0], ["Go", "Done", "Go", "Done", refused, "1", "Done"]);
     assert_eq!(answers[1], ["x", "y", "1", "Done"], "the second attempt gets the recorded results");
 }
 

@@ -20,6 +20,7 @@ mod contention;
 mod corrections;
 mod costs;
 mod declines;
+mod differences;
 mod effects;
 mod equivalence;
 mod failing;
@@ -59,6 +60,7 @@ mod tail_lease;
 mod transactions;
 mod trimmed;
 mod trimmed_roots;
+mod undos;
 mod webhooks;
 mod workers;
 

@@ -193,6 +193,65 @@ fn a_try_has_its_own_time_limit_in_place_of_the_functions() {
     provider.gate.open();
 }
 
+/// The function makes a side effect, and directly after it one that the provider gets.
+fn with_short_timeout(provider: &Provider, limits: Limits) -> Function {
+    let provider = provider.clone();
+    let function = Function::new("f", move |ctx, _| {
+        ctx.side_effect(Vec::new)?;
+        Ok(ctx.limit_next(limits).try_side_effect(|| provider.send())?.to_vec())
+    });
+    function.timeout(Duration::from_secs(10))
+}
+
+#[test]
+fn a_late_answer_is_recorded_and_its_request_is_not_sent_again() {
+    for limits in [Limits::new(), tries(1)] {
+        let provider = Provider::slow();
+        let mut engine = TestEngine::with_waits(app_with(with_short_timeout(&provider, limits)));
+        let id = engine.start();
+        engine.until_at_gate(&provider.gate, 1);
+
+        engine.go_on_for(Duration::from_secs(70));
+        provider.gate.open();
+        assert_eq!(
+            (engine.end_of(id), provider.requests()),
+            (Ended::Returned("receipt".into()), 1)
+        );
+    }
+}
+
+#[test]
+fn a_cancel_ends_a_side_effect_that_is_late() {
+    let provider = Provider::slow();
+    let function = with_short_timeout(&provider, Limits::new()).waits();
+    let mut engine = TestEngine::with_waits(app_with(function));
+    let id = engine.start();
+    engine.until_at_gate(&provider.gate, 1);
+    engine.cancel(id);
+    assert!(matches!(engine.end_of(id), Ended::InDoubt(_)));
+    assert_eq!(provider.requests(), 1);
+    provider.gate.open();
+}
+
+#[test]
+fn no_try_begins_while_a_worker_that_others_need_still_runs_the_last_one() {
+    let (slow, other) = (Provider::slow(), Provider::slow());
+    let limits = Limits::new().timeout(Duration::from_secs(3));
+    let app = app_with(slow.function_with("f", limits)).function_with(other.function("other"));
+    let mut engine = TestEngine::with_waits(app);
+    let answer = engine.invoke(keyed("other", "key", b""));
+    engine.until_at_gate(&other.gate, 1);
+    let id = engine.start();
+    engine.until_at_gate(&slow.gate, 1);
+
+    engine.go_on_for(Duration::from_secs(20));
+    assert_eq!(slow.requests(), 1);
+    slow.gate.open();
+    assert_eq!((engine.end_of(id), slow.requests()), (Ended::Returned("receipt".into()), 2));
+    other.gate.open();
+    drop(answer);
+}
+
 #[test]
 fn a_caller_outlasts_its_time_limit_while_the_side_effect_of_its_callee_may_run() {
     let provider = Provider::slow();
@@ -323,6 +382,8 @@ fn each_planted_bug_is_found() {
         ("TriesNotCarried", the_tries_of_a_callee_count_on_after_the_log_is_trimmed),
         ("CalleeLimitsIgnored", a_callee_is_attempted_as_often_as_it_declares),
         ("CalleesNotAwaited", a_failing_callee_does_not_end_the_side_effect_of_another),
+        ("LateEffectEnded", a_late_answer_is_recorded_and_its_request_is_not_sent_again),
+        ("TriesOverlap", no_try_begins_while_a_worker_that_others_need_still_runs_the_last_one),
         ("RivalSendsEffect", a_rival_sends_no_side_effect),
         (
             "GivenUpIsFailure",

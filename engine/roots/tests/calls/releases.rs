@@ -1,7 +1,6 @@
 //! Calls that wait through a release. The cases of `ffi/sdk/tests/releases.toml` run in Python, too.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicU32, Ordering};
 
 use halfmoon::{App, Ctx, Error, Function, JsonFunction, JsonTable, Queue, Result, Table};
 use halfmoon_api::functions::DeployCheck;
@@ -111,7 +110,6 @@ release!(
 );
 
 fn before_wait(ctx: &mut Ctx, does: &str, is_second: bool) -> Result<()> {
-    static TIME: AtomicU32 = AtomicU32::new(0);
     ctx.undo("put", "\"undone\"");
     let payee = if is_second { "e1" } else { "e2" };
     match does {
@@ -126,10 +124,6 @@ fn before_wait(ctx: &mut Ctx, does: &str, is_second: bool) -> Result<()> {
         "pay by an update" => drop(ctx.update("policies", payee, |_| Vec::new())?),
         "pay by a callee" => drop(ctx.call("mark", payee)?),
         "pay in secret" => drop(ctx.side_effect(Vec::new)?),
-        "send the time" => {
-            let time = TIME.fetch_add(1, Ordering::Relaxed).to_string();
-            ctx.about_next_effect(time).side_effect(Vec::new)?;
-        }
         "pass a map" => {
             drop(ctx.call_json::<Value>("echo", &(0..20).zip(0..).collect::<HashMap<_, _>>())?)
         }
@@ -218,7 +212,7 @@ fn run(case: &Case) {
     let id = engine.start_json("f", "key", &json!({ "does": case.does, other: "EUR" }));
     engine.until_suspended_at_wait(id);
     let differs = engine.check(second()).calls.remove(0).differs;
-    let is_foreseen = case.moves && case.parked.is_some() || case.does == "send the time";
+    let is_foreseen = case.moves && case.parked.is_some();
     assert_eq!(differs.is_some(), is_foreseen, "{case:?}: {differs:?}");
 
     engine.release(second(), SECOND);

@@ -12,7 +12,7 @@ use halfmoon_roots::command::{
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::limits::PIECE_BYTES;
 use halfmoon_wire::payload::{Body, Entry};
-use halfmoon_wire::version::QUESTIONS;
+use halfmoon_wire::version::{QUESTIONS, SAFE_DEFAULTS};
 use halfmoon_wire::{Incarnation, InstanceId, NodeId, RecordRef, tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -52,7 +52,7 @@ impl TestEngine {
     pub(super) fn with_long_values(app: App) -> Self {
         let mut world = World::new();
         (0..3).for_each(|node| world.node(node).staging_bytes = 2 * PIECE_BYTES);
-        Self::deployed_in(world, app, QUESTIONS)
+        Self::deployed_in(world, app, SAFE_DEFAULTS)
     }
 
     pub(super) fn deployed_in(mut world: World, app: App, version: u16) -> Self {
@@ -341,6 +341,11 @@ fn a_root_that_another_engine_has_attempted_is_set_aside_before_the_log_is_full(
     assert_eq!(engine.answer(answer), Resumed::SetAside);
 
     engine.cancel(id);
+    engine.rounds(100);
+    assert!(matches!(engine.status(id), RootStatus::Parked { .. }), "it cannot undo");
+    let (reply, cancelled) = oneshot::channel();
+    engine.carry_out(Command::ForceCancel(id, reply));
+    engine.answer(cancelled);
     assert_eq!(engine.end_of(id), Ended::Cancelled);
     gate.open();
 }

@@ -369,6 +369,10 @@ impl Worker for AcquiredWorker {
         }
     }
 
+    fn is_current(&self) -> bool {
+        self.workers.processes.borrow().get(&self.id).is_none_or(|it| it.channel.is_current())
+    }
+
     fn mark_panicked(&self) {
         self.has_panicked.set(true);
     }

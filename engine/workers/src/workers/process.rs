@@ -92,8 +92,10 @@ pub(super) struct RunningInvocation {
     pub(super) heard_at: Duration,
     /// Whether the function has ended with a result or an error of its own, and its session gets that.
     pub(super) has_result: bool,
-    /// Whether the function may be in a side effect. Directly after one, it may begin the next one unasked.
+    /// Whether the function may be in a side effect.
     pub(super) is_sending: bool,
+    /// Set if it was abandoned there. Its tree then makes no other try.
+    abandoned_try: Option<Rc<()>>,
     /// Messages that the session has not taken yet.
     pub(super) messages: VecDeque<FunctionMessage>,
     /// The ids of operations that the function waits for.
@@ -134,6 +136,7 @@ impl RunningInvocation {
             heard_at: began,
             has_result: false,
             is_sending: false,
+            abandoned_try: None,
             messages: VecDeque::new(),
             unanswered: SmallVec::new(),
             done_before_commit: None,
@@ -311,6 +314,7 @@ impl WorkerProcess {
             return Ok(AfterAbandon::LearnsSoon);
         };
         (invocation.is_abandoned, invocation.done_before_commit) = (true, None);
+        invocation.abandoned_try = invocation.is_sending.then(|| invocation.tree.abandon_try());
         let messages = std::mem::take(&mut invocation.messages);
         let unanswered = std::mem::take(&mut invocation.unanswered);
         let is_async = slot.thread().is_none();

@@ -7,7 +7,7 @@ use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES, STARTS_MAX};
 
 use super::OwnedOutcome;
 use super::effects::Effect;
-use super::operations::OwnedOperation;
+use super::operations::{Asked, OwnedOperation};
 use super::refusals::Reason;
 
 // A cluster keeps the journal of a call that waits in these many bytes. `engine/roots` has the encoding.
@@ -44,8 +44,12 @@ pub struct Journal {
     open_transaction: Option<usize>,
     /// The number of entries when the instance last had to wait.
     suspended_at: usize,
-    /// The lengths of the secrets that the function has read, by their names.
-    secrets: BTreeMap<String, usize>,
+    /// The secrets as the function has last read them, by their names.
+    secrets: BTreeMap<String, Vec<u8>>,
+    /// Whether one of them has changed between two reads, so that any argument may differ.
+    pub(super) has_new_secret: bool,
+    /// Whether the function or one of its callees has noted an undo call.
+    pub(super) has_undos: bool,
     /// The number of its operations that were no reads. A function that makes a further one has got on.
     pub(super) progress: usize,
     /// The id and the journal of the callee in which the call was parked.
@@ -74,8 +78,7 @@ struct Stop {
 /// An operation that an attempt has done.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
-    /// The text that `describe` returns for the operation.
-    pub(super) operation: String,
+    pub(super) operation: Asked,
     pub(super) outcome: OwnedOutcome,
     pub(super) kept: Kept,
 }
@@ -181,7 +184,7 @@ impl Journal {
         if matches!(entry.outcome, OwnedOutcome::Begun(_)) {
             self.outstanding.insert(id, index);
         }
-        if entry.operation == "TxnBegin" && entry.outcome == OwnedOutcome::Done {
+        if entry.operation.text == "TxnBegin" && entry.outcome == OwnedOutcome::Done {
             self.open_transaction = Some(index);
         }
         let is_conflict = entry.outcome == OwnedOutcome::Conflict;
@@ -223,6 +226,12 @@ impl Journal {
         self.is_undoing || self.parked_callee.as_ref().is_some_and(|it| it.1.is_parked_in_undo())
     }
 
+    /// The side effect that this attempt has begun and not ended, with its index.
+    pub(super) fn begun_effect(&self) -> Option<(usize, &Entry)> {
+        let index = self.next.checked_sub(1)?;
+        Some((index, self.entries.get(index).filter(|entry| entry.outcome == OwnedOutcome::Go)?))
+    }
+
     /// The number of calls that were begun and not joined.
     pub(super) fn outstanding(&self) -> usize {
         self.outstanding.len()
@@ -239,13 +248,15 @@ impl Journal {
 
     /// Notes that the function has read a secret. A cluster keeps a copy of it while the call waits.
     pub(super) fn note_secret(&mut self, name: String, value: &[u8]) {
-        self.secrets.insert(name, value.len());
+        self.has_new_secret |=
+            self.secrets.insert(name, value.to_vec()).is_some_and(|old| old != value);
     }
 
     /// Whether a cluster could not keep this journal while its call waits.
     pub(super) fn is_too_long(&self) -> bool {
         let entries: usize = self.entries.iter().map(Entry::kept_bytes).sum();
-        let secrets = self.secrets.iter().map(|(name, len)| SECRET_BYTES + name.len() + len);
+        let secrets =
+            self.secrets.iter().map(|(name, value)| SECRET_BYTES + name.len() + value.len());
         let new_callees = self.entries[self.suspended_at..].iter().filter_map(Entry::callee_result);
         let starts = self.entries.iter().filter(|it| matches!(it.kept, Kept::Call | Kept::Spawn));
         let starts = match starts.count().min(STARTS_MAX) {
@@ -267,9 +278,8 @@ impl Journal {
         ahead.find(|(_, entry)| entry.kept != Kept::Nothing)
     }
 
-    /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`. `begin`
-    /// is the description of a `SideEffectBegin`, for the case that this attempt has left that operation out.
-    pub(super) fn record_side_effect(&mut self, begin: String, result: Vec<u8>) {
+    /// Records the result of a side effect. Later attempts get it as the answer to `SideEffectBegin`.
+    pub(super) fn record_side_effect(&mut self, result: Vec<u8>) {
         (self.effects, self.effect) = (self.effects + 1, Effect::default());
         self.progress += 1;
         let outcome = OwnedOutcome::Value(result);
@@ -277,9 +287,6 @@ impl Journal {
             && last.outcome == OwnedOutcome::Go
         {
             last.outcome = outcome;
-        } else {
-            self.entries.push(Entry { operation: begin, outcome, kept: Kept::Answer });
-            self.next = self.entries.len();
         }
     }
 
@@ -312,7 +319,8 @@ mod tests {
     #[test]
     fn a_call_cannot_wait_after_too_many_callees_since_its_last_wait() {
         let outcome = OwnedOutcome::Value(Vec::new());
-        let call = Entry { operation: String::new(), outcome, kept: Kept::Call };
+        let call =
+            Entry { operation: Asked::of(&OwnedOperation::Fence, 0), outcome, kept: Kept::Call };
         let mut journal = Journal::default();
         journal.record(0, call.clone());
         journal.note_suspension();

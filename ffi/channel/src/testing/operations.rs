@@ -1,5 +1,6 @@
 //! Carries out the operations of functions, on the objects in memory.
 
+use halfmoon_wire::payload::Question;
 use halfmoon_wire::{Refused, patch, scan};
 
 use super::refusals::{Reason, own_name};
@@ -51,9 +52,43 @@ pub(super) fn copy_operation(
     Ok(operation.map(str::to_owned, <[u8]>::to_vec, |_| bytes))
 }
 
-/// Describes an operation by a text. If two attempts do the same operation, the texts are equal.
-pub(super) fn describe(operation: &OwnedOperation) -> String {
-    // The ids of calls differ between attempts.
+/// An operation, as far as a replay has to repeat it.
+#[derive(Clone, Debug)]
+pub(super) struct Asked {
+    /// The operation in words, for errors.
+    pub(super) text: String,
+    /// A hash of its kind and its names.
+    names: u64,
+    /// A hash of its value or its input, and of what the function has said about it before.
+    arguments: u64,
+}
+
+impl Asked {
+    /// `said` is a hash of the key of a spawn, or of what a side effect is about.
+    pub(super) fn of(operation: &OwnedOperation, said: u64) -> Self {
+        let mut arguments = said;
+        let without_value = operation.clone().map(
+            |name| name,
+            |key| key,
+            |value| arguments = Question::digest_of_both(said, Question::digest_of(&value)),
+        );
+        // The ids of calls differ between attempts.
+        let is_join = matches!(operation, OwnedOperation::Join { .. });
+        let names =
+            if is_join { 0 } else { Question::digest_of(format!("{without_value:?}").as_bytes()) };
+        Self { text: describe(operation), names, arguments }
+    }
+
+    /// How `now` differs from this operation, in words. Its arguments may differ if `are_arguments_free`.
+    pub(super) fn difference(&self, now: &Self, are_arguments_free: bool) -> Option<String> {
+        let differs =
+            self.names != now.names || self.arguments != now.arguments && !are_arguments_free;
+        let other = if self.text == now.text { " with other arguments" } else { "" };
+        differs.then(|| format!("{}{other}", now.text))
+    }
+}
+
+fn describe(operation: &OwnedOperation) -> String {
     if matches!(operation, OwnedOperation::Join { .. }) {
         return "Join".to_owned();
     }
@@ -175,10 +210,13 @@ impl FakeEngine {
             // The journal has the result of a side effect already, and a failed undo call is in the lines.
             OwnedOperation::SideEffectDone { .. }
             | OwnedOperation::Fence
-            | OwnedOperation::AboutNext { .. }
             | OwnedOperation::Failing(_)
             | OwnedOperation::Ending { .. }
             | OwnedOperation::NotUndone { .. } => OwnedOutcome::Done,
+            OwnedOperation::AboutNext { digest } => {
+                attempt.next_subject = Some(digest);
+                OwnedOutcome::Done
+            }
             OwnedOperation::LimitNext(limits) => {
                 attempt.next_limits = limits;
                 OwnedOutcome::Done
@@ -190,6 +228,10 @@ impl FakeEngine {
             // This engine has only one version, and nobody repairs its calls.
             OwnedOperation::IsReplaced | OwnedOperation::FailNextWait { .. } => {
                 OwnedOutcome::Absent
+            }
+            OwnedOperation::NoteUndo => {
+                attempt.journal.has_undos = true;
+                OwnedOutcome::Done
             }
             OwnedOperation::IsInTransaction => attempt.is_in_callers_transaction(),
             OwnedOperation::Shield => self.shield(attempt),
@@ -255,6 +297,7 @@ impl FakeEngine {
         let new = self.new_instance(own_name(function), input, attempt.instance.line.clone());
         let parked = attempt.journal.parked_callee.take();
         let (id, mut journal) = parked.map_or((new.id, Journal::default()), |parked| *parked);
+        journal.has_new_secret |= attempt.journal.has_new_secret;
         let callee = Instance { id, ..new };
         let caller = Caller {
             depth: attempt.depth + 1,
@@ -265,6 +308,8 @@ impl FakeEngine {
             transaction: attempt.transaction.as_mut(),
         };
         let run = self.run(&callee, &mut journal, caller, Attempts::default());
+        attempt.journal.has_undos |= journal.has_undos;
+        attempt.journal.has_new_secret |= journal.has_new_secret;
         attempt.journal.parked_callee = run.is_err().then(|| Box::new((id, journal)));
         Ok(match run? {
             Run::Ended(Ended::Returned(bytes)) => OwnedOutcome::Value(bytes),

@@ -173,7 +173,9 @@ impl FakeEngine {
             let Some(holder) = line.holders.get_mut(&id) else { continue };
             *holder = match std::mem::replace(holder, Holder::Busy) {
                 Holder::Parked => return true,
-                Holder::Retries(ready) if !ready.instance.hears_cancel(&self.declared) => {
+                Holder::Retries(ready)
+                    if !ready.instance.hears_cancel(&ready.journal, &self.declared) =>
+                {
                     return true;
                 }
                 Holder::Retries(ready) if !was_told => Holder::Stopped(ready),

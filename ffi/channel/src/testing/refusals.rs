@@ -188,6 +188,7 @@ impl FakeEngine {
             | OwnedOperation::Failing(_)
             | OwnedOperation::IsInTransaction
             | OwnedOperation::Shield
+            | OwnedOperation::NoteUndo
             | OwnedOperation::Secret { .. } => Ok(()),
         }
     }

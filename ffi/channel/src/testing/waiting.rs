@@ -65,8 +65,9 @@ impl FakeEngine {
         self.run_all()
     }
 
-    /// Cancels an instance that waits or is parked. If its function is declared to wait, it is told so, and
-    /// goes on. A delayed start never begins, and nor does a call that waits for its turn in a queue.
+    /// Cancels an instance that waits or is parked. If its function is declared to wait, or has noted an
+    /// undo call, it is told so, and goes on. A delayed start never begins, and nor does a call that waits
+    /// for its turn in a queue.
     pub fn cancel(&mut self, id: u128) -> Result<(), FakeError> {
         if self.delayed.extract_if(.., |(_, instance)| instance.id == id).count() > 0 {
             self.end(id, Ended::Failed(CANCELLED.to_vec()));
@@ -80,7 +81,7 @@ impl FakeEngine {
         let is_repeated = self.cancelled.contains_key(&id);
         self.cancelled.entry(id).or_insert(false);
         let ends_now = match self.parked.get(&id) {
-            Some(parked) if !parked.instance.hears_cancel(&self.declared) => true,
+            Some(parked) if !parked.instance.hears_cancel(&parked.journal, &self.declared) => true,
             Some(parked) if is_repeated || parked.journal.is_parked_in_undo() => false,
             Some(_) => {
                 self.hold(id, Holder::Busy);
@@ -154,7 +155,7 @@ impl FakeEngine {
                 return Err(FakeError::Endless);
             }
             let id = instance.id;
-            let cancelled_with = instance.hears_cancel(&self.declared).then_some(id);
+            let cancelled_with = Some(id);
             let caller = Caller { cancelled_with, limits: instance.limits, ..Caller::default() };
             let run = self.run(&instance, &mut journal, caller, attempts);
             if let Err(FakeError::Parked { .. }) = run {

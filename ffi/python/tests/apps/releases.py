@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import time
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -75,9 +74,8 @@ def before_wait(ctx: hm.Ctx, claim: Claim) -> None:
         case "pay in a transaction":
             ctx.transaction(lambda txn: txn.call(put, (claim.key, f'"{payee}"')))
         case "pay in secret":
-            ctx.side_effect(lambda: send(payee))
-        case "send the time":
-            ctx.side_effect(send, time.time_ns())
+            payees = [payee]
+            ctx.side_effect(lambda: send(payees))
         case "pass a map":
             # The secret changes with the release.
             secret = ctx.secret("token")

@@ -110,8 +110,8 @@ impl Ops {
         }
     }
 
-    /// Returns the id of the request; `None` if there is no need to ask.
-    pub(super) async fn ask_for_side_effect(&mut self) -> Result<Option<u64>> {
+    /// Returns the id of the request.
+    pub(super) async fn ask_for_side_effect(&mut self) -> Result<u64> {
         self.has_begun_effect = true;
         let (name, digest) = (self.effect_name.take(), self.effect_digest.take());
         if let Some(len) = name.as_ref().map(Vec::len).filter(|len| *len > KEY_MAX_BYTES) {
@@ -127,14 +127,12 @@ impl Ops {
         self.is_in_effect = true;
         let begin = match name.as_deref() {
             Some(name) if self.link.takes_effect_names() => Operation::NamedEffectBegin { name },
-            Some(_) | None if self.link.is_ahead()? => return Ok(None),
             Some(_) | None => Operation::SideEffectBegin,
         };
-        self.link.send(&begin).await.map(Some)
+        self.link.send(&begin).await
     }
 
-    pub(super) async fn take_side_effect(&mut self, request: Option<u64>) -> Result<Option<Value>> {
-        let Some(request) = request else { return Ok(None) };
+    pub(super) async fn take_side_effect(&mut self, request: u64) -> Result<Option<Value>> {
         match self.answer_to_effect(request).await? {
             Answer::Value(recorded) => self.unless_lost(Value::new(recorded)).map(Some),
             Answer::Go => Ok(None),
@@ -151,10 +149,7 @@ impl Ops {
         let id = self.link.send_payload(payload, done).await?;
 
         match self.answer_to_effect(id).await? {
-            Answer::Done => {
-                self.link.note_recorded();
-                self.unless_lost(Value::copy_of(result))
-            }
+            Answer::Done => self.unless_lost(Value::copy_of(result)),
             // Another attempt has recorded its result first.
             Answer::Value(recorded) => self.unless_lost(Value::new(recorded)),
             other => Err(unexpected("a side effect's result", &other)),
@@ -241,7 +236,7 @@ impl Ctx {
     /// Says what the next side effect or SQL step is about, such as its payee and its amount. Only a hash is
     /// recorded, in the step that has the result.
     ///
-    /// Another version of the function gets that result only if it says the same. Otherwise, the call is
+    /// A replay gets that result only if it says the same, also in another version. Otherwise, the call is
     /// parked. Unlike with a [name](Ctx::name_next_effect), `resume --accept-inputs` can then let it pass.
     pub fn about_next_effect(&mut self, subject: impl AsRef<[u8]>) -> &mut Self {
         self.ops.effect_digest = Some(digest(Some(subject.as_ref())) as u64);

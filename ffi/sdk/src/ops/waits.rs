@@ -216,6 +216,10 @@ impl Ops {
     }
 
     pub(crate) fn undo(&mut self, function: &str, input: &[u8]) {
+        // A function that waits is told of a cancel in any case.
+        if self.undos.is_empty() && !self.waits {
+            self.link.tell_of_undo();
+        }
         self.undos.push(Call { function: function.to_owned(), input: input.to_vec() });
     }
 }

@@ -194,7 +194,7 @@ fn sends_more_than(app: &App, count: usize) -> bool {
 }
 
 #[test]
-fn only_the_first_of_several_side_effects_in_a_row_asks_whether_it_is_recorded() {
+fn each_of_several_side_effects_in_a_row_asks_whether_it_is_recorded() {
     let app = app_with(|ctx, _| {
         for _ in 0..3 {
             ctx.side_effect(Vec::new)?;
@@ -202,11 +202,8 @@ fn only_the_first_of_several_side_effects_in_a_row_asks_whether_it_is_recorded()
         Ok(Vec::new())
     });
 
-    // The operations are one `SideEffectBegin`, and three results.
-    assert!(sends_more_than(&app, 3));
-    // A function asks again if its thread was held up between two side effects. So the test makes up to 100
-    // calls, and passes if one of them does not ask again.
-    assert!((0..100).any(|_| !sends_more_than(&app, 4)), "a later side effect always asks");
+    // Each has a `SideEffectBegin`, and a result.
+    assert!(sends_more_than(&app, 5) && !sends_more_than(&app, 6));
 }
 
 #[test]

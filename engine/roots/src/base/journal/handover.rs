@@ -35,7 +35,8 @@ impl Journals {
             }
             Start::encode_all(&starts, out.u128(caller.number()));
         }
-        (self.starts.all().next().is_some() && !broken!(ChoiceWithoutStarts)).then_some(bytes)
+        let is_needed = accepts_inputs || self.starts.all().next().is_some();
+        (is_needed && !broken!(ChoiceWithoutStarts)).then_some(bytes)
     }
 
     /// Takes over the starts of the choice at this position, unless they are from before the last Wake.

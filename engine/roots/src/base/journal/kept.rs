@@ -9,6 +9,8 @@
 //!            slot u128 | 5                          the instance before may have sent a side effect (J7)
 //!            slot u128 | 6 | count u32 | starts     the starts of the instance before (J8)
 //!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    questions (J11)
+//!            slot u128 | 8 | version u64 | count u32 | (entry u32, digest u64) …    those for that version
+//!            slot u128 | 9                          no function has noted an undo call (J16)
 //! ```
 
 use std::borrow::Cow;
@@ -21,11 +23,11 @@ use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_wire::limits::{CALLEES_MAX, PIECE_BYTES};
-use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS, STORED_PATCHES};
+use halfmoon_wire::version::{LINEAGES, QUESTIONS, REPAIRS, SAFE_DEFAULTS, STORED_PATCHES};
 use halfmoon_wire::wait::digest;
 use halfmoon_wire::{DecodeError, InstanceId, Reader, RunId, SeqNum, Writer, broken};
 
-use super::questions::Questions;
+use super::questions::{OwnQuestions, Questions};
 use super::starts::Starts;
 use super::{Extent, JOURNALS_MAX_BYTES, Journal, Mark, Start};
 
@@ -48,6 +50,7 @@ pub(super) struct Unended {
     pub(super) known_as: InstanceId,
     pub(super) journal: Journal,
     pub(super) questions: Questions,
+    pub(super) own_questions: OwnQuestions,
     /// The secrets that the function has read, by their names.
     pub(super) secrets: BTreeMap<String, ReadSecret>,
     /// Whether the operation after the last entry was begun, and may have had an effect.
@@ -73,6 +76,17 @@ pub(super) struct Unended {
 pub(crate) enum LastLooks {
     Kept,
     Forgotten,
+}
+
+/// Whether a function of a tree has noted an undo call, in any attempt (J16).
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+pub(crate) enum Undos {
+    #[default]
+    None,
+    /// Another engine or an earlier release has made attempts, and no attempt here has come as far.
+    Unknown,
+    /// One has, or its worker would not tell. Or the root is told of a cancel in any case.
+    Noted,
 }
 
 /// What keeps every attempt of an instance from going further (A3 in the protocols).
@@ -128,6 +142,7 @@ pub(crate) struct Journals {
     /// The position of the last choice of a version that has the starts (J9).
     pub(crate) handed_over_at: SeqNum,
     pub(crate) extent: Extent,
+    pub(crate) undos: Undos,
     /// The position of the last version whose other inputs a person has accepted.
     inputs_accepted_at: SeqNum,
     /// The number of functions that run, and whose journals are not here yet.
@@ -173,8 +188,9 @@ impl Journals {
     /// Prepares for another run, which has carried these encoded journals over. No attempt gets past the
     /// beginning of that run. So what was seen before it is of no use.
     pub(crate) fn begin_run(&mut self, run: RunId, woken: &[u8]) -> Result<(), DecodeError> {
-        let Self { running, inputs_accepted_at, extent, .. } = *self;
+        let Self { running, inputs_accepted_at, extent, undos, .. } = *self;
         *self = Self { run: Some(run), running, inputs_accepted_at, extent, ..decode(woken)? };
+        self.undos = self.undos.max(undos);
         Ok(())
     }
 
@@ -215,6 +231,11 @@ impl Journals {
         let others =
             self.woken.keys().chain(self.callees.keys()).filter_map(|slot| self.unended(*slot));
         self.root.iter().chain(others).any(|it| it.questions.miss_any_of(&it.journal, names_count))
+    }
+
+    /// The number of functions that run outside of transactions.
+    pub(crate) const fn running(&self) -> usize {
+        self.running
     }
 
     /// Whether an earlier attempt has begun a callee that has not ended.
@@ -373,6 +394,10 @@ impl Journals {
     pub(super) fn encode(&self, root: &Unended, looks: LastLooks) -> Option<Vec<u8>> {
         let (mut bytes, mut questions) = (Vec::new(), Vec::new());
         self.encode_unended(Slot::ROOT, root, looks, &mut Writer(&mut bytes), &mut questions)?;
+        let has_no_undos = self.undos == Undos::None || broken!(UndosNotCarried);
+        if has_no_undos && self.lane_version >= SAFE_DEFAULTS {
+            Writer(&mut questions).u128(Slot::ROOT.0).u8(9);
+        }
         // The limit is for answers. If the questions find no room beside them, a resume warns of that.
         if bytes.len() + questions.len() <= self.encoded_max_bytes() {
             bytes.append(&mut questions);
@@ -423,6 +448,11 @@ impl Journals {
         if has_questions && self.lane_version >= QUESTIONS {
             unended.questions.encode(Writer(questions).u128(slot.0).u8(7));
         }
+        if let Some(own) = unended.own_questions.before(journal.len)
+            && !broken!(OwnQuestionsNotCarried)
+        {
+            own.encode(Writer(questions).u128(slot.0).u8(8));
+        }
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
@@ -448,6 +478,7 @@ impl Unended {
             known_as,
             journal,
             questions: Questions::default(),
+            own_questions: OwnQuestions::default(),
             secrets: BTreeMap::new(),
             lacks_effect: false,
             reached: None,
@@ -516,6 +547,7 @@ impl Unended {
 fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
     let (mut errors, mut starts) = (BTreeMap::new(), Starts::default());
     let (mut all, mut reader) = (BTreeMap::new(), Reader::new(bytes, "journals of a root"));
+    let mut undos = if bytes.is_empty() { Undos::None } else { Undos::Unknown };
     while !reader.rest().is_empty() {
         let slot = Slot(reader.u128()?);
         let kept = match reader.u8()? {
@@ -526,41 +558,19 @@ fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
                     Journal::decode(reader.bytes(JOURNALS_MAX_BYTES)?)?,
                 ))
             }
-            3 => {
-                let (name, entries) = (reader.text(JOURNALS_MAX_BYTES)?.to_owned(), reader.u32()?);
-                let sealed = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
-                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
-                    return Err(reader.invalid_value(3));
-                };
-                unended.secrets.insert(name, ReadSecret { entries, sealed });
-                continue;
-            }
-            4 => {
-                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
-                    return Err(reader.invalid_value(4));
-                };
-                unended.tries = Tries { count: reader.u32()?, first_ns: reader.u64()? };
-                let error =
-                    Some(reader.text(JOURNALS_MAX_BYTES)?).filter(|error| !error.is_empty());
-                errors.extend(error.map(|error| (slot, error.to_owned())));
-                continue;
-            }
-            5 => {
-                let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
-                    return Err(reader.invalid_value(5));
-                };
-                unended.may_have_sent = true;
-                continue;
-            }
             6 => {
                 starts.decode(slot, &mut reader)?;
                 continue;
             }
-            7 => {
+            9 => {
+                undos = Undos::None;
+                continue;
+            }
+            kind @ 3..=8 => {
                 let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
-                    return Err(reader.invalid_value(7));
+                    return Err(reader.invalid_value(kind.into()));
                 };
-                unended.questions = Questions::decode(&mut reader)?;
+                errors.extend(decode_part(kind, unended, &mut reader)?.map(|error| (slot, error)));
                 continue;
             }
             kind @ (1 | 2) => {
@@ -571,5 +581,31 @@ fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
         };
         all.insert(slot, kept);
     }
-    Ok(Journals { woken: all, errors, starts, ..Journals::default() })
+    Ok(Journals { woken: all, errors, starts, undos, ..Journals::default() })
+}
+
+/// Parses a part of this kind that belongs to an instance. Returns the error of its last try, if the part has
+/// one.
+fn decode_part(
+    kind: u8,
+    unended: &mut Unended,
+    reader: &mut Reader<'_>,
+) -> Result<Option<String>, DecodeError> {
+    match kind {
+        3 => {
+            let (name, entries) = (reader.text(JOURNALS_MAX_BYTES)?.to_owned(), reader.u32()?);
+            let sealed = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
+            unended.secrets.insert(name, ReadSecret { entries, sealed });
+        }
+        4 => {
+            unended.tries = Tries { count: reader.u32()?, first_ns: reader.u64()? };
+            let error = reader.text(JOURNALS_MAX_BYTES)?;
+            return Ok((!error.is_empty()).then(|| error.to_owned()));
+        }
+        5 => unended.may_have_sent = true,
+        7 => unended.questions = Questions::decode(reader)?,
+        8 => unended.own_questions = OwnQuestions::decode(reader)?,
+        other => return Err(reader.invalid_value(other.into())),
+    }
+    Ok(None)
 }

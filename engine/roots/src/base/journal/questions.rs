@@ -1,30 +1,47 @@
 //! The [questions](Question) of an instance (J11).
 //!
-//! | step | its question |
-//! |---|---|
-//! | a side effect | what the function says that it is about |
-//! | a transaction | the objects that its body writes, and its callees with their inputs |
-//! | a call or a spawn without a journal | the function and the input. A journal has [starts](super::starts) |
+//! | step | what another version has to repeat | what the same version has to repeat |
+//! |---|---|---|
+//! | a side effect | what the function says that it is about | that, and the input of a callee that makes it |
+//! | a transaction | the objects that its body writes, and its callees with their inputs | the values, too, in any order |
+//! | a call or a spawn | the function and the input, unless a journal has [starts](super::starts) | the function, the input and the key |
+//! | a write | nothing | the value |
+//! | the Finish of a callee | nothing | its function and its input |
 //!
-//! The log has each question in its step. A Suspend carries them with the journal, by the number of the side
-//! effect or transaction. Two attempts of one version may differ in them, so they are no part of the entries.
+//! The log has each question in its step, except that of a write, whose step has the value itself. A Suspend
+//! carries them with the journal. Two attempts may differ in them, so they are no part of the entries.
 
 use halfmoon_host::operation::Operation;
+use halfmoon_host::value::Value;
 use halfmoon_wire::payload::Question;
-use halfmoon_wire::{DecodeError, Reader, Writer};
+use halfmoon_wire::{DecodeError, Reader, Writer, broken};
 
-use super::{JOURNALS_MAX_BYTES, Journal, Kind, Recorded, first_entry, of_object};
+use super::{JOURNALS_MAX_BYTES, Journal, Kind, Recorded, first_entry, hash, of_object};
 
-/// Finds the digests of the questions among the operations of one attempt.
-#[derive(Default)]
+/// Finds the questions among the operations of one attempt.
 pub(crate) struct Asking {
+    /// The beginning of the function's version.
+    version: u64,
+    /// See [`Seed::is_compared`](halfmoon_wire::payload::Seed::is_compared).
+    is_compared: bool,
+    /// The digest of the call that has begun this instance, if it is a callee.
+    own_start: Option<u64>,
     /// The digest of the side effect that comes next, or is under way.
     effect: Option<u64>,
-    /// The digest of the open transaction, so far.
-    body: u64,
+    /// The digests of the open transaction so far: for other versions, and for this one.
+    body: (u64, u64),
+    /// The digest of the input and the key of the last call or spawn.
+    input: u64,
+    /// Whether the value of the next write depends on an answer that is not recorded.
+    may_value_differ: bool,
 }
 
 impl Asking {
+    pub(crate) const fn new(version: u64, is_compared: bool, own_start: Option<u64>) -> Self {
+        let (effect, body, input) = (None, (0, 0), 0);
+        Self { version, is_compared, own_start, effect, body, input, may_value_differ: false }
+    }
+
     pub(crate) const fn note_subject(&mut self, digest: u64) {
         self.effect = Some(digest);
     }
@@ -34,46 +51,140 @@ impl Asking {
         self.effect = None;
     }
 
-    /// Notes an operation, and returns its digest if it has a question.
+    /// Notes that the function has asked whether its version is replaced, which decides the bytes of its next
+    /// write.
+    pub(crate) const fn excuse_next_value(&mut self) {
+        self.may_value_differ = true;
+    }
+
+    /// The digest of the input and the key of the last call or spawn.
+    pub(crate) const fn input(&self) -> u64 {
+        self.input
+    }
+
+    /// The digest of that call or spawn, if it names this function.
+    pub(crate) fn start_of(&self, function: &str) -> u64 {
+        Question::digest_of_both(hash(Some(function.as_bytes())), self.input)
+    }
+
+    /// Notes an operation, and returns its question if it has one. `key` is that of a spawn.
     #[expect(clippy::wildcard_enum_match_arm, reason = "the others have no question")]
-    pub(crate) fn digest(
+    pub(crate) fn question(
         &mut self,
         operation: &Operation,
+        key: Option<&[u8]>,
         is_in_transaction: bool,
         has_starts: bool,
-    ) -> Option<u64> {
-        let part = match operation {
+    ) -> Option<Question> {
+        let (digest, own) = match operation {
             Operation::SideEffectBegin
             | Operation::NamedEffectBegin { .. }
-            | Operation::SideEffectDone { .. } => return self.effect,
-            Operation::TxnCommit => return Some(std::mem::take(&mut self.body)),
-            Operation::TxnAbort => {
-                self.body = 0;
-                return Some(0);
+            | Operation::SideEffectDone { .. } => {
+                let both = self.own_start.map(|start| start ^ self.effect.unwrap_or(0));
+                return self.with(self.effect, both.or(self.effect));
             }
-            Operation::Write { table, key, .. } | Operation::WriteAt { table, key, .. }
-                if is_in_transaction =>
-            {
-                of_object(table, key)
+            Operation::TxnCommit | Operation::TxnAbort => {
+                let body = std::mem::take(&mut self.body);
+                let (digest, own) = if let Operation::TxnAbort = operation { (0, 0) } else { body };
+                return self.with(Some(digest), Some(own));
+            }
+            Operation::Write { table, key, value } => {
+                let digest = is_in_transaction.then(|| of_object(table, key));
+                (digest, self.of_value(value.as_ref()))
+            }
+            Operation::WriteAt { table, key, offset, bytes } if is_in_transaction => {
+                (Some(of_object(table, key)), self.of_value(Some(bytes)).map(|it| it ^ offset))
             }
             Operation::Call { function, input }
             | Operation::CallBegin { function, input }
             | Operation::Spawn { function, input }
-            | Operation::SpawnAt { function, input, .. }
-                if is_in_transaction || !has_starts =>
-            {
-                !of_object(function, &input.bytes())
+            | Operation::SpawnAt { function, input, .. } => {
+                // The starts of an earlier release have a hash of the bytes.
+                let of_input = match self.is_compared {
+                    true => input.digest_for_replay(),
+                    false => hash(Some(&input.bytes())),
+                };
+                self.input = of_input ^ hash(key).rotate_left(1);
+                let has_digest = is_in_transaction || !has_starts;
+                let digest = has_digest.then(|| !of_object(function, &input.bytes()));
+                (digest, Some(self.start_of(function)))
             }
             _ => return None,
         };
-        if is_in_transaction {
-            self.body = self.body.rotate_left(5).wrapping_add(part);
-        }
-        (!is_in_transaction).then_some(part)
+        let Some(part) = digest.filter(|_| is_in_transaction) else {
+            return self.with(digest, own);
+        };
+
+        // A body may write its objects in the order of a hash map.
+        let own = match operation {
+            Operation::Write { .. } | Operation::WriteAt { .. } => {
+                own.map(|value| Question::digest_of_both(part, value))
+            }
+            _ => own,
+        };
+        let so_far = self.body.1.rotate_left(broken!(OrderOfWritesCounts).into());
+        self.body =
+            (self.body.0.rotate_left(5).wrapping_add(part), so_far.wrapping_add(own.unwrap_or(0)));
+        None
+    }
+
+    /// The digest of a value, or of a deletion. `None`: it is not compared.
+    fn of_value(&mut self, value: Option<&Value>) -> Option<u64> {
+        let is_excused = std::mem::take(&mut self.may_value_differ);
+        (self.is_compared && !is_excused).then(|| value.map_or(0, Value::digest_for_replay))
+    }
+
+    /// The question of this instance's Finish.
+    pub(crate) fn of_end(&self) -> Option<Question> {
+        self.with(None, self.own_start)
+    }
+
+    fn with(&self, digest: Option<u64>, own: Option<u64>) -> Option<Question> {
+        let own = own.filter(|_| self.is_compared);
+        digest.or(own).map(|_| Question { digest, version: self.version, own })
     }
 }
 
-/// The questions of one journal, in the order of their numbers.
+/// What the version that has made a journal has to repeat, by the numbers of the entries.
+#[derive(Clone, Default, Debug)]
+pub(super) struct OwnQuestions {
+    version: u64,
+    digests: Vec<(u32, u64)>,
+}
+
+impl OwnQuestions {
+    pub(super) fn find(&self, entry: u32) -> Option<Question> {
+        let index = self.digests.binary_search_by_key(&entry, |(entry, _)| *entry).ok()?;
+        Some(Question { digest: None, version: self.version, own: Some(self.digests[index].1) })
+    }
+
+    pub(super) fn push(&mut self, entry: u32, question: Question) {
+        self.version = question.version;
+        self.digests.extend(question.own.map(|own| (entry, own)));
+    }
+
+    /// Those of the first entries. `None`: they have none.
+    pub(super) fn before(&self, entries: u32) -> Option<Self> {
+        let digests = Vec::from_iter(self.digests.iter().copied().filter(|it| it.0 < entries));
+        (!digests.is_empty()).then_some(Self { version: self.version, digests })
+    }
+
+    pub(super) fn encode(&self, out: &mut Writer<'_>) {
+        out.u64(self.version).u32(u32::try_from(self.digests.len()).unwrap_or(u32::MAX));
+        for (entry, digest) in &self.digests {
+            out.u32(*entry).u64(*digest);
+        }
+    }
+
+    pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let version = reader.u64()?;
+        let all =
+            (0..reader.count(JOURNALS_MAX_BYTES)?).map(|_| Ok((reader.u32()?, reader.u64()?)));
+        Ok(Self { version, digests: all.collect::<Result<_, _>>()? })
+    }
+}
+
+/// What another version has to repeat of one journal, by the number of the side effect or transaction.
 #[derive(Clone, Default, Debug)]
 pub(super) struct Questions(Vec<(u32, Question)>);
 

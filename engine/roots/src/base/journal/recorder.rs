@@ -50,7 +50,7 @@ pub(crate) struct Recorder {
     replayed_way: Option<Way>,
     /// The number of calls and spawns that have an answer.
     starts: usize,
-    /// The question of the operation that has no answer yet, unless it is replayed (J11).
+    /// The question of the operation that has no answer yet (J11).
     question: Option<Question>,
     /// The number of side effects and transactions that have an answer.
     questions: u32,
@@ -166,14 +166,19 @@ impl Recorder {
     }
 
     /// Notes that the operation which was asked for is this start, and compares it with the one that another
-    /// version has made here (J8). `accepts_input` says whether a person lets the input differ.
+    /// attempt has made here (J8). `accepts_input` says whether a person lets the input differ, and
+    /// `compares_own` whether a version has to repeat its own.
     pub(crate) fn begin_start(
         &mut self,
         now: Start,
         version: Version,
         accepts_input: bool,
+        compares_own: bool,
     ) -> Result<(), Difference> {
         self.start = (!self.is_in_transaction()).then_some(now);
+        if compares_own && self.earlier_start().is_some_and(|it| it.is_contradicted_by(now)) {
+            return Err(Difference::Own);
+        }
         let Some(earlier) = self.earlier_start().filter(|it| it.binds(version)) else {
             return Ok(());
         };
@@ -194,8 +199,11 @@ impl Recorder {
     /// Notes the question of the operation that was asked for. Returns whether its entry answers that, if it
     /// has one (J11).
     pub(crate) fn begin_question(&mut self, now: Question) -> bool {
-        self.question = self.ahead_after.is_none().then_some(now);
-        self.own.questions.find(self.questions).is_none_or(|recorded| recorded.answers(now))
+        self.question = Some(now);
+        let all = self.all.borrow();
+        let woken = all.woken(self.slot).filter(|_| self.ahead_after.is_some());
+        let own = woken.and_then(|woken| woken.own_questions.find(self.own.journal.len));
+        own.into_iter().chain(self.own.questions.find(self.questions)).all(|it| it.answers(now))
     }
 
     fn earlier_start(&self) -> Option<Start> {
@@ -410,6 +418,7 @@ impl Recorder {
             self.all.borrow_mut().starts.note(self.slot, self.starts, start);
             self.starts += 1;
         }
+        let is_replayed = self.ahead_after.is_some();
         if let Some(ahead) = self.ahead_after.take() {
             self.ahead = ahead;
         } else if asked.kind == Kind::SideEffect {
@@ -417,8 +426,12 @@ impl Recorder {
         }
 
         let journal = &mut self.own.journal;
+        let question = self.question.take().filter(|_| !journal.is_cut);
+        if let Some(question) = question {
+            self.own.own_questions.push(journal.len, question);
+        }
         if asked.kind.has_question() {
-            if let Some(question) = self.question.take().filter(|_| !journal.is_cut) {
+            if let Some(question) = question.filter(|it| it.digest.is_some() && !is_replayed) {
                 self.own.questions.push(self.questions, question);
             }
             self.questions += 1;
@@ -499,14 +512,17 @@ impl Drop for Recorder {
         all.running -= 1;
 
         // An attempt that has not replayed all entries has done nothing beyond them.
-        let journal = match all.woken(self.slot).filter(|_| !self.ahead.is_empty()) {
-            Some(woken) => woken.journal.clone(),
-            None => std::mem::take(&mut self.own.journal),
+        let (journal, own_questions) = match all.woken(self.slot).filter(|_| !self.ahead.is_empty())
+        {
+            Some(woken) => (woken.journal.clone(), woken.own_questions.clone()),
+            None => {
+                (std::mem::take(&mut self.own.journal), std::mem::take(&mut self.own.own_questions))
+            }
         };
         let woken = all.woken(self.slot).filter(|woken| woken.journal.len == journal.len);
         self.own.may_have_sent |= woken.is_some_and(|woken| woken.may_have_sent);
         let secrets = std::mem::take(&mut self.own.secrets);
         let questions = std::mem::take(&mut self.own.questions);
-        all.keep(self.slot, Unended { journal, secrets, questions, ..self.own });
+        all.keep(self.slot, Unended { journal, secrets, questions, own_questions, ..self.own });
     }
 }

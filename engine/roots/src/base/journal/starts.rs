@@ -38,17 +38,19 @@ pub(crate) struct Start {
     pub(super) way: Way,
     pub(super) function: u64,
     input: u64,
-    /// The beginning of the caller's version. That one's replays are not compared.
+    /// The beginning of the caller's version.
     version: u64,
 }
 
-/// How a start differs from the one that another version has made at its place.
+/// How a start differs from the one that an earlier attempt has made at its place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Difference {
     /// One is a spawn, and the other a call.
     Way,
     Function,
     Input,
+    /// The same version has made another start.
+    Own,
     /// The earlier input is not known.
     Unknown,
 }
@@ -76,14 +78,8 @@ impl Way {
 
 impl Start {
     /// The start that this version of a function asks for. A call counts as a callee until it is answered.
-    pub(crate) fn new(
-        way: Way,
-        function: &str,
-        input: &[u8],
-        key: Option<&[u8]>,
-        version: Version,
-    ) -> Self {
-        let input = hash(Some(input)) ^ hash(key).rotate_left(1);
+    /// `input` is a hash of the input and the key.
+    pub(crate) fn new(way: Way, function: &str, input: u64, version: Version) -> Self {
         Self { way, function: hash(Some(function.as_bytes())), input, version: version.short() }
     }
 
@@ -92,7 +88,15 @@ impl Start {
         Self { way, function, input: 0, version: UNKNOWN }
     }
 
-    /// Whether a version has to repeat this start exactly.
+    /// Whether the version that has made this start asks for another one in its place.
+    pub(super) fn is_contradicted_by(self, now: Self) -> bool {
+        self.way != Way::Refused
+            && self.version == now.version
+            && self.difference(now).is_some()
+            && !broken!(OwnInputsPass)
+    }
+
+    /// Whether another version has made this start, and `version` has to repeat it exactly.
     pub(super) fn binds(self, version: Version) -> bool {
         self.way != Way::Refused
             && ![RELEASED, version.short()].contains(&self.version)

@@ -21,19 +21,19 @@ const CACHED_MAX: usize = 256;
 pub(super) struct Cache(RefCell<BTreeMap<Vec<u8>, Cached>>);
 
 struct Cached {
-    /// `None`: the secret is not set.
-    sealed: Option<Bytes>,
+    /// The secret, and the position at which it was set. `None`: it is not set.
+    sealed: Option<(Bytes, SeqNum)>,
     /// The latest position at which the secret is known to have this value.
     as_of: SeqNum,
 }
 
 impl Cache {
-    /// Reads a secret as it is at the end of the applied log.
+    /// Reads a secret as it is at the end of the applied log, with the position at which it was set.
     pub(super) async fn read(
         &self,
         base: &Rc<Base>,
         secret: &Object,
-    ) -> Result<Option<Bytes>, Halt> {
+    ) -> Result<Option<(Bytes, SeqNum)>, Halt> {
         let (log, at) = (&base.log, base.log.applied());
         let last =
             log.read_prev(secret.tag(), at).await.map_err(|error| Stop::Ops(error.into()))?;
@@ -47,15 +47,16 @@ impl Cache {
         }
 
         let look = Look::new(base);
-        let sealed = guarded::read(&look.ops, secret, look.at()).await?.map(|value| value.bytes());
+        let written = guarded::last_write(&look.ops, secret, look.at()).await?;
+        // The value may be a part of a longer buffer, which must not be kept.
+        let sealed =
+            written.and_then(|it| Some((Bytes::copy_from_slice(&it.value?.bytes()), it.seq)));
         let mut cache = self.0.borrow_mut();
         cache.remove(&secret.key);
         if cache.len() >= CACHED_MAX {
             cache.pop_first();
         }
-        // The value may be a part of a longer buffer, which must not be kept.
-        let copy = sealed.as_deref().map(Bytes::copy_from_slice);
-        cache.insert(secret.key.clone(), Cached { sealed: copy, as_of: look.at() });
+        cache.insert(secret.key.clone(), Cached { sealed: sealed.clone(), as_of: look.at() });
         Ok(sealed)
     }
 }

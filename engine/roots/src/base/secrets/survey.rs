@@ -41,7 +41,7 @@ async fn unreadable(base: &Rc<Base>, lists: &Cache) -> Option<(u64, Option<Strin
     for namespace in namespaces {
         base.executor.sleep(PAUSE_NS).await;
         let Some(text) = lists.read(base, &list_object(&namespace)).await.ok()? else { continue };
-        let list: List = serde_json::from_slice(&text).ok()?;
+        let list: List = serde_json::from_slice(&text.0).ok()?;
         for (name, _) in list.iter().filter(|(_, listed)| own_key != Some(listed.key)) {
             count += 1;
             first.get_or_insert_with(|| format!("{namespace}.{name}"));

@@ -41,14 +41,14 @@ pub(super) async fn of_durable(
 fn of_unfinished(base: &Base, Durable { init, rest, cancellation, .. }: &Durable) -> Vec<Act> {
     let has_not_begun = matches!(rest, Some(Rest::Delayed { .. })) && init.lineage.round == 0
         || matches!(rest, Some(Rest::InLine { .. }));
-    let is_told =
-        sleepers::can_be_told(base, init) && *rest != Some(Rest::SetAside) && !has_not_begun;
+    let is_told = sleepers::can_be_told(base, init) && !has_not_begun;
+    let is_set_aside = *rest == Some(Rest::SetAside);
 
     chosen([
         (Act::Resume, matches!(rest, Some(Rest::Retrying { .. } | Rest::Parked))),
         // A function is told only once.
-        (Act::Cancel, !is_told || *cancellation == Cancellation::None),
-        (Act::ForceCancel, is_told),
+        (Act::Cancel, !is_set_aside && (!is_told || *cancellation == Cancellation::None)),
+        (Act::ForceCancel, is_told || is_set_aside),
     ])
 }
 

@@ -38,6 +38,7 @@ use super::{
     Acceptance, Origin, Root, contention, journals, memory, note_init, overload, surplus, turns,
     versions,
 };
+use crate::base::journal::Undos;
 use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
@@ -580,12 +581,18 @@ async fn run(
     }
     root.tree.trail.borrow_mut().note_function(&function, root.attempts());
 
-    // The parent of a child may be cancelled at any moment, and expects the child to undo its work.
-    let is_child = matches!(attempt.identity().launch, Launch::ChildOf(_));
-    let cancel = match function.spec.waits || is_child {
-        true => Box::pin(find_cancel(&calls.base, root, &mut attempt)).await?,
+    note_rules(&calls.base, root, &attempt, &function);
+    let cancel = match root.tree.may_wait.get() || slot.is_some() {
+        true => find_cancel(&calls.base, root, &mut attempt).await?,
         false => Cancel::Ignored,
     };
+    let has_failed = || root.life.borrow().is_failing();
+    if cancel == Cancel::Asked && root.has_nothing_to_undo() && has_failed() {
+        let is_ended = Box::pin(sleepers::end_if_idle(&calls.base, root.id)).await;
+        return Err(start_over(
+            is_ended.and_then(|it| if it { Err(Stop::Cancelled) } else { Ok(()) }),
+        ));
+    }
     if calls.declines.is_offered(root.id) && !broken!(RivalNeverOwns) {
         // That makes this engine the root's owner, which may send its side effects.
         attempt.want_checkpoint();
@@ -601,6 +608,22 @@ async fn run(
         // The session is dropped, which ends its worker.
         Either::Right(Either::Left(())) => Err(AttemptLost::Stop(Stop::Cancelled)),
         Either::Right(Either::Right(pressed)) => Err(after_pressure(&calls.base, root, &pressed)),
+    }
+}
+
+/// Tells a root's tree how a replay is compared, and what a cancel may have to undo.
+fn note_rules(base: &Base, root: &Root, attempt: &Attempt<EngineOps>, function: &Function) {
+    let (tree, identity) = (&root.tree, attempt.identity());
+    let is_compared = identity.seed.is_some_and(|seed| seed.is_compared);
+    tree.compared_since.set(is_compared.then(|| attempt.first_began()));
+
+    // The parent of a child may be cancelled at any moment, and expects the child to undo its work.
+    tree.may_wait.set(function.spec.waits || matches!(identity.launch, Launch::ChildOf(_)));
+    let mut journals = tree.journals.borrow_mut();
+    if tree.may_wait.get() {
+        journals.undos = Undos::Noted;
+    } else if !journals.have_attempt() && is_inherited(base, root) {
+        journals.undos = journals.undos.max(Undos::Unknown);
     }
 }
 
@@ -664,6 +687,7 @@ pub(super) fn plan_of(
     Plan {
         function,
         slot: None,
+        start: None,
         is_version_chosen: root.sight.get().is_chosen,
         callers: Vec::new(),
         attempt_number: root.attempts(),
@@ -694,14 +718,17 @@ fn after_pressure(base: &Base, root: &Root, pressed: &Pressed) -> AttemptLost {
     }
 }
 
-/// Finds out whether a function that waits has to be told of a request to cancel.
+/// Finds out whether a function has to be told of a request to cancel.
 pub(super) async fn find_cancel(
     base: &Base,
     root: &Root,
     attempt: &mut Attempt<EngineOps>,
 ) -> Result<Cancel, AttemptLost> {
     let letters = base.log.tag_len(tag::inbox(root.id));
-    let cancel = Cancel::of_root(attempt.cancellation().await.map_err(AttemptLost::Stop)?);
+    let cancel = Cancel::of_root(match letters {
+        0 => attempt.carried().cancellation,
+        _ => Box::pin(attempt.cancellation()).await.map_err(AttemptLost::Stop)?,
+    });
     root.note(base, Event::Listening((cancel == Cancel::Possible).then_some(letters)));
     Ok(cancel)
 }

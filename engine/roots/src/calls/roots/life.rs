@@ -534,6 +534,11 @@ impl Life {
         )
     }
 
+    /// Whether the function has failed since it last came further.
+    pub(super) fn is_failing(&self) -> bool {
+        self.tally.failures.count() > 0 || self.tally.parked_for.is_some()
+    }
+
     /// Whether the root has failed, and waits for its next attempt or is parked.
     pub(super) const fn is_resting(&self) -> bool {
         matches!(self.stage, Stage::Retrying { .. } | Stage::Parked { .. })

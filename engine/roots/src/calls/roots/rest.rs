@@ -15,16 +15,17 @@ use halfmoon_protocol::root;
 use halfmoon_wire::{InstanceId, tag};
 use tokio::sync::oneshot;
 
-use super::attempts::has_effects;
+use super::attempts::{has_effects, is_inherited};
 use super::life::Event;
 use super::root::Whereabouts;
 use super::{Origin, Root};
 use crate::base::Base;
 use crate::base::hold::{Activity, Advice, HoldEvent};
+use crate::base::journal::Undos;
 use crate::base::ops::EngineOps;
-use crate::calls::Calls;
 use crate::calls::admission::Kind;
 use crate::calls::messages::{Invoked, Wait};
+use crate::calls::{Calls, sleepers};
 
 /// A root whose next attempt is farther off than this, in ns, frees its seat.
 const LONG_REST_NS: u64 = 1_000_000_000;
@@ -194,12 +195,12 @@ pub(super) fn is_cancelled(base: &Base, root: &Root) -> bool {
     base.log.tag_len(tag::cancel(root.id)) > 0
 }
 
-/// Whether the log has a request to cancel a root that waits, and no attempt has known of one.
+/// Whether the log has a request to tell a root of a cancel, and no attempt has known of one.
 pub(super) fn is_newly_asked(base: &Base, root: &Root) -> bool {
     root.life.borrow().is_new_letter(base.log.tag_len(tag::inbox(root.id)))
 }
 
-/// Ends the rest of a root that is cancelled. A function that waits is attempted once more, so that it is
+/// Ends the rest of a root that is cancelled. Its function may be attempted once more, so that it is
 /// told. A repeated request changes nothing.
 pub(super) fn note_if_cancelled(base: &Base, root: &Root) {
     root.note(base, Event::Letters(base.log.tag_len(tag::inbox(root.id))));
@@ -208,13 +209,39 @@ pub(super) fn note_if_cancelled(base: &Base, root: &Root) {
     }
 }
 
-/// Returns once the root is cancelled and an attempt under way has had time to notice that.
-pub(super) async fn wait_for_forced_cancel(base: &Base, root: &Root) {
+/// Returns once the root is cancelled at once, or has nothing to undo, and an attempt under way has had time
+/// to notice that.
+pub(super) async fn wait_for_forced_cancel(base: &Rc<Base>, root: &Root) {
     root.cancel.notified().await;
-    base.executor.sleep(CANCEL_WITHIN_NS).await;
+    loop {
+        base.executor.sleep(CANCEL_WITHIN_NS).await;
+        // A step that is under way may get its undo call in a moment.
+        let may_end = root.has_nothing_to_undo() && !root.tree.waits_for_store();
+        if is_cancelled(base, root)
+            || may_end && Box::pin(sleepers::end_if_idle(base, root.id)).await.is_ok_and(|it| it)
+        {
+            return;
+        }
+    }
 }
 
 impl Root {
+    /// Whether a cancel may end the root without telling its function.
+    pub(super) fn has_nothing_to_undo(&self) -> bool {
+        self.tree.journals.borrow().undos == Undos::None
+    }
+
+    /// Whether that is so, and the root's function has failed, or has not begun.
+    pub(crate) fn is_idle(&self, base: &Base) -> bool {
+        let (life, journals) = (self.life.borrow(), self.tree.journals.borrow());
+        let has_not_begun = journals.are_untouched() && self.attempts() <= 1;
+        let is_known =
+            !journals.are_new() && (journals.have_attempt() || !is_inherited(base, self));
+        is_known
+            && self.has_nothing_to_undo()
+            && (life.is_resting() || life.is_paced() || has_not_begun)
+    }
+
     /// Notes that the log has a request to cancel the root. The receiver gets the answer with the root's end.
     pub(crate) fn note_cancel(&self, calls: &Calls) -> oneshot::Receiver<Invoked> {
         let (reply, end) = oneshot::channel();
@@ -224,8 +251,9 @@ impl Root {
         end
     }
 
-    /// Notes that the log has a request to cancel the root, whose function waits.
+    /// Notes that the log has a request to tell the root's function of a cancel.
     pub(crate) fn note_asked(&self, calls: &Calls) {
+        self.cancel.notify();
         note_if_cancelled(&calls.base, self);
         self.start_if_due(calls);
     }

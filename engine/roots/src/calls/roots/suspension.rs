@@ -8,7 +8,7 @@
 //! - When the log is half full, the roots that hold it are asked for a checkpoint. Those whose side effects
 //!   run [move](super::moves) to its end.
 //! - When it is three quarters full, their attempts are ended, and they are suspended. A root whose journals
-//!   are not whole is *set aside*: it is parked, and can only be cancelled.
+//!   are not whole is *set aside*: it is parked, and only force cancels it.
 
 use std::rc::Rc;
 
@@ -234,7 +234,7 @@ pub(super) async fn suspend_for(
         (Journals::Any, _) => {
             failures.error = format!(
                 "it is set aside: {HOLDS_LOG}, and it is not known how far its attempts have come. It can \
-                 only be cancelled. Its last error: {}",
+                 undo nothing, so only `cancel --force` ends it. Its last error: {}",
                 failures.error
             );
             tracing::error!(root = %root.id, error = failures.error, "parked");

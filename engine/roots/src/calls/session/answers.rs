@@ -180,6 +180,7 @@ impl Session {
     /// Answers an operation from the journal with which the instance was woken. Returns false if the
     /// operation has to be carried out.
     pub(super) fn replay(&mut self, id: u64, operation: &Operation) -> Result<bool, Unanswered> {
+        self.check_effect_is_over(operation)?;
         let effect_name = self.begun_effect.as_ref().and_then(|begun| begun.name.as_deref());
         let replay = self.worker.journal(|recorder| {
             let asked = Asked::of(operation, effect_name);
@@ -238,7 +239,8 @@ impl Session {
                 Ok(true)
             }
             Some((Replay::Differs { number, recorded }, Some(asked))) => {
-                Err(differs(number, recorded, &in_words(operation, asked.kind, recorded)).into())
+                Err(differs(number, recorded, &in_words(operation, asked.kind, Some(recorded)))
+                    .into())
             }
         }
     }
@@ -310,14 +312,15 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::Failing(_)
         | Operation::IsInTransaction
         | Operation::Shield
+        | Operation::NoteUndo
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,
     }
 }
 
-/// An operation of the kind `now` as its function has written it, where the journal has another one.
-pub(super) fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> String {
+/// An operation of the kind `now` as its function has written it. The journal may have another one.
+pub(super) fn in_words(operation: &Operation, now: Kind, recorded: Option<Kind>) -> String {
     #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation has a name")]
     let name = match operation {
         Operation::Call { function, .. }
@@ -332,7 +335,7 @@ pub(super) fn in_words(operation: &Operation, now: Kind, recorded: Kind) -> Stri
         Operation::NamedEffectBegin { name } => format!(" named \"{}\"", name.escape_ascii()),
         _ => String::new(),
     };
-    let other = if now == recorded { ", which is another one," } else { "" };
+    let other = if Some(now) == recorded { ", which is another one," } else { "" };
     format!("{}{name}{other}", now.description())
 }
 

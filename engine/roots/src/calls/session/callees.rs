@@ -18,6 +18,7 @@ use halfmoon_registry::Function;
 use halfmoon_wire::limits::{CALLS_MAX, INPUT_MAX_BYTES};
 use halfmoon_wire::{FunctionName, SeqNum, broken};
 
+use super::replays::compare_end;
 use super::unjoined::Unjoined;
 use super::watch::Doing;
 use super::{AttemptLost, Plan, Session, Unanswered, Watch, run, wait_and_send_init};
@@ -199,7 +200,7 @@ impl Session {
                 note_end(&self.tree, slot, &outcome);
                 LiveCall::Ended(Box::new(Unjoined::in_memory(&self.tree, outcome)))
             }
-            BeginCall::Run(envelope) => self.spawn_callee(callee, slot, *envelope)?,
+            BeginCall::Run(envelope) => self.spawn_callee(callee, function, slot, *envelope)?,
         })))
     }
 
@@ -253,10 +254,11 @@ impl Session {
         }
     }
 
-    /// Runs a callee in a task of its own.
+    /// Runs a callee in a task of its own. The function has `named` it like this.
     fn spawn_callee(
         &mut self,
         callee: Function,
+        named: &str,
         slot: Option<Slot>,
         mut envelope: Envelope<Value>,
     ) -> Result<LiveCall, Unanswered> {
@@ -271,6 +273,7 @@ impl Session {
         let plan = Plan {
             function: callee,
             slot,
+            start: Some(self.asking.start_of(named)),
             is_version_chosen: self.plan.is_version_chosen,
             callers,
             attempt_number: self.plan.attempt_number,
@@ -459,9 +462,11 @@ async fn attempt_callee(
     plan: &Plan,
     envelope: Envelope<Value>,
 ) -> Result<Outcome<Value>, AttemptLost> {
-    let ops = EngineOps::new(Rc::clone(&calls.base), Rc::clone(tree));
-    let attempt = match Attempt::callee(ops, envelope).await.map_err(AttemptLost::Stop)? {
+    let (ops, instance) =
+        (|| EngineOps::new(Rc::clone(&calls.base), Rc::clone(tree)), envelope.instance);
+    let attempt = match Attempt::callee(ops(), envelope).await.map_err(AttemptLost::Stop)? {
         Callee::Ended(outcome) => {
+            Box::pin(compare_end(&ops(), tree, plan, instance)).await.map_err(AttemptLost::Stop)?;
             tree.may_have_changed.set(true);
             return Ok(outcome);
         }

@@ -1,4 +1,4 @@
-//! How a request to cancel reaches the functions of a root that waits, and what they undo then.
+//! How a request to cancel reaches the functions of a root, and what they undo then.
 //!
 //! A function is told at a wait, or at a side effect. That is one with limits, or one that an earlier attempt
 //! may have sent. Any other side effect is made, so a healthy call does not stop between two of them. A
@@ -6,6 +6,10 @@
 //!
 //! A function that fails anywhere else cannot be told. It is stopped, and only its undo calls are made (J7 in
 //! the journals).
+//!
+//! A root that does not wait is told at any side effect. But if its tree has noted no undo call, it is ended
+//! at its next operation instead. It is not ended earlier, because the undo call for an operation is often
+//! noted just after that.
 
 use halfmoon_channel::limits::TEXT_MAX_BYTES;
 use halfmoon_channel::{Cause, ErrorKind, Outcome as Answer, tries};
@@ -14,17 +18,18 @@ use halfmoon_host::value::Value;
 use halfmoon_host::{ValueAnswer, WorkerLost};
 use halfmoon_protocol::failure::Failure;
 use halfmoon_protocol::payload::{GivenUp, Launch, Lineage};
-use halfmoon_wire::broken;
 use halfmoon_wire::wait::Cancellation;
+use halfmoon_wire::{broken, tag};
 
 use super::{AttemptLost, Session, Unanswered};
-use crate::base::journal::Recorder;
+use crate::base::journal::{Recorder, Undos};
 use crate::base::ops::Halt;
+use crate::calls::sleepers;
 
 /// Whether a function is told of a request to cancel its root.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cancel {
-    /// It is not: its root does not wait, or it was told before.
+    /// It is not: its root cannot be told, or it was told before.
     Ignored,
     /// It is not, because it makes its undo calls, or is part of one.
     Shielded,
@@ -35,7 +40,7 @@ pub(crate) enum Cancel {
 }
 
 impl Cancel {
-    /// What holds for the root's function, which is declared to wait.
+    /// What holds for the root's function, if that can be told.
     pub(crate) const fn of_root(cancellation: Cancellation) -> Self {
         match cancellation {
             Cancellation::None => Self::Possible,
@@ -60,6 +65,7 @@ macro_rules! any_notice {
             | Operation::IsReplaced
             | Operation::Failing(_)
             | Operation::IsInTransaction
+            | Operation::NoteUndo
             | Operation::Shield
     };
 }
@@ -76,6 +82,8 @@ impl Session {
             self.error_of_wait = Some(String::from_utf8_lossy(&why).into_owned());
         } else if let Operation::AboutNext { digest } = notice {
             self.asking.note_subject(digest);
+        } else if let Operation::NoteUndo = notice {
+            self.note_undo();
         } else if let Operation::IsReplaced = notice {
             return self.reply_if_replaced(id);
         } else if let Operation::Failing(cause) = notice {
@@ -96,6 +104,50 @@ impl Session {
             }
         }
         self.worker.shared().reply(id, &Answer::Done)
+    }
+
+    /// Notes that a cancel may have something to undo.
+    pub(super) fn note_undo(&self) {
+        if !broken!(UndosUnnoticed) {
+            self.tree.journals.borrow_mut().undos = Undos::Noted;
+        }
+    }
+
+    /// Whether the root may be cancelled, and has nothing to undo before this operation.
+    pub(super) fn may_be_ended_before(&self, operation: &Operation) -> bool {
+        // An earlier attempt may have come further, to an operation whose undo call it has not noted yet.
+        let is_ahead = !self.plan.is_repeat || self.plan.watch.has_progressed();
+        let is_end = matches!(
+            operation,
+            Operation::SideEffectDone { .. } | Operation::Secret { .. } | Operation::Ending { .. }
+        );
+        is_ahead && !is_end && self.may_be_ended_here()
+    }
+
+    /// The same at a place that no attempt has got beyond.
+    pub(super) fn may_be_ended_here(&self) -> bool {
+        if self.tree.may_wait.get() {
+            return false;
+        }
+        let mut journals = self.tree.journals.borrow_mut();
+        let is_alone = self.callees.is_empty() && journals.running() <= self.plan.callers.len() + 1;
+        if is_alone && self.is_root() && journals.undos == Undos::Unknown {
+            journals.undos = Undos::None;
+        }
+        let has_letter =
+            || self.calls.base.log.tag_len(tag::inbox(self.attempt.identity().root)) > 0;
+        is_alone
+            && journals.undos == Undos::None
+            && (self.plan.cancel == Cancel::Asked || has_letter())
+    }
+
+    /// Ends the root if it is cancelled.
+    pub(super) async fn end_if_cancelled(&mut self) -> Result<(), Halt> {
+        let root = self.attempt.identity().root;
+        match self.is_to_be_told().await? && sleepers::end_if_idle(&self.calls.base, root).await? {
+            true => Err(Halt::Cancelled),
+            false => Ok(()),
+        }
     }
 
     /// Notes why the function has failed.

@@ -104,6 +104,7 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::Failing(_)
         | Operation::IsInTransaction
         | Operation::Shield
+        | Operation::NoteUndo
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,

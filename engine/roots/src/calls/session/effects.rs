@@ -14,11 +14,14 @@ use halfmoon_protocol::{HOLD_MAX_NS, Mode, Stop};
 use halfmoon_wire::{broken, tag};
 
 use super::cancels::{Cancel, cancelled};
-use super::watch::{CancelSign, Doing};
+use super::watch::{CancelSign, Doing, Time};
 use super::{AttemptLost, Session, Unanswered, next_message_of, place_in_tree, unwind};
-use crate::base::flights::{Flight, InFlight, Position};
+use crate::base::flights::{Flight, InFlight};
 use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Pin, Recorded, Recorder};
+
+/// The time between two looks at a try that has lost its attempt, in ns.
+const LOOK_AT_TRY_NS: u64 = 50_000_000;
 
 /// A side effect that the function makes now.
 pub(super) struct BegunEffect {
@@ -63,9 +66,12 @@ impl Session {
                 }
                 SideEffect::Run => {
                     self.check_is_owner()?;
-                    let flight = self.take_flight(true);
+                    let flight = self.take_flight();
                     if has_try || flight.is_some() {
                         break flight;
+                    }
+                    if self.tree.notes.has_abandoned_try() && limits.end_ns(tries) > 0 {
+                        Box::pin(self.wait_for_abandoned_try()).await?;
                     }
                     let decision = self.decide(effect, limits, tries).await?;
                     if self.plan.debt.is_some() && !matches!(decision, Decision::GiveUp(_)) {
@@ -90,7 +96,7 @@ impl Session {
             }
             None => {
                 self.worker.reply(id, &Answer::Go)?;
-                self.note_flight(true);
+                self.note_flight();
             }
         }
         Ok(())
@@ -105,6 +111,20 @@ impl Session {
             Some(root) if root.horizon <= identity.horizon => Ok(()),
             Some(_) | None => Err(Stop::RunLost.into()),
         }
+    }
+
+    /// Waits until no earlier try runs any more, or the root is cancelled. The worker of such a try is not
+    /// killed while other calls make side effects there.
+    async fn wait_for_abandoned_try(&mut self) -> Result<(), Unanswered> {
+        // This time does not count towards the limits of functions.
+        let _wait = self.tree.begin_reservation_wait(&self.calls.base.executor);
+        while self.tree.notes.has_abandoned_try()
+            && !broken!(TriesOverlap)
+            && !self.is_to_be_told().await?
+        {
+            self.calls.base.executor.sleep(LOOK_AT_TRY_NS).await;
+        }
+        Ok(())
     }
 
     /// Waits for the rate that the root's attempt owes, unless this side effect is part of an undo call. It
@@ -130,9 +150,13 @@ impl Session {
         limits: StepLimits,
         tries: Tries,
     ) -> Result<Decision, Unanswered> {
+        if self.may_be_ended_here() {
+            Box::pin(self.end_if_cancelled()).await?;
+        }
         let is_unsure = self.plan.is_repeat && !self.plan.watch.has_progressed();
         let may_be_sent = if limits.can_give_up() { tries.count > 0 } else { is_unsure };
         let can_be_told = limits != StepLimits::NONE
+            || !self.tree.may_wait.get()
             || may_be_sent && !broken!(CancelSendsAgain)
             || broken!(CancelAtAnyEffect);
         if can_be_told && self.calls.base.has_lineages() && self.is_to_be_told().await? {
@@ -190,16 +214,14 @@ impl Session {
             now_ns.saturating_add(limits.end_ns(tries).saturating_sub(there_ns))
         });
         let timeout_ms = limits.timeout_ms.min(STEP_TIMEOUT_MAX_MS);
-        let is_stopped_by_cancel = timeout_ms > 0 || broken!(CancelStopsEveryEffect);
         let inbox = || tag::inbox(self.attempt.identity().root);
         let cancelled_by = match self.cancel_of_callee() {
-            Cancel::Possible if is_stopped_by_cancel => {
-                Some(CancelSign::Letter(inbox(), self.attempt.began()))
-            }
-            Cancel::Asked if is_stopped_by_cancel => Some(CancelSign::Known),
-            Cancel::Ignored | Cancel::Shielded | Cancel::Possible | Cancel::Asked => None,
+            Cancel::Possible => Some(CancelSign::Letter(inbox(), self.attempt.began())),
+            Cancel::Asked => Some(CancelSign::Known),
+            Cancel::Ignored | Cancel::Shielded => None,
         };
-        self.plan.watch.restart(now_ns, Doing::Effect { timeout_ms, end_ns, cancelled_by });
+        let time = if timeout_ms > 0 { Time::Own(timeout_ms) } else { Time::OfFunction };
+        self.plan.watch.restart(now_ns, Doing::Effect { time, end_ns, cancelled_by });
     }
 
     /// Records the result that the function has sent.
@@ -210,36 +232,22 @@ impl Session {
     ) -> Result<(), Unanswered> {
         self.plan.watch.restart(self.calls.base.now_ns(), Doing::Computing);
 
-        // If two side effects follow each other directly, the function makes the second one without sending
-        // `SideEffectBegin`. So the engine begins it here. An earlier attempt may have recorded a result for
-        // it.
-        let begun = self.begun_effect.take();
-        while begun.is_none() && !broken!(UnaskedEffect) {
-            match self.attempt.begin_side_effect(None).await? {
-                SideEffect::Recorded(value) => return Ok(self.reply_outcome(id, Ok(value))?),
-                SideEffect::GivenUp(why) => return Ok(self.reply_outcome(id, Err(why))?),
-                SideEffect::Tried { .. } => {}
-                SideEffect::Run => {
-                    self.tree.note_effect();
-                    break;
-                }
-            }
-        }
+        let Some(begun) = self.begun_effect.take() else {
+            return Ok(self.refuse(id, Refusal::NotAllowed, "no side effect is under way")?);
+        };
 
         // If a rival attempt was faster, its result counts.
         let own = result.bytes();
-        let name = begun.as_ref().and_then(|begun| begun.name.as_deref());
+        let name = begun.name.as_deref();
         let recorded = self.attempt.record_side_effect(name, Value::Bytes(own.clone())).await?;
 
-        // After `Done`, the function may not ask before its next side effect. With limits, it has to.
+        // After `Done`, an older worker makes its next side effect without asking.
         let is_own = recorded.as_ref().is_ok_and(|recorded| recorded.bytes() == own);
-        if !is_own || self.plan.step_limits != StepLimits::NONE {
+        if !is_own || !self.worker.is_current() {
             return Ok(self.reply_outcome(id, recorded)?);
         }
         self.worker.journal(|recorder| self.worker.record(recorder, Some(Recorded::Value(&own))));
-        self.worker.reply(id, &Answer::Done)?;
-        self.note_flight(false);
-        Ok(())
+        Ok(self.worker.reply(id, &Answer::Done)?)
     }
 
     fn reply_outcome(&self, id: u64, outcome: Result<Value, GivenUp>) -> Result<(), WorkerLost> {
@@ -269,47 +277,34 @@ impl Session {
         }
     }
 
-    /// The place of this instance in its tree, and where its function stands.
-    fn position(&self, has_asked: bool) -> (u64, Position) {
+    /// The place of this instance in its tree, and the number of entries in its journal.
+    fn position(&self) -> (u64, u32) {
         let entries = self.worker.journal(|recorder| recorder.entries()).unwrap_or(0);
-        (
-            place_in_tree(&self.plan, self.attempt.identity().known_as),
-            Position { entries, has_asked },
-        )
+        (place_in_tree(&self.plan, self.attempt.identity().known_as), entries)
     }
 
-    /// Lets the tree know that the worker may run a side effect from now on.
-    fn note_flight(&mut self, has_asked: bool) {
+    /// Lets the tree know that the worker runs a side effect from now on.
+    fn note_flight(&mut self) {
         self.worker.journal(Recorder::note_sending);
-        let (instance, position) = self.position(has_asked);
+        let (instance, entries) = self.position();
         let (worker, calls) = (self.worker.shared(), self.callees.keys().copied().collect());
-        let flight = Flight { worker, position, calls, deadline_ns: self.plan.watch.deadline_ns() };
+        let flight = Flight { worker, entries, calls, deadline_ns: self.plan.watch.deadline_ns() };
         self.flight = Some(InFlight::new(&self.tree, instance, flight));
     }
 
-    fn take_flight(&self, has_asked: bool) -> Option<Flight> {
-        let (instance, position) = self.position(has_asked);
-        self.tree.flights.take(instance, position)
-    }
-
-    /// Takes over the flight that an earlier attempt has left directly after this side effect, if there is
-    /// one.
-    pub(super) fn take_unasked_flight(&mut self) {
-        if let Some(flight) = self.take_flight(false) {
-            self.go_on_with(flight);
-        }
+    fn take_flight(&self) -> Option<Flight> {
+        let (instance, entries) = self.position();
+        self.tree.flights.take(instance, entries)
     }
 
     /// Exchanges this session's worker for that of a flight.
-    fn go_on_with(&mut self, Flight { worker, position, calls, deadline_ns }: Flight) {
+    fn go_on_with(&mut self, Flight { worker, calls, deadline_ns, .. }: Flight) {
         unwind(&self.calls.base, self.worker.exchange(worker), EndReason::Superseded);
         self.attempt.ops().land_values_in(self.worker.arena());
         self.callees =
             calls.into_iter().zip(std::mem::take(&mut self.callees).into_values()).collect();
         self.is_replaying = false;
-        if position.has_asked {
-            self.plan.watch.set_deadline(deadline_ns);
-        }
-        self.note_flight(position.has_asked);
+        self.plan.watch.set_deadline(deadline_ns);
+        self.note_flight();
     }
 }

@@ -207,6 +207,7 @@ impl Session {
         let Some(spec) = self.table(table) else { return Ok(self.refuse_undeclared(id, table)?) };
         let len_bytes = value.as_ref().map_or(0, Value::len_bytes);
         let is_first = self.plan.callers.is_empty() && self.attempt.has_left_no_trace();
+        let own_steps = self.attempt.own_steps();
         match self.attempt.write(&spec, key, value).await {
             Err(Stop::Refused(Refused::NotTransactional)) => {
                 return Ok(self.refuse_plain_table(id, table)?);
@@ -218,6 +219,11 @@ impl Session {
             written => written?,
         }
 
+        let is_replayed =
+            self.attempt.own_steps() == own_steps && self.attempt.batched_writes() == 0;
+        if is_replayed && self.value_digest.is_some() && !self.attempt.is_in_callers_transaction() {
+            Box::pin(self.compare_write(&spec, key)).await?;
+        }
         if self.attempt.batched_writes() == 1 {
             self.worker.journal(Recorder::begin_batch);
         }
@@ -260,7 +266,8 @@ impl Session {
         let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
         let _lap = self.tree.stopwatch.lap(&self.calls.base.executor, Stage::Read);
         let (calls, namespace) = (&self.calls, self.plan.function.name.namespace());
-        let sealed = secrets::read(&calls.base, namespace, name).await?;
+        let (sealed, written_at) = secrets::read(&calls.base, namespace, name).await?.unzip();
+        self.note_secret_from(written_at);
         let sealed = sealed.or_else(|| self.worker.journal(|it| it.replayed_secret(name))?);
 
         match secrets::open(&calls.base, namespace, name, sealed.as_deref()) {

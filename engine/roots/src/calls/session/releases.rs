@@ -2,45 +2,20 @@
 
 use halfmoon_channel::{Cause, Outcome as Answer, cause_in_words, is_unfit_input};
 use halfmoon_host::WorkerLost;
-use halfmoon_host::operation::Operation;
 use halfmoon_host::value::Value;
 use halfmoon_protocol::Fault;
-use halfmoon_protocol::payload::{Launch, Question};
+use halfmoon_protocol::payload::Launch;
 use halfmoon_wire::broken;
-use halfmoon_wire::version::QUESTIONS;
 
 use super::callees::cut_text;
 use super::{Cancel, Session};
-use crate::base::journal::Recorder;
 use crate::base::ops::Halt;
 
 impl Session {
-    /// Gives the question of an operation to the protocols and the journal (S4 and J11 there). Stops the
-    /// attempt if the journal has the answer to another one.
-    pub(super) fn put_question(&mut self, operation: &Operation) -> Result<(), Halt> {
-        let in_journal = self.worker.journal(|recorder| recorder.is_in_transaction());
-        let is_in_transaction = in_journal.unwrap_or_else(|| self.attempt.has_open_transaction());
-        let digest = self.asking.digest(operation, is_in_transaction, in_journal.is_some());
-        let Some(digest) = digest.filter(|_| self.calls.base.log.lane_version() >= QUESTIONS)
-        else {
-            return Ok(());
-        };
-
-        let now = Question {
-            digest: Some(digest),
-            version: self.plan.function.version.short(),
-            own: None,
-        };
-        let accepts =
-            self.tree.journals.borrow().are_inputs_accepted(self.plan.positions.declared_at);
-        self.attempt.set_question((!broken!(QuestionNotLogged)).then_some(now), !accepts);
-        let fault = self.worker.journal(|recorder| other_question(recorder, now)).flatten();
-        fault.filter(|_| !accepts).map_or(Ok(()), |fault| Err(fault.into()))
-    }
-
     /// Tells the function whether its version is replaced. That decides which bytes it writes, so all
     /// attempts get the same answer. A write that the journal has is not made again.
     pub(super) fn reply_if_replaced(&mut self, id: u64) -> Result<(), WorkerLost> {
+        self.asking.excuse_next_value();
         let at = self.attempt.reads_at().max(self.plan.positions.declared_at);
         let is_replaced = self.calls.base.registry.borrow().is_replaced(&self.plan.function, at)
             && !self.has_entries_ahead()
@@ -103,11 +78,4 @@ impl Session {
         let since = made_at.unwrap_or(self.attempt.first_began())..=self.plan.positions.declared_at;
         self.calls.base.registry.borrow().has_had_other_version(&self.plan.function, since)
     }
-}
-
-/// Gives a recorder the question of the operation that was asked for. Returns the fault, if there is one.
-pub(super) fn other_question(recorder: &mut Recorder, now: Question) -> Option<Fault> {
-    let what = recorder.asked()?.description();
-    (!recorder.begin_question(now))
-        .then(|| Fault::OtherQuestion { place: recorder.entries().into(), what })
 }

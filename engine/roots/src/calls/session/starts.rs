@@ -15,6 +15,7 @@ use halfmoon_registry::Function;
 use halfmoon_wire::{broken, tag};
 
 use super::callees::cut_text;
+use super::replays::differs_from_itself;
 use super::{AttemptLost, Session, Unanswered};
 use crate::base::journal::{Difference, Extent, Start, Way};
 use crate::base::ops::Halt;
@@ -23,7 +24,7 @@ use crate::base::ops::Halt;
 const SHOWN_MAX_BYTES: usize = 80;
 
 impl Session {
-    /// Stops the attempt if the operation is a call or a spawn, and another version has made another one.
+    /// Stops the attempt if the operation is a call or a spawn, and an earlier attempt has made another one.
     pub(super) fn compare_start(&self, operation: &Operation) -> Result<(), Unanswered> {
         let Some((way, function, input)) = start_in(operation) else { return Ok(()) };
         if self.tree.journals.borrow().extent == Extent::UntilStart
@@ -32,12 +33,12 @@ impl Session {
             return Err(Unanswered::Attempt(AttemptLost::OtherVersion));
         }
 
-        let (version, key) = (self.plan.function.version, self.next_key.as_deref());
+        let (version, compares_own) = (self.plan.function.version, self.compares_own());
         let accepts =
             self.tree.journals.borrow().are_inputs_accepted(self.plan.positions.declared_at);
         let compared = self.worker.journal(|recorder| {
-            let start = Start::new(way, function, &input.bytes(), key, version);
-            recorder.begin_start(start, version, accepts)
+            let start = Start::new(way, function, self.asking.input(), version);
+            recorder.begin_start(start, version, accepts, compares_own)
         });
         let counts = |it: &Difference| *it != Difference::Unknown || self.plan.is_version_chosen;
         let Some(difference) = compared.and_then(Result::err).filter(counts) else {
@@ -54,7 +55,13 @@ impl Session {
             };
         };
 
-        Err(self.at_start(other_start(way, function, input, difference)).into())
+        let what = other_start(way, function, input, difference);
+        Err(match difference {
+            Difference::Own => Halt::from(differs_from_itself(&self.with_next_start(what))).into(),
+            Difference::Way | Difference::Function | Difference::Input | Difference::Unknown => {
+                self.at_start(what).into()
+            }
+        })
     }
 
     /// Checks that a function which ends has repeated the calls and spawns of other versions.
@@ -176,7 +183,7 @@ impl Session {
     }
 
     /// Whether an earlier attempt of this run may have seen another deployment.
-    fn may_have_other_version(&self) -> bool {
+    pub(super) fn may_have_other_version(&self) -> bool {
         let choices = || self.calls.base.log.tag_len(tag::resume(self.attempt.identity().root));
         self.plan.is_version_chosen || self.plan.is_repeat && choices() > 0
     }
@@ -194,9 +201,13 @@ impl Session {
 
     /// Parks the root for what the function does at its next call or spawn.
     pub(super) fn at_start(&self, what: impl Display) -> Halt {
+        parked(self.with_next_start(what))
+    }
+
+    fn with_next_start(&self, what: impl Display) -> String {
         let number = self.worker.journal(|recorder| recorder.next_start());
         let place = number.map(|number| format!("at its call or spawn number {number}, "));
-        parked(format!("{}{} {what}", place.unwrap_or_default(), self.plan.function.name))
+        format!("{}{} {what}", place.unwrap_or_default(), self.plan.function.name)
     }
 }
 
@@ -214,7 +225,7 @@ pub(super) fn start_in(operation: &Operation) -> Option<(Way, &str, &Value)> {
     }
 }
 
-/// Says how a start differs from that of another version.
+/// Says how a start differs from that of an earlier attempt.
 pub(super) fn other_start(
     way: Way,
     function: &str,
@@ -224,6 +235,7 @@ pub(super) fn other_start(
     let (input, verb) = (input.bytes(), if way == Way::Spawned { "spawns" } else { "calls" });
     let input = String::from_utf8_lossy(&input[..input.len().min(SHOWN_MAX_BYTES)]);
     let earlier = match difference {
+        Difference::Own => return format!("{verb} {function} with `{input}`, which is other work"),
         Difference::Way if way == Way::Spawned => "has made a call",
         Difference::Way => "has made a spawn",
         Difference::Function => "has named another function",

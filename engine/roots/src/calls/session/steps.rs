@@ -138,6 +138,7 @@ impl Steps {
             | Operation::Failing(_)
             | Operation::IsInTransaction
             | Operation::Shield
+            | Operation::NoteUndo
             | Operation::NotUndone { .. }
             | Operation::NextRound { .. }
             | Operation::Secret { .. }

@@ -19,7 +19,7 @@ use halfmoon_wire::{FunctionName, InstanceId, SeqNum};
 
 use super::answers::{RecordedWorker, differs, in_words};
 use super::callees::cut_text;
-use super::releases::other_question;
+use super::replays::other_question;
 use super::starts::{other_start, start_in};
 use super::steps::Steps;
 use super::{Cancel, Plan, next_message_of, unwind, worker_request};
@@ -107,6 +107,7 @@ impl<'a> Trial<'a> {
         let registry = self.calls.base.registry.borrow();
         let function = self.program.get(name).or_else(|| registry.function(name, SeqNum::MAX));
         Ok(Plan {
+            start: None,
             function: function
                 .cloned()
                 .ok_or_else(|| Obstacle::Differs(format!("{name} is removed")))?,
@@ -158,12 +159,13 @@ impl<'a> Trial<'a> {
 
         let recorder = Recorder::new(&self.tree.journals, slot, known_as);
         let steps = Steps::new(&self.tree, &base.executor, 0, &plan);
+        let is_compared = self.image.init.seed.is_some_and(|seed| seed.is_compared);
         let mut instance = Instance {
             trial: self,
             draws: (ids::in_round(known_as, plan.round), 0),
+            asking: Asking::new(plan.function.version.short(), is_compared, None),
             plan,
             worker: RecordedWorker::new(worker, Some(recorder), steps),
-            asking: Asking::default(),
             next_key: None,
             callees: BTreeMap::new(),
         };
@@ -224,7 +226,10 @@ impl Instance<'_> {
     async fn answer(&mut self, id: u64, operation: Operation) -> Result<Next, Obstacle> {
         let mut answer = Answer::Done;
         match operation {
-            Operation::LimitNext(_) | Operation::Shield | Operation::Failing(_) => {}
+            Operation::LimitNext(_)
+            | Operation::Shield
+            | Operation::NoteUndo
+            | Operation::Failing(_) => {}
             Operation::KeyNextSpawn { key } => self.next_key = Some(key),
             Operation::AboutNext { digest } => self.asking.note_subject(digest),
             Operation::FailNextWait { .. } if self.journal(|it| it.has_entries_ahead()) => {}
@@ -250,7 +255,7 @@ impl Instance<'_> {
 
     async fn answer_secret(&self, id: u64, name: &str) -> Result<Next, Obstacle> {
         let namespace = self.plan.function.name.namespace();
-        let sealed = secrets::read(self.base(), namespace, name).await?;
+        let sealed = secrets::read(self.base(), namespace, name).await?.map(|(sealed, _)| sealed);
         let sealed = sealed.or_else(|| self.journal(|recorder| recorder.replayed_secret(name)));
         let value = secrets::open(self.base(), namespace, name, sealed.as_deref())
             .map_err(Obstacle::Differs)?;
@@ -265,9 +270,12 @@ impl Instance<'_> {
         let Some(asked) = Asked::of(operation, None) else { return Ok(Next::Nothing) };
         match (self.journal(|recorder| recorder.ask(Some(asked), true)), operation) {
             (Replay::Differs { number, recorded }, _) => {
-                return Err(
-                    differs(number, recorded, &in_words(operation, asked.kind, recorded)).into()
-                );
+                return Err(differs(
+                    number,
+                    recorded,
+                    &in_words(operation, asked.kind, Some(recorded)),
+                )
+                .into());
             }
             (Replay::Stop, _) => {
                 self.worker.shared().reply(id, &Answer::Ended(EndReason::Cancelled))?
@@ -302,24 +310,21 @@ impl Instance<'_> {
     fn compare(&mut self, operation: &Operation) -> Result<(), Obstacle> {
         let Function { name, version, spec, .. } = &self.plan.function;
         let is_in_transaction = self.journal(|recorder| recorder.is_in_transaction());
-        let (digest, key) =
-            (self.asking.digest(operation, is_in_transaction, true), self.next_key.take());
+        let key = self.next_key.take();
+        let question = self.asking.question(operation, key.as_deref(), is_in_transaction, true);
+        let question = question.map(|question| Question { own: None, ..question });
         self.asking.forget_subject();
-        let question = digest.map(|digest| Question {
-            digest: Some(digest),
-            version: version.short(),
-            own: None,
-        });
-        if let Some(fault) =
-            question.and_then(|now| self.journal(|recorder| other_question(recorder, now)))
+        if let Some(fault) = question
+            .and_then(|now| self.journal(|recorder| other_question(recorder, operation, now)))
         {
             return Err(Stop::Fault(fault).into());
         }
 
         let Some((way, function, input)) = start_in(operation) else { return Ok(()) };
-        let start = Start::new(way, function, &input.bytes(), key.as_deref(), *version);
+        let start = Start::new(way, function, self.asking.input(), *version);
         let is_blind = matches!(operation, Operation::CallBegin { .. }) && !spec.waits;
-        let why = match self.journal(|recorder| recorder.begin_start(start, *version, false)) {
+        let why = match self.journal(|recorder| recorder.begin_start(start, *version, false, false))
+        {
             Err(difference) => other_start(way, function, input, difference),
             Ok(()) if is_blind && self.journal(|it| it.earlier_way()) == Some(Way::Child) => {
                 format!("has begun {function} as a child, and has to be declared to wait")

@@ -3,6 +3,9 @@
 //!
 //! The function's time begins anew when a side effect begins or ends, and after a wait or a callee. It does
 //! not run out while the function waits for callees that get on. Each of those has a limit of its own.
+//!
+//! A side effect that outlasts the function's time is *late*, and goes on. To end it would not stop its
+//! request, and the next try would make the effect a second time.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -31,7 +34,11 @@ const HELD_UP_AFTER: Duration = Duration::from_secs(1);
 /// attempt waits for reservations.
 const CHECK_AGAIN_NS: u64 = 10_000_000;
 
-/// How long a side effect with a time limit of its own may go on once its root is cancelled, in ms.
+/// How long a side effect may be late, in ms. Providers and proxies give up long before that, so its
+/// connection has been lost without a word.
+const LATE_MAX_MS: u64 = 3_600_000;
+/// How long a side effect that is late, or has a time limit of its own, may go on once its root is cancelled,
+/// in ms.
 const AFTER_CANCEL_MS: u64 = 5000;
 /// The time between two looks for such a cancel, in ns.
 const LOOK_EVERY_NS: u64 = 500_000_000;
@@ -63,13 +70,23 @@ pub(super) enum Doing {
     Joining,
     /// It runs a side effect.
     Effect {
-        /// The time limit of the side effect, in ms; 0 if that of the function applies.
-        timeout_ms: u64,
+        time: Time,
         /// If the side effect can be given up: from when on, in ns.
         end_ns: Option<u64>,
-        /// If a cancel stops the side effect: how that is noticed.
+        /// If a cancel reaches the function: how that is noticed.
         cancelled_by: Option<CancelSign>,
     },
+}
+
+/// The time that a side effect has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Time {
+    /// That of its function. No cancel stops it meanwhile.
+    OfFunction,
+    /// It has outlasted that, and has got so many ms more.
+    Late(u64),
+    /// So many ms.
+    Own(u64),
 }
 
 /// What shows that a root is cancelled.
@@ -81,32 +98,19 @@ pub(super) enum CancelSign {
     Letter(Tag, SeqNum),
 }
 
-/// What an operation means for the progress of its function.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Work {
-    /// A new step of it is progress.
-    Progress,
-    /// It begins a side effect. A try is no progress.
-    Effect,
-    /// Nothing. If reads counted, an endless loop of reads would never be parked.
-    None,
-}
-
-impl Work {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "no other operation changes anything")]
-    pub(super) const fn of(operation: &Operation) -> Self {
-        match operation {
-            Operation::Write { .. }
+/// Whether a new step of this operation is progress. A try of a side effect is none. If reads counted, an
+/// endless loop of reads would never be parked.
+pub(super) const fn is_progress(operation: &Operation) -> bool {
+    matches!(
+        operation,
+        Operation::Write { .. }
             | Operation::TxnCommit
             | Operation::Spawn { .. }
             | Operation::SpawnAt { .. }
             | Operation::SideEffectDone { .. }
             | Operation::NotUndone { .. }
-            | Operation::Wait { .. } => Self::Progress,
-            Operation::SideEffectBegin | Operation::NamedEffectBegin { .. } => Self::Effect,
-            _ => Self::None,
-        }
-    }
+            | Operation::Wait { .. }
+    )
 }
 
 impl Watch {
@@ -152,13 +156,35 @@ impl Watch {
         self.has_progressed.set(false);
     }
 
-    const fn cancelled_by(&self) -> Option<CancelSign> {
-        if let Doing::Effect { cancelled_by, .. } = self.doing.get() { cancelled_by } else { None }
+    /// What shows a cancel, if that would stop a side effect now.
+    fn cancelled_by(&self) -> Option<CancelSign> {
+        let Doing::Effect { time, cancelled_by, .. } = self.doing.get() else { return None };
+        cancelled_by.filter(|_| time != Time::OfFunction || broken!(CancelStopsEveryEffect))
+    }
+
+    /// Gives a side effect the time of its function once more, if it has used that up `overdue_ns` ago.
+    /// Returns whether it goes on. It does not if others have kept its thread, so that no answer can reach
+    /// it: they have done so for `held_up` since it last got time.
+    fn let_be_late(&self, overdue_ns: u64, held_up: Duration) -> bool {
+        let Doing::Effect { time, end_ns, cancelled_by } = self.doing.get() else { return false };
+        let (late_ms, limit_ms) = match time {
+            Time::OfFunction => (0, self.limit_ms.get()),
+            Time::Late(late_ms @ ..LATE_MAX_MS) => (late_ms, self.limit_ms.get()),
+            Time::Late(_) | Time::Own(_) => return false,
+        };
+        if held_up >= Duration::from_millis(limit_ms) * 9 / 10 || broken!(LateEffectEnded) {
+            return false;
+        }
+        let more_ms = overdue_ns / 1_000_000 + limit_ms;
+        self.doing.set(Doing::Effect { time: Time::Late(late_ms + more_ms), end_ns, cancelled_by });
+        self.deadline_ns.update(|deadline_ns| deadline_ns + more_ms * 1_000_000);
+        true
     }
 
     /// Cuts the time of a side effect short if its root is cancelled. Returns when to look again, in ns.
     fn look_for_cancel(&self, base: &Base, now_ns: u64) -> u64 {
-        let Doing::Effect { end_ns, cancelled_by: Some(sign), .. } = self.doing.get() else {
+        let (Doing::Effect { end_ns, .. }, Some(sign)) = (self.doing.get(), self.cancelled_by())
+        else {
             return u64::MAX;
         };
         let is_cancelled = match sign {
@@ -171,7 +197,7 @@ impl Watch {
         if is_cancelled && self.deadline_ns() > now_ns + AFTER_CANCEL_MS * 1_000_000 {
             self.restart(
                 now_ns,
-                Doing::Effect { timeout_ms: AFTER_CANCEL_MS, end_ns, cancelled_by: None },
+                Doing::Effect { time: Time::Own(AFTER_CANCEL_MS), end_ns, cancelled_by: None },
             );
         }
         now_ns + LOOK_EVERY_NS
@@ -179,7 +205,8 @@ impl Watch {
 
     fn present_limit_ms(&self) -> u64 {
         match self.doing.get() {
-            Doing::Effect { timeout_ms: timeout_ms @ 1.., .. } => timeout_ms,
+            Doing::Effect { time: Time::Own(timeout_ms), .. } => timeout_ms,
+            Doing::Effect { time: Time::Late(late_ms), .. } => self.limit_ms.get() + late_ms,
             Doing::Effect { .. } | Doing::Computing | Doing::Joining => self.limit_ms.get(),
         }
     }
@@ -219,8 +246,12 @@ impl Watch {
             let look_ns = self.look_for_cancel(base, now_ns);
             let moved_deadline_ns =
                 self.deadline_ns.get() + uncounted_ns(now_ns) - uncounted_before_ns;
-            if moved_deadline_ns <= now_ns {
-                return None;
+            if let Some(overdue_ns) = now_ns.checked_sub(moved_deadline_ns) {
+                let held_up = tree.notes.held_up().0;
+                if !self.let_be_late(overdue_ns, held_up - held_up_before) {
+                    return None;
+                }
+                held_up_before = held_up;
             }
             check_ns = moved_deadline_ns.min(look_ns).max(now_ns + CHECK_AGAIN_NS);
         }
@@ -262,7 +293,7 @@ impl Watch {
     ) -> AttemptLost {
         let limit_ms = self.present_limit_ms();
         let late = match self.doing.get() {
-            Doing::Effect { timeout_ms: 1.., .. } => {
+            Doing::Effect { time: Time::Own(_) | Time::Late(_), .. } => {
                 format!("a side effect of {function} did not end within {limit_ms} ms")
             }
             Doing::Effect { .. } | Doing::Computing | Doing::Joining => {

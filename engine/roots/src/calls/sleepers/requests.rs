@@ -8,13 +8,14 @@ use halfmoon_protocol::lineage::Positions;
 use halfmoon_protocol::payload::{Init, Launch, Role};
 use halfmoon_protocol::root::{self, Cancel};
 use halfmoon_protocol::suspend::{Reason, Woke};
-use halfmoon_protocol::{Fault, Object, force, watch};
+use halfmoon_protocol::{Fault, Mode, Object, force, watch};
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::version::REPAIRS;
 use halfmoon_wire::wait::{Cancellation, Image, Rest};
 use halfmoon_wire::{InstanceId, broken};
 
 use super::keys::{end_of, list};
+use crate::base::journal::Undos;
 use crate::base::ops::Halt;
 use crate::base::{Base, Look, NotDone, tail_lease};
 use crate::calls::messages::{Choice, Resolve, Resolved, Resumed};
@@ -24,10 +25,12 @@ use crate::calls::{Calls, usage};
 /// How often a request is tried while other records get in its way.
 const TRIES_MAX: u32 = 16;
 
-/// Logs a request to cancel a root, whether it is suspended or not. A function that waits is told at a wait,
-/// unless `force` is set. Returns how the root is cancelled.
+/// Logs a request to cancel a root, whether it is suspended or not. Its function is told, unless `force` is
+/// set, or it does not wait and has nothing to undo. Returns how the root is cancelled.
 pub(crate) async fn cancel(calls: &Calls, id: InstanceId, force: bool) -> Result<Cancel, NotDone> {
-    let cancelled = cancel_by(&calls.base, id, if force { By::Force } else { By::Person }).await;
+    let by = if force { By::Force } else { By::Person };
+    let is_idle = || calls.roots.borrow().get(&id).is_some_and(|root| root.is_idle(&calls.base));
+    let cancelled = cancel_unless_busy(&calls.base, id, by, &is_idle).await;
     let may_be_unreadable = force && cancelled.is_err() && !broken!(ForceNeedsImage);
     if may_be_unreadable && Box::pin(cancel_unreadable(calls, id)).await? {
         return Ok(Cancel::AtOnce);
@@ -66,12 +69,33 @@ pub(super) enum By {
 }
 
 pub(super) async fn cancel_by(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Cancel, NotDone> {
-    let how = base.append_until_first(TRIES_MAX, || try_cancel(base, id, by)).await?;
+    cancel_unless_busy(base, id, by, &|| false).await
+}
+
+/// `is_idle` says whether the root is on this engine, runs no function, and has nothing to undo.
+async fn cancel_unless_busy(
+    base: &Rc<Base>,
+    id: InstanceId,
+    by: By,
+    is_idle: &dyn Fn() -> bool,
+) -> Result<Cancel, NotDone> {
+    let how = base.append_until_first(TRIES_MAX, || try_cancel(base, id, by, is_idle())).await?;
     how.ok_or_else(|| NotDone::unavailable("the invocation was woken or suspended at each try"))
 }
 
-/// `None`: the root was woken or suspended meanwhile.
-async fn try_cancel(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Option<Cancel>, Halt> {
+/// Ends a root that runs here, and has nothing to undo. Returns false if it has just made a step.
+pub(crate) async fn end_if_idle(base: &Rc<Base>, id: InstanceId) -> Result<bool, Halt> {
+    let look = Look::new(base);
+    root::cancel(&look.ops, id, Cancel::IfIdle, look.at()).await
+}
+
+/// `None`: the root was woken or suspended meanwhile, or has gone on.
+async fn try_cancel(
+    base: &Rc<Base>,
+    id: InstanceId,
+    by: By,
+    is_idle: bool,
+) -> Result<Option<Cancel>, Halt> {
     let is_shielded = |init: &Init| by == By::Person && init.lineage.terms.role == Role::Undo;
     let how_for = |init: Option<&Init>| match init {
         Some(Init { launch: Launch::Delayed(_), .. }) => Cancel::AtOnce,
@@ -87,16 +111,29 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Option<Ca
         if beginning.as_ref().is_some_and(|beginning| is_shielded(&beginning.init)) {
             return Ok(Some(Cancel::AtWait));
         }
-        let how = how_for(beginning.as_ref().map(|beginning| &beginning.init));
+        let init = beginning.as_ref().map(|beginning| &beginning.init);
+        // A root without an Init may be about to get one, with its first effect.
+        if by != By::Force && init.is_none_or(|init| is_idle && !may_wait(base, init)) {
+            let is_ended = root::cancel(&look.ops, id, Cancel::IfIdle, look.at()).await?;
+            return Ok(is_ended.then_some(Cancel::AtOnce));
+        }
+        let how = how_for(init);
         return Ok(root::cancel(&look.ops, id, how, look.at()).await?.then_some(how));
     };
 
     let Image { rest, init, carried, .. } = &asleep.image;
-    if is_shielded(init) {
+    // A root that is set aside can make no undo call.
+    if is_shielded(init) || by == By::Person && *rest == Rest::SetAside {
         return Ok(Some(Cancel::AtWait));
     }
     let has_not_begun = matches!(rest, Rest::Delayed { .. }) && init.lineage.round == 0;
-    let how = how_for((*rest != Rest::SetAside && !has_not_begun).then_some(init));
+    let mut how = how_for((*rest != Rest::SetAside && !has_not_begun).then_some(init));
+    if how == Cancel::AtWait
+        && !may_wait(base, init)
+        && look.journals(&asleep.image).await?.undos == Undos::None
+    {
+        how = Cancel::AtOnce;
+    }
 
     // An attempt has known of an earlier request. Another one would only send a side effect again.
     let has_failed = matches!(rest, Rest::Retrying { .. } | Rest::Parked);
@@ -107,8 +144,15 @@ async fn try_cancel(base: &Rc<Base>, id: InstanceId, by: By) -> Result<Option<Ca
     Ok((look.wake(base, asleep, reason).await? == Woke::Yes).then_some(how))
 }
 
-/// Whether a root can be told of a cancel: it is a child, or the function that it began with waits.
+/// Whether a root can be told of a cancel. One that does not wait needs journals for that, and engines that
+/// all listen.
 pub(crate) fn can_be_told(base: &Base, init: &Init) -> bool {
+    let has_journals = init.mode == Mode::Halfmoon && init.seed.is_some();
+    has_journals && base.has_safe_defaults() || may_wait(base, init)
+}
+
+/// Whether a root is a child, or the function that it began with waits.
+fn may_wait(base: &Base, init: &Init) -> bool {
     let registry = base.registry.borrow();
     let function = registry.function_in(&init.function, Version(init.version));
     matches!(init.launch, Launch::ChildOf(_))

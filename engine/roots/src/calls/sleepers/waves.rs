@@ -73,7 +73,8 @@ fn awake_waiters(calls: &Calls, filter: &Filter) -> Vec<InstanceId> {
 /// Whether a cancel without force changes anything for a suspended root.
 fn is_news(image: &Image) -> bool {
     image.init.lineage.terms.role != Role::Undo
-        && (image.carried.cancellation == Cancellation::None || image.rest == Rest::SetAside)
+        && image.carried.cancellation == Cancellation::None
+        && image.rest != Rest::SetAside
 }
 
 /// The wave of a suspended root, from 0.
