@@ -58,7 +58,7 @@ pub(crate) const VIEWS_VERSION: u32 = 9;
 const LENGTHS_VERSION: u32 = 10;
 
 /// From this version of the messages on, a worker sends `NoteUndo`, and asks before each side effect. It
-/// names the version in the word [`WORKER_VERSION`].
+/// names the version in the word [`WORKER_VERSION`]. The engine also knows the operations for SQL steps.
 pub(crate) const UNDOS_VERSION: u32 = 11;
 
 /// The first word of the memory.

@@ -205,6 +205,19 @@ pub enum OperationOf<Name, Key, Value> {
     },
     /// Says that the function has noted its first undo call. This is not recorded. → `Done`.
     NoteUndo,
+    /// Asks for the last SQL step that the cluster knows of in a database. This is not recorded. → `Value`,
+    /// or `Absent`.
+    LastSqlStep {
+        /// The name of the secret with the database's address.
+        secret: Name,
+    },
+    /// Says that a SQL step has committed. This is not recorded. → `Done`.
+    NoteSqlStep {
+        /// The name of the secret with the database's address.
+        secret: Name,
+        /// What names the step there.
+        step: Key,
+    },
 }
 
 /// The outcome of an operation.
@@ -279,6 +292,8 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             | Self::Failing(_)
             | Self::IsInTransaction
             | Self::NoteUndo
+            | Self::LastSqlStep { .. }
+            | Self::NoteSqlStep { .. }
             | Self::Shield => None,
         }
     }
@@ -343,6 +358,10 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
             Self::LimitNext(limits) => OperationOf::LimitNext(limits),
             Self::Shield => OperationOf::Shield,
             Self::NoteUndo => OperationOf::NoteUndo,
+            Self::LastSqlStep { secret } => OperationOf::LastSqlStep { secret: to_name(secret) },
+            Self::NoteSqlStep { secret, step } => {
+                OperationOf::NoteSqlStep { secret: to_name(secret), step: to_key(step) }
+            }
             Self::AboutNext { digest } => OperationOf::AboutNext { digest },
             Self::IsReplaced => OperationOf::IsReplaced,
             Self::Failing(cause) => OperationOf::Failing(cause),
@@ -417,6 +436,11 @@ impl<'a> Operation<'a> {
             Self::Failing(cause) => to.0.u8(31).u8(cause.code()),
             Self::IsInTransaction => to.0.u8(32),
             Self::NoteUndo => to.0.u8(34),
+            Self::LastSqlStep { secret } => return to.kind(35).table(secret),
+            Self::NoteSqlStep { secret, step } => {
+                to.kind(36).table(secret)?;
+                return to.key(step);
+            }
             Self::WriteAt { table, key, offset, bytes } => {
                 to.kind(33).table(table)?;
                 to.key(key)?;
@@ -486,6 +510,8 @@ impl<'a> Operation<'a> {
             31 => Self::Failing(from.code(Cause::from_code)?),
             32 => Self::IsInTransaction,
             34 => Self::NoteUndo,
+            35 => Self::LastSqlStep { secret: from.table()? },
+            36 => Self::NoteSqlStep { secret: from.table()?, step: from.key()? },
             33 => Self::WriteAt {
                 table: from.table()?,
                 key: from.key()?,

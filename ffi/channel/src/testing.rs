@@ -146,6 +146,8 @@ pub struct FakeEngine {
     inbox: Inbox,
     objects: Objects,
     secrets: BTreeMap<String, Vec<u8>>,
+    /// The last SQL step in the database of each secret.
+    sql_steps: BTreeMap<String, Vec<u8>>,
     declared: Declarations,
     /// What functions have logged.
     lines: Vec<(Level, String)>,
@@ -349,6 +351,7 @@ impl FakeEngine {
             inbox: Inbox::default(),
             objects: Objects::new(),
             secrets: BTreeMap::new(),
+            sql_steps: BTreeMap::new(),
             declared,
             lines: Vec::new(),
             spawned: Vec::new(),
@@ -631,6 +634,8 @@ impl FakeEngine {
         // The SDK sends these by itself, so the numbers that a test gives to `interrupt_at` leave them out.
         if let OwnedOperation::AboutNext { .. }
         | OwnedOperation::NoteUndo
+        | OwnedOperation::LastSqlStep { .. }
+        | OwnedOperation::NoteSqlStep { .. }
         | OwnedOperation::IsReplaced
         | OwnedOperation::IsInTransaction
         | OwnedOperation::FailNextWait { .. } = operation

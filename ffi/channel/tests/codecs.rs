@@ -99,6 +99,8 @@ impl Parts {
             Operation::LimitNext(StepLimits { max_attempts: 3, retry_for_ms: 4, timeout_ms: 5 }),
             Operation::Shield,
             Operation::NoteUndo,
+            Operation::LastSqlStep { secret: "db" },
+            Operation::NoteSqlStep { secret: "db", step: b"step" },
             Operation::AboutNext { digest: 7 },
             Operation::IsReplaced,
             Operation::Failing(Cause::ALL[self.code % Cause::ALL.len()]),

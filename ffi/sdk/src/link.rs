@@ -196,6 +196,12 @@ impl Link {
         self.port.sender().knows_ranges()
     }
 
+    /// Whether the engine keeps the last SQL step of each database. That came with `NoteUndo`.
+    #[cfg(feature = "async")]
+    pub(crate) fn knows_sql_steps(&self) -> bool {
+        self.port.sender().knows_undos()
+    }
+
     /// Whether the engine takes the length of a wait.
     pub(crate) fn knows_lengths(&self) -> bool {
         self.port.sender().knows_lengths()

@@ -209,6 +209,8 @@ impl Asked {
             | Operation::Failing(_)
             | Operation::IsInTransaction
             | Operation::NoteUndo
+            | Operation::LastSqlStep { .. }
+            | Operation::NoteSqlStep { .. }
             | Operation::Shield => return None,
         };
         Some(Self { kind, names })

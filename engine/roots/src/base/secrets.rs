@@ -6,6 +6,7 @@
 
 mod cache;
 mod key;
+pub(crate) mod sql_steps;
 pub(crate) mod survey;
 
 use std::cell::RefCell;
@@ -18,7 +19,7 @@ use halfmoon_api::secrets::{Secret, SecretChanged, Secrets};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::{Object, Stop, guarded};
 use halfmoon_wire::SeqNum;
-use halfmoon_wire::version::WAITING;
+use halfmoon_wire::version::{SAFE_DEFAULTS, WAITING};
 use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
@@ -42,13 +43,15 @@ const NO_KEY: &str =
 pub(crate) struct Keyring {
     key: Option<SecretsKey>,
     cache: Cache,
+    sql_steps: sql_steps::LastSteps,
     /// What the status says of secrets that this engine cannot read, if there are any.
     pub(crate) problem: RefCell<Option<String>>,
 }
 
 impl Keyring {
     pub(super) fn new(key: Option<SecretsKey>) -> Self {
-        Self { key, cache: Cache::default(), problem: RefCell::default() }
+        let (cache, sql_steps, problem) = Default::default();
+        Self { key, cache, sql_steps, problem }
     }
 }
 
@@ -110,7 +113,11 @@ async fn try_change(
     };
 
     let text = serde_json::to_vec(&list).expect("a list has only names and numbers");
-    let writes = [(&guard, (!list.is_empty()).then(|| text.into())), (&secret, sealed)];
+    let mut writes = vec![(&guard, (!list.is_empty()).then(|| text.into())), (&secret, sealed)];
+    let last_step = sql_steps::step_object(namespace, name);
+    if value.is_none() && base.log.is_version_active(SAFE_DEFAULTS) {
+        writes.push((&last_step, None));
+    }
     match guarded::write(&look.ops, &guard, &writes, look.at()).await {
         Ok(written) => Ok(written.map(|cursor| SecretChanged { existed, cursor: cursor.0 })),
         Err(Stop::Ops(error)) => Err(NotDone::unsure(error)),

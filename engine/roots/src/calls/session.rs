@@ -491,7 +491,10 @@ impl Session {
                     }
                     self.has_operated |= !matches!(
                         operation,
-                        Operation::Secret { .. } | Operation::Now | Operation::Ending { .. }
+                        Operation::Secret { .. }
+                            | Operation::LastSqlStep { .. }
+                            | Operation::Now
+                            | Operation::Ending { .. }
                     );
                     self.tree.may_have_changed.update(|may| may || changes_something(&operation));
                     self.want_checkpoint_if_due();

@@ -454,7 +454,7 @@ fn each_planted_bug_is_found() {
         }
     }
     let bugs: [(&str, fn()); 5] = [
-        ("ReplacedErasesFields", || {
+        ("UnknownFieldErased", || {
             run_and_audit(with(Trouble::Slow), &[Act::Retype(0)], Kind::Plain)
         }),
         ("UnfitInputEnds", || {

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
+use halfmoon::embed::{Given, Needs, in_database};
 use halfmoon::{App, Ctx, Function, Result};
 use halfmoon_client::Limits;
 use halfmoon_client::testing::{SharedLog, World};
@@ -12,7 +14,7 @@ use halfmoon_roots::command::{Command, Ended, Invoke, Invoked, Wait};
 use halfmoon_roots::secrets::Change;
 use halfmoon_wire::broken::assert_found;
 use halfmoon_wire::payload::{Entry, Lineage};
-use halfmoon_wire::version::{LINEAGES, WAITING};
+use halfmoon_wire::version::{LINEAGES, SAFE_DEFAULTS, WAITING};
 use halfmoon_wire::{FunctionName, InstanceId, Origin, RecordKind, RecordRef, Tag};
 use halfmoon_workers::pool::PoolConfig;
 use tokio::sync::oneshot;
@@ -222,9 +224,48 @@ fn a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_no
     assert!(matches!(engine.call(keyed("f", "2", b"")), Invoked::GaveUp { .. }));
 }
 
+/// An engine whose function makes a SQL step, and returns its id and those of the earlier ones.
+fn with_sql_steps(version: u16) -> TestEngine {
+    let function = Function::new("f", |ctx, _| {
+        let ids = |given: Given| {
+            let steps = given.step.into_iter().chain(given.earlier);
+            Ok(steps.flat_map(|step| step.id.0.to_le_bytes()).collect())
+        };
+        let needs = Needs { secret: "db", writes: true };
+        in_database(ctx, needs, |given| given, ids, |record| Ok(record.to_vec()))
+    });
+    let mut engine = TestEngine::with_version(app_with(function), version);
+    engine.set_secret("db", Some("address"));
+    engine
+}
+
+#[test]
+fn the_last_sql_step_outlasts_its_engine_and_the_log_but_not_its_secret() {
+    let mut engine = with_sql_steps(SAFE_DEFAULTS);
+    let [first, second] = ["1", "2"].map(|key| engine.result("f", key, b""));
+    assert_eq!(second[16..], first);
+
+    engine.go_on_for(Duration::from_secs(3));
+    engine.trim();
+    let mut engine = engine.killed();
+    assert_eq!(engine.result("f", "3", b"")[16..], second[..16]);
+
+    engine.go_on_for(Duration::from_secs(3));
+    engine.set_secret("db", None);
+    engine.set_secret("db", Some("another address"));
+    assert_eq!(engine.result("f", "4", b"").len(), 16);
+}
+
+#[test]
+fn no_sql_step_is_written_before_its_lane_version() {
+    let mut engine = with_sql_steps(SAFE_DEFAULTS - 1);
+    assert_eq!(["1", "2"].map(|key| engine.result("f", key, b"").len()), [16, 16]);
+}
+
 #[test]
 fn each_planted_bug_is_found() {
     assert_found(&[
+        ("SqlStepForgotten", the_last_sql_step_outlasts_its_engine_and_the_log_but_not_its_secret),
         (
             "RepeatFailsForCall",
             a_repeated_request_gets_the_result_of_its_call_although_the_function_fails_now,

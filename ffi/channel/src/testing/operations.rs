@@ -229,6 +229,15 @@ impl FakeEngine {
             OwnedOperation::IsReplaced | OwnedOperation::FailNextWait { .. } => {
                 OwnedOutcome::Absent
             }
+            OwnedOperation::LastSqlStep { secret } => self
+                .sql_steps
+                .get(&secret)
+                .cloned()
+                .map_or(OwnedOutcome::Absent, OwnedOutcome::Value),
+            OwnedOperation::NoteSqlStep { secret, step } => {
+                self.sql_steps.insert(secret, step);
+                OwnedOutcome::Done
+            }
             OwnedOperation::NoteUndo => {
                 attempt.journal.has_undos = true;
                 OwnedOutcome::Done

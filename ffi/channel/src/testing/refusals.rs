@@ -189,6 +189,8 @@ impl FakeEngine {
             | OwnedOperation::IsInTransaction
             | OwnedOperation::Shield
             | OwnedOperation::NoteUndo
+            | OwnedOperation::LastSqlStep { .. }
+            | OwnedOperation::NoteSqlStep { .. }
             | OwnedOperation::Secret { .. } => Ok(()),
         }
     }

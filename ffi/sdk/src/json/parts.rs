@@ -290,7 +290,7 @@ impl Probes<'_> {
             }
         }
         let is_removed =
-            |name: &str| paths_within(removed, name).contains(&"") && !broken!(CurrentKeepsFields);
+            |name: &str| paths_within(removed, name).contains(&"") && !broken!(RemovedFieldKept);
         part.fields.retain(|name, field| !(field.is_unknown && is_removed(name)));
         Ok(())
     }

@@ -196,7 +196,7 @@ impl Remembered {
         json: Vec<u8>,
         origins: impl FnOnce() -> Origins,
     ) -> Result<Vec<u8>, String> {
-        if !self.is_at_risk(table, key, &json) || broken!(ReplacedErasesFields) {
+        if !self.is_at_risk(table, key, &json) || broken!(UnknownFieldErased) {
             return Ok(json);
         }
         self.note_write(table, key, &json)?;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use halfmoon_channel::Operation;
+use halfmoon_channel::{Answer, Operation};
 
 use super::Ops;
 use crate::link::ready;
@@ -25,6 +25,18 @@ pub struct SqlStep {
     pub id: Uuid,
     /// That of [`Ctx::now_ns`], in seconds.
     pub at_s: u64,
+}
+
+impl SqlStep {
+    fn encode(self) -> Vec<u8> {
+        [&self.id.0.to_le_bytes()[..], &self.at_s.to_le_bytes()].concat()
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let (id, at_s) = bytes.split_first_chunk()?;
+        let at_s = u64::from_le_bytes(at_s.try_into().ok()?);
+        Some(Self { id: Uuid(u128::from_le_bytes(*id)), at_s })
+    }
 }
 
 /// What a side effect in a database gets.
@@ -117,28 +129,43 @@ impl Ops {
         Ok(record)
     }
 
-    /// Asks for the last step that the cluster knows of. `None`: the engine does not keep one.
-    pub(crate) async fn ask_for_last_step(&self, _secret: &str) -> Result<Option<u64>> {
-        Ok(None)
+    /// Asks for the last step that the cluster knows of. `None`: the engine is too old for that.
+    pub(crate) async fn ask_for_last_step(&mut self, secret: &str) -> Result<Option<u64>> {
+        if !self.link.knows_sql_steps() {
+            return Ok(None);
+        }
+        self.link.send(&Operation::LastSqlStep { secret }).await.map(Some)
     }
 
-    /// The last step of this function.
+    /// That step, and the last one of this function.
     pub(crate) async fn take_earlier_steps(
-        &self,
+        &mut self,
         secret: &str,
-        _request: Option<u64>,
+        request: Option<u64>,
     ) -> Result<Vec<SqlStep>> {
-        Ok(Vec::from_iter(self.sql_steps.get(secret).copied()))
+        let mut steps = Vec::from_iter(self.sql_steps.get(secret).copied());
+        if let Some(request) = request
+            && let Answer::Value(last) = self.link.answer(request).await?
+        {
+            steps.extend(SqlStep::parse(&Value::new(last)));
+        }
+        steps.dedup();
+        Ok(steps)
     }
 
-    /// Notes a step whose outcome is recorded.
+    /// Notes a step whose outcome is recorded. The cluster knows of later ones than those that are replayed.
     pub(crate) async fn note_sql_step(
         &mut self,
         secret: &str,
         step: SqlStep,
-        _has_run: bool,
+        has_run: bool,
     ) -> Result<()> {
         self.sql_steps.insert(secret.to_owned(), step);
+        if has_run && self.link.knows_sql_steps() {
+            let id =
+                self.link.send(&Operation::NoteSqlStep { secret, step: &step.encode() }).await?;
+            self.link.forget(id);
+        }
         Ok(())
     }
 }

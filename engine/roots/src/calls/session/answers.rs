@@ -313,6 +313,8 @@ const fn may_have_effect(operation: &Operation, recorder: &Recorder) -> bool {
         | Operation::IsInTransaction
         | Operation::Shield
         | Operation::NoteUndo
+        | Operation::LastSqlStep { .. }
+        | Operation::NoteSqlStep { .. }
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,

@@ -94,6 +94,7 @@ pub(super) const fn may_join(operation: &Operation) -> bool {
             | Operation::Write { .. }
             | Operation::Random
             | Operation::Secret { .. }
+            | Operation::LastSqlStep { .. }
     )
 }
 

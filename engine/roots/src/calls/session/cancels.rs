@@ -24,6 +24,7 @@ use halfmoon_wire::{broken, tag};
 use super::{AttemptLost, Session, Unanswered};
 use crate::base::journal::{Recorder, Undos};
 use crate::base::ops::Halt;
+use crate::base::secrets::sql_steps;
 use crate::calls::sleepers;
 
 /// Whether a function is told of a request to cancel its root.
@@ -66,6 +67,7 @@ macro_rules! any_notice {
             | Operation::Failing(_)
             | Operation::IsInTransaction
             | Operation::NoteUndo
+            | Operation::NoteSqlStep { .. }
             | Operation::Shield
     };
 }
@@ -82,6 +84,9 @@ impl Session {
             self.error_of_wait = Some(String::from_utf8_lossy(&why).into_owned());
         } else if let Operation::AboutNext { digest } = notice {
             self.asking.note_subject(digest);
+        } else if let Operation::NoteSqlStep { secret, step } = notice {
+            let namespace = self.plan.function.name.namespace();
+            sql_steps::note(&self.calls.base, namespace, &secret, step.into());
         } else if let Operation::NoteUndo = notice {
             self.note_undo();
         } else if let Operation::IsReplaced = notice {
@@ -119,7 +124,10 @@ impl Session {
         let is_ahead = !self.plan.is_repeat || self.plan.watch.has_progressed();
         let is_end = matches!(
             operation,
-            Operation::SideEffectDone { .. } | Operation::Secret { .. } | Operation::Ending { .. }
+            Operation::SideEffectDone { .. }
+                | Operation::Secret { .. }
+                | Operation::LastSqlStep { .. }
+                | Operation::Ending { .. }
         );
         is_ahead && !is_end && self.may_be_ended_here()
     }

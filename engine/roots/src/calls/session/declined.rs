@@ -105,6 +105,8 @@ pub(super) const fn changes_something(operation: &Operation) -> bool {
         | Operation::IsInTransaction
         | Operation::Shield
         | Operation::NoteUndo
+        | Operation::LastSqlStep { .. }
+        | Operation::NoteSqlStep { .. }
         | Operation::Now
         | Operation::Random
         | Operation::Secret { .. } => false,

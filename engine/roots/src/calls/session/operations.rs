@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::sync::atomic::Ordering;
 
-use halfmoon_channel::{Outcome as Answer, Refusal};
+use halfmoon_channel::{Data, Outcome as Answer, Refusal};
 use halfmoon_host::metrics::count;
 use halfmoon_host::operation::Operation;
 use halfmoon_host::stages::Stage;
@@ -64,6 +64,7 @@ impl Session {
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
             Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
+            Operation::LastSqlStep { secret } => Box::pin(self.last_sql_step(id, &secret)).await,
             any_notice!() => Ok(self.take_notice(id, operation)?),
             Operation::Ending { undos, has_failed, has_panicked } => {
                 Box::pin(self.take_ending(id, undos, has_failed, has_panicked)).await
@@ -283,6 +284,15 @@ impl Session {
             Err(why) => self.refuse(id, Refusal::NotAllowed, cut_text(&why))?,
         }
         Ok(())
+    }
+
+    async fn last_sql_step(&self, id: u64, secret: &str) -> Result<(), Unanswered> {
+        let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
+        let namespace = self.plan.function.name.namespace();
+        let last = secrets::sql_steps::last(&self.calls.base, namespace, secret).await?;
+        let answer =
+            last.as_deref().map_or(Answer::Absent, |step| Answer::Value(Data::Inline(step)));
+        Ok(self.worker.shared().reply(id, &answer)?)
     }
 
     /// Counts and measures a read. This helps the system to choose how the table is logged.

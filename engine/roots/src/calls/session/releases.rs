@@ -18,9 +18,7 @@ impl Session {
         self.asking.excuse_next_value();
         let at = self.attempt.reads_at().max(self.plan.positions.declared_at);
         let is_replaced = self.calls.base.registry.borrow().is_replaced(&self.plan.function, at)
-            && !self.has_entries_ahead()
-            && !broken!(ReplacedErasesFields)
-            || broken!(CurrentKeepsFields);
+            && !self.has_entries_ahead();
         self.worker.shared().reply(id, &if is_replaced { Answer::Done } else { Answer::Absent })
     }
 

@@ -139,6 +139,8 @@ impl Steps {
             | Operation::IsInTransaction
             | Operation::Shield
             | Operation::NoteUndo
+            | Operation::LastSqlStep { .. }
+            | Operation::NoteSqlStep { .. }
             | Operation::NotUndone { .. }
             | Operation::NextRound { .. }
             | Operation::Secret { .. }

@@ -229,11 +229,15 @@ impl Instance<'_> {
             Operation::LimitNext(_)
             | Operation::Shield
             | Operation::NoteUndo
+            | Operation::NoteSqlStep { .. }
             | Operation::Failing(_) => {}
             Operation::KeyNextSpawn { key } => self.next_key = Some(key),
             Operation::AboutNext { digest } => self.asking.note_subject(digest),
             Operation::FailNextWait { .. } if self.journal(|it| it.has_entries_ahead()) => {}
-            Operation::IsReplaced | Operation::FailNextWait { .. } | Operation::IsInTransaction => {
+            Operation::IsReplaced
+            | Operation::LastSqlStep { .. }
+            | Operation::FailNextWait { .. }
+            | Operation::IsInTransaction => {
                 answer = Answer::Absent;
             }
             Operation::Random => {
