@@ -66,8 +66,8 @@ def subject_of(
 
 
 def _captured(effect: Callable[..., Any]) -> list[object]:
-    """The constants in the closure and the defaults. An effect may change anything else, and a replay does not
-    run it."""
+    """The constants in the closure and the defaults. An effect may change anything else, and a replay does
+    not run it."""
     values = [*(effect.__defaults__ or ())]
     assigned = _assigned(effect.__code__)
     for name, cell in zip(effect.__code__.co_freevars, effect.__closure__ or (), strict=True):
