@@ -299,6 +299,7 @@ impl<Name, Key, Value> OperationOf<Name, Key, Value> {
     }
 
     /// Converts the name, the key and the value of an operation.
+    #[expect(clippy::too_many_lines, reason = "it has one short arm for each operation")]
     pub fn map<N, K, V>(
         self,
         to_name: impl FnOnce(Name) -> N,

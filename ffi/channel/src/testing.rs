@@ -631,15 +631,7 @@ impl FakeEngine {
             return Ok(outcome);
         }
 
-        // The SDK sends these by itself, so the numbers that a test gives to `interrupt_at` leave them out.
-        if let OwnedOperation::AboutNext { .. }
-        | OwnedOperation::NoteUndo
-        | OwnedOperation::LastSqlStep { .. }
-        | OwnedOperation::NoteSqlStep { .. }
-        | OwnedOperation::IsReplaced
-        | OwnedOperation::IsInTransaction
-        | OwnedOperation::FailNextWait { .. } = operation
-        {
+        if is_of_sdk(&operation) {
             return self.execute(attempt, operation);
         }
 
@@ -735,4 +727,18 @@ impl From<RingError> for FakeError {
     fn from(error: RingError) -> Self {
         Self::Channel(error.into())
     }
+}
+
+/// Whether the SDK sends an operation by itself. The numbers that a test gives to `interrupt_at` omit it.
+const fn is_of_sdk(operation: &OwnedOperation) -> bool {
+    matches!(
+        operation,
+        OwnedOperation::AboutNext { .. }
+            | OwnedOperation::NoteUndo
+            | OwnedOperation::LastSqlStep { .. }
+            | OwnedOperation::NoteSqlStep { .. }
+            | OwnedOperation::IsReplaced
+            | OwnedOperation::IsInTransaction
+            | OwnedOperation::FailNextWait { .. }
+    )
 }

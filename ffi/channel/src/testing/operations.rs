@@ -159,6 +159,7 @@ impl Attempt<'_> {
 
 impl FakeEngine {
     /// Carries out an operation that no earlier attempt has done.
+    #[expect(clippy::too_many_lines, reason = "it has one short arm for each operation")]
     pub(super) fn execute(
         &mut self,
         attempt: &mut Attempt<'_>,

@@ -119,6 +119,7 @@ impl Attempt<'_> {
 
 impl FakeEngine {
     /// Checks an operation before it is carried out.
+    #[expect(clippy::too_many_lines, reason = "it has one short arm for each operation")]
     pub(super) fn admit(&self, attempt: &mut Attempt<'_>, operation: &OwnedOperation) -> Checked {
         match operation {
             OwnedOperation::Read { table, key } => {
