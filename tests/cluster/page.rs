@@ -312,7 +312,7 @@ fn repair_one(browser: &Browser, dev: &Dev) {
     browser.click("td a", &id[..12]);
     check(browser, ".state pre", "in crash\n    return notes[note]\n");
     check(browser, ".step .error", &format!("KeyError: {MARKUP}\n  File"));
-    assert_eq!(browser.texts("main button"), ["Resume", "Cancel"]);
+    assert_eq!(browser.texts("main button"), ["Resume", "Cancel", "Force cancel"]);
     act(browser, "Resume", &[]);
     act(browser, "Cancel", &[]);
     browser.until_shown("h1 ~ .badge", "cancelled");

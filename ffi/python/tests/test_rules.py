@@ -226,7 +226,7 @@ def test_y13_an_effect_is_not_made_again_because_of_its_result(result: object) -
         return result
 
     def without_result() -> None:
-        raise AssertionError
+        raise AssertionError(result)
 
     def blocking(ctx: hm.Ctx) -> None:
         with contextlib.suppress(Exception):
