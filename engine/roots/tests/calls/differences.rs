@@ -148,10 +148,11 @@ impl TestEngine {
         gate.open();
         let mut end = None;
         self.until("its end", |engine| {
-            match engine.status(id) {
-                RootStatus::Parked { error, .. } => end = Some(Some(error)),
-                RootStatus::Ended { ended: Ended::Returned(_), .. } => end = Some(None),
-                _ => {}
+            let status = engine.status(id);
+            if let RootStatus::Parked { error, .. } = status {
+                end = Some(Some(error));
+            } else if let RootStatus::Ended { ended: Ended::Returned(_), .. } = status {
+                end = Some(None);
             }
             end.is_some()
         });
@@ -276,7 +277,9 @@ fn only_the_run_of_a_transaction_that_has_committed_counts() {
             })?;
             match cause {
                 Cause::Failure if ctx.attempt() == 1 => Err(Error::retry("once")),
-                _ => ctx.sleep(Duration::from_secs(5)).map(|()| Vec::new()),
+                Cause::Failure | Cause::Sleep | Cause::Takeover => {
+                    ctx.sleep(Duration::from_secs(5)).map(|()| Vec::new())
+                }
             }
         });
         let mut engine = TestEngine::with_version(app_with(function.waits()), SAFE_DEFAULTS);
