@@ -228,7 +228,7 @@ groups:
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: '{{ $value }} schedules wait for the end of their last run.'
+          summary: '{{ $value }} schedules are blocked, or behind.'
           help: docs/operating/alerts.md#halfmoonscheduleblocked
 
       - alert: HalfmoonCallsFail

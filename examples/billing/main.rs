@@ -181,7 +181,8 @@ fn setting(name: &str) -> Result<String> {
 }
 
 pub(crate) fn app() -> App {
-    let webhook = Webhook::new().header("x-signature").public(100);
+    // The provider names no event. To resolve a promise twice does no harm.
+    let webhook = Webhook::new().header("x-signature").without_key().public(100);
     App::new()
         .table(Table::from(CUSTOMERS).transactional())
         .table(Table::from(INVOICES).transactional())

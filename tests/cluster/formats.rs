@@ -105,16 +105,21 @@ async fn check_sleepers(dev: &Dev, namespace: &str, calls: &[(&str, &str)], tota
     assert_eq!(drawn.values().collect::<BTreeSet<_>>().len(), total, "{drawn:?}");
 }
 
-/// Checks that the schedule goes on. The times that it has missed become one run, for the first of them.
+/// Checks that the schedule goes on with the times that it has missed, in their order. They are too many to
+/// wait for. Those of an archive that is over a year old are skipped.
 async fn check_schedule(dev: &Dev) {
     let beats = async || {
         let beats = objects(dev, "waits/beats").await;
         assert!(beats.values().all(|runs| runs == "1"), "{beats:?}");
         beats.keys().map(|time| humantime::parse_rfc3339(time).unwrap()).collect::<Vec<_>>()
     };
-    let is_gap = |times: &[SystemTime]| times[1] > times[0] + 2 * BEAT;
-    until("a run after the gap", async || beats().await.windows(2).any(is_gap)).await;
-    assert!(!is_gap(&beats().await), "the runs under the old release are lost");
+    let before = beats().await.len();
+    until("further runs", async || beats().await.len() > before + 1).await;
+    let year = Duration::from_secs(365 * 24 * 3600);
+    let is_gap =
+        |times: &[SystemTime]| times[1] > times[0] + 2 * BEAT && times[1] < times[0] + year;
+    assert!(!beats().await.windows(2).any(is_gap), "some times have no run");
+    run(dev, &["undeploy", "waits.beat"]);
 }
 
 async fn check_waits(dev: &Dev) {

@@ -131,6 +131,37 @@ fn the_deliveries_of_an_event_get_one_answer_with_its_headers_though_their_bodie
 }
 
 #[test]
+fn a_webhook_without_a_key_says_so_and_never_asks_for_a_second_effect() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    let refused = halfmoon(&[
+        "deploy",
+        &example("hooks"),
+        "--env",
+        "FORGETS_KEY=1",
+        "--server",
+        &dev.server(),
+    ]);
+    assert!(text(&refused.stderr).contains("`without_key`"), "{}", text(&refused.stderr));
+
+    dev.deploy(&example("hooks"));
+    for (body, without_effect) in [("answers", 500), ("fails", 422), ("retries", 202)] {
+        let status = |query| {
+            let path = format!("/v1/webhooks/unlucky?{query}");
+            block_on(post(dev.engines[0], &path, &[], body)).unwrap().status.as_u16()
+        };
+        assert_eq!(status("count"), 202, "{body}");
+        if without_effect != 202 {
+            assert_eq!(status("read"), without_effect, "{body}");
+        }
+    }
+    assert_eq!(run(&dev, &["table", "get", "counts", "unlucky"]).trim(), "3");
+    block_on(crate::waiting::until("the listed failure", async || {
+        text(&get(dev.engines[0], "/metrics").await.body).contains("halfmoon_failed_unnoticed 1")
+    }));
+}
+
+#[test]
 fn a_rollback_brings_back_the_variables_of_the_same_binary() {
     let scratch = Scratch::new();
     let data = scratch.path("data");

@@ -12,7 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use halfmoon_api::ErrorCode;
 use halfmoon_api::functions::{DeployQuery, ProgramQuery};
-use halfmoon_registry::manifest::{Manifest, ManifestError, Protocol, Version};
+use halfmoon_registry::manifest::{FunctionSpec, Manifest, ManifestError, Protocol, Version};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
 use halfmoon_registry::variables;
 use halfmoon_roots::command::{Command, DeployBinary, NotDone, Release};
@@ -92,6 +92,15 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
     manifest.functions.iter_mut().for_each(|spec| spec.interpreted = unpacked.is_some());
     if manifest.public_webhook().is_some() {
         caller.check_right(Right::Publish)?;
+    }
+    let is_silent = |spec: &&FunctionSpec| spec.webhook.as_ref().is_some_and(|it| !it.says_key());
+    if let Some(FunctionSpec { name, .. }) = manifest.functions.iter().find(is_silent) {
+        let why =
+            format!("the webhook {name:?} has no key, so each delivery of an event would run it");
+        return Err(Problem::new(ErrorCode::DeployRefused, why).hint(
+            "declare `key_header` or `key_field`. If its senders name no event, declare `without_key`; in C, \
+             that is hm_app_without_key",
+        ));
     }
     if query.without_transactions {
         manifest.tables.iter_mut().for_each(|table| table.transactional = false);

@@ -208,7 +208,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
 
 /// Makes sure that a call goes on after its deadline. One without a key would be dropped as soon as its
 /// channel is closed, so that stays open meanwhile.
-async fn keep_at_deadline(
+pub(super) async fn keep_at_deadline(
     context: &Context,
     id: InstanceId,
     has_key: bool,
@@ -226,7 +226,11 @@ async fn keep_at_deadline(
 }
 
 /// Returns the answer `goes_on` only once the call is sure to go on.
-async fn keep(context: &Context, id: InstanceId, goes_on: Invoked) -> Result<Invoked, Unanswered> {
+pub(super) async fn keep(
+    context: &Context,
+    id: InstanceId,
+    goes_on: Invoked,
+) -> Result<Invoked, Unanswered> {
     match ask_until(context, Instant::now() + KEPT_WITHIN, |reply| Command::Keep(id, reply)).await {
         Ok(Invoked::Accepted) => Ok(goes_on),
         // The call has begun, so it must not be reported as refused.

@@ -214,7 +214,13 @@ fn echo(limits: Limits) -> Fixture {
 
 fn ended(ended: Ended) -> Invoked {
     let appends = Appends { init: 1, steps: 2, fences: 0, finish: 0 };
-    Invoked::Ended { ended, cursor: SeqNum(42), appends, stages: Some(Default::default()) }
+    Invoked::Ended {
+        ended,
+        cursor: SeqNum(42),
+        appends,
+        may_have_effects: true,
+        stages: Some(Default::default()),
+    }
 }
 
 /// A request after which the server closes the connection.

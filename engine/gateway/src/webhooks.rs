@@ -26,6 +26,7 @@ use super::access::{AccessDenied, Caller, provenance};
 use super::answer::{self, Problem};
 use super::ask::{Unanswered, ask, ask_until, call_until};
 use super::headers::{IDEMPOTENCY_KEY, Key};
+use super::invoke::{keep, keep_at_deadline};
 use super::room::Room;
 use super::routes::InPath;
 use super::tokens::{self, Right};
@@ -89,7 +90,17 @@ pub(super) async fn run(
     };
 
     let deadline = Instant::now() + ANSWER_WITHIN;
-    let outcome = match call_until(&context, deadline, invoke, body.reserved).await.0 {
+    let answer = match call_until(&context, deadline, invoke, body.reserved).await {
+        // Nobody will deliver this request again, so its call has to be durable.
+        (Err(Unanswered::Late), channel) if !keyed => {
+            Box::pin(keep_at_deadline(&context, id, keyed, channel)).await
+        }
+        (Ok(goes_on @ (Invoked::Running | Invoked::Retrying(_))), _) if !keyed => {
+            Box::pin(keep(&context, id, goes_on)).await
+        }
+        (answer, _) => answer,
+    };
+    let outcome = match answer {
         Ok(Invoked::KeyReused) if names_event => {
             let first = outcome_of_first(&context, id, deadline).await;
             if has_right { first } else { status_only(first) }
@@ -103,7 +114,36 @@ pub(super) async fn run(
     } else if matches!(outcome, Invoked::Overloaded(_)) {
         count(&context.metrics.requests_refused_total);
     }
-    Ok(share.count(respond(id, outcome, has_right)).await)
+    let must_not_come_again = !keyed && may_have_effects(&outcome);
+    let mut response = respond(id, outcome, has_right);
+    if must_not_come_again && response.status() >= StatusCode::BAD_REQUEST {
+        let status = response.status().as_u16();
+        tracing::warn!(root = %id, %function, status, "a webhook without a key answers 202 for an error");
+        *response.status_mut() = StatusCode::ACCEPTED;
+    }
+    Ok(share.count(response).await)
+}
+
+/// Whether a call may have had an effect, or may still have one (K4 in [`halfmoon_roots::webhooks`]).
+const fn may_have_effects(outcome: &Invoked) -> bool {
+    match outcome {
+        Invoked::Ended { may_have_effects, .. } => *may_have_effects,
+        Invoked::Accepted
+        | Invoked::Running
+        | Invoked::Retrying(_)
+        | Invoked::Unsure(_)
+        | Invoked::Parked { .. } => true,
+        Invoked::GaveUp { .. }
+        | Invoked::KeyReused
+        | Invoked::KnownAs(_)
+        | Invoked::BeyondTail { .. }
+        | Invoked::CannotDelay
+        | Invoked::Private
+        | Invoked::WithoutKey(_)
+        | Invoked::Unknown(_)
+        | Invoked::Overloaded(_)
+        | Invoked::Unavailable(_) => false,
+    }
 }
 
 /// The idempotency key of a request, if it has one.
@@ -238,8 +278,8 @@ fn unpack(result: &[u8]) -> Option<Response> {
     Some((StatusCode::from_u16(status).ok()?, all, body).into_response())
 }
 
-/// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so never gets
-/// one. Without the right, it gets no text of a function or an engine.
+/// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so gets an
+/// error. Without the right, it gets no text of a function or an engine.
 fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
     if let Invoked::Overloaded(why) = &mut outcome {
         halfmoon_roots::hide_busy_object(why);

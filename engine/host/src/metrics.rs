@@ -31,7 +31,7 @@ halfmoon_transport::define_metrics! {
     suspensions_total: counter "Roots that this engine has suspended.";
     wakes_total: counter "Suspended roots that this engine has woken.";
     wake_backlog_seconds: gauge "For how long the most overdue root should have been woken.";
-    schedules_blocked: gauge "Schedules that their last run makes over a minute late, or without times.";
+    schedules_blocked: gauge "Schedules that are over a minute late, or without times.";
     roots_taken_over_total: counter "Roots inherited from evicted engines.";
     roots_taken_over_unfinished: gauge "Roots inherited from evicted engines that have not ended.";
     roots_unfinished: gauge "Roots that run, wait or are parked here.";

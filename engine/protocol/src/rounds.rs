@@ -81,7 +81,7 @@ impl<O: Ops> Attempt<O> {
             spawns_at: None,
             caused_at: Some(self.positions().caused_at),
             round: lineage.round + 1,
-            terms: lineage.terms,
+            ..lineage
         };
         self.input.value = input;
         if broken!(RoundsAlike) {

@@ -2,7 +2,8 @@
 
 use halfmoon_channel::RunsAs;
 pub use halfmoon_channel::limits::{FUNCTIONS_MAX, TABLES_MAX, TIMEOUT_MAX_MS};
-use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, QUESTIONS, SEEDS, WAITING};
+use halfmoon_wire::payload::KeptFor;
+use halfmoon_wire::version::{EXTERNAL_TABLES, LINEAGES, QUESTIONS, SAFE_DEFAULTS, SEEDS, WAITING};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::names::{self, BadName};
@@ -21,6 +22,10 @@ pub const TIMEOUT_DEFAULT_MS: u64 = 30_000;
 pub const RETRY_FOR_DEFAULT_MS: u64 = 60 * 60 * 1000;
 /// The longest time for retries that a function may declare, in ms: 30 days.
 pub const RETRY_FOR_MAX_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+/// The longest time for which a function may keep its keys, in seconds: a year. Each takes room on the disks.
+const KEEP_KEYS_MAX_S: u64 = 366 * 24 * 60 * 60;
+/// How long a webhook keeps its keys unless it says so, in seconds. Senders deliver again for days.
+const WEBHOOK_KEYS_S: u32 = 7 * 24 * 60 * 60;
 /// Older releases wrote this number of attempts into the records of functions that declare no limit.
 const OLD_ATTEMPTS_DEFAULT: u32 = 10;
 
@@ -89,6 +94,12 @@ pub struct FunctionSpec {
     /// When the function runs by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Schedule>,
+    /// Whether only the latest of the times that its schedule has missed gets a run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub latest_only: bool,
+    /// How long the key and the result of a call are kept, in seconds, if the function says so.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep_keys_s: Option<u64>,
     /// What makes the function a webhook.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub webhook: Option<Box<WebhookSpec>>,
@@ -253,12 +264,25 @@ pub enum ManifestError {
     /// A function of this name is declared as a webhook that cannot work.
     #[error("the webhook {0:?}: {1}")]
     Webhook(String, String),
+    /// A function of this name says something about a schedule that it lacks.
+    #[error("function {0:?} is `latest_only`, but has no schedule")]
+    NoSchedule(String),
     /// A function of this name is in a queue that cannot work.
     #[error("the queue of {0:?}: {1}")]
     Queue(String, String),
 }
 
 impl FunctionSpec {
+    /// How long the function's keys and results are kept. `None`: as the cluster is set.
+    #[must_use]
+    pub fn kept_for(&self) -> Option<KeptFor> {
+        let declared =
+            self.keep_keys_s.map(|time_s| (u32::try_from(time_s).unwrap_or(u32::MAX), false));
+        let (time_s, is_minimum) =
+            declared.or(self.webhook.as_ref().map(|_| (WEBHOOK_KEYS_S, true)))?;
+        Some(KeptFor { time_s, is_minimum })
+    }
+
     /// How long a root of this function is attempted again, in ms; `None` if only the number of attempts is
     /// limited.
     #[must_use]
@@ -307,6 +331,11 @@ impl Manifest {
     pub fn needs(&self) -> Option<(u16, &'static str)> {
         let webhooks = || self.functions.iter().filter_map(|spec| spec.webhook.as_deref());
         let newest_first = [
+            (
+                self.functions.iter().any(|spec| spec.keep_keys_s.is_some() || spec.latest_only),
+                SAFE_DEFAULTS,
+                "functions have `keep_keys` or `latest_only`",
+            ),
             (self.functions.iter().any(|spec| spec.private), QUESTIONS, "functions are private"),
             (self.has_queues(), LINEAGES, "functions are in queues"),
             (
@@ -350,6 +379,10 @@ impl Manifest {
         for function in &self.functions {
             check_limit("timeout_ms", function.timeout_ms, TIMEOUT_MAX_MS)?;
             check_limit("retry_for_ms", function.retry_for_ms, RETRY_FOR_MAX_MS)?;
+            check_limit("keep_keys_s", function.keep_keys_s.unwrap_or(0), KEEP_KEYS_MAX_S)?;
+            if function.latest_only && function.schedule.is_none() {
+                return Err(ManifestError::NoSchedule(function.name.clone()));
+            }
             if function.private && function.webhook.is_some() {
                 let why = "it is private, so no request could reach it".to_owned();
                 return Err(ManifestError::Webhook(function.name.clone(), why));
@@ -585,6 +618,9 @@ mod tests {
             r#"{"functions":[{"name":"a"},{"name":"a"}]}"#,
             r#"{"functions":[{"name":"a","timeout_ms":999999999}]}"#,
             r#"{"functions":[{"name":"a","retry_for_ms":9999999999}]}"#,
+            r#"{"functions":[{"name":"a","keep_keys_s":99999999}]}"#,
+            r#"{"functions":[{"name":"a","latest_only":true}]}"#,
+            r#"{"functions":[{"name":"a","webhook":{"key_header":"id","without_key":true}}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q.r"}}]}"#,
             r#"{"functions":[{"name":"a","private":true,"webhook":{}}]}"#,
             r#"{"functions":[{"name":"a","queue":{"name":"q","at_once":0}}]}"#,

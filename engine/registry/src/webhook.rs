@@ -15,6 +15,9 @@ pub struct WebhookSpec {
     /// The header with the idempotency key, if it is not the usual one. [`Self::key_field`] may be in its
     /// place.
     pub key_header: Option<String>,
+    /// Whether the function says that its senders name no event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub without_key: bool,
     /// How many requests without a token each engine takes a second. `None`: requests need a token.
     pub public_per_s: Option<u32>,
 }
@@ -24,6 +27,13 @@ impl WebhookSpec {
     #[must_use]
     pub fn key_field(&self) -> Option<&str> {
         self.key_header.as_deref()?.strip_prefix(webhook::KEY_FIELD)
+    }
+
+    /// Whether the webhook says where its key is, or that there is none. Earlier releases did not ask for
+    /// that.
+    #[must_use]
+    pub const fn says_key(&self) -> bool {
+        self.key_header.is_some() || self.without_key
     }
 
     /// Says what is wrong with the declaration, if anything is.
@@ -39,6 +49,9 @@ impl WebhookSpec {
         let is_bad = |path: &&str| path.len() > 128 || path.split('.').any(str::is_empty);
         if let Some(path) = self.key_field().filter(is_bad) {
             return Err(format!("{path:?} is not the path of a field, such as id or data.id"));
+        }
+        if self.without_key && self.key_header.is_some() {
+            return Err("it has a key, and is `without_key`".to_owned());
         }
         if self.headers.len() > HEADERS_MAX {
             return Err(format!("it has more than {HEADERS_MAX} headers"));

@@ -43,6 +43,7 @@ use halfmoon_protocol::intents::{Intents, Owner};
 use halfmoon_protocol::reservations::Reservations;
 use halfmoon_protocol::root::{self, Requested};
 use halfmoon_registry::Registry;
+use halfmoon_wire::payload::Lineage;
 use halfmoon_wire::version::{LINEAGES, REPAIRS, SAFE_DEFAULTS};
 use halfmoon_wire::{InstanceId, RecordRef, SeqNum};
 
@@ -247,6 +248,17 @@ impl Base {
             self.executor.sleep(self.backoff_ns(tries).min(UPGRADE_CHECK_NS)).await;
             tries = tries.saturating_add(1);
         }
+    }
+
+    /// A lineage for a new root of a function, with the time for which that keeps its results.
+    pub(crate) fn lineage_for(
+        &self,
+        function: &halfmoon_registry::Function,
+        lineage: Lineage,
+    ) -> Lineage {
+        let kept_for =
+            function.spec.kept_for().filter(|_| self.log.lane_version() >= SAFE_DEFAULTS);
+        Lineage { kept_for, ..lineage }
     }
 
     /// Whether all nodes are known to speak the version [`LINEAGES`].

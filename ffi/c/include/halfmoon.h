@@ -194,8 +194,17 @@ int32_t hm_app_history(hm_app *app, bool history);
 int32_t hm_app_private(hm_app *app, bool is_private);
 
 /* Lets the function that is added next run by itself, at the times of a cron expression such as
- * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339. */
+ * "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339.
+ * Each time that was missed gets its run, in order. */
 int32_t hm_app_schedule(hm_app *app, const char *cron, const char *zone);
+
+/* Lets only the latest of the times run that the schedule of the next function has missed. */
+int32_t hm_app_latest_only(hm_app *app);
+
+/* Sets for how long the idempotency key and the result of a call are kept after its end, from a
+ * second to a year. This applies to functions that are added after this call. Zero: the cluster's
+ * `keep_results_s`, and for a webhook at least a week. */
+int32_t hm_app_keep_keys(hm_app *app, uint64_t time_ms);
 
 /* Puts the function that is added next into a queue, whose limits hold for the whole cluster. `by` is
  * a JSON pointer to the key in the input, such as "/account". Null: all calls have the same key. For
@@ -207,8 +216,8 @@ int32_t hm_app_queue(hm_app *app, const char *name, const char *by, uint32_t at_
 
 /* Makes the function that is added next a webhook. Its input is the body of a request. `headers` has
  * the names of the headers that it gets, separated by commas. `key_header` names the header with the
- * idempotency key, and may be null. If `public_per_s` is not zero, each engine takes that many
- * requests a second without a token. */
+ * idempotency key. If it is null, a deployment needs hm_app_key_field or hm_app_without_key. If
+ * `public_per_s` is not zero, each engine takes that many requests a second without a token. */
 int32_t hm_app_webhook(hm_app *app, const char *headers, const char *key_header,
     uint32_t public_per_s);
 
@@ -216,6 +225,11 @@ int32_t hm_app_webhook(hm_app *app, const char *headers, const char *key_header,
  * place of a header. The body is JSON or a form. In JSON, dots lead into objects: "data.id". Call
  * this after hm_app_webhook. */
 int32_t hm_app_key_field(hm_app *app, const char *path);
+
+/* Says that the senders of the webhook that is added next name no event. Each request is then a new
+ * call. Once that may have had an effect, its sender gets 202 in place of any error. Call this after
+ * hm_app_webhook. */
+int32_t hm_app_without_key(hm_app *app);
 
 /* Sets for how long a function is attempted again while its attempts fail. The pause between two
  * attempts grows with the number of failures. After `time_ms`, the instance is parked with its

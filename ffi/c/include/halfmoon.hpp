@@ -649,11 +649,13 @@ public:
     App &waits(bool is_so) & { return note(hm_app_waits(handle(), is_so)); }
     App &private_functions(bool is_so) & { return note(hm_app_private(handle(), is_so)); }
     App &retry_for(uint64_t time_ms) & { return note(hm_app_retry_for(handle(), time_ms)); }
+    App &keep_keys(uint64_t time_ms) & { return note(hm_app_keep_keys(handle(), time_ms)); }
 
     // These apply to the function that is added next.
     App &schedule(const char *cron, const char *zone) & {
         return note(hm_app_schedule(handle(), cron, zone));
     }
+    App &latest_only() & { return note(hm_app_latest_only(handle())); }
     App &queue(const char *name, const char *by, uint32_t at_once, uint32_t rate_calls = 0,
                uint64_t rate_period_ms = 0) & {
         return note(hm_app_queue(handle(), name, by, at_once, rate_calls, rate_period_ms));
@@ -688,7 +690,9 @@ public:
     HALFMOON_ON_TEMPORARY(waits)
     HALFMOON_ON_TEMPORARY(private_functions)
     HALFMOON_ON_TEMPORARY(retry_for)
+    HALFMOON_ON_TEMPORARY(keep_keys)
     HALFMOON_ON_TEMPORARY(schedule)
+    HALFMOON_ON_TEMPORARY(latest_only)
     HALFMOON_ON_TEMPORARY(queue)
 
     // Returns the exit status for `main`. From now on, std::cout has no buffer either.

@@ -71,6 +71,10 @@ pub struct hm_app {
     store: Option<String>,
     /// The cron expression and the time zone for the next function.
     schedule: Option<(String, String)>,
+    /// Whether only the latest missed time of the next function runs.
+    is_latest_only: bool,
+    /// How long a function keeps its keys. This applies to functions that are added from now on.
+    keep_keys: Option<Duration>,
     /// What makes the next function a webhook.
     webhook: Option<Webhook>,
     /// The queue of the next function.
@@ -125,6 +129,8 @@ pub extern "C" fn hm_app_new() -> *mut hm_app {
         is_private: false,
         store: None,
         schedule: None,
+        is_latest_only: false,
+        keep_keys: None,
         webhook: None,
         queue: None,
     }))
@@ -222,6 +228,7 @@ pub unsafe extern "C" fn hm_app_private(app: *mut hm_app, is_private: bool) -> i
 
 /// Lets the function that is added next run by itself, at the times of a cron expression such as
 /// "30 2 * * *", in a time zone such as "Europe/Berlin". Its input is the planned time, by RFC 3339.
+/// Each time that was missed gets its run, in order.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_schedule(
     app: *mut hm_app,
@@ -230,6 +237,22 @@ pub unsafe extern "C" fn hm_app_schedule(
 ) -> i32 {
     let (cron, zone) = (check!(app, text(cron)), check!(app, text(zone)));
     context!(app).schedule = Some((cron.to_owned(), zone.to_owned()));
+    HM_OK
+}
+
+/// Lets only the latest of the times run that the schedule of the next function has missed.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_latest_only(app: *mut hm_app) -> i32 {
+    context!(app).is_latest_only = true;
+    HM_OK
+}
+
+/// Sets for how long the idempotency key and the result of a call are kept after its end, from a
+/// second to a year. This applies to functions that are added after this call. Zero: the cluster's
+/// `keep_results_s`, and for a webhook at least a week.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_keep_keys(app: *mut hm_app, time_ms: u64) -> i32 {
+    context!(app).keep_keys = (time_ms != 0).then(|| Duration::from_millis(time_ms));
     HM_OK
 }
 
@@ -257,8 +280,8 @@ pub unsafe extern "C" fn hm_app_queue(
 
 /// Makes the function that is added next a webhook. Its input is the body of a request. `headers` has
 /// the names of the headers that it gets, separated by commas. `key_header` names the header with the
-/// idempotency key, and may be null. If `public_per_s` is not zero, each engine takes that many
-/// requests a second without a token.
+/// idempotency key. If it is null, a deployment needs hm_app_key_field or hm_app_without_key. If
+/// `public_per_s` is not zero, each engine takes that many requests a second without a token.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_app_webhook(
     app: *mut hm_app,
@@ -285,6 +308,18 @@ pub unsafe extern "C" fn hm_app_key_field(app: *mut hm_app, path: *const c_char)
         invalid!(app, "hm_app_webhook has to come first")
     };
     context!(app).webhook = Some(webhook.key_field(path));
+    HM_OK
+}
+
+/// Says that the senders of the webhook that is added next name no event. Each request is then a new
+/// call. Once that may have had an effect, its sender gets 202 in place of any error. Call this after
+/// hm_app_webhook.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hm_app_without_key(app: *mut hm_app) -> i32 {
+    let Some(webhook) = context!(app).webhook.take() else {
+        invalid!(app, "hm_app_webhook has to come first")
+    };
+    context!(app).webhook = Some(webhook.without_key());
     HM_OK
 }
 
@@ -375,6 +410,10 @@ pub unsafe extern "C" fn hm_app_function(
     if let Some((cron, zone)) = app.schedule.take() {
         added = added.schedule(&cron, &zone);
     }
+    if std::mem::take(&mut app.is_latest_only) {
+        added = added.latest_only();
+    }
+    added = app.keep_keys.into_iter().fold(added, Function::keep_keys);
     if let Some(QueueParts { name, by, at_once, rate }) = app.queue.take() {
         added = added.queue_from_parts(&name, by.as_deref(), at_once, rate);
     }

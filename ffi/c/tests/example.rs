@@ -208,7 +208,12 @@ fn a_c_webhook_gets_its_request_and_a_secret_and_chooses_its_answer() {
     let folder = tempfile::tempdir().unwrap();
     let program = compile("tests/webhook.c", folder.path());
     let manifest = Command::new(&program).env("HALFMOON_DESCRIBE", "1").output().unwrap().stdout;
-    assert!(String::from_utf8(manifest).unwrap().contains(r#""key_header":"field:data.Id""#));
+    let manifest = String::from_utf8(manifest).unwrap();
+    for part in
+        [r#""field:data.Id""#, r#""without_key":true"#, r#""latest_only":true,"keep_keys_s":2"#]
+    {
+        assert_eq!(manifest.matches(part).count(), 1, "{manifest}");
+    }
 
     let mut engine = FakeEngine::new(ProcessLaunch(move || Command::new(&program))).unwrap();
     engine.set_secret("word", "open");

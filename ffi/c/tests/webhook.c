@@ -30,7 +30,11 @@ int main(void) {
     if (hm_app_key_field(app, "id") != HM_INVALID ||
         hm_app_webhook(app, "x-word, x-other", NULL, 5) != HM_OK ||
         hm_app_key_field(app, "data.Id") != HM_OK ||
-        hm_app_function(app, "hook", hook, NULL, NULL) != HM_OK) {
+        hm_app_function(app, "hook", hook, NULL, NULL) != HM_OK ||
+        hm_app_without_key(app) != HM_INVALID || hm_app_webhook(app, "", NULL, 0) != HM_OK ||
+        hm_app_without_key(app) != HM_OK || hm_app_keep_keys(app, 1500) != HM_OK ||
+        hm_app_schedule(app, "@daily", "UTC") != HM_OK || hm_app_latest_only(app) != HM_OK ||
+        hm_app_function(app, "other", hook, NULL, NULL) != HM_OK) {
         return EXIT_FAILURE;
     }
     return hm_serve(app);

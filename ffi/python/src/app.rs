@@ -38,6 +38,8 @@ struct FunctionSettings {
     history: bool,
     private: bool,
     schedule: Option<(String, String)>,
+    latest_only: bool,
+    keep_keys: Option<Duration>,
     webhook: Option<WebhookSettings>,
     queue: Option<QueueSettings>,
     timeout: Option<Duration>,
@@ -52,6 +54,7 @@ struct WebhookSettings {
     headers: Vec<String>,
     key_header: Option<String>,
     key_field: Option<String>,
+    without_key: bool,
     public: Option<u32>,
 }
 
@@ -122,6 +125,7 @@ fn function(settings: FunctionSettings) -> Function {
         (settings.batched, Function::batched),
         (settings.history, Function::history),
         (settings.private, Function::private),
+        (settings.latest_only, Function::latest_only),
     ] {
         function = if is_set { set(function) } else { function };
     }
@@ -130,6 +134,7 @@ fn function(settings: FunctionSettings) -> Function {
         function = function.queue_from_parts(&name, by.as_deref(), at_once, rate);
     }
     function = settings.schedule.iter().fold(function, |it, (cron, zone)| it.schedule(cron, zone));
+    function = settings.keep_keys.into_iter().fold(function, Function::keep_keys);
     function = settings.timeout.into_iter().fold(function, Function::timeout);
     function = settings.retry_for.into_iter().fold(function, Function::retry_for);
     function = settings.max_attempts.into_iter().fold(function, Function::max_attempts);
@@ -140,6 +145,7 @@ fn webhook(settings: WebhookSettings) -> Webhook {
     let webhook = settings.headers.iter().fold(Webhook::new(), |it, name| it.header(name));
     let webhook = settings.key_header.iter().fold(webhook, |it, name| it.key_header(name));
     let webhook = settings.key_field.iter().fold(webhook, |it, path| it.key_field(path));
+    let webhook = if settings.without_key { webhook.without_key() } else { webhook };
     settings.public.into_iter().fold(webhook, Webhook::public)
 }
 

@@ -165,6 +165,8 @@ pub struct Function {
     pub(crate) is_private: bool,
     /// A cron expression, and its time zone.
     pub(crate) schedule: Option<(String, String)>,
+    pub(crate) is_latest_only: bool,
+    pub(crate) keep_keys: Option<Duration>,
     /// Whether the planned time of a schedule can be the function's input, as far as that is known.
     pub(crate) takes_planned_time: fn() -> bool,
     pub(crate) stand_in: Option<StandIn>,
@@ -207,6 +209,8 @@ impl Function {
             keeps_history: false,
             is_private: false,
             schedule: None,
+            is_latest_only: false,
+            keep_keys: None,
             takes_planned_time: || true,
             stand_in: None,
             webhook: None,
@@ -268,11 +272,25 @@ impl Function {
 
     /// Lets the function run by itself, at the times of a cron expression such as `30 2 * * *`, in a time
     /// zone such as `Europe/Berlin`. Its input is the planned time, as text by RFC 3339. No run starts before
-    /// the last one has ended, and times that were missed become one run. A function from JSON to JSON gets
-    /// the time as a string, or takes `()`.
+    /// the last one has ended, and each time that was missed gets its run, in order. A function from JSON
+    /// to JSON gets the time as a string, or takes `()`.
     #[must_use]
     pub fn schedule(self, cron: &str, zone: &str) -> Self {
         Self { schedule: Some((cron.to_owned(), zone.to_owned())), ..self }
+    }
+
+    /// Lets only the latest of the times that the schedule has missed run. This suits a function that polls
+    /// or cleans up.
+    #[must_use]
+    pub fn latest_only(self) -> Self {
+        Self { is_latest_only: true, ..self }
+    }
+
+    /// Sets for how long the idempotency key and the result of a call are kept after its end, from a second
+    /// to a year. The default is the cluster's `keep_results_s`, and for a webhook at least a week.
+    #[must_use]
+    pub fn keep_keys(self, time: Duration) -> Self {
+        Self { keep_keys: Some(time), ..self }
     }
 
     /// Sets the time that one attempt may take, in whole milliseconds and at least one. After that, the

@@ -52,9 +52,11 @@ fn function(function: &Function) -> String {
     let schedule = function.schedule.as_ref().map(|(cron, zone)| {
         format!(",\"schedule\":{{\"cron\":{},\"zone\":{}}}", text(cron), text(zone))
     });
+    let keep_keys =
+        ms(function.keep_keys).map(|ms| format!(",\"keep_keys_s\":{}", ms.div_ceil(1000)));
     format!(
         "{{\"name\":{},\"read_only\":{},\"timeout_ms\":{},\"max_attempts\":{},\
-         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}{}{}}}",
+         \"retry_for_ms\":{},\"concurrency\":{},\"runs_as\":{}{}{}{}{}{}{}{}{}{}}}",
         text(&function.name),
         function.read_only,
         number(ms(function.timeout)),
@@ -67,6 +69,8 @@ fn function(function: &Function) -> String {
         if function.keeps_history { ",\"history\":true" } else { "" },
         if function.is_private { ",\"private\":true" } else { "" },
         schedule.unwrap_or_default(),
+        if function.is_latest_only { ",\"latest_only\":true" } else { "" },
+        keep_keys.unwrap_or_default(),
         function.webhook.as_ref().map(webhook).unwrap_or_default(),
         function.queue.as_ref().map(queue).unwrap_or_default(),
     )
@@ -86,10 +90,11 @@ fn queue(queue: &Declared) -> String {
 fn webhook(webhook: &Webhook) -> String {
     let headers: Vec<String> = webhook.headers.iter().map(|name| text(name)).collect();
     format!(
-        ",\"webhook\":{{\"headers\":[{}],\"key_header\":{},\"public_per_s\":{}}}",
+        ",\"webhook\":{{\"headers\":[{}],\"key_header\":{},\"public_per_s\":{}{}}}",
         headers.join(","),
         webhook.key_header.as_deref().map_or_else(|| "null".to_owned(), text),
         number(webhook.public_per_s.map(u64::from)),
+        if webhook.is_without_key { ",\"without_key\":true" } else { "" },
     )
 }
 

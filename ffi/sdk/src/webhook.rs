@@ -12,6 +12,7 @@ use crate::{Ctx, Error, Function, Result};
 pub struct Webhook {
     pub(crate) headers: Vec<String>,
     pub(crate) key_header: Option<String>,
+    pub(crate) is_without_key: bool,
     pub(crate) public_per_s: Option<u32>,
 }
 
@@ -20,7 +21,8 @@ pub struct Webhook {
 pub struct Response(wire::Response);
 
 impl Webhook {
-    /// A webhook that gets no headers, and whose requests need a token.
+    /// A webhook that gets no headers, and whose requests need a token. A deployment needs
+    /// [`Self::key_header`], [`Self::key_field`] or [`Self::without_key`].
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -48,6 +50,13 @@ impl Webhook {
     #[must_use]
     pub fn key_field(self, path: &str) -> Self {
         Self { key_header: Some([wire::KEY_FIELD, path].concat()), ..self }
+    }
+
+    /// Says that the senders name no event. Each request is then a new call, unless it has an
+    /// `Idempotency-Key`. Once such a call may have had an effect, its sender gets 202 in place of any error.
+    #[must_use]
+    pub fn without_key(self) -> Self {
+        Self { is_without_key: true, ..self }
     }
 
     /// Lets anybody send requests: this many a second to each engine, and at least one. The token that

@@ -82,6 +82,8 @@ struct RootContents {
     end: Option<End>,
     /// The position of the record with that end.
     ended_at: SeqNum,
+    /// The time for results that the end has got, in ns. `None`: the end frees its key.
+    usual_ns: Option<u64>,
 }
 
 /// A record that deploys functions.
@@ -265,12 +267,12 @@ impl DecodedSlice {
                 false if broken!(RaiseKeepsFreedKey) => record.time_ns(),
                 false => retention.expired_upto_ns(record.time_ns()),
             };
-            self.add_roots(entry, seq, kept_until_ns);
+            self.add_roots(entry, seq, kept_until_ns, is_kept.then_some(retention.keep_ns));
         }
     }
 
     /// Adds what the record of an Init or a Finish says about its roots.
-    fn add_roots(&mut self, entry: Entry, seq: SeqNum, kept_until_ns: u64) {
+    fn add_roots(&mut self, entry: Entry, seq: SeqNum, kept_until_ns: u64, usual_ns: Option<u64>) {
         // A checkpoint repeats the Init, but may name another stored value as its input. All nodes have to
         // keep the first Init, so checkpoints are skipped.
         let is_checkpoint = matches!(entry.body, Body::Checkpoint { .. });
@@ -281,7 +283,7 @@ impl DecodedSlice {
 
         if let Body::Finish { status, result, point, trail, .. } = entry.body {
             let end = Some(End { status, result, point, kept_until_ns, trail });
-            let root = RootContents { init: None, end, ended_at: seq };
+            let root = RootContents { init: None, end, ended_at: seq, usual_ns };
             self.part_of(&key::result(entry.instance)).roots.push((entry.instance, Box::new(root)));
         }
     }
@@ -397,7 +399,8 @@ impl Changes {
         let is_ahead = old.as_ref().is_some_and(began_later);
 
         // Combine what the store has with what the records say. A result that is complete stays as it is.
-        let (kept, has_changed) = match (old, root) {
+        let usual_ns = root.usual_ns;
+        let (mut kept, has_changed) = match (old, root) {
             (Some(old), root) if old.end.is_some() || root.end.is_none() || is_ahead => {
                 (old, false)
             }
@@ -406,6 +409,15 @@ impl Changes {
             // The result of this root is not to be kept.
             (None, RootContents { init: None, .. }) => return,
         };
+        // Only the Init says whether the function has a time of its own.
+        if let (Some(end), Some(own), Some(usual_ns)) =
+            (&mut kept.end, kept.init.lineage.kept_for, usual_ns)
+            && has_changed
+            && !broken!(OwnTimeIgnored)
+        {
+            let ended_ns = end.kept_until_ns.saturating_sub(usual_ns);
+            end.kept_until_ns = ended_ns.saturating_add(own.in_cluster_ns(usual_ns));
+        }
         let mut names_values = false;
         kept.stored_values(|value| {
             names_values = true;

@@ -833,6 +833,33 @@ fn the_result_of_a_root_that_frees_its_key_has_expired_at_once() {
 }
 
 #[test]
+fn a_result_is_kept_for_the_time_of_its_function_unless_its_key_is_freed() {
+    let kept_ns = |time_s: u32, is_minimum: bool, keeps_result: bool, is_one_fold: bool| {
+        let kept_for = Some(halfmoon_wire::payload::KeptFor { time_s, is_minimum });
+        let lineage = Lineage { kept_for, ..Lineage::default() };
+        let first = Init { lineage, ..init(1, Stored::Inline(vec![])) };
+        let repeated = Some(Init { keeps_result, ..first.clone() }).filter(|_| !keeps_result);
+        let (result, point, writes) = (Stored::Inline(vec![]), Default::default(), Vec::new());
+        let end = Body::Finish { status: Status::Returned, result, point, writes, trail: None };
+        let records = [entry(1, 1, Some(first), Body::Init), entry(2, 1, repeated, end)];
+
+        let mut store = Store::default();
+        if !is_one_fold {
+            store.fold(&records[..1], 1);
+        }
+        store.fold(&records[usize::from(!is_one_fold)..], 2);
+        let ended_ns = halfmoon_wire::RecordRef::parse(&records[1]).unwrap().time_ns();
+        store.result(1).unwrap().end.unwrap().kept_until_ns - ended_ns
+    };
+    for is_one_fold in [false, true] {
+        assert_eq!(kept_ns(7, false, true, is_one_fold), 7_000_000_000);
+        assert_eq!(kept_ns(0, false, true, is_one_fold), 0);
+        assert_eq!(kept_ns(0, true, true, is_one_fold), KEEP_RESULTS_NS);
+        assert_eq!(kept_ns(7, true, false, is_one_fold), 0);
+    }
+}
+
+#[test]
 fn a_key_is_also_freed_while_results_are_kept_for_longer_than_they_say() {
     let (mut store, first) = (Store::default(), init(1, Stored::Inline(vec![])));
     let repeated = Init { keeps_result: false, ..first.clone() };
@@ -1007,6 +1034,7 @@ fn each_planted_bug_is_found() {
         ("NotedResultUnread", short::a_fold_that_skips_reads_keeps_the_same_results),
         ("FingerprintNotPacked", short::each_result_is_unpacked_to_its_bytes),
         ("SlicesOutOfOrder", a_root_leaves_its_result_for_as_long_as_it_is_kept),
+        ("OwnTimeIgnored", a_result_is_kept_for_the_time_of_its_function_unless_its_key_is_freed),
         ("RaiseKeepsFreedKey", a_key_is_also_freed_while_results_are_kept_for_longer_than_they_say),
         ("ValueDeletedUnderPatch", a_stored_value_is_kept_until_its_last_patch_is_replaced),
         ("StoredPatchDeletedEarly", a_stored_patch_is_kept_for_as_long_as_the_base_names_it),

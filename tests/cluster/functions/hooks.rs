@@ -26,14 +26,30 @@ async fn echo(_: &mut AsyncCtx, request: Request) -> Result<Response> {
     Ok(Response::new(200, "text/html", request.encode()))
 }
 
+/// Counts an event if the query says so, and then ends as the body says.
+fn unlucky(ctx: &mut Ctx, request: Request) -> Result<Response> {
+    if request.query == "count" {
+        ctx.change(COUNTS, "unlucky", |old| old.unwrap_or(0) + 1)?;
+    } else {
+        COUNTS.get(ctx, "unlucky")?;
+    }
+    match &request.body[..] {
+        b"fails" => Err(Error::app("no warehouse")),
+        b"retries" => Err(Error::retry_after(std::time::Duration::from_secs(600), "away")),
+        _ => Ok(Response::text(500, "sorry")),
+    }
+}
+
 fn variable(_: &mut Ctx, name: &[u8]) -> Result<Vec<u8>> {
     std::env::var(&*String::from_utf8_lossy(name)).map(String::into_bytes).map_err(Error::app)
 }
 
 fn main() {
     let signed = Webhook::new().header("X-Signature").key_header("x-event-id").public(10_000);
-    let nosy = Webhook::new().header("authorization").header("x-wanted");
+    let nosy = Webhook::new().header("authorization").header("x-wanted").without_key();
+    let keyless = if std::env::var("FORGETS_KEY").is_ok() { Webhook::new() } else { nosy.clone() };
     let app = App::new()
+        .function_with(Function::webhook("unlucky", keyless, unlucky))
         .table(Table::from(COUNTS).transactional())
         .function_with(Function::webhook("event", signed, event))
         .function_with(Function::webhook_async("private", nosy.clone(), echo))

@@ -138,6 +138,8 @@ const LINEAGE: u8 = 128;
 const QUEUING: u8 = 1;
 /// A flag after a lineage: the Init ends with the root's terms.
 const TERMS: u8 = 2;
+/// A flag after a lineage: after the terms comes how long the root's result is kept.
+const KEPT_FOR: u8 = 4;
 
 /// The kind of a record, for counts of appends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -338,6 +340,25 @@ pub struct Lineage {
     pub round: u64,
     /// What its parent or a person has decided about the root.
     pub terms: Terms,
+    /// How long the root's result and its key are kept. `None`: as the cluster is set.
+    pub kept_for: Option<KeptFor>,
+}
+
+/// How long a function keeps its results. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct KeptFor {
+    /// The time from the end of a root on, in seconds.
+    pub time_s: u32,
+    /// Whether the cluster's time counts if that is longer.
+    pub is_minimum: bool,
+}
+
+impl KeptFor {
+    /// The time in a cluster that is set to `usual_ns`, in ns.
+    #[must_use]
+    pub fn in_cluster_ns(self, usual_ns: u64) -> u64 {
+        (u64::from(self.time_s) * 1_000_000_000).max(if self.is_minimum { usual_ns } else { 0 })
+    }
 }
 
 /// An Init: the part of a record that begins a root.
@@ -643,9 +664,13 @@ impl Init {
         if flags & LINEAGE != 0 {
             self.lineage.encode(out);
             let terms = Some(self.lineage.terms).filter(|terms| *terms != Terms::default());
-            out.u8(self.queuing.as_ref().map_or(0, |_| QUEUING) | terms.map_or(0, |_| TERMS));
+            let parts = self.queuing.as_ref().map_or(0, |_| QUEUING) | terms.map_or(0, |_| TERMS);
+            out.u8(parts | self.lineage.kept_for.map_or(0, |_| KEPT_FOR));
             self.queuing.iter().for_each(|queuing| queuing.encode(out));
             terms.iter().for_each(|terms| terms.encode(out));
+            if let Some(KeptFor { time_s, is_minimum }) = self.lineage.kept_for {
+                out.u32(time_s).u8(is_minimum.into());
+            }
         }
     }
 
@@ -711,7 +736,13 @@ impl Init {
             if parts & TERMS != 0 {
                 init.lineage.terms = Terms::decode(reader)?;
             }
-            if parts > QUEUING | TERMS || parts == 0 && init.lineage == Lineage::default() {
+            if parts & KEPT_FOR != 0 {
+                let (time_s, is_minimum) = (reader.u32()?, reader.flag()?);
+                init.lineage.kept_for = Some(KeptFor { time_s, is_minimum });
+            }
+            if parts > QUEUING | TERMS | KEPT_FOR
+                || parts == 0 && init.lineage == Lineage::default()
+            {
                 return Err(reader.invalid_value(u64::from(flags)));
             }
         }
@@ -745,6 +776,7 @@ impl Lineage {
             caused_at: reader.option(Reader::seq)?,
             round: reader.u64()?,
             terms: Terms::default(),
+            kept_for: None,
         })
     }
 }

@@ -17,7 +17,7 @@
 //! | 10 | engines tell their [fitness](crate::health), and storage nodes their [troubles](crate::StoreTroubles); a scan of the state names what does not read back; a deployment counts only the functions and tables that exist; steps may have questions; functions may be private; short results are packed |
 //! | 11 | nodes [tell](crate::health::ProbeAnswer) their clocks and their settings; a safe point has the [retention](crate::Retention) of results; a commit may have [patches](crate::patch), and storage nodes only [name](crate::StateReply::StoredBase) the stored value of a base |
 //! | 12 | the [tail](crate::Message::Tail) says if its time is in doubt; an image may have a [timer](crate::wait::Timer); a patch has a [basis](crate::patch::Basis); journals and histories may have patches; a commit may have [followed](crate::payload::Followed) others, with the condition [`LastIs`](crate::Condition::LastIs) |
-//! | 13 | a [seed](crate::payload::Seed) may have replays of one version compared, by [questions](crate::payload::Question) and journals; a function that does not wait is told of a cancel; a write is checked against its call's read |
+//! | 13 | an Init may say [how long its result is kept](crate::payload::KeptFor); the plan of a schedule may keep the guard of an adoption; a [seed](crate::payload::Seed) may have replays of one version compared, by [questions](crate::payload::Question) and journals; a function that does not wait is told of a cancel; a write is checked against its call's read |
 //!
 //! To make another version, add a row, change [`Versions::OURS`], and remove what only the oldest version
 //! needed. Code that sends or writes something new first compares the version with a constant from this file.

@@ -76,6 +76,8 @@ pub enum Invoked {
         cursor: SeqNum,
         /// Appends before this answer, by all attempts on this engine.
         appends: Appends,
+        /// False only if the root is known to have changed nothing.
+        may_have_effects: bool,
         /// Where the time has gone. `None` if the root was suspended, or has had several callers.
         stages: Option<Stages>,
     },
@@ -127,7 +129,13 @@ impl Invoked {
     /// The answer with an end that was looked up.
     #[must_use]
     pub fn found(ended: Ended, cursor: SeqNum) -> Self {
-        Self::Ended { ended, cursor, appends: Appends::default(), stages: None }
+        Self::Ended {
+            ended,
+            cursor,
+            appends: Appends::default(),
+            may_have_effects: true,
+            stages: None,
+        }
     }
 
     /// The answer if a caller cannot wait any longer, and the root's Init is not known to be durable.

@@ -4,6 +4,7 @@
 mod overdue;
 mod past;
 pub(crate) mod plan;
+mod steps;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,6 +17,7 @@ use halfmoon_protocol::payload::{Init, Launch, Lineage, Mode, Provenance, Stored
 use halfmoon_protocol::schedule::{self, Run};
 use halfmoon_registry::Function;
 use halfmoon_registry::calendar::Time;
+use halfmoon_wire::version::SAFE_DEFAULTS;
 use halfmoon_wire::{FunctionName, InstanceId, SeqNum, broken};
 
 use crate::base::ops::Halt;
@@ -24,14 +26,15 @@ use crate::calls::{Calls, queues};
 use overdue::Cause;
 pub(crate) use overdue::Overdue;
 use past::Past;
-use plan::{FRESH_LAG_MAX_NS, LAG_MAX_NS, Plan, Step};
+use plan::{FRESH_LAG_MAX_NS, Guard, LAG_MAX_NS, Missed, Plan, Step};
+use steps::Steps;
 
 /// The longest pause between two looks at the time and at the deployments, in ns.
 const LOOK_EVERY_NS: u64 = 250_000_000;
 /// How long a plan is left alone at most, in ns. A clock may have been wrong, or another engine may have
 /// another idea of it.
 const READ_EVERY_NS: u64 = 60_000_000_000;
-/// How soon a plan is read again if its run cannot start, in ns.
+/// How soon a plan is read again if its run cannot start, in ns, at the latest.
 const TRY_EVERY_NS: u64 = 1_000_000_000;
 /// How soon a plan is read again after it was written, in ns.
 const SOON_NS: u64 = 10_000_000;
@@ -42,9 +45,14 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
     // When the plan of each function is read next, by this engine's own clock.
     let mut looks: BTreeMap<FunctionName, u64> = BTreeMap::new();
     // All plans are read after a deployment, and after the time was set back.
-    let mut seen = (SeqNum::ZERO, None);
+    let (mut seen, mut steps) = ((SeqNum::ZERO, None), Steps::default());
 
     loop {
+        if let Some(now_ns) =
+            calls.base.log.sequencer_time_ns().filter(|_| calls.base.is_caught_up())
+        {
+            steps.look(now_ns, executor.now_ns());
+        }
         if !calls.base.is_caught_up() || calls.time_to_wake_ns().is_none() {
             executor.sleep(LOOK_EVERY_NS).await;
             continue;
@@ -63,10 +71,11 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
         for (function, look_ns) in
             looks.iter_mut().filter(|(_, look_ns)| **look_ns <= executor.now_ns())
         {
-            let pause_ns = Box::pin(follow(&calls, function)).await.unwrap_or_else(|stop| {
-                tracing::info!(%function, %stop, "a schedule is not followed now");
-                TRY_EVERY_NS
-            });
+            let pause_ns =
+                Box::pin(follow(&calls, function, &mut steps)).await.unwrap_or_else(|stop| {
+                    tracing::info!(%function, %stop, "a schedule is not followed now");
+                    TRY_EVERY_NS
+                });
             *look_ns = executor.now_ns().saturating_add(pause_ns);
         }
         let blocked = calls.overdue.problems().len() as u64;
@@ -78,16 +87,26 @@ pub(crate) async fn serve(calls: Rc<Calls>) {
 }
 
 /// Does what the plan of a function asks for. Returns the time until it has to be read again, in ns.
-async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
+async fn follow(calls: &Rc<Calls>, name: &FunctionName, steps: &mut Steps) -> Result<u64, Halt> {
     let look = Look::new(&calls.base);
     let (found, written) = read_plan(&look, name).await?.unzip();
     let function = calls.base.registry.borrow().function(name, look.at()).cloned();
     let Some(mut now_ns) = calls.time_to_wake_ns() else { return Ok(TRY_EVERY_NS) };
+    steps.look(now_ns, calls.base.now_ns());
+
+    let is_before_adoption =
+        written.is_some_and(|at| calls.base.registry.borrow().has_adoption_after(at));
+    let may_guard = calls.base.log.lane_version() >= SAFE_DEFAULTS
+        && found.as_ref().is_some_and(|found| found.past.is_some());
+    // Without a guard, only one run could count as decided on before the adoption.
+    let is_latest_only = function.as_ref().is_some_and(|function| function.spec.latest_only)
+        || is_before_adoption && !may_guard;
+    let missed = if is_latest_only { Missed::Latest } else { Missed::Each };
 
     // A function that is removed has no schedule.
     let wanted = function.as_ref().and_then(|function| function.spec.schedule.as_ref());
     let new_past = calls.base.has_lineages().then(|| Past::new(calls.base.random.draw()));
-    let decide = |time| plan::decide(wanted, found.clone(), time, new_past.clone());
+    let decide = |time| plan::decide(wanted, missed, found.clone(), time, new_past.clone());
     let mut step = decide((now_ns, LAG_MAX_NS));
     // A plan that is too far ahead may come from a wrong time. Only one with a past can be replaced safely.
     if matches!(step, Ok(Step::Wait(_)))
@@ -98,28 +117,36 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
         now_ns = calls.base.fresh_time_ns().await?;
         step = decide((now_ns, FRESH_LAG_MAX_NS));
     }
-    if let Ok(Step::Run { due, then: Plan { last: Some(by), .. }, .. }) = step
-        && is_unfinished(&calls.base, Some(by)).await?
-    {
-        let late_s = (now_ns - due.at_ns) / 1_000_000_000;
-        calls.overdue.note(name, Some(Cause::Blocked { by, late_s }));
-        return Ok(TRY_EVERY_NS);
+    if !matches!(step, Ok(Step::Run { .. })) {
+        calls.overdue.note(name, step.as_ref().err().cloned().map(Cause::Unknown));
     }
-    calls.overdue.note(name, step.as_ref().err().cloned().map(Cause::Unknown));
 
-    let is_before_adoption =
-        written.is_some_and(|at| calls.base.registry.borrow().has_adoption_after(at));
-    let (plan, run, skipped_after) = match step {
+    let (first, guard) = found.as_ref().map(|found| (found.next, found.guard)).unzip();
+    let (first_ns, guard) = (first.map_or(u64::MAX, |first| first.at_ns), guard.flatten());
+    let (plan, run) = match step {
         Ok(Step::Wait(u64::MAX)) => return Ok(u64::MAX),
         // A time that is still to come has not run in the cluster from which a table was adopted. So the plan
         // is written again, and its run is not taken for one from before the adoption.
-        Ok(Step::Wait(_)) if is_before_adoption => (found, None, None),
+        Ok(Step::Wait(_)) if is_before_adoption => (found, None),
         Ok(Step::Wait(at_ns)) => return Ok((at_ns - now_ns).min(READ_EVERY_NS)),
-        Ok(Step::Replace(plan)) => (plan, None, None),
-        Ok(Step::Run { due, then, skips_times }) => {
+        Ok(Step::Replace(plan)) => (plan, None),
+        Ok(Step::Run { .. })
+            if is_before_adoption && may_guard && !broken!(OnlyFirstTimeGuarded) =>
+        {
+            let planned_at = guard.map(|guard| guard.planned_at).or(written);
+            let guard = planned_at.map(|planned_at| Guard { planned_at, upto_ns: now_ns });
+            (found.map(|found| found.guarded(guard)), None)
+        }
+        Ok(Step::Run { due, then }) => {
+            if let Some(pause_ns) = hold_back(calls, name, steps, (first_ns, now_ns), &then).await?
+            {
+                return Ok(pause_ns);
+            }
             let function = function.as_ref().expect("it has a schedule");
-            let run = run_at(&calls.base, function, due, then.past.as_ref(), written);
-            (Some(then.after(run.init.root)), Some(run), skips_times.then_some(due))
+            let guard = guard.filter(|guard| due.at_ns <= guard.upto_ns);
+            let planned_at = guard.map(|guard| guard.planned_at).or(written);
+            let run = run_at(&calls.base, function, due, then.past.as_ref(), planned_at);
+            (Some(then.after(run.init.root)), Some(run))
         }
         Err(why) => {
             tracing::error!(function = %name, why, "this engine cannot follow a schedule");
@@ -127,12 +154,40 @@ async fn follow(calls: &Rc<Calls>, name: &FunctionName) -> Result<u64, Halt> {
         }
     };
 
+    let drops_times = run.is_none()
+        && first_ns <= now_ns
+        && plan.as_ref().is_some_and(|it| it.next.at_ns > now_ns);
     let plan = plan.as_ref().map(Plan::encode);
     let is_written = schedule::write(&look.ops, name, plan, run, look.at()).await?;
-    if let Some(planned) = skipped_after.filter(|_| is_written).map(Time::text) {
-        tracing::warn!(function = %name, planned, "a run is late, and stands for the times since");
+    if let Some(from) = first.filter(|_| is_written && drops_times).map(Time::text) {
+        tracing::warn!(function = %name, from, "a schedule is planned anew, and skips the times until now");
     }
     Ok(SOON_NS)
+}
+
+/// Notes that a schedule is late from `due_ns` on. If its run cannot start yet, returns the time until the
+/// next look, in ns. `then` is the plan after that run.
+async fn hold_back(
+    calls: &Calls,
+    name: &FunctionName,
+    steps: &Steps,
+    (due_ns, now_ns): (u64, u64),
+    then: &Plan,
+) -> Result<Option<u64>, Halt> {
+    if let Some(by) = then.last
+        && is_unfinished(&calls.base, Some(by)).await?
+    {
+        // A schedule that is behind has to run faster than its times come.
+        let blocked_ns = calls.overdue.note_blocked(name, by, due_ns, now_ns);
+        return Ok(Some((blocked_ns / 4).clamp(SOON_NS, TRY_EVERY_NS)));
+    }
+    let is_behind = then.next.at_ns <= now_ns;
+    if is_behind && steps.is_recent(calls.base.now_ns()) && !broken!(StepRunsTimesToCome) {
+        calls.overdue.note(name, Some(Cause::Step));
+        return Ok(Some(TRY_EVERY_NS));
+    }
+    calls.overdue.note(name, is_behind.then_some(Cause::Behind(now_ns - due_ns)));
+    Ok(None)
 }
 
 /// Reads the plan of a function, with the position of its record. One that does not parse counts as missing,
@@ -182,7 +237,7 @@ fn run_at(
             caller: "schedule".to_owned(),
             at_ns: (base.clock_ns)(),
         },
-        lineage: Lineage { caused_at, ..Lineage::default() },
+        lineage: base.lineage_for(function, Lineage { caused_at, ..Lineage::default() }),
         queuing,
     };
     Run { init, at_ns: due.at_ns }

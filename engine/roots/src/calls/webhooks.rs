@@ -10,6 +10,8 @@
 //!   run does not prevent that.
 //! - K3. An answer of 429 or 5xx asks the sender to deliver the event again. So it frees the key, unless the
 //!   call may have changed something. If nothing is logged of the root, it is declined.
+//! - K4. Each delivery of a request without a key is a new call. So once such a call may have had an effect,
+//!   the gateway answers with 202 in place of any error. Nobody gets that error, so it is listed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,9 +22,10 @@ use halfmoon_host::ids;
 use halfmoon_registry::WebhookSpec;
 use halfmoon_wire::{FunctionName, SeqNum};
 
-use crate::base::tail_lease;
+use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
 use crate::calls::messages::Invoke;
+use crate::calls::roots::Root;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -86,6 +89,17 @@ pub(crate) async fn find(calls: &Rc<Calls>, function: &FunctionName, has_right: 
     }
     let allowed = deployed().filter(|webhook| has_right || webhook.public_per_s.is_some());
     allowed.map_or(Found::Nothing, Found::Webhook)
+}
+
+/// Whether the sender of a root's request is not told of its error (K4).
+pub(crate) fn hides_error(base: &Base, root: &Root) -> bool {
+    let is_webhook = |name| {
+        let registry = base.registry.borrow();
+        registry.function(name, SeqNum::MAX).is_some_and(|function| function.spec.webhook.is_some())
+    };
+    !root.has_key.get()
+        && root.may_have_effects()
+        && root.function.borrow().as_ref().is_some_and(is_webhook)
 }
 
 /// The fingerprint of a request's input. That of a webhook leaves out the headers, because a sender signs

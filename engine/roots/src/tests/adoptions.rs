@@ -7,7 +7,6 @@ use halfmoon_client::testing::{ENGINE, INCARNATION, World};
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::value::Value;
 use halfmoon_wire::Incarnation;
-use halfmoon_wire::version::LINEAGES;
 
 use crate::base::secrets::Change;
 use crate::base::stores::StoreParts;
@@ -17,10 +16,10 @@ use crate::testing::{Scripted, TestEngine};
 
 const MINUTE_NS: u64 = 60_000_000_000;
 
-/// The clock begins at midnight. `missed` has its time while the restored cluster is paused.
+/// The clock begins at midnight. `missed` has two times while the restored cluster is paused.
 const MANIFEST: &[u8] = br#"{"functions":[
     {"name":"start","waits":true},{"name":"write"},{"name":"child","waits":true},
-    {"name":"missed","schedule":{"cron":"5 0 * * *","zone":"UTC"}},
+    {"name":"missed","schedule":{"cron":"5,6,35 0 * * *","zone":"UTC"}},
     {"name":"to-come","schedule":{"cron":"30 0 * * *","zone":"UTC"}}],
     "tables":[{"name":"t","store":"db"}]}"#;
 
@@ -78,7 +77,7 @@ impl TestEngine {
 #[test]
 pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else() {
     let (mut world, store) = (World::new(), Rc::<Memory>::default());
-    world.set_version(LINEAGES);
+    world.set_version(halfmoon_wire::version::SAFE_DEFAULTS);
     let mut engine = start(world, 1, &store);
     let (namespace, name, value) = ("default".into(), "db".into(), Some(b"address".into()));
     let change = Box::new(Change { namespace, name, value });
@@ -110,7 +109,18 @@ pub(super) fn whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing
         |engine: &TestEngine| engine.inner.base.metrics.writes_total.load(Ordering::Relaxed);
     assert_eq!(writes(&engine), 1, "the run of `to-come`");
 
+    // The second time of `missed` waits for the first, and is parked, too. Its third one is not.
     ids.iter().for_each(|id| engine.resume(id.parse().unwrap()));
     engine.go_to_minute(41);
-    assert_eq!((engine.parked(), writes(&engine)), (Vec::new(), 7));
+    let [(id, function)] = &engine.parked()[..] else { panic!("{:?}", engine.parked()) };
+    assert_eq!((function.as_str(), writes(&engine)), ("missed", 7));
+    engine.resume(id.parse().unwrap());
+    engine.go_to_minute(42);
+    assert_eq!((engine.parked(), writes(&engine)), (Vec::new(), 9));
+}
+
+#[test]
+fn each_planted_bug_is_found() {
+    let test = whatever_may_have_run_in_the_earlier_cluster_is_parked_and_nothing_else;
+    halfmoon_wire::broken::assert_found(&[("OnlyFirstTimeGuarded", test)]);
 }

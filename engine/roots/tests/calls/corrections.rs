@@ -210,16 +210,46 @@ fn a_deadline_stays_unless_it_was_made_from_a_length() {
 
 #[test]
 fn a_schedule_goes_on() {
-    let function = Function::new("f", |_, _| Ok(Vec::new())).schedule("*/5 * * * * *", "UTC");
+    let function = Function::new("f", |_, _| Ok(Vec::new()));
     let runs = |engine: &TestEngine| {
         engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
     };
-    let mut engine = TestEngine::with_wrong_time(function);
+    let mut engine = TestEngine::with_wrong_time(function.clone());
+    engine.release(app_with(function.schedule("*/5 * * * * *", "UTC")), b"scheduled");
     assert!(engine.has_within(20, |engine| runs(engine) > 0));
 
     engine.set_time_back();
     let before = runs(&engine);
     assert!(engine.has_within(20, |engine| runs(engine) > before + 1));
+}
+
+#[test]
+fn the_times_that_a_step_has_skipped_run_unless_it_is_corrected_soon() {
+    for is_corrected in [false, true] {
+        let function = Function::new("f", |_, _| Ok(Vec::new())).schedule("*/20 * * * *", "UTC");
+        let mut engine = TestEngine::with_version(app_with(function), TIMERS);
+        let runs = |engine: &TestEngine| {
+            engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
+        };
+        engine.until("the plan", |engine| !engine.wait_keys().is_empty());
+        engine.pass(2 * HOUR_NS);
+        engine.world.now_ns += HOUR_NS / 60;
+        assert!(!engine.has_within(3, |engine| runs(engine) > 0));
+        let problems = halfmoon_roots::describe(&engine.inner).problems;
+        assert!(
+            problems.iter().any(|it| it.starts_with("the schedule of f is behind")),
+            "{problems:?}"
+        );
+
+        if is_corrected {
+            engine.set_time_back();
+            engine.pass(HOUR_NS / 3);
+        }
+        let expected = if is_corrected { 1 } else { 6 };
+        engine.world.now_ns += HOUR_NS / 6;
+        assert!(engine.has_within(10, |engine| runs(engine) == expected));
+        assert!(!engine.has_within(3, |engine| runs(engine) > expected));
+    }
 }
 
 #[test]
@@ -233,6 +263,8 @@ fn each_planted_bug_is_found() {
             "SleepIgnoresDoubt",
             a_sleep_that_begins_in_doubt_keeps_its_length_whichever_clock_is_right,
         ),
+        ("StepRunsTimesToCome", the_times_that_a_step_has_skipped_run_unless_it_is_corrected_soon),
+        ("MissedTimesSkipped", the_times_that_a_step_has_skipped_run_unless_it_is_corrected_soon),
         ("PlanOfWrongTimeKept", a_schedule_goes_on),
         ("RoundWaitsForWrongTime", the_next_round_of_a_loop_does_not_wait_for_the_wrong_time),
     ]);

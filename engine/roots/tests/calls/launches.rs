@@ -144,30 +144,51 @@ fn the_child_of_a_parent_that_was_forced_to_end_runs_on_and_leaves_nothing() {
 }
 
 #[test]
-fn a_schedule_runs_once_for_missed_times_and_not_while_the_cluster_is_paused() {
+fn a_schedule_runs_its_missed_times_in_order_and_not_while_the_cluster_is_paused() {
     let function =
         Function::new("f", |ctx, planned| ctx.write("t", planned, "").map(|()| Vec::new()));
     let mut engine =
-        TestEngine::with_waits(app_with(function.schedule("0 * * * *", "Asia/Kolkata")));
+        TestEngine::with_waits(app_with(function.schedule("*/10 * * * *", "Asia/Kolkata")));
     let runs = |engine: &TestEngine| {
         engine.entries().iter().filter(|entry| entry.body.detached().is_some()).count()
     };
     engine.until("the plan", |engine| !engine.wait_keys().is_empty());
 
     engine.inner.pause();
-    engine.pass(5 * HOUR_NS);
+    engine.pass(5 * HOUR_NS / 6);
     let looked_ns = engine.inner.executor().now_ns() + 2 * 60_000_000_000;
     engine.until("two minutes", |engine| engine.inner.executor().now_ns() > looked_ns);
     assert_eq!(runs(&engine), 0);
 
     engine.inner.end_pause();
-    engine.until("the run", |engine| runs(engine) == 1);
+    engine.until("the runs", |engine| runs(engine) == 5);
+    let entries = engine.entries();
+    let inputs =
+        entries.iter().filter_map(|entry| Some(format!("{:?}", entry.body.detached()?.input)));
+    assert!(inputs.is_sorted_by(|one, next| one < next));
     let (reply, schedules) = oneshot::channel();
     engine.carry_out(Command::ListSchedules(reply));
     let schedule = engine.answer(schedules).unwrap().schedules.remove(0);
     let next_ns = halfmoon_registry::calendar::parse_time(&schedule.next.unwrap()).unwrap();
     assert!(next_ns > engine.world.log.borrow().clock_ns);
     assert_eq!(engine.end_of(schedule.last.unwrap().parse().unwrap()), returns(""));
+}
+
+#[test]
+fn a_schedule_may_want_only_the_latest_of_its_missed_times() {
+    let function = Function::new("f", |_, planned| Ok(planned.to_vec()));
+    let app = app_with(function.schedule("0 * * * *", "UTC").latest_only());
+    let mut engine = TestEngine::with_version(app, halfmoon_wire::version::SAFE_DEFAULTS);
+    engine.until("the plan", |engine| !engine.wait_keys().is_empty());
+    engine.pass(5 * HOUR_NS);
+    // The engine reads a plan once a minute.
+    engine.world.now_ns += HOUR_NS / 60;
+    let run =
+        |engine: &TestEngine| engine.entries().iter().find_map(|it| Some(it.body.detached()?.root));
+    engine.until("the run", |engine| run(engine).is_some());
+    let latest_ns = engine.world.log.borrow().clock_ns / HOUR_NS * HOUR_NS;
+    let latest = halfmoon_registry::calendar::Time { at_ns: latest_ns, offset_s: 0 };
+    assert_eq!(engine.end_of(run(&engine).unwrap()), returns(&latest.text()));
 }
 
 #[test]
@@ -182,14 +203,17 @@ fn a_schedule_that_waits_for_its_last_run_is_a_problem_until_that_ends() {
     engine.until("the first run", |engine| engine.counted(|m| &m.suspended_waiting) == 1);
     assert_eq!(problems(&engine), [""; 0]);
 
-    engine.pass(2 * HOUR_NS);
+    engine.pass(HOUR_NS / 40);
     engine.until("the metric", |engine| engine.counted(|m| &m.schedules_blocked) == 1);
     let run = engine.listed(State::Waiting).remove(0);
     let blocked = format!("the schedule of f is blocked: its last run, call {run}, has not ended");
     assert_eq!(problems(&engine), [blocked]);
 
     engine.resolve("promises", b"");
-    engine.until("the next run", |engine| engine.counted(|m| &m.schedules_blocked) == 0);
+    let is_behind =
+        |problem: &String| problem.starts_with("the schedule of f is behind: the times");
+    engine.until("the next run", |engine| problems(engine).iter().any(is_behind));
+    engine.until("all runs", |engine| engine.counted(|m| &m.schedules_blocked) == 0);
     assert_eq!(problems(&engine), [""; 0]);
 }
 

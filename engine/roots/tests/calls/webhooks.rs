@@ -96,6 +96,34 @@ fn an_answer_that_asks_for_another_delivery_frees_the_key_unless_something_has_c
 }
 
 #[test]
+fn a_webhook_keeps_its_keys_for_a_week_and_any_function_for_its_own_time() {
+    use halfmoon_wire::payload::KeptFor;
+    use halfmoon_wire::version::SAFE_DEFAULTS;
+
+    let own =
+        Function::new("own", |_, _| Ok(Vec::new())).keep_keys(std::time::Duration::from_secs(9));
+    let hook = Function::webhook("f", Webhook::new(), |ctx, _| {
+        ctx.spawn("own", "").map(|_| Response::text(200, ""))
+    });
+    let app = App::new().function_with(hook).function_with(own);
+    let mut engine = TestEngine::with_version(app, SAFE_DEFAULTS);
+    engine.deliver("event");
+    let entries = engine.entries();
+    let times = entries.iter().flat_map(Entry::inits).map(|init| init.lineage.kept_for);
+    let expected = [(7 * 24 * 3600, true), (9, false)];
+    assert_eq!(
+        Vec::from_iter(times.take(2)),
+        expected.map(|(time_s, is_minimum)| Some(KeptFor { time_s, is_minimum }))
+    );
+
+    // An earlier node could not read that.
+    let mut engine = with_told();
+    engine.set_status(200);
+    engine.deliver("write");
+    assert!(engine.entries().iter().flat_map(Entry::inits).all(|it| it.lineage.kept_for.is_none()));
+}
+
+#[test]
 fn a_real_request_does_not_share_the_refusal_of_a_forged_one_while_another_engine_has_the_event() {
     let gate = Gate::default();
     let at_gate = gate.clone();

@@ -47,6 +47,10 @@ class Options(TypedDict, total=False):
     """The calls keep to the limits of this queue, in the whole cluster. See `App.queue`."""
     schedule: tuple[str, str]
     """A cron expression and its time zone. The input is the planned time, as `datetime` or `str`."""
+    latest_only: bool
+    """Only the latest of the times that the schedule has missed runs, and not each of them."""
+    keep_keys: Duration
+    """For how long the key and the result of a call are kept. The default is a day, for a webhook a week."""
     webhook: Webhook
     """The function takes a `Request`, and returns a `Response`."""
 
@@ -83,6 +87,8 @@ class Handler:
     concurrency: int | None = None
     queue: Queue | None = None
     schedule: tuple[str, str] | None = None
+    latest_only: bool = False
+    keep_keys: timedelta | None = None
     webhook: Webhook | None = None
 
     def make_codecs(self) -> tuple[Codec[Any], Codec[Any]]:
@@ -164,7 +170,7 @@ class App:
 
     def _declare(self, body: Callable[..., Any], options: Options) -> Function[Any, Any]:
         settings: dict[str, Any] = {"name": body.__name__, **options}
-        for name in settings.keys() & {"timeout", "retry_for"}:
+        for name in settings.keys() & {"timeout", "retry_for", "keep_keys"}:
             settings[name] = to_timedelta(settings[name])
 
         count = len(inspect.signature(body).parameters)

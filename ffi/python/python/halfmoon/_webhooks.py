@@ -11,14 +11,19 @@ Headers = Mapping[str, str] | Sequence[tuple[str, str]]
 
 @dataclass(frozen=True, kw_only=True)
 class Webhook:
-    """What a webhook wants of its requests, and who may send them."""
+    """What a webhook wants of its requests, and who may send them.
+
+    A deployment needs one of `key_header`, `key_field` and `without_key`.
+    """
 
     headers: Sequence[str] = ()
     """The function gets these headers. They are recorded with the input."""
     key_header: str | None = None
-    """The header with the idempotency key, if that is not `Idempotency-Key`."""
+    """The header with the idempotency key."""
     key_field: str | None = None
     """The field of the body with the key, in place of a header. In JSON, dots lead into objects."""
+    without_key: bool = False
+    """The senders name no event. After a possible effect, they get 202 in place of any error."""
     public: int | None = None
     """Lets anybody send requests: this many a second to each engine."""
 

@@ -54,6 +54,7 @@ fn init(root: u128) -> Init {
                 spawns_at: Some(SeqNum(4)),
                 caused_at: Some(SeqNum(2)),
                 round: 3,
+                kept_for: Some(super::KeptFor { time_s: 6, is_minimum: true }),
                 terms: super::Terms {
                     role: super::Role::Undo,
                     max_attempts: 2,

@@ -150,7 +150,7 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
         trace: span.as_ref().and_then(trace::Open::place),
         launch: invoke.start_at_ns.map_or(Launch::Plain, Launch::Delayed),
         provenance: invoke.provenance,
-        lineage: Lineage::default(),
+        lineage: base.lineage_for(&function, Lineage::default()),
         queuing,
     };
     root.origin.replace(Origin::Request(Box::new(request)));
@@ -441,7 +441,8 @@ fn as_deployed(base: &Base, cursor: SeqNum, request: Request<Value>) -> Request<
         |function: &&Function| !function.spec.private || request.version != Version::NONE.0;
     match deployed.filter(may_run).filter(|_| !broken!(OldBinaryAsked)) {
         Some(function @ Function { version, spec, .. }) => {
-            let lineage = Lineage { declared_at: None, ..request.lineage };
+            let lineage =
+                base.lineage_for(function, Lineage { declared_at: None, ..request.lineage });
             let queuing = match version.0 != request.version && request.launch == Launch::Plain {
                 true => queues::place_anyhow(function, &request.input.value.bytes()),
                 false => request.queuing,
@@ -514,6 +515,7 @@ fn list_failure(
     let marked = error.bytes();
     let (error, kind) = ErrorKind::split(&marked);
     let is_noticed = is_answered || calls.sleepers.callers.borrow().wait_for(root.id);
+    let is_noticed = is_noticed && !crate::calls::webhooks::hides_error(&calls.base, root);
     let is_in_doubt = kind.is_in_doubt();
     if !is_in_doubt && (is_noticed || kind != ErrorKind::Plain) {
         return;
@@ -823,6 +825,9 @@ fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -
     if source == Source::Attempt {
         overload::note_end(calls, root);
         root.tree.trail.borrow_mut().note_end(&ended, calls.base.now_ns());
+    }
+    if source == Source::Log {
+        root.tree.may_have_changed.set(true);
     }
     root.answer_ended(ended, cursor, calls.base.now_ns())
 }

@@ -107,7 +107,7 @@ pub(crate) struct Root {
     own_seed: Cell<Option<(SeqNum, Option<Seed>)>>,
     /// Whether a later call may have the root's id, because the id comes from an idempotency key. This is
     /// true as long as it is not known.
-    pub(super) has_key: Cell<bool>,
+    pub(crate) has_key: Cell<bool>,
     pub(super) sight: Cell<Sight>,
 
     // What the root takes up on this engine.
@@ -344,6 +344,7 @@ impl Root {
             ended,
             cursor,
             appends: self.tree.appends.get(),
+            may_have_effects: self.may_have_effects(),
             stages,
         });
         // Callers that come later have not waited for this long.
@@ -351,6 +352,11 @@ impl Root {
             *stages = None;
         }
         has_caller
+    }
+
+    /// Whether an attempt here may have changed a table or the outside world, or started another root.
+    pub(crate) fn may_have_effects(&self) -> bool {
+        self.tree.may_have_changed.get() || self.tree.has_children.get()
     }
 
     /// Gives the callers an answer that is not final, so callers that come later do not get it.

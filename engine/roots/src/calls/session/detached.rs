@@ -179,7 +179,7 @@ impl Session {
             trace: self.plan.trace,
             launch,
             provenance: Provenance { key: Vec::new(), caller, at_ns: (self.calls.base.clock_ns)() },
-            lineage,
+            lineage: self.calls.base.lineage_for(callee, lineage),
             queuing: None,
         }
     }

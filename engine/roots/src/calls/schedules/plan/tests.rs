@@ -14,30 +14,36 @@ struct Followed {
     plan: Option<Plan>,
     /// Whether all nodes can read a past.
     has_pasts: bool,
+    missed: Missed,
     runs: Vec<u64>,
 }
 
 impl Followed {
     fn new(has_pasts: bool) -> Self {
-        Self { plan: None, has_pasts, runs: Vec::new() }
+        Self { plan: None, has_pasts, missed: Missed::Each, runs: Vec::new() }
     }
 
     /// Does what an engine with this idea of the time does. Returns the time for which it then waits.
     fn follow(&mut self, cron: Option<&str>, now_ns: u64) -> u64 {
         let schedule = cron.map(|cron| Schedule { cron: cron.into(), zone: "America/Lima".into() });
-        for _ in 0..4 {
+        for _ in 0..5000 {
             let past = self.has_pasts.then(|| Past::new(7));
-            let plan =
-                match decide(schedule.as_ref(), self.plan.clone(), (now_ns, LAG_MAX_NS), past)
-                    .unwrap()
-                {
-                    Step::Wait(at_ns) => return at_ns,
-                    Step::Replace(plan) => plan,
-                    Step::Run { due, then, .. } => {
-                        self.runs.push(due.at_ns);
-                        Some(then.after(InstanceId(due.at_ns.into())))
-                    }
-                };
+            let plan = match decide(
+                schedule.as_ref(),
+                self.missed,
+                self.plan.clone(),
+                (now_ns, LAG_MAX_NS),
+                past,
+            )
+            .unwrap()
+            {
+                Step::Wait(at_ns) => return at_ns,
+                Step::Replace(plan) => plan,
+                Step::Run { due, then, .. } => {
+                    self.runs.push(due.at_ns);
+                    Some(then.after(InstanceId(due.at_ns.into())))
+                }
+            };
             self.plan = plan.map(|plan| Plan::decode(&plan.encode()).unwrap());
         }
         panic!("the plan does not come to rest");
@@ -49,12 +55,26 @@ fn time(text: &str) -> u64 {
 }
 
 #[test]
-fn missed_times_become_one_run() {
+fn each_missed_time_runs_in_order_unless_only_the_latest_is_wanted() {
+    let all = Vec::from_iter((0..48).map(|hour| time("01-01T11:00") + hour * HOUR_NS));
+    for (missed, runs) in [(Missed::Each, &all[..]), (Missed::Latest, &all[47..])] {
+        for now_ns in [time("01-03T10:00"), time("01-03T10:30"), time("01-03T11:00") - 1] {
+            let (mut followed, hourly) =
+                (Followed { missed, ..Followed::new(true) }, Some("@hourly"));
+            assert_eq!(followed.follow(hourly, time("01-01T10:30")), time("01-01T11:00"));
+            assert_eq!(followed.follow(hourly, time("01-01T11:00") - 1), time("01-01T11:00"));
+            assert_eq!(followed.follow(hourly, now_ns), time("01-03T11:00"));
+            assert_eq!(followed.runs, runs);
+        }
+    }
+}
+
+#[test]
+fn a_clock_that_was_years_behind_leaves_no_times_to_run() {
     let (mut followed, hourly) = (Followed::new(true), Some("@hourly"));
+    followed.follow(hourly, time("01-01T10:30") - 3000 * DAY_NS);
     assert_eq!(followed.follow(hourly, time("01-01T10:30")), time("01-01T11:00"));
-    assert_eq!(followed.follow(hourly, time("01-01T11:00") - 1), time("01-01T11:00"));
-    assert_eq!(followed.follow(hourly, time("02-01T10:30")), time("02-01T11:00"));
-    assert_eq!(followed.runs, [time("01-01T11:00")]);
+    assert!(followed.runs.is_empty());
 }
 
 #[test]
@@ -92,6 +112,7 @@ pub(crate) fn no_time_runs_twice_whatever_clocks_and_deployments_do() {
     for seed in 0..100 {
         let mut random = fastrand::Rng::with_seed(seed);
         let (mut followed, mut cron) = (Followed::new(true), crons[seed as usize % 3]);
+        followed.missed = if seed % 8 == 0 { Missed::Each } else { Missed::Latest };
         let mut now_ns = time("01-01T00:30");
         for _ in 0..40 {
             let next_ns = followed.follow(cron, now_ns);
