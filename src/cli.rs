@@ -32,7 +32,7 @@ pub(crate) use node::{MemberChange, MetaTarget, Node, NodeForget};
 pub(crate) use queues::Queues;
 pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
 pub(crate) use secret::{Secret, SecretsOf};
-pub(crate) use table::{Table, TableSet, TableShow};
+pub(crate) use table::{Table, TableProtocol, TableSet, TableShow};
 pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 
 /// Exactly-once stateful functions at the speed of the network and the disk.

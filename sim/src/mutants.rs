@@ -86,6 +86,7 @@ const PROTOCOL_RULES: &[ProtocolRule] = &[
     ProtocolRule::RunsWithoutTurn,
     ProtocolRule::LeavesWithoutMark,
     ProtocolRule::AwakeHolderUncounted,
+    ProtocolRule::InitUnconfirmed,
 ];
 
 /// The bugs outside of the protocols that the simulator has to find.

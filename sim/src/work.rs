@@ -3,6 +3,7 @@
 
 mod book;
 mod caller;
+mod counters;
 pub(crate) mod functions;
 pub(crate) mod log;
 mod offers;

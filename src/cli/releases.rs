@@ -49,7 +49,8 @@ pub(crate) struct Deploy {
     pub(crate) namespace: Option<String>,
 
     /// Protocol of every table that does not choose its own: auto, halfmoon-read, halfmoon-write,
-    /// boki or unlogged.
+    /// boki or unlogged. With any of them, a write of a table that is not transactional no longer checks
+    /// that its object is still as the call has read it.
     #[arg(long)]
     pub(crate) protocol: Option<String>,
 

@@ -106,7 +106,8 @@ pub(crate) struct TableSet {
     /// The table: NAME, or NAMESPACE/NAME.
     pub(crate) table: String,
 
-    /// How the table is logged from now on.
+    /// How the table is logged from now on. Except with `declared`, a write no longer checks that its object
+    /// is still as the call has read it.
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) protocol: TableProtocol,
 

@@ -20,7 +20,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::cli::objects::TableList;
-use crate::cli::{Table, TableSet, TableShow, Target};
+use crate::cli::{Table, TableProtocol, TableSet, TableShow, Target};
 use crate::client::{Session, print_answer, send};
 
 /// The tables as the engine has given them. `--json` prints them like this, with all their keys.
@@ -142,7 +142,16 @@ fn set(options: &TableSet) -> anyhow::Result<()> {
     };
     print_answer(&options.target, Request::set_table(&options.table, &query), |set| {
         let api::TableSet { name, protocol } = set;
-        vec![format!("{name}: {protocol}; `halfmoon table show {name}` shows the progress")]
+        let mut lines =
+            vec![format!("{name}: {protocol}; `halfmoon table show {name}` shows the progress")];
+        if !matches!(options.protocol, TableProtocol::Declared) {
+            lines.push(
+                "each read and each write is now atomic only by itself, so a function that writes back what \
+                 it has read may lose an update; `--protocol declared` goes back"
+                    .to_owned(),
+            );
+        }
+        lines
     })
 }
 

@@ -92,7 +92,7 @@ impl Options {
         let mut options = Self {
             time_limit: DEADLINE_DEFAULT,
             cursor: SeqNum::ZERO,
-            consistency: Consistency::Sequential,
+            consistency: Consistency::default(),
             start_at_ns: None,
             trace: trace::Caller::Silent,
             wants_timing: false,
@@ -318,6 +318,6 @@ fn parse_consistency(word: &str) -> Result<Consistency, Problem> {
         "sequential" => Ok(Consistency::Sequential),
         "linearizable" => Ok(Consistency::Linearizable),
         _ => Err(Problem::bad_request(format!("{}: {word:?} is not known", header::CONSISTENCY))
-            .hint("linearizable, or sequential (the default)")),
+            .hint("linearizable (the default), or sequential")),
     }
 }

@@ -80,7 +80,7 @@ pub(super) async fn run(
         known_ids: Vec::new(),
         function: function.clone(),
         input: webhook::Request { body: body.bytes, ..head }.encode(),
-        consistency: Consistency::Sequential,
+        consistency: Consistency::default(),
         cursor: SeqNum::ZERO,
         start_at_ns: None,
         wait: Wait::Result,

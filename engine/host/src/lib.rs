@@ -211,6 +211,12 @@ pub trait Worker {
         true
     }
 
+    /// Makes room for another invocation of the same function, if the last one has ended. Returns whether there
+    /// is room.
+    fn vacate(&self) -> bool {
+        false
+    }
+
     /// Marks a worker whose function has panicked, so that it runs nothing else.
     fn mark_panicked(&self);
 

@@ -15,10 +15,11 @@ use std::collections::BTreeSet;
 
 use halfmoon_wire::limits::{KEY_MAX_BYTES, TABLE_NAME_MAX_BYTES, VALUE_MAX_BYTES};
 use halfmoon_wire::wait::Carried;
-use halfmoon_wire::{FunctionName, SeqNum, WriteRank};
+use halfmoon_wire::{FunctionName, SeqNum, Tag, WriteRank};
 
 use crate::batch::{Batch, Batching};
 use crate::call::{self, BeginCall, Ended, Envelope, Input, Outcome, Point, Status};
+use crate::checked::{self, Reads, Write};
 use crate::checkpoint::{Answers, LastCheckpoint};
 use crate::finish::{self, Ending};
 use crate::following::Predecessors;
@@ -28,12 +29,13 @@ use crate::marker::LastMarker;
 use crate::ops::Value;
 use crate::payload::Question;
 use crate::payload::{Body, Launch, Lineage, Provenance};
+use crate::reread::{Look, Rereading, Stretch};
 use crate::root::{self, Identity};
 use crate::step_log::{StepLog, last_step};
 use crate::transaction::{self, Commit, Frame, Open, Run, Writes};
 use crate::{
     Mode, Object, Ops, Protocol, ProtocolResult, Refused, Stop, TableSpec, boki, external, fence,
-    halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
+    fresh, halfmoon_read, halfmoon_write, ids, switching, unlogged, watch,
 };
 
 /// The outcome of a callee's start.
@@ -45,12 +47,13 @@ pub enum Callee<O: Ops> {
 }
 
 /// How a transaction begins.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum BeginTransaction {
     /// Run the body.
     Run,
-    /// An earlier release of Halfmoon gave this transaction up and recorded that. Do not run the body.
-    TooManyConflicts,
+    /// Do not run the body. It writes this object, which has changed since the instance has read it. Without an
+    /// object, an earlier release of Halfmoon gave the transaction up after many conflicts.
+    Refused(Option<Object>),
 }
 
 /// One attempt of one instance.
@@ -116,7 +119,16 @@ pub struct Attempt<O: Ops> {
     /// The question of the present operation, and whether a recorded step has to answer it.
     pub(crate) question: Option<(Question, bool)>,
 
+    // Reads.
+    /// What is known of the cursor at which a root has begun.
+    pub(crate) start: fresh::Start,
+    pub(crate) reads: Reads,
+    pub(crate) stretch: Stretch,
+    pub(crate) rereading: Rereading<O>,
+
     // Batches.
+    /// Whether this attempt has read ahead in a batch (Q2).
+    pub(crate) has_read_ahead: bool,
     pub(crate) batching: Batching,
     pub(crate) batch: Batch,
     /// How far the attempt had come when the log got its last batch.
@@ -181,6 +193,11 @@ impl<O: Ops> Attempt<O> {
             carried: Carried::default(),
             is_shielded: false,
             question: None,
+            start: fresh::Start::Confirmed,
+            reads: Reads::default(),
+            stretch: Stretch::default(),
+            rereading: Rereading::No,
+            has_read_ahead: false,
             batching: Batching::Off,
             batch: Batch::None,
             after_batch: None,
@@ -214,8 +231,8 @@ impl<O: Ops> Attempt<O> {
         if let Some(last) = &last
             && let Some(ended) = root::end_in::<O>(&ops, instance, last).await?
         {
-            let outcome = Outcome { call: envelope.call, ended, transaction: None };
-            return Ok(Callee::Ended(outcome));
+            let reads = checked::of_finish(&ops, last).await?;
+            return Ok(Callee::Ended(Outcome { reads, ..Outcome::of(envelope.call, ended) }));
         }
 
         let identity = Identity {
@@ -241,6 +258,7 @@ impl<O: Ops> Attempt<O> {
         attempt.call = envelope.call;
         attempt.earliest_now_ns = envelope.earliest_now_ns;
         attempt.began = envelope.began;
+        attempt.reads = Reads::of_callee(envelope.reads);
         if let Some(last) = last {
             attempt.log.learn_up_to(0, &last);
         }
@@ -314,6 +332,10 @@ impl<O: Ops> Attempt<O> {
     /// to the function. If the function reads again, it finds the step that was logged, just as any other
     /// attempt would.
     pub fn go_back(&mut self, earlier: Progress) {
+        // The transaction of RR3 may have begun with the read. It has made no step, and stays open.
+        if self.reread_transaction().is_some() {
+            return;
+        }
         // The read may have sent a batch first. The function does not make those writes again.
         let earlier =
             self.after_batch.take().filter(|it| it.next > earlier.next).unwrap_or(earlier);
@@ -375,7 +397,7 @@ impl<O: Ops> Attempt<O> {
     /// The pending commits that the open transaction follows (J7).
     #[must_use]
     pub fn predecessors(&self) -> Option<&Predecessors> {
-        self.transaction.as_ref()?.frame.predecessors()
+        self.transaction.as_ref().or(self.reread_transaction())?.frame.predecessors()
     }
 
     /// Whether this instance takes part in a transaction of a caller.
@@ -402,48 +424,77 @@ impl<O: Ops> Attempt<O> {
         table: &TableSpec,
         key: &[u8],
     ) -> ProtocolResult<Option<O::Value>, O> {
-        Ok(external::from_log(table, self.read_as_stored(table, key).await?))
+        let object = self.object(table, key)?;
+        if self.transaction.is_none() && !table.is_in_log() {
+            self.end_batch().await?;
+            return Ok(external::from_log(table, self.read_cell(table, &object).await?));
+        }
+
+        if !self.fits_reread(1) {
+            self.commit_reread().await?;
+        }
+        let in_batch = self.place_in_batch(&object).await?;
+        if self.transaction.is_none() && in_batch.is_none() {
+            if broken!(CheckpointAnywhere) {
+                self.before_step().await?;
+            }
+            if self.reread_transaction().is_none() {
+                fence::before_read(self, table.order).await?;
+            }
+            self.before_look(Look::Reads(1), self.calls).await?;
+        }
+
+        let read = async |attempt: &mut Self| {
+            let (tag, at) = (object.tag(), in_batch.unwrap_or(attempt.point.cursor));
+            transaction::wait_if_due(attempt, Some(&object)).await?;
+            let value = match attempt.transaction {
+                Some(_) => transaction::read(attempt, object).await?,
+                None => halfmoon_read::read(attempt, object, at).await?,
+            };
+            Ok(attempt.seen(table, tag, at, value))
+        };
+        self.within_reread(read).await
     }
 
-    async fn read_as_stored(
+    /// What the function gets for a value of the log, which it has read in its transaction, or else at `at`.
+    pub(crate) fn seen(
         &mut self,
         table: &TableSpec,
-        key: &[u8],
+        object: Tag,
+        at: SeqNum,
+        value: Option<O::Value>,
+    ) -> Option<O::Value> {
+        let value = external::from_log(table, value);
+        match &mut self.transaction {
+            Some(open) => open.frame.note_seen(object, value.is_some()),
+            None if table.checks_writes => self.note_seen(object, at, value.is_some()),
+            None => {}
+        }
+        value
+    }
+
+    /// Reads an object of a table that is not in the log alone.
+    async fn read_cell(
+        &mut self,
+        table: &TableSpec,
+        object: &Object,
     ) -> ProtocolResult<Option<O::Value>, O> {
-        let object = self.object(table, key)?;
-        if self.transaction.is_some() {
-            transaction::wait_if_due(self, Some(&object)).await?;
-            return transaction::read(self, object).await;
-        }
-
-        if !table.is_in_log() {
-            self.end_batch().await?;
-        } else if let Some(at) = self.place_in_batch(&object).await? {
-            return halfmoon_read::read(self, object, at).await;
-        }
-
         if let Some(switching) = table.switching {
+            self.need_confirmed()?;
             self.before_step().await?;
-            return switching::read(self, &object, table.effective(), switching).await;
+            return switching::read(self, object, table.effective(), switching).await;
         }
 
         match table.effective() {
-            Protocol::Auto | Protocol::HalfmoonRead => {
-                if broken!(CheckpointAnywhere) {
-                    self.before_step().await?;
-                }
-                fence::before_read(self, table.order).await?;
-                halfmoon_read::read(self, object, self.point.cursor).await
-            }
-            Protocol::HalfmoonWrite => {
+            Protocol::Auto | Protocol::HalfmoonRead | Protocol::HalfmoonWrite => {
                 self.before_step().await?;
-                halfmoon_write::read(self, &object).await
+                halfmoon_write::read(self, object).await
             }
             Protocol::Boki => {
                 self.before_step().await?;
-                boki::read(self, &object).await
+                boki::read(self, object).await
             }
-            Protocol::Unlogged => unlogged::read(self, &object).await,
+            Protocol::Unlogged => unlogged::read(self, object).await,
         }
     }
 
@@ -461,14 +512,16 @@ impl<O: Ops> Attempt<O> {
         }
         let value = external::to_log(&self.ops, table, value)?;
 
-        if table.watched || !table.is_in_log() && !broken!(CellBeforeBatch) {
+        let ends_reread = self.reread_transaction().map(|open| open.frame.reads.contains(&object));
+        if self.transaction.is_some() || ends_reread == Some(true) {
+            let write =
+                async |attempt: &mut Self| attempt.write_in_body(table, object, value).await;
+            self.within_reread(write).await?;
+            return self.commit_reread().await;
+        }
+        if table.watched || ends_reread.is_some() || !table.is_in_log() && !broken!(CellBeforeBatch)
+        {
             self.end_batch().await?;
-        }
-        if table.watched {
-            return watch::write(self, object, value).await;
-        }
-        if self.transaction.is_some() {
-            return transaction::write(self, object, value).await;
         }
 
         let value = value.as_ref();
@@ -478,7 +531,9 @@ impl<O: Ops> Attempt<O> {
         }
 
         match table.effective() {
-            Protocol::Auto | Protocol::HalfmoonRead => self.write_to_log(object, value).await,
+            Protocol::Auto | Protocol::HalfmoonRead => {
+                self.write_to_log(Write { table, object, value }).await
+            }
             Protocol::HalfmoonWrite => {
                 halfmoon_write::write(self, &object, value, table.order).await
             }
@@ -488,6 +543,21 @@ impl<O: Ops> Attempt<O> {
             }
             Protocol::Unlogged => unlogged::write(self, &object, value).await,
         }
+    }
+
+    async fn write_in_body(
+        &mut self,
+        table: &TableSpec,
+        object: Object,
+        value: Option<O::Value>,
+    ) -> ProtocolResult<(), O> {
+        let (tag, exists) = (object.tag(), external::exists(table, value.as_ref()));
+        if table.watched {
+            watch::write_mark(self, &object).await?; // V1
+        }
+        transaction::write(self, object, value).await?;
+        transaction::note_written(self, tag, exists);
+        Ok(())
     }
 
     /// Begins a transaction, or the next run of its body after [`Commit::Again`].
@@ -527,6 +597,7 @@ impl<O: Ops> Attempt<O> {
         if !broken!(CallBeforeBatch) {
             self.end_batch().await?;
         }
+        self.need_confirmed()?;
         transaction::wait_if_due(self, None).await?;
         call::begin(self, function, input, read_only).await
     }
@@ -576,7 +647,14 @@ impl<O: Ops> Attempt<O> {
     /// The time at the cursor, in ns since 1970. It is the same in every attempt. It is never earlier than
     /// the root's beginning, or than a time that this root or one of its callees was told before.
     pub async fn now(&mut self) -> ProtocolResult<u64, O> {
-        self.end_batch().await?;
+        if !self.fits_reread(0) {
+            self.end_batch().await?;
+        }
+        self.before_look(Look::Reads(0), self.calls).await?;
+        self.within_reread(Self::time_at_cursor).await
+    }
+
+    async fn time_at_cursor(&mut self) -> ProtocolResult<u64, O> {
         transaction::wait_if_due(self, None).await?;
         if let Some(time_ns) = self.time_before_checkpoint() {
             return Ok(time_ns);
@@ -617,6 +695,13 @@ impl<O: Ops> Attempt<O> {
     /// tree has had no effect. Before all nodes know lineages, this does nothing.
     pub fn free_key(&mut self) {
         self.frees_key = self.keeps_result && self.ops.has_lineages();
+    }
+
+    /// Prepares for the end of the function. All that it has read or written counts from then on, so the driver
+    /// may act on its result.
+    pub async fn before_end(&mut self) -> ProtocolResult<(), O> {
+        self.send_batch().await?;
+        self.commit_reread().await
     }
 
     /// Ends the attempt after the function has returned (`Ok`) or failed (`Err`). All calls must have been

@@ -21,13 +21,14 @@ use halfmoon_wire::{Condition, SeqNum, Tag, tag};
 
 use crate::budget::{WRITES_MAX_BYTES, write_bytes};
 use crate::change::Writes;
+use crate::checked::{self, Write};
 use crate::ops::Value as _;
 use crate::payload::{Body, Stored};
 use crate::reservations::Reservation as _;
 use crate::step_log::Logged;
 use crate::{
     Attempt, Fault, Mode, Object, Ops, ProtocolResult, Stop, TXN_READS_MAX, TXN_WRITES_MAX,
-    halfmoon_read,
+    external,
 };
 
 /// Which operations an attempt puts into batches. Attempts of one instance may differ in this.
@@ -63,6 +64,10 @@ pub(crate) struct Open {
     reads: Vec<Tag>,
     /// The position of all reads.
     read_at: Option<SeqNum>,
+    /// The conditions of its checked writes (CW1).
+    checks: Vec<Condition>,
+    /// The tag of each write to a table that checks writes, and whether its object exists afterwards.
+    checked: Vec<(Tag, bool)>,
 }
 
 impl Open {
@@ -77,11 +82,27 @@ impl Open {
         }
     }
 
+    /// Whether the record has room for another condition.
+    const fn has_room_to_read(&self) -> bool {
+        self.reads.len() + self.checks.len() < TXN_READS_MAX
+    }
+
     fn conditions(&self) -> Vec<Condition> {
-        let Some(after) = self.read_at.filter(|_| !broken!(BatchUnchecked)) else {
-            return Vec::new();
-        };
-        self.reads.iter().map(|tag| Condition::NothingAfter { tag: *tag, after }).collect()
+        let after = self.read_at.filter(|_| !broken!(BatchUnchecked));
+        let reads = after.into_iter().flat_map(|after| {
+            self.reads.iter().map(move |tag| Condition::NothingAfter { tag: *tag, after })
+        });
+        reads.chain(self.checks.iter().copied()).collect()
+    }
+
+    fn push<V: crate::ops::Value>(&mut self, write: Write<'_, V>, check: Option<Condition>) {
+        let Write { table, object, value } = write;
+        self.bytes += write_bytes(&object, value.map_or(0, V::len_bytes));
+        self.checks.extend(check.filter(|_| !broken!(BatchedWriteUnchecked)));
+        if table.checks_writes {
+            self.checked.push((object.tag(), external::exists(table, value)));
+        }
+        self.writes.push((object, value.map(|value| Stored::Inline(value.to_vec()))));
     }
 }
 
@@ -129,7 +150,11 @@ impl<O: Ops> Attempt<O> {
             return Err(Stop::RunLost); // Q3
         }
 
-        self.batch = Batch::None;
+        if let Batch::Open(open) = std::mem::take(&mut self.batch) {
+            for (object, exists) in open.checked {
+                self.note_written(object, self.point.cursor, exists);
+            }
+        }
         if !broken!(BatchMovesOnce) {
             self.cursor_moves = cursor_moves; // Q6
         }
@@ -137,9 +162,12 @@ impl<O: Ops> Attempt<O> {
         Ok(())
     }
 
-    /// Prepares for an operation that cannot be part of a batch (Q1).
+    /// Prepares for an operation that can be part neither of a batch (Q1), nor of the transaction of RR3.
     pub(crate) async fn end_batch(&mut self) -> ProtocolResult<(), O> {
         match self.batch {
+            Batch::None if self.reread_transaction().is_some() => {
+                Box::pin(self.commit_reread()).await
+            }
             Batch::None => Ok(()),
             Batch::Open(_) => self.send_batch().await,
             Batch::Replayed { .. } => Err(self.differs_from_batch("another operation").into()),
@@ -149,46 +177,55 @@ impl<O: Ops> Attempt<O> {
     /// Writes an object of a `halfmoon-read` table: into a batch if it can, or else by a record of its own.
     pub(crate) async fn write_to_log(
         &mut self,
-        object: Object,
-        value: Option<&O::Value>,
+        write: Write<'_, O::Value>,
     ) -> ProtocolResult<(), O> {
-        if matches!(self.batch, Batch::Replayed { .. }) {
+        let Write { table, object, value } = &write;
+        if let Batch::Replayed { seq, .. } = self.batch {
             self.cursor_moves += 2; // Q6
-            return self.take_from_batch(&object);
+            self.note_written(object.tag(), seq, external::exists(table, *value));
+            return self.take_from_batch(object);
         }
 
-        let may_wait = self.may_batch(&object, value);
-        let bytes = write_bytes(&object, value.map_or(0, O::Value::len_bytes));
-        let stored = || value.map(|value| Stored::Inline(value.to_vec()));
-        if let Batch::Open(open) = &mut self.batch
-            && may_wait
+        let bytes = write_bytes(object, value.map_or(0, O::Value::len_bytes));
+        if let (Some(check), Batch::Open(open)) = (self.check_in_batch(&write), &mut self.batch)
             && !self.wants_checkpoint
             && open.writes.len() < TXN_WRITES_MAX
             && open.bytes + bytes <= WRITES_MAX_BYTES
-            && !open.has_written(&object)
+            && !open.has_written(object)
+            && (check.is_none() || open.has_room_to_read())
         {
-            open.bytes += bytes;
-            open.writes.push((object, stored()));
+            open.push(write, check);
             self.cursor_moves += 2; // Q6
             return Ok(());
         }
 
         self.send_batch().await?;
-        self.before_step().await?;
-        if !may_wait || self.is_before_checkpoint() || self.peek().await?.is_some() {
-            return halfmoon_read::write(self, &object, value).await;
+        let read = self.before_write(&write).await?;
+        let may_open = !self.is_before_checkpoint() && !self.defers_checkpoint(read);
+        match self.check_in_batch(&write).filter(|_| may_open) {
+            Some(check) if self.peek().await?.is_none() => {
+                let mut open = Open::default();
+                open.push(write, check);
+                self.batch = Batch::Open(open);
+                self.cursor_moves += 1; // Q6
+                Ok(())
+            }
+            Some(_) | None => checked::write(self, &write, read).await,
         }
-        self.batch =
-            Batch::Open(Open { writes: vec![(object, stored())], bytes, ..Open::default() });
-        self.cursor_moves += 1; // Q6
-        Ok(())
     }
 
-    /// Whether a write has nothing to wait for but its record: no stored value, and no reservation.
-    fn may_batch(&self, object: &Object, value: Option<&O::Value>) -> bool {
-        self.batching != Batching::Off
+    /// The condition that a write has in a batch, if it needs one. The outer `None`: it cannot be in a batch,
+    /// because it has more to wait for than its record. That may be a stored value, a reservation or a check.
+    fn check_in_batch(&self, write: &Write<'_, O::Value>) -> Option<Option<Condition>> {
+        let Write { table, object, value } = write;
+        let may_wait = self.batching != Batching::Off
+            && !table.watched
             && value.is_none_or(|value| value.len_bytes() <= self.ops.inline_max_bytes())
-            && !self.ops.reservation(tag::step(self.identity.instance)).is_contended(object.tag())
+            && !self.ops.reservation(tag::step(self.identity.instance)).is_contended(object.tag());
+        match (may_wait && table.checks_writes).then(|| self.last_read(object.tag())).flatten() {
+            Some(read) => self.condition_by_index(object.tag(), read).map(Some),
+            None => may_wait.then_some(None),
+        }
     }
 
     /// Notes that the step at `seq` is a batch, and takes the first of its writes.
@@ -234,7 +271,7 @@ impl<O: Ops> Attempt<O> {
         };
 
         let may_read_ahead = self.batching == Batching::WritesAndReads
-            && open.reads.len() < TXN_READS_MAX
+            && open.has_room_to_read()
             && (!open.has_written(object) || broken!(BatchHidesOwnWrite)); // Q5
         if may_read_ahead {
             let (tag, applied) = (object.tag(), self.ops.applied().max(self.point.cursor));
@@ -247,7 +284,7 @@ impl<O: Ops> Attempt<O> {
             };
             if last.is_none_or(|last| last.seq <= at) {
                 open.reads.push(tag);
-                open.read_at = Some(at);
+                (open.read_at, self.has_read_ahead) = (Some(at), true);
                 return Ok(Some(at)); // Q2
             }
         }

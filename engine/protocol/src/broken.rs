@@ -339,6 +339,40 @@ pub enum Broken {
     ReservationWithoutEnd,
     /// The claims of other engines are ignored.
     ClaimIgnored,
+    /// The record of a checked write has no condition.
+    WriteUnchecked,
+    /// The same in a batch.
+    BatchedWriteUnchecked,
+    /// A transaction overwrites an object that its instance has read before, whatever has happened to it.
+    CommitOverwritesRead,
+    /// A write of the instance itself counts as a change of what it has read.
+    OwnWriteIsChange,
+    /// An object counts as unchanged if the log has forgotten its deletion.
+    ForgottenDeletionIsNoChange,
+    /// A write is refused without a step.
+    ConflictUnlogged,
+    /// A callee does not know what its callers have read.
+    ReadsNotHandedDown,
+    /// A caller does not learn what its callee has read and written.
+    ReadsNotReturned,
+    /// The Finish of a callee does not say what that has read.
+    FinishWithoutReads,
+    /// A checkpoint does not carry the read set over.
+    HistoryWithoutReadSet,
+    /// A stretch is made anew although the instance has had an effect in it.
+    RereadOverEffect,
+    /// A stretch is made anew while a callee of it runs.
+    RereadBesideCallee,
+    /// A replay reads anew from its next look on, whichever stretch the record names.
+    RereadAnywhere,
+    /// An attempt that has read at the old cursor takes the record of one that has read anew for its own.
+    RereadAdopted,
+    /// The first record of a root that has begun unconfirmed has no conditions for its reads.
+    InitUnconfirmed,
+    /// Such a root calls a function.
+    UnconfirmedCalls,
+    /// Such a root answers whatever it has read.
+    AnswerUnconfirmed,
 }
 
 #[cfg(any(test, feature = "mutants"))]

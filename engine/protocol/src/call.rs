@@ -9,8 +9,9 @@ use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
 use crate::checkpoint::NextOperation;
 use crate::payload::{Body, Seed};
+use crate::reread::Look;
 use crate::transaction::Frame;
-use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop, ids};
+use crate::{Attempt, Mode, Object, Ops, ProtocolResult, ReadSet, Refused, Stop, ids};
 
 /// The input of a function: a value, and a fingerprint of its bytes. Requests under one idempotency key are
 /// compared by the fingerprint.
@@ -59,6 +60,8 @@ pub struct Envelope<V> {
     pub init: Option<SeqNum>,
     /// The open transaction that the callee takes part in.
     pub transaction: Option<Frame<V>>,
+    /// What each of its callers has read.
+    pub reads: Vec<ReadSet>,
 }
 
 /// The end of an instance, as its Finish has it.
@@ -81,6 +84,16 @@ pub struct Outcome<V> {
     pub ended: Ended<V>,
     /// The transaction that the callee took part in, with its reads and writes.
     pub transaction: Option<Frame<V>>,
+    /// What the callee has read.
+    pub reads: ReadSet,
+}
+
+impl<V> Outcome<V> {
+    /// The outcome of a call that brings its caller no more than its end.
+    #[must_use]
+    pub fn of(call: u32, ended: Ended<V>) -> Self {
+        Self { call, ended, transaction: None, reads: ReadSet::default() }
+    }
 }
 
 /// What the driver does about a call that has begun.
@@ -127,6 +140,7 @@ pub(crate) async fn begin<O: Ops>(
     if !makes_steps {
         attempt.arrive_at(NextOperation::Call(call));
         attempt.mark_before_call(call).await?;
+        attempt.before_look(Look::Other, call).await?;
         if let Some(outcome) = attempt.outcome_before_checkpoint(call)? {
             attempt.outstanding.insert(call);
             return Ok(BeginCall::Recorded(outcome));
@@ -173,6 +187,10 @@ pub(crate) async fn begin<O: Ops>(
         read_only,
         init: attempt.known_init(),
         transaction: attempt.frame_for_callee(),
+        reads: match attempt.is_shielded || broken!(ReadsNotHandedDown) {
+            true => Vec::new(),
+            false => attempt.reads.for_callee(), // CW4
+        },
     })))
 }
 
@@ -205,6 +223,10 @@ pub(crate) async fn join_calls<O: Ops>(
             attempt.point = outcome.ended.point;
         } else if !broken!(PointNotReturned) {
             attempt.point = join_points(attempt.point, outcome.ended.point);
+        }
+        if !broken!(ReadsNotReturned) {
+            let stretch = attempt.stretch_of_call(outcome.call);
+            attempt.reads.merge(&outcome.reads, |_| stretch); // CW4
         }
         ended.push(outcome.ended);
     }
@@ -267,5 +289,5 @@ async fn recorded_outcome<O: Ops>(
         return Ok(None);
     };
     let result = attempt.load(&Object::of_instance(attempt.identity.instance), &result).await?;
-    Ok(Some(Outcome { call, ended: Ended { status, result, point }, transaction: None }))
+    Ok(Some(Outcome::of(call, Ended { status, result, point })))
 }

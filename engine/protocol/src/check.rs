@@ -15,6 +15,7 @@
 //! A crash is not a move. An attempt that makes no further move *is* crashed, and every state is judged.
 
 mod books;
+mod checked;
 mod children;
 mod explore;
 mod following;

@@ -37,7 +37,7 @@ use crate::payload::{Body, Entry, Init, Lineage, Stored, Woken};
 use crate::step_log::{StepLog, parse, store};
 use crate::{
     Attempt, Fault, HISTORY_MAX_BYTES, INPUT_INLINE_MAX_BYTES, Mode, Object, Ops, ProtocolResult,
-    REMEMBERED_MAX, Stop, halfmoon_read, ids, lineage, root,
+    REMEMBERED_MAX, ReadSet, Stop, halfmoon_read, ids, lineage, root,
 };
 use history::History;
 pub(crate) use history::NextOperation;
@@ -92,6 +92,17 @@ impl<V> Answers<V> {
         !self.is_full
     }
 
+    /// Each log-free read, with its [`Attempt::cursor_moves`] and its cursor. Reads of a length count as made
+    /// at `horizon`. `None`: they are forgotten.
+    pub(crate) fn reads(
+        &self,
+        horizon: SeqNum,
+    ) -> Option<impl Iterator<Item = (u32, &Object, SeqNum)>> {
+        let lengths = self.lengths.keys().map(move |(at, object)| (*at, object, horizon));
+        let reads = self.reads.iter().map(|((at, object), cursor)| (*at, object, *cursor));
+        (!self.is_full).then_some(reads.chain(lengths))
+    }
+
     /// Forgets all answers. The root makes no checkpoint any more.
     pub(crate) fn give_up(&mut self) {
         *self = Self { is_full: true, ..Self::default() };
@@ -135,6 +146,11 @@ impl LastCheckpoint {
         self.history.next == NextOperation::AfterWake
     }
 
+    /// What the root had read at the checkpoint.
+    pub(crate) const fn read_set(&self) -> &ReadSet {
+        &self.history.read_set
+    }
+
     /// Takes what the root has carried over. The attempt keeps it up to date from then on.
     pub(crate) fn take_carried(&mut self) -> Carried {
         std::mem::take(&mut self.history.carried)
@@ -151,6 +167,11 @@ impl<O: Ops> Attempt<O> {
     /// from being trimmed for too long.
     pub const fn want_checkpoint(&mut self) {
         self.wants_checkpoint = true;
+    }
+
+    /// Whether a checkpoint is wanted, and could be made before the next step.
+    pub(crate) const fn is_checkpoint_due(&self) -> bool {
+        self.wants_checkpoint && !self.answers.is_full
     }
 
     /// Whether the function has yet to reach the last checkpoint.
@@ -278,7 +299,7 @@ impl<O: Ops> Attempt<O> {
         };
 
         let ended = Ended { status, result: self.ops.inline(&result), point };
-        Ok(Some(Outcome { call, ended, transaction: None }))
+        Ok(Some(Outcome::of(call, ended)))
     }
 
     /// Whether the log-free write that comes next was made before the last checkpoint.
@@ -340,6 +361,7 @@ impl<O: Ops> Attempt<O> {
     /// step yet, the checkpoint is made here.
     pub(crate) async fn before_step(&mut self) -> ProtocolResult<(), O> {
         self.cursor_moves += 1;
+        self.end_rereading();
         if self.is_at_checkpoint() {
             self.go_on_after_checkpoint();
         }
@@ -518,6 +540,9 @@ impl<O: Ops> Attempt<O> {
             history.earlier.push(history.next);
         }
         history.writes = self.point.counter;
+        if self.ops.has_checked_writes() && !broken!(HistoryWithoutReadSet) {
+            history.read_set = self.reads.own();
+        }
         let earliest_now_ns = self.ops.timestamp(self.identity.horizon, self.point.cursor).await;
         history.earliest_now_ns = self.earliest_now_ns.max(earliest_now_ns.map_err(Stop::Ops)?);
 
@@ -593,6 +618,8 @@ impl<O: Ops> Attempt<O> {
             | Body::WriteIntent { .. }
             | Body::WriteDone { .. }
             | Body::TooManyConflicts { .. }
+            | Body::Conflict { .. }
+            | Body::Reread { .. }
             | Body::Fence
             | Body::Select { .. }
             | Body::CallIntent { .. }

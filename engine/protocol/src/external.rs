@@ -39,9 +39,14 @@ pub fn to_log<O: Ops>(
     }
 }
 
+/// Whether an object exists once the log has this value for it.
+pub(crate) fn exists(table: &TableSpec, value: Option<&impl Value>) -> bool {
+    value.is_some_and(|value| !(table.is_exported() && is_deletion(value)))
+}
+
 /// What a reader gets for a value from the log.
 pub(crate) fn from_log<V: Value>(table: &TableSpec, value: Option<V>) -> Option<V> {
-    value.filter(|value| !(table.is_exported() && is_deletion(value)))
+    value.filter(|value| exists(table, Some(value)))
 }
 
 /// Evicts objects of one table, unless one of them was written after the position `at` (E7). Returns whether

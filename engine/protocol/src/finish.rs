@@ -21,7 +21,9 @@ use crate::init::InitState;
 use crate::ops::{Append, AppendOutcome, Value as _};
 use crate::payload::{Body, Launch};
 use crate::step_log::tags_of;
-use crate::{Attempt, Fault, Mode, Object, Ops, ProtocolResult, Refused, Stop, detached};
+use crate::{
+    Attempt, Fault, Mode, Object, Ops, ProtocolResult, ReadSet, Refused, Stop, checked, detached,
+};
 
 /// The most objects of children that a Finish deletes. It needs tags for other writes, too.
 const CHILDREN_MAX: usize = 16;
@@ -45,7 +47,7 @@ pub struct Finish<O: Ops> {
     is_awaited: bool,
     /// Set if the root is to be listed as failed.
     failure: Option<Box<Failure>>,
-    /// What the root has done, for people. Usually, it is empty.
+    /// What a root has done, for people, or the read set of a callee. Usually, it is empty.
     trail: Vec<u8>,
     /// The objects of children that the record deletes.
     children: Vec<Object>,
@@ -80,6 +82,7 @@ pub(crate) async fn finish<O: Ops>(
 
     let transaction = attempt.transaction.take().map(|open| open.frame);
     attempt.reservation = None;
+    attempt.end_rereading();
     let ended = match attempt.replay().await {
         // A rival attempt has ended the instance first. The two may have run different versions of the
         // function.
@@ -93,7 +96,9 @@ pub(crate) async fn finish<O: Ops>(
     let has_init = attempt.known_init().is_some();
     assert_rule!(has_init || !needs_init, "I2: the reply to a request with a key follows the Init");
 
-    let outcome = Outcome { call: attempt.call, ended: ended.clone(), transaction };
+    attempt.reads.release_callers();
+    let reads = if attempt.is_root() { ReadSet::default() } else { attempt.reads.own() };
+    let outcome = Outcome { call: attempt.call, ended: ended.clone(), transaction, reads };
     let needs_finish = match attempt.identity.mode {
         Mode::Unlogged => false,
         Mode::Halfmoon | Mode::Boki if outcome.transaction.is_some() => false,
@@ -102,7 +107,11 @@ pub(crate) async fn finish<O: Ops>(
 
     let (is_awaited, repeats_init) = (attempt.identity.mode == Mode::Boki, attempt.frees_key);
     attempt.keeps_result &= !attempt.frees_key;
-    let (failure, trail, children) = (None, Vec::new(), Vec::new());
+    let (failure, children) = (None, Vec::new());
+    let trail = match needs_finish {
+        true => checked::for_finish(&attempt.ops, &outcome.reads),
+        false => Vec::new(),
+    };
     let mut finish = needs_finish.then_some(Finish {
         attempt,
         ended,

@@ -84,25 +84,7 @@ pub async fn in_cluster<O: Ops>(
     }
 }
 
-/// Writes `object`. The write takes effect where its record stands in the log.
-pub(crate) async fn write<O: Ops>(
-    attempt: &mut Attempt<O>,
-    object: &Object,
-    value: Option<&O::Value>,
-) -> ProtocolResult<(), O> {
-    // The reservation is held until the record is in the log.
-    let _reservation = reserve_to_write(attempt, object).await?;
-    let step = record(attempt, object, value).await?;
-    if broken!(CommitBeforePut)
-        && let Body::Write { value: Some(Stored::Large(id)), .. } = &step.body
-        && let Some(value) = value
-    {
-        attempt.ops.put_value(object, *id, value).await.map_err(Stop::Ops)?;
-    }
-    Ok(())
-}
-
-/// Makes the step that writes `object`.
+/// Makes the step that writes `object` while its table is switched. Any other write is [checked](crate::checked).
 pub(crate) async fn record<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,
@@ -123,10 +105,6 @@ pub(crate) async fn record<O: Ops>(
         })
         .await?;
 
-    if let Body::Batch { writes } = &step.body {
-        attempt.replay_batch((step.seq, writes), object)?;
-        return Ok(step);
-    }
     let Body::Write { object: written, .. } = &step.body else {
         return attempt.nondeterministic(&step.body, "a write");
     };

@@ -144,7 +144,7 @@ impl<O: Ops> Attempt<O> {
             }
             // The second condition has failed: the log has a request to cancel the root.
             AppendOutcome::Conflict { condition: 1, .. } => Err(Stop::Cancelled),
-            // The root's line has no room any more, or its queue has other keys.
+            // The root's line has no room any more, its queue has other keys, or it has missed a write.
             AppendOutcome::Conflict { condition: 2.., .. } => Err(Stop::RunLost),
             AppendOutcome::Conflict { .. } | AppendOutcome::Gap { .. } => {
                 Err(Fault::Gap { place: 0 }.into())
@@ -167,6 +167,7 @@ impl<O: Ops> Attempt<O> {
             Condition::Length { tag: tag::cancel(root), length: 0 },
         ];
         conditions.extend(self.conditions_of_entry());
+        conditions.extend(self.conditions_of_start(&Body::Init, &[])?);
 
         let entry = Entry { init: Some(init), ..self.entry(Body::Init) };
         Ok(Append::of(&entry, tags, conditions, self.identity.horizon))

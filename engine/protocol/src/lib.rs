@@ -34,6 +34,8 @@
 //! | A | [`side_effect`] | K | `rounds`: loops under one id |
 //! | H | [`detached`]: spawns and children | L | [`queue`]: roots that wait for their turn |
 //! | P | `patches`: small changes of large values | J | [`following`]: commits that do not wait for a flush |
+//! | CW | `checked`: writes of what was read | RR | `reread`: reads that are made anew |
+//! | FR | `fresh`: roots that miss nothing | | |
 //!
 //! [`broken`] lists what happens if a rule is broken. `cargo run -p halfmoon-protocol --features mutants
 //! --bin mutants` breaks each one, and shows that the tests notice.
@@ -45,6 +47,7 @@
 //! | stop | root | callee |
 //! |---|---|---|
 //! | `RunLost` | calls [`root::start`] again, with the same request | ends without an outcome |
+//! | `Reread` | the same, and hands [`Attempt::take_reread`] to the new attempt | the same, with [`Attempt::callee`] |
 //! | `Ended` | replies with the outcome of the attempt that ended first | returns that outcome |
 //! | `Cancelled` | calls [`Attempt::finish_cancelled`] | the same; the caller is then cancelled, too |
 //! | `Asleep` | forgets the root | – |
@@ -72,6 +75,7 @@ pub mod call;
 mod change;
 #[cfg(any(test, feature = "mutants"))]
 pub mod check;
+mod checked;
 mod checkpoint;
 pub mod detached;
 mod error;
@@ -81,6 +85,7 @@ mod fence;
 pub mod finish;
 pub mod following;
 pub mod force;
+mod fresh;
 pub mod guarded;
 mod halfmoon_read;
 mod halfmoon_write;
@@ -97,6 +102,8 @@ pub mod outside;
 mod patches;
 mod pieces;
 pub mod queue;
+mod read_set;
+mod reread;
 pub mod reservations;
 pub mod root;
 mod rounds;
@@ -119,6 +126,8 @@ pub use halfmoon_wire::Refused;
 pub use halfmoon_wire::limits::{INLINE_MAX_BYTES, SHORT_MAX_BYTES, TXN_READS_MAX, TXN_WRITES_MAX};
 pub use halfmoon_wire::payload::{self, Mode};
 pub use ops::{Object, Ops};
+pub use read_set::ReadSet;
+pub use reread::Reread;
 pub use table::{Order, Protocol, Switching, TableSpec, Transitions};
 
 /// Inputs up to this many bytes travel inside Init; longer ones are stored values.

@@ -9,9 +9,10 @@ use halfmoon_wire::many::{self, VALUES_MAX_BYTES};
 use halfmoon_wire::wait::digest;
 
 use crate::ops::Value as _;
+use crate::reread::Look;
 use crate::transaction::Frame;
 use crate::{
-    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, external, fence,
+    Attempt, Object, Ops, Protocol, ProtocolResult, Refused, Switching, TableSpec, fence,
     halfmoon_read, switching, transaction,
 };
 
@@ -25,11 +26,21 @@ impl<O: Ops> Attempt<O> {
     ) -> ProtocolResult<O::Value, O> {
         let objects = keys.iter().map(|key| self.object(table, key));
         let objects = objects.collect::<Result<Vec<_>, _>>()?;
-        self.end_batch().await?;
-        transaction::wait_if_due(self, None).await?;
+        let is_log_free = self.transaction.is_some() || table.is_in_log();
+        if !is_log_free || !self.fits_reread(keys.len()) {
+            self.end_batch().await?;
+        }
+        if table.switching.is_some() {
+            self.need_confirmed()?;
+        }
 
-        let values = if self.transaction.is_some() || table.is_in_log() {
-            let values = self.read_many_log_free(table, objects).await?;
+        let values = if is_log_free {
+            if self.transaction.is_none() && !broken!(NoFenceBeforeReadMany) {
+                fence::before_read(self, table.order).await?;
+            }
+            self.before_look(Look::Reads(keys.len()), self.calls).await?;
+            let read = async |attempt: &mut Self| attempt.read_many_log_free(table, objects).await;
+            let values = self.within_reread(read).await?;
             encoded(&self.ops, &values)
         } else if table.effective() == Protocol::Unlogged {
             read_cells(&self.ops, table, &objects).await?
@@ -47,9 +58,7 @@ impl<O: Ops> Attempt<O> {
         table: &TableSpec,
         objects: Vec<Object>,
     ) -> ProtocolResult<Vec<Option<O::Value>>, O> {
-        if self.transaction.is_none() && !broken!(NoFenceBeforeReadMany) {
-            fence::before_read(self, table.order).await?;
-        }
+        transaction::wait_if_due(self, None).await?;
         let frame = self.transaction.as_ref().map(|open| &open.frame);
         let cursor = frame.map_or(self.point.cursor, Frame::reads_log_at);
 
@@ -68,6 +77,7 @@ impl<O: Ops> Attempt<O> {
 
         let mut values = Vec::with_capacity(objects.len());
         for (object, found) in objects.into_iter().zip(found) {
+            let tag = object.tag();
             let value = match found {
                 Some(value) if broken!(ReadManyForgotten) => value,
                 Some(value) => {
@@ -78,7 +88,7 @@ impl<O: Ops> Attempt<O> {
                 None if self.transaction.is_some() => transaction::read(self, object).await?,
                 None => halfmoon_read::read(self, object, cursor).await?,
             };
-            values.push(external::from_log(table, value));
+            values.push(self.seen(table, tag, cursor, value));
         }
         Ok(values)
     }

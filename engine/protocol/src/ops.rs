@@ -248,6 +248,9 @@ pub trait Ops {
     /// The same for the version [`FOLLOWING`](halfmoon_wire::version::FOLLOWING).
     fn has_following(&self) -> bool;
 
+    /// The same for the version [`SAFE_DEFAULTS`](halfmoon_wire::version::SAFE_DEFAULTS).
+    fn has_checked_writes(&self) -> bool;
+
     /// The safe point, according to the log that the local index has applied.
     fn safe_point(&self) -> SeqNum;
 

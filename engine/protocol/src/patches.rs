@@ -25,8 +25,8 @@ use crate::ops::{Base, Value};
 use crate::payload::Stored;
 use crate::transaction::{self, Buffered, Frame, Whole};
 use crate::{
-    Attempt, Fault, Object, Ops, ProtocolResult, Refused, Stop, TableSpec, halfmoon_read, ids,
-    step_log, watch,
+    Attempt, Fault, Object, Ops, ProtocolResult, Refused, Stop, TableSpec, external, halfmoon_read,
+    ids, step_log, watch,
 };
 
 /// A patch in a record is at most one part in so many of its value (P4).
@@ -66,8 +66,9 @@ impl<O: Ops> Attempt<O> {
             None => self.read_len_if_large(&object).await?,
         };
         let Some(len) = large_len else {
-            let mut value =
-                self.read(table, key).await?.map(|old| old.to_vec()).unwrap_or_default();
+            // The function does not get this value, so that is no read of its own (CW1).
+            let old = external::from_log(table, transaction::read(self, object).await?);
+            let mut value = old.map(|old| old.to_vec()).unwrap_or_default();
             patch::write_at(&mut value, offset, bytes)?;
             return self.write(table, key, Some(self.ops.value(value))).await;
         };
@@ -76,7 +77,10 @@ impl<O: Ops> Attempt<O> {
         if table.watched {
             watch::write_mark(self, &object).await?;
         }
-        transaction::change(self, object, patch).await
+        let tag = object.tag();
+        transaction::change(self, object, patch).await?;
+        transaction::note_written(self, tag, true);
+        Ok(())
     }
 
     /// Reads no more than the length of a large value, for the open transaction.

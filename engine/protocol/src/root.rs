@@ -550,6 +550,7 @@ async fn attempt_of_logged_run<O: Ops>(
         let mut last = LastCheckpoint::parse(seq, place, &history.to_vec())?;
         let is_wake = last.is_wake();
         attempt.carried = last.take_carried();
+        attempt.recall_reads(last.read_set());
         attempt.first_began = checkpoint.first_began;
         attempt.log = last.steps();
         attempt.earliest_now_ns = last.earliest_now_ns();

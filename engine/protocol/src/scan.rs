@@ -24,6 +24,7 @@ impl<O: Ops> Attempt<O> {
         self.object(table, prefix)?;
         self.object(table, after.unwrap_or_default())?;
         self.end_batch().await?;
+        self.need_confirmed()?;
         if table.effective() == Protocol::Unlogged {
             return Ok(self.ops.inline(&look().await?.encode()));
         }

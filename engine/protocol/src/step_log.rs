@@ -58,8 +58,22 @@ impl<O: Ops> Attempt<O> {
         P: AsyncFn(&Self, u64) -> ProtocolResult<Body, O>,
     {
         loop {
-            if let Some(step) = self.replay().await? {
+            if let Some(step) = self.replay_or_prepare().await? {
                 return Ok(step);
+            }
+            let body = prepare(self, self.log.next).await?;
+            match self.append_step(body, &[]).await? {
+                Logged::Step(step) => return Ok(step),
+                Logged::PlaceTaken | Logged::ConditionFailed(_) => {}
+            }
+        }
+    }
+
+    /// Replays the next step. `None`: it is not recorded, and can be appended now.
+    pub(crate) async fn replay_or_prepare(&mut self) -> ProtocolResult<Option<Step>, O> {
+        loop {
+            if let Some(step) = self.replay().await? {
+                return Ok(Some(step));
             }
 
             // A checkpoint may have taken the place of this step. The step then follows the checkpoint.
@@ -71,14 +85,8 @@ impl<O: Ops> Attempt<O> {
             // A root may have sent its Init in the background, and waits for the answer here. The answer may
             // be that another attempt's record came first. If that record is the next step, it is replayed.
             self.prepare_init_for_step().await?;
-            if self.peek().await?.is_some() {
-                continue;
-            }
-
-            let body = prepare(self, self.log.next).await?;
-            match self.append_step(body, &[]).await? {
-                Logged::Step(step) => return Ok(step),
-                Logged::PlaceTaken | Logged::ConditionFailed(_) => {}
+            if self.peek().await?.is_none() {
+                return Ok(None);
             }
         }
     }
@@ -89,6 +97,9 @@ impl<O: Ops> Attempt<O> {
         if let Body::Finish { status, result, point, .. } = entry.body {
             let result = self.load(&Object::of_instance(self.identity.instance), &result).await?;
             return Err(Stop::Ended(Box::new(Ended { status, result, point })));
+        }
+        if entry.body.reread().is_some() && self.log.has_met_rival() && !broken!(RereadAdopted) {
+            return Err(self.after_rivals_reread());
         }
         if let (Some(recorded), Some((now, true))) = (entry.question, self.question)
             && !recorded.answers(now)
@@ -209,6 +220,7 @@ impl<O: Ops> Attempt<O> {
         let first_of_entry = conditions.len();
         if carries_init {
             conditions.extend(self.conditions_of_entry());
+            conditions.extend(self.conditions_of_start(&body, own)?);
         }
         if body.detached().is_some_and(|init| init.ticket().is_some()) {
             conditions.push(Box::pin(self.condition_of_start()).await?);
@@ -246,7 +258,7 @@ impl<O: Ops> Attempt<O> {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
                     Ok(Logged::ConditionFailed(winner))
                 }
-                // The root's line has no room any more, or a queue has other keys.
+                // The root's line has no room any more, a queue has other keys, or the root has missed a write.
                 _ if condition >= first_of_entry => Err(Stop::RunLost),
                 _ if self.known_init().is_none() && !broken!(LateInitIsGone) => {
                     Box::pin(self.ensure_init()).await.map(|_| Logged::PlaceTaken) // I4
@@ -289,7 +301,7 @@ impl<O: Ops> Attempt<O> {
     }
 
     /// Moves the attempt past the step at the position `seq`.
-    fn advance_past(&mut self, seq: SeqNum) {
+    pub(crate) fn advance_past(&mut self, seq: SeqNum) {
         self.log.next += 1;
         self.cursor_moves += 1;
         self.has_effects = true;
@@ -500,6 +512,8 @@ pub(crate) fn add_tags_of(body: &Body, tags: &mut Vec<Tag>) {
         | Body::Try { .. }
         | Body::GivenUp(_)
         | Body::KeyTaken { .. }
+        | Body::Conflict { .. }
+        | Body::Reread { .. }
         | Body::Fence
         | Body::Select { .. }
         | Body::CallIntent { .. }

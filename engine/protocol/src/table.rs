@@ -12,9 +12,9 @@ use halfmoon_wire::transition::{LoggingPolicy, Phase, Transition};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub enum Protocol {
     /// The system chooses. A table begins with `halfmoon-read`.
-    #[default]
     Auto,
     /// Reads append nothing, a write is one record.
+    #[default]
     HalfmoonRead,
     /// Writes append nothing, a read is one record.
     HalfmoonWrite,
@@ -48,6 +48,9 @@ pub struct TableSpec {
     pub order: Order,
     /// Whether transactions use the table. Its protocol is then always `halfmoon-read`.
     pub transactional: bool,
+    /// Whether a write of an object that its instance has read counts only if nobody else has written the
+    /// object since. That holds while the table [is in the log](Self::is_in_log).
+    pub checks_writes: bool,
     /// Whether functions can wait on the table's objects. Such a table is transactional.
     pub watched: bool,
     /// Whether the table's objects are in a store outside the cluster. Such a table is never switched.
@@ -97,6 +100,7 @@ impl TableSpec {
             protocol,
             order: Order::Sequential,
             transactional: false,
+            checks_writes: false,
             watched: false,
             is_external: false,
             prefers_space: false,
@@ -152,6 +156,10 @@ impl Transitions {
     #[must_use]
     pub fn spec(&self, declared: TableSpec, began: SeqNum) -> TableSpec {
         let Some((_, change)) = self.0.get(&declared.name) else { return declared };
+        // An operator who sets a protocol names one.
+        let is_as_declared = change.policy == LoggingPolicy::Declared || declared.transactional;
+        let declared =
+            TableSpec { checks_writes: declared.checks_writes && is_as_declared, ..declared };
         let at_begin = change.phases.iter().rev().find(|(since, _)| *since <= began);
         let (Some((_, at_begin)), Some((since, now))) = (at_begin, change.phases.last()) else {
             return declared;

@@ -40,12 +40,13 @@ use halfmoon_wire::{SeqNum, tag};
 
 use crate::attempt::BeginTransaction;
 use crate::checkpoint::NextOperation;
-use crate::payload::{Body, Followed};
+use crate::payload::{Body, FIRST_REREAD, Followed};
+use crate::reread::Look;
 use crate::reservations::Reservation;
 use crate::{Attempt, Mode, Object, Ops, ProtocolResult, Refused, Stop};
 pub use frame::Frame;
 use frame::Sight;
-pub(crate) use frame::{Buffered, Whole, change, note_read, read, write};
+pub(crate) use frame::{Buffered, Whole, change, note_read, note_written, read, write};
 
 /// The outcome of a commit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -54,9 +55,6 @@ pub enum Commit {
     Committed,
     /// The body has to run again from its start. It then reads at another position in the log.
     Again,
-    /// An earlier release of Halfmoon gave this transaction up and recorded that, so every attempt gets the
-    /// same answer.
-    TooManyConflicts,
 }
 
 /// A transaction that this attempt takes part in.
@@ -86,7 +84,30 @@ pub(crate) struct Run {
     cursor_moves: u32,
 }
 
+impl<V> Open<V> {
+    /// The name of the stretch that this transaction makes anew, if it is one of RR3.
+    pub(crate) fn stretch(&self) -> Option<u32> {
+        self.own?.stretch()
+    }
+}
+
 impl Run {
+    /// A run that makes the stretch with this name anew (RR3).
+    pub(crate) fn anew<O: Ops>(attempt: &Attempt<O>, cursor_moves: u32) -> Self {
+        let (transaction, cursor) = (FIRST_REREAD + cursor_moves, attempt.point.cursor);
+        let Attempt { calls, draws, .. } = *attempt;
+        Self { transaction, is_first: false, cursor, lost_following: 0, calls, draws, cursor_moves }
+    }
+
+    /// This run, in an attempt that has just come to its stretch.
+    pub(crate) const fn here<O: Ops>(self, attempt: &Attempt<O>) -> Self {
+        Self { calls: attempt.calls, draws: attempt.draws, ..self }
+    }
+
+    const fn stretch(self) -> Option<u32> {
+        self.transaction.checked_sub(FIRST_REREAD)
+    }
+
     /// A run depends on the commits that it follows. If those keep failing, it goes on without them.
     const fn may_follow(self) -> bool {
         const LOST_MAX: u8 = 3;
@@ -98,8 +119,9 @@ impl Run {
 enum Recorded {
     /// The transaction has committed at `seq`. Its body began at `cursor`.
     Commit { seq: SeqNum, cursor: SeqNum, followed: Option<Followed> },
-    /// An earlier release of Halfmoon gave the transaction up.
-    TooManyConflicts,
+    /// The transaction is refused, because this object has changed (CW2). An earlier release of Halfmoon gave
+    /// transactions up without an object.
+    Refused(Option<Object>),
 }
 
 /// Begins a transaction, or the next run of its body.
@@ -116,13 +138,27 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         return Err(Refused::CallsOutstanding.into());
     }
 
-    let run = match attempt.rerun.take() {
-        Some(run) => run,
-        None => {
-            attempt.arrive_at(NextOperation::Transaction(attempt.transactions));
-            first_run(attempt)
-        }
-    };
+    let rerun = attempt.rerun.take();
+    if rerun.is_none() {
+        attempt.arrive_at(NextOperation::Transaction(attempt.transactions));
+    }
+    if rerun.is_none_or(|run| run.is_first) {
+        attempt.before_look(Look::Other, attempt.calls).await?;
+    }
+    let run = rerun.unwrap_or_else(|| first_run(attempt));
+    begin_run(attempt, run).await
+}
+
+/// Begins a run of a body.
+pub(crate) async fn begin_run<O: Ops>(
+    attempt: &mut Attempt<O>,
+    run: Run,
+) -> ProtocolResult<BeginTransaction, O> {
+    // Each run of the body begins with the same numbers for calls and random draws (T4).
+    if !broken!(IndicesRunOn) {
+        (attempt.calls, attempt.draws) = (run.calls, run.draws);
+    }
+    attempt.cursor_moves = run.cursor_moves;
 
     let recorded = recorded(attempt, run.transaction).await?;
     attempt.to_reserve.take_if(|_| recorded.is_some());
@@ -134,9 +170,11 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         Some(Recorded::Commit { cursor, .. }) if !broken!(CommitCursorIgnored) => {
             Frame::new(cursor, Sight::Log, 0)
         }
-        Some(Recorded::TooManyConflicts) => {
+        Some(Recorded::Refused(changed)) => {
+            attempt.forget_later_answers();
+            attempt.reservation = None;
             attempt.replay().await?;
-            return Ok(BeginTransaction::TooManyConflicts);
+            return Ok(BeginTransaction::Refused(changed));
         }
         None if attempt.to_reserve.is_some() => {
             Frame::new(run.cursor.max(attempt.ops.applied()), Sight::Log, 0)
@@ -144,12 +182,6 @@ pub(crate) async fn begin<O: Ops>(attempt: &mut Attempt<O>) -> ProtocolResult<Be
         Some(Recorded::Commit { .. }) | None => new_frame(&attempt.ops, run),
     };
 
-    // Each run of the body begins with the same numbers for calls and random draws (T4).
-    if !broken!(IndicesRunOn) {
-        (attempt.calls, attempt.draws) = (run.calls, run.draws);
-    }
-
-    attempt.cursor_moves = run.cursor_moves;
     attempt.forget_later_answers();
     attempt.cursor_moves += 1;
     if let (Some(reservation), None) = (&mut attempt.reservation, &attempt.to_reserve) {
@@ -230,11 +262,26 @@ pub(crate) async fn end<O: Ops>(
 
     let commit = commit::commit(attempt, &frame, run).await?;
     if commit != Commit::Again {
+        note_uses(attempt, &frame, writes);
         attempt.reservation.take().into_iter().for_each(Reservation::finish);
         attempt.cursor_moves += 1;
     }
 
     Ok(commit)
+}
+
+/// Adds what a transaction has read and written to the read set of its instance (CW3).
+fn note_uses<O: Ops>(attempt: &Attempt<O>, frame: &Frame<O::Value>, writes: Writes) {
+    let committed_at = attempt.point.cursor;
+    let read_at = if frame.predecessors().is_some() { committed_at } else { frame.reads_log_at() };
+    for (object, used) in &frame.uses {
+        match (used.read, used.written.filter(|_| writes == Writes::Kept)) {
+            (Some(_), Some(exists)) => attempt.note_seen(*object, committed_at, exists),
+            (Some(exists), None) => attempt.note_seen(*object, read_at, exists),
+            (None, Some(exists)) => attempt.note_written(*object, committed_at, exists),
+            (None, None) => {}
+        }
+    }
 }
 
 /// The frame of a run that no record decides on (J2).
@@ -256,7 +303,9 @@ fn new_frame<O: Ops>(ops: &O, run: Run) -> Frame<O::Value> {
 fn first_run<O: Ops>(attempt: &mut Attempt<O>) -> Run {
     let transaction = attempt.transactions;
     attempt.transactions += 1;
-    attempt.reservation = Some(attempt.ops.reservation(tag::step(attempt.identity.instance)));
+    let reserved = attempt.take_reserved();
+    attempt.reservation =
+        reserved.or_else(|| Some(attempt.ops.reservation(tag::step(attempt.identity.instance))));
     Run {
         transaction,
         is_first: true,
@@ -279,7 +328,10 @@ async fn recorded<O: Ops>(
 /// The outcome of this transaction, if the step at `seq` has it.
 fn outcome_in(seq: SeqNum, step: &Body, number: u32) -> Option<Recorded> {
     if *step == (Body::TooManyConflicts { transaction: number }) {
-        return Some(Recorded::TooManyConflicts);
+        return Some(Recorded::Refused(None));
+    }
+    if let Body::Conflict { object, transaction } = step {
+        return (*transaction == Some(number)).then(|| Recorded::Refused(Some(object.clone())));
     }
     let Body::Commit { transaction, cursor, followed, .. } = *step else { return None };
     let is_own = transaction == number || broken!(AnyCommitIsMine);

@@ -18,12 +18,8 @@ use crate::payload::{Body, Stored};
 use crate::step_log::store;
 use crate::suspend::Asleep;
 use crate::{
-    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, ids, patches,
-    transaction,
+    Attempt, Object, Ops, ProtocolResult, Refused, TXN_WRITES_MAX, halfmoon_read, transaction,
 };
-
-/// The number that the commit of a plain write has. No transaction has it.
-const PLAIN_WRITE: u32 = u32::MAX;
 
 /// The outcome of [`resolve`].
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,40 +30,6 @@ pub enum Resolved<V> {
     Before(Written<V>),
     /// The promise was written meanwhile. The caller has to try again.
     Again,
-}
-
-/// Writes an object of a watched table, with its mark (V1).
-pub(crate) async fn write<O: Ops>(
-    attempt: &mut Attempt<O>,
-    object: Object,
-    value: Option<O::Value>,
-) -> ProtocolResult<(), O> {
-    if attempt.transaction.is_some() {
-        write_mark(attempt, &object).await?;
-        return transaction::write(attempt, object, value).await;
-    }
-
-    attempt.before_step().await?;
-    let _reservation = halfmoon_read::reserve_to_write(attempt, &object).await?;
-    let (run, instance) = (attempt.identity.run, attempt.identity.instance);
-    let step = attempt.step(async |attempt, place| {
-        let id = || patches::id_of_write(&attempt.ops, ids::value_id(run, instance, place));
-        let stored = match &value {
-            Some(value) => Some(attempt.store_value(&object, id, value).await?),
-            None => None,
-        };
-        let (cursor, writes) = (attempt.point.cursor, with_mark(object.clone(), stored));
-        Ok(Body::Commit { transaction: PLAIN_WRITE, cursor, followed: None, writes })
-    });
-
-    let body = step.await?.body;
-    // A checkpoint does not carry the writes over.
-    if let Body::Commit { transaction: PLAIN_WRITE, writes, .. } = &body
-        && writes.first().is_none_or(|(written, _)| *written == object)
-    {
-        return Ok(());
-    }
-    attempt.nondeterministic(&body, "a write of a watched object")
 }
 
 /// Writes the mark of an object in the open transaction, if that has room for the object, too.

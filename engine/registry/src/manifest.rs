@@ -159,6 +159,10 @@ pub struct TableDecl {
     /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,
+    /// Whether the system chooses the protocol, if neither the table nor its namespace has another one. It also
+    /// does so if the table prefers space.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto: bool,
     /// The name of the secret with the address of the table's store, if the table is external.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub store: Option<String>,
@@ -188,6 +192,9 @@ pub struct Deploy {
     pub bytes: u64,
     /// The protocol of the namespace's tables, unless they declare one of their own.
     pub protocol: Protocol,
+    /// Whether that protocol is `auto` because a person has chosen it. Otherwise, `auto` stands for none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto: bool,
     /// What the functions may call in other namespaces; `None` means everything.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Reach>,
@@ -659,6 +666,7 @@ mod tests {
             reach: Some(Reach(vec!["travel".into(), "bank.pay".into()])),
             time_s: Some(1_800_000_000),
             removes: vec!["d".into()],
+            auto: false,
             exact_limits: true,
             manifest,
         };
@@ -692,6 +700,7 @@ mod tests {
             reach: None,
             time_s: None,
             removes: Vec::new(),
+            auto: false,
             exact_limits: false,
             manifest,
         };

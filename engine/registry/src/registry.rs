@@ -67,6 +67,8 @@ pub struct Registry {
     /// The latest deployment of each binary into each namespace, unless the binary is unused.
     releases: BTreeMap<(String, Version), Release>,
     namespaces: BTreeMap<String, Protocol>,
+    /// Those for which a person has chosen the protocol `auto`.
+    auto_namespaces: BTreeSet<String>,
     /// The positions of all deployments and removals.
     deployments: Vec<SeqNum>,
     /// The settings that each table has had, and the position from which they apply. The key is the table's
@@ -248,6 +250,7 @@ impl Registry {
         self.note_record(seq, unused);
         self.unused.remove(&deploy.version);
         self.namespaces.entry(deploy.namespace.clone()).or_insert(deploy.protocol);
+        self.auto_namespaces.extend(deploy.auto.then(|| deploy.namespace.clone()));
         self.reaches.extend(deploy.reach.clone().map(|reach| (seq, reach)));
         for table in &deploy.manifest.tables {
             let name = names::table(&deploy.namespace, &table.name);
@@ -260,7 +263,8 @@ impl Registry {
             let last = settings.last().map(|(_, last)| last);
             let transactional = table.transactional || last.is_some_and(|last| last.transactional);
             let watched = last.filter(|_| !renews).map_or(table.watched, |last| last.watched);
-            let next = TableDecl { transactional, watched, ..table.clone() };
+            let auto = table.auto || self.auto_namespaces.contains(&deploy.namespace);
+            let next = TableDecl { transactional, watched, auto, ..table.clone() };
             if last != Some(&next) || !exists {
                 settings.push((seq, next));
             }
@@ -526,6 +530,12 @@ impl Registry {
         self.namespaces.get(namespace).copied()
     }
 
+    /// Whether a person has chosen the protocol `auto` for a namespace.
+    #[must_use]
+    pub fn is_auto(&self, namespace: &str) -> bool {
+        self.auto_namespaces.contains(namespace)
+    }
+
     /// The names of all namespaces that have had a deployment.
     pub fn namespaces(&self) -> impl Iterator<Item = &String> {
         self.namespaces.keys()
@@ -596,16 +606,22 @@ impl Registry {
 /// How a declared table is logged, in a namespace with the protocol `inherited`.
 ///
 /// Transactions need `halfmoon-read`. So there are no transactions in a namespace that is logged by `boki` or
-/// not at all, unless the table declares a protocol of its own.
+/// not at all, unless the table declares a protocol of its own. A table for which nobody has named a protocol
+/// has `halfmoon-read`, too. Both kinds check writes.
 pub fn table_spec(name: String, declared: &TableDecl, inherited: Protocol) -> TableSpec {
     let own = declared.protocol.filter(|protocol| *protocol != Protocol::Auto);
     let lacks_transactions =
         own.is_none() && matches!(inherited, Protocol::Boki | Protocol::Unlogged);
+    let transactional = declared.transactional && !lacks_transactions;
+    // The system never switches an external table.
+    let is_auto = (declared.auto || declared.prefer == Prefer::Space) && declared.store.is_none();
+    let named = Some(own.unwrap_or(inherited)).filter(|it| *it != Protocol::Auto || is_auto);
     TableSpec {
         name,
-        protocol: own.unwrap_or(inherited).into(),
+        protocol: named.unwrap_or(Protocol::HalfmoonRead).into(),
         order: declared.order.into(),
-        transactional: declared.transactional && !lacks_transactions,
+        transactional,
+        checks_writes: transactional || named.is_none(),
         watched: declared.watched,
         is_external: declared.store.is_some(),
         prefers_space: declared.prefer == Prefer::Space,
@@ -664,6 +680,7 @@ mod tests {
             reach: None,
             time_s: None,
             removes: Vec::new(),
+            auto: false,
             exact_limits: false,
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
         };

@@ -90,6 +90,8 @@ pub(crate) struct Calls {
     webhook_rates: Rates,
     /// The functions that do not read ahead for a while.
     wary: Wary,
+    /// The functions whose roots begin without a question for the end of the log.
+    credits: roots::Credits,
     /// The parents that wait in their workers for children.
     joins: Joins,
     /// What the latest roots have done here.
@@ -149,6 +151,7 @@ impl Calls {
             unsuccessful: RefCell::default(),
             webhook_rates: Rates::default(),
             wary: Wary::default(),
+            credits: roots::Credits::default(),
             joins: Joins::default(),
             trails: RefCell::default(),
             queues: Queues::default(),

@@ -37,7 +37,7 @@ pub const HM_CANCELLED: i32 = 7;
 /// A side effect has reached the limits of hm_limit_next, and may have happened. The function may go on.
 pub const HM_IN_DOUBT: i32 = 8;
 
-/// The system chooses how a table is logged.
+/// The table names no protocol. Its writes are logged, and no update is lost.
 pub const HM_PROTOCOL_AUTO: i32 = 0;
 /// Reads append nothing to the log, a write is one record.
 pub const HM_PROTOCOL_HALFMOON_READ: i32 = 1;
@@ -156,7 +156,7 @@ pub unsafe extern "C" fn hm_app_table(
 ) -> i32 {
     let name = check!(app, text(name));
 
-    let prefer = if protocol == HM_PROTOCOL_AUTO_SPACE { Prefer::Space } else { Prefer::Time };
+    let prefers_space = protocol == HM_PROTOCOL_AUTO_SPACE;
     let protocol = match protocol {
         HM_PROTOCOL_AUTO | HM_PROTOCOL_AUTO_SPACE => Protocol::Auto,
         HM_PROTOCOL_HALFMOON_READ => Protocol::HalfmoonRead,
@@ -168,7 +168,8 @@ pub unsafe extern "C" fn hm_app_table(
 
     let app = context!(app);
     let order = if relaxed { Order::Relaxed } else { Order::Sequential };
-    let table = Table::new(name).protocol(protocol).prefer(prefer).order(order);
+    let table = Table::new(name).protocol(protocol).order(order);
+    let table = if prefers_space { table.prefer(Prefer::Space) } else { table };
     let table = if transactional { table.transactional() } else { table };
     let table = if let Some(secret) = &app.store { table.store(secret) } else { table };
     app.app = std::mem::take(&mut app.app).table(table);

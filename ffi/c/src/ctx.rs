@@ -405,7 +405,8 @@ pub unsafe extern "C" fn hm_read_latest(
     )
 }
 
-/// Writes an object.
+/// Writes an object. Returns HM_REFUSED if the call has read it before its last effect, and somebody
+/// else has written it since. Read it again then.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn hm_write(
     ctx: *mut hm_ctx<'_>,

@@ -200,11 +200,9 @@ codes! {
         NotAllowed = 4,
         /// The table is not declared transactional.
         NotTransactional = 5,
-        /// An earlier version of Halfmoon gave the transaction up after too many conflicts, and recorded
-        /// that.
-        ///
-        /// Transactions now run until they commit, so no new one is refused for this reason.
-        TooManyConflicts = 6,
+        /// The call has read an object, has had an effect since, and now wants to write the object. Somebody
+        /// else has changed it meanwhile, so nothing is written.
+        Conflict = 6,
         /// The transaction touches more objects than the limit.
         TransactionTooLarge = 7,
         /// No such call is outstanding.

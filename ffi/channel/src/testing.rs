@@ -13,6 +13,7 @@ mod journal;
 mod launch;
 mod operations;
 mod queues;
+mod read_set;
 mod refusals;
 mod waiting;
 
@@ -248,6 +249,8 @@ struct Attempt<'a> {
     /// The root of its tree, unless no cancel may reach this function.
     cancelled_with: Option<u128>,
     transaction: Option<Transaction>,
+    /// The object for which the transaction that begins next is refused.
+    changed: Option<Object>,
     /// Whether the attempt was interrupted.
     is_over: bool,
     /// The number of operations so far.
@@ -538,6 +541,7 @@ impl FakeEngine {
             next_subject: None,
             cancelled_with: caller.cancelled_with,
             transaction,
+            changed: None,
             is_over: false,
             operations: 0,
         };
@@ -700,6 +704,9 @@ impl FakeEngine {
             attempt.journal.effect.may_be_sent &= !is_progress;
         }
         attempt.journal.record(id, Entry { operation: asked, outcome: outcome.clone(), kept });
+        if is_progress {
+            attempt.journal.begin_stretch();
+        }
         Ok(outcome)
     }
 }

@@ -20,7 +20,7 @@ struct TableSettings {
     name: String,
     protocol: String,
     order: String,
-    prefer: String,
+    prefer: Option<String>,
     transactional: bool,
     watched: bool,
     store: Option<String>,
@@ -99,8 +99,11 @@ fn table(settings: &TableSettings) -> PyResult<Table> {
     let orders = [("sequential", Order::Sequential), ("relaxed", Order::Relaxed)];
     let table = Table::new(&settings.name)
         .protocol(choose(&settings.protocol, &protocols)?)
-        .order(choose(&settings.order, &orders)?)
-        .prefer(choose(&settings.prefer, &[("time", Prefer::Time), ("space", Prefer::Space)])?);
+        .order(choose(&settings.order, &orders)?);
+    let table = match &settings.prefer {
+        Some(it) => table.prefer(choose(it, &[("time", Prefer::Time), ("space", Prefer::Space)])?),
+        None => table,
+    };
     let table = if settings.transactional { table.transactional() } else { table };
     let table = if let Some(secret) = &settings.store { table.store(secret) } else { table };
     Ok(if settings.watched { table.watched() } else { table })

@@ -17,10 +17,12 @@ use crate::tasks::AsyncHandler;
 use crate::webhook::Webhook;
 use crate::{Ctx, Result, queue};
 
-/// How reads and writes of a table are logged.
+/// How reads and writes of a table are logged. If a table names a protocol and is not transactional, each read and
+/// each write is atomic only by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {
-    /// The system chooses the protocol.
+    /// The table names no protocol. Its writes are logged, and [no update is lost](Ctx::write). With
+    /// [`Table::prefer`], the system chooses a protocol instead.
     #[default]
     Auto,
     /// Reads append nothing to the log, a write is one record.
@@ -73,12 +75,12 @@ pub struct Table {
     pub(crate) order: Order,
     pub(crate) transactional: bool,
     pub(crate) watched: bool,
-    pub(crate) prefer: Prefer,
+    pub(crate) prefer: Option<Prefer>,
     pub(crate) store: Option<String>,
 }
 
 impl Table {
-    /// A table for which the system chooses the protocol.
+    /// A table that names no protocol.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
@@ -87,7 +89,7 @@ impl Table {
             order: Order::default(),
             transactional: false,
             watched: false,
-            prefer: Prefer::default(),
+            prefer: None,
             store: None,
         }
     }
@@ -98,11 +100,11 @@ impl Table {
         Self { protocol, ..self }
     }
 
-    /// Sets what the system minimizes when it chooses the protocol. This has an effect only with
-    /// [`Protocol::Auto`].
+    /// Lets the system choose the protocol, and sets what it minimizes. Each read and each write is then atomic
+    /// only by itself. This has an effect only with [`Protocol::Auto`].
     #[must_use]
     pub fn prefer(self, prefer: Prefer) -> Self {
-        Self { prefer, ..self }
+        Self { prefer: Some(prefer), ..self }
     }
 
     /// Sets the order in which others may see operations on the table.
@@ -296,6 +298,8 @@ impl Function {
     /// Sets the time that one attempt may take, in whole milliseconds and at least one. After that, the
     /// attempt has failed, and nothing that it still does reaches the engine. Its process is killed once the
     /// other invocations in it have ended. An async function is dropped instead.
+    ///
+    /// A side effect that takes longer goes on, for up to an hour, so that it is not sent a second time.
     #[must_use]
     pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self }

@@ -103,17 +103,18 @@ fn table(table: &Table) -> String {
         Order::Sequential => "sequential",
         Order::Relaxed => "relaxed",
     };
-    let prefer = match table.prefer {
+    let prefer = match table.prefer.unwrap_or_default() {
         Prefer::Time => "time",
         Prefer::Space => "space",
     };
     format!(
-        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}}}",
+        "{{\"name\":{},\"protocol\":{},\"order\":{},\"transactional\":{},\"prefer\":{}{}{}{}}}",
         text(&table.name),
         text(table.protocol.name()),
         text(order),
         table.transactional,
         text(prefer),
+        if table.prefer == Some(Prefer::Time) { ",\"auto\":true" } else { "" },
         if table.watched { ",\"watched\":true" } else { "" },
         table.store.as_ref().map(|store| format!(",\"store\":{}", text(store))).unwrap_or_default(),
     )

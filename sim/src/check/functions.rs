@@ -13,6 +13,7 @@
 //! - Every audit finds as much money as there was at first.
 //! - Each increment of a counter returns a different number, and together they return 1, 2, 3 … without a
 //!   gap.
+//! - A call sees each increment that a client had been told of before the call was sent.
 //! - A workflow and its callees read its object as the workflow has last written it. So does a *sleeper*,
 //!   which is suspended in between. [`super::waits`] has the rules for the waits themselves.
 //! - No record has a patch while a node of a release without patches may still read the log.
@@ -37,6 +38,7 @@ const NEW_RUN: &str = "nothing of a run answers for a later one with the same ke
 const SERIAL: &str = "transactions are as if one after the other, in the order of the log";
 const MONEY: &str = "money is neither made nor lost";
 const COUNT: &str = "every increment counts once";
+const FRESH: &str = "a call sees all that was acknowledged before it began";
 const READS_OWN_WRITE: &str = "an object reads as it was written last";
 const FINAL_STATE: &str = "what is left is what all roots together have done";
 const READABLE: &str = "each node that may be in the cluster can read each record";
@@ -45,6 +47,8 @@ const READABLE: &str = "each node that may be in the cluster can read each recor
 const LAST_WITHOUT_PATCHES: u16 = 10;
 /// The same for stored patches, and for commits that follow others.
 const LAST_WITHOUT_FOLLOWING: u16 = 11;
+/// The same for the records of checked writes.
+const LAST_WITHOUT_CHECKS: u16 = 12;
 
 /// The result of a webhook that has changed nothing, and asks for another delivery. No other frees its key.
 pub(crate) const PUT_OFF: &[u8] = b"503 text/plain\nnothing is done";
@@ -60,6 +64,10 @@ pub(crate) enum Task {
     Audit,
     Increment {
         counter: u8,
+    },
+    /// Reads a counter. Before the root was sent, a client was told that the counter is `at_least` this.
+    Peek {
+        at_least: i64,
     },
     Workflow {
         first: u8,
@@ -95,6 +103,8 @@ pub(crate) struct Ledger {
     unfinished: BTreeMap<InstanceId, String>,
     /// The position of the last commit of each such run.
     commits: BTreeMap<InstanceId, SeqNum>,
+    /// The highest number that a client was told of each counter.
+    acknowledged: BTreeMap<u8, i64>,
     /// The highest time in the log, in ns since 1970.
     time_ns: u64,
     /// How long most members are set to keep results at least, in ns.
@@ -159,6 +169,20 @@ impl Task {
         matches!(self, Self::Sleeper { .. } | Self::Order | Self::ChecksItself | Self::Saga)
     }
 
+    /// The counters that a root with this reply has incremented, each with its new number.
+    fn increments(self, reply: &[i64]) -> Vec<(u8, i64)> {
+        match (self, reply) {
+            (Self::Increment { counter } | Self::Sleeper { counter }, [number, ..]) => {
+                vec![(counter, *number)]
+            }
+            // The other numbers are the reads of the workflow's object, and the result of its side effect.
+            (Self::Workflow { first, second }, [of_first, _, _, of_second, ..]) => {
+                vec![(first, *of_first), (second, *of_second)]
+            }
+            _ => Vec::new(),
+        }
+    }
+
     /// For a `Delegate`, returns the root that it has started, and the task of that root. `reply` is the
     /// reply of the `Delegate`. `None` for all other tasks.
     fn started_root(self, reply: &[i64]) -> Option<(InstanceId, Self)> {
@@ -179,6 +203,7 @@ impl Ledger {
             waiting: BTreeSet::new(),
             unfinished: BTreeMap::new(),
             commits: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
             time_ns: 0,
             keep_results_ns,
             raised_by_ns: 0,
@@ -248,6 +273,11 @@ impl Ledger {
     /// How many times an idempotency key was used again after its result was no longer kept.
     pub(crate) fn reused_keys(&self) -> u64 {
         self.runs.values().map(|runs| runs.len() as u64 - 1).sum()
+    }
+
+    /// The task of a root that is sent from now on, and reads this counter.
+    pub(crate) fn peek(&self, counter: u8) -> Task {
+        Task::Peek { at_least: self.acknowledged.get(&counter).copied().unwrap_or(0) }
     }
 
     /// Notes that a client asks for a root, or that another root has started it.
@@ -324,7 +354,10 @@ impl Ledger {
         };
         let is_newer = matches!(entry.body, Body::Commit { followed: Some(_), .. })
             || entry.writes().any(|(_, value)| has_basis(value));
-        if version <= LAST_WITHOUT_FOLLOWING && is_newer {
+        let is_check = matches!(entry.body, Body::Conflict { .. }) || entry.body.reread().is_some();
+        if version <= LAST_WITHOUT_FOLLOWING && is_newer
+            || version <= LAST_WITHOUT_CHECKS && is_check
+        {
             self.report(READABLE, format!("record {seq} is too new for lane version {version}"));
         }
     }
@@ -413,6 +446,10 @@ impl Ledger {
         }
 
         self.judge_content(id, task, reply);
+        for (counter, number) in task.increments(reply) {
+            let highest = self.acknowledged.entry(counter).or_default();
+            *highest = number.max(*highest);
+        }
         let (started, task) = task.started_root(reply)?;
         self.add_root(started, task);
         Some(started)
@@ -489,6 +526,11 @@ impl Ledger {
                     );
                 }
             }
+            (Task::Peek { at_least }, [found]) => {
+                if *found < at_least {
+                    self.report(FRESH, format!("{root} finds {found}, and not {at_least}"));
+                }
+            }
             (Task::Order, [value, ..]) => {
                 if *value != 0 && self.waits.promise(root) != Some(*value) {
                     self.report(READS_OWN_WRITE, format!("{root} finds {value} in its promise"));
@@ -496,7 +538,7 @@ impl Ledger {
             }
             (Task::ChecksItself | Task::Saga, [_, ..])
             | (Task::Transfer { .. } | Task::Delegate { .. }, [_, _])
-            | (Task::Increment { .. }, [_]) => {}
+            | (Task::Increment { .. }, [_, ..]) => {}
             _ => self.report(ONE_REPLY, format!("{root} is told {reply:?}, which makes no sense")),
         }
     }
@@ -506,10 +548,11 @@ impl Ledger {
         self.judge_replies();
         let runs = self.ended_runs();
         self.judge_own_effects(&runs);
-        let mut increments = increments(&runs);
+        let increments = Vec::from_iter(runs.iter().flat_map(|run| run.task.increments(run.reply)));
         let mut expected = Vec::new();
         for counter in 0..self.bank.counters {
-            let mut found = increments.remove(&counter).unwrap_or_default();
+            let mut found =
+                Vec::from_iter(increments.iter().filter(|it| it.0 == counter).map(|it| it.1));
             found.sort_unstable();
             if !found.iter().copied().eq(1..=found.len() as i64) {
                 self.report(COUNT, format!("increments of counter {counter} found {found:?}"));
@@ -530,7 +573,7 @@ impl Ledger {
         }
     }
 
-    /// Checks that the replies to clients are in the log. Only an audit without a key may be missing there.
+    /// Checks that the replies to clients are in the log. Only a root without a key may be missing there.
     fn judge_replies(&self) {
         for (id, root) in &self.roots {
             for (cursor, reply) in &root.replies {
@@ -539,7 +582,7 @@ impl Ledger {
                         let mut ends = runs.iter().flatten();
                         ends.any(|end| end.cursor == *cursor && end.reply == *reply)
                     }
-                    None => root.task == Task::Audit,
+                    None => matches!(root.task, Task::Audit | Task::Peek { .. }),
                 };
                 if !is_right {
                     let what =
@@ -605,24 +648,4 @@ impl Ledger {
     fn report(&self, rule: &'static str, what: String) {
         self.judge.report(self.shared.now(), rule, what);
     }
-}
-
-/// The new numbers that increments have returned, by counter.
-fn increments(runs: &[EndedRun<'_>]) -> BTreeMap<u8, Vec<i64>> {
-    let mut increments: BTreeMap<u8, Vec<i64>> = BTreeMap::new();
-    for run in runs {
-        match (run.task, run.reply) {
-            (Task::Increment { counter }, [number]) | (Task::Sleeper { counter }, [number, ..]) => {
-                increments.entry(counter).or_default().push(*number);
-            }
-            // The other numbers are the reads of the workflow's object, and the result of its side effect.
-            (Task::Workflow { first, second }, [of_first, _, _, of_second, ..]) => {
-                increments.entry(first).or_default().push(*of_first);
-                increments.entry(second).or_default().push(*of_second);
-            }
-            _ => {}
-        }
-    }
-
-    increments
 }

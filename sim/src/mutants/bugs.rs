@@ -133,6 +133,14 @@ pub(super) const OF_THE_LOG: &[&str] = &[
 
 /// Most of these show only in runs with functions.
 pub(super) const OF_FUNCTIONS: &[&str] = &[
+    // A write counts although its object has changed since the call has read it, so an update is lost.
+    "WritesUnchecked",
+    // A call begins at what its engine has of the log, so it reads old data.
+    "CallsReadOldData",
+    // A call that comes while a question for the end of the log is under way takes the answer to that.
+    "QuestionServesLaterCalls",
+    // A suspended root forgets what it has read.
+    "ReadsNotCarried",
     // Storage nodes do not keep the result of a root when its records are trimmed.
     "ResultForgotten",
     // An engine keeps its lease for as long as it reports, even if it is stuck.

@@ -25,11 +25,12 @@ use halfmoon_roots::stores::StoreParts;
 use halfmoon_roots::{AWAKE_MAX, Engine, MOVE_AFTER_NS, Parts, Scratch, carry_out};
 use halfmoon_wire::limits::{INLINE_MAX_BYTES, PIECE_BYTES, SHORT_MAX_BYTES};
 use halfmoon_wire::transition::LoggingPolicy;
-use halfmoon_wire::version::LINEAGES;
+use halfmoon_wire::version::{LINEAGES, SAFE_DEFAULTS};
 use halfmoon_wire::{InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
 use super::caller::MostTries;
+use super::counters::{Look, Way};
 use super::offers::Board;
 use super::programs::{self, BANK, OWN_TABLES, Program};
 use super::sagas::Provider;
@@ -51,8 +52,10 @@ use crate::time::{MILLI, SECOND};
 const ASKED_TWICE_CHANCE: u64 = 200_000;
 /// The chance, in millionths, that a client does not wait for a root's result, but asks for it later.
 const ONLY_STARTED_CHANCE: u64 = 150_000;
-/// The chance, in millionths, that a client sends an extra audit without a key before it asks for an audit.
-const AUDIT_WITHOUT_KEY_CHANCE: u64 = 500_000;
+/// The chance, in millionths, that a client sends an audit or a peek without a key, too, before it asks for one.
+const WITHOUT_KEY_CHANCE: u64 = 500_000;
+/// The chance, in millionths, that a root uses a counter without a transaction.
+const PLAIN_CHANCE: u64 = 300_000;
 /// The chance, in millionths, that a client switches the protocol of a table before its next root.
 const SWITCHED_CHANCE: u64 = 150_000;
 /// The chance, in millionths, that a client does not wait for long.
@@ -240,10 +243,26 @@ impl FunctionWork {
         }
     }
 
+    /// Draws a root that uses a counter without a transaction. Its write is checked once all engines can do that.
+    fn draw_plain(&self, random: &mut Random) -> (Program, Task) {
+        let counters = if self.plan.scenario == Scenario::Contention { 1 } else { BANK.counters };
+        let counter = u8::try_from(random.index(counters.into())).unwrap_or(0);
+        if self.have_all(SAFE_DEFAULTS) && random.chance(600_000) {
+            // Half of them take the first way.
+            let way = *Way::ALL.get(random.index(2 * Way::ALL.len())).unwrap_or(&Way::Plainly);
+            return (Program::Count { counter, way }, Task::Increment { counter });
+        }
+        // Mostly, the function needs no question for the end of the log. So engines begin it without one.
+        let look = *Look::ALL.get(random.index(4 * Look::ALL.len())).unwrap_or(&Look::AndCopy);
+        (Program::Peek { counter, look }, self.ledger.borrow().peek(counter))
+    }
+
     /// Makes a root that no client has asked for before.
     fn new_root(&self, random: &mut Random, is_patient: bool) -> InstanceId {
         let (program, task) = if is_patient {
-            patient::draw_patient(random, self.have_all_lineages())
+            patient::draw_patient(random, self.have_all(LINEAGES))
+        } else if random.chance(PLAIN_CHANCE) {
+            self.draw_plain(random)
         } else if self.plan.scenario == Scenario::Contention {
             Self::draw_contended(random)
         } else {
@@ -295,9 +314,9 @@ impl FunctionWork {
         self.engines.borrow().values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Whether all engines know that the lane version with lineages is active. Later ones will know it, too.
-    fn have_all_lineages(&self) -> bool {
-        self.running_engines().iter().all(|engine| engine.log().lane_version() >= LINEAGES)
+    /// Whether all engines know that this lane version is active. Later ones will know it, too.
+    fn have_all(&self, version: u16) -> bool {
+        self.running_engines().iter().all(|engine| engine.log().lane_version() >= version)
     }
 
     /// Makes a client for this process of an engine. No two clients of the process have the same `number`.
@@ -354,8 +373,10 @@ impl Client {
             }
 
             let program = self.work.programs.borrow().get(&root).copied();
-            if program == Some(Program::Audit) && self.random.chance(AUDIT_WITHOUT_KEY_CHANCE) {
-                self.audit_without_key().await;
+            if let Some(program @ (Program::Audit | Program::Peek { .. })) = program
+                && self.random.chance(WITHOUT_KEY_CHANCE)
+            {
+                self.send_without_key(program).await;
             }
             self.finish_root(root, program).await;
         }
@@ -410,7 +431,7 @@ impl Client {
 
     /// The request for a root. Draws how much of the log the root has to see.
     fn request(&mut self, id: InstanceId, program: Program) -> Invoke {
-        let sees_all = self.random.chance(200_000);
+        let sees_all = self.random.chance(800_000) || matches!(program, Program::Peek { .. });
         let sees_own = self.random.chance(500_000);
         Invoke {
             webhook: None,
@@ -520,13 +541,18 @@ impl Client {
         false
     }
 
-    /// Sends an audit without a key. If there is no answer, the client does not ask again.
-    async fn audit_without_key(&mut self) {
+    /// Sends an audit or a peek without a key. If there is no answer, the client does not ask again.
+    async fn send_without_key(&mut self, program: Program) {
+        let task = if let Program::Peek { counter, .. } = program {
+            self.work.ledger.borrow().peek(counter)
+        } else {
+            Task::Audit
+        };
         let id = InstanceId(u128::from(self.random.draw()));
-        let invoke = Invoke { keyed: false, ..self.request(id, Program::Audit) };
+        let invoke = Invoke { keyed: false, ..self.request(id, program) };
         let outcome = self.ask(|reply| Command::Invoke(Box::new(invoke), reply)).await;
         if let Some(Invoked::Ended { ended, cursor, .. }) = outcome {
-            self.work.ledger.borrow_mut().add_root(id, Task::Audit);
+            self.work.ledger.borrow_mut().add_root(id, task);
             self.work.judge_ended(id, &ended, cursor);
         }
     }

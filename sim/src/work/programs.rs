@@ -9,6 +9,7 @@ use halfmoon_roots::command::DeployBinary;
 use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::caller::{Caller, Stopped};
+use super::counters::{self, Look, Way};
 use super::payroll::{self, PAYROLL, WAGE};
 use super::queues::{self, QUEUED, SENDER};
 use super::{book, sagas, second_store, waits, webhook};
@@ -32,7 +33,7 @@ pub(super) const FIRST_STORED: u8 = 3;
 pub(super) const OWN_TABLES: u8 = 6;
 
 /// The table of accounts and counters. Transactions use it.
-const SHARED: &str = "shared";
+pub(super) const SHARED: &str = "shared";
 
 /// The function whose attempts often fail, and ask for a long pause. So do those of its callees.
 pub(super) const FLAKY: &str = "flaky-sleeper";
@@ -60,6 +61,10 @@ pub(super) enum Program {
     Increment { counter: u8 },
     /// Adds one to a counter, and takes long between reading and writing it.
     IncrementSlowly { counter: u8 },
+    /// Adds one to a counter, without a transaction around the read and the write.
+    Count { counter: u8, way: Way },
+    /// Returns the number in a counter.
+    Peek { counter: u8, look: Look },
     /// Writes an object of its own twice. After each write, it calls two functions at once: one reads the
     /// object, and the other one increments a counter. At the end, it reads the object itself.
     Workflow { first: u8, second: u8, table: u8 },
@@ -135,6 +140,8 @@ impl Program {
             Self::Audit => (DEFAULT_NAMESPACE, "audit"),
             Self::Increment { .. } => (DEFAULT_NAMESPACE, "increment"),
             Self::IncrementSlowly { .. } => (DEFAULT_NAMESPACE, "increment-slowly"),
+            Self::Count { way, .. } => (DEFAULT_NAMESPACE, way.function()),
+            Self::Peek { .. } => (DEFAULT_NAMESPACE, "peek"),
             Self::Workflow { table: 2, .. } => (BOKI, "workflow"),
             Self::Workflow { .. } => (DEFAULT_NAMESPACE, "workflow"),
             Self::Delegate { .. } => (DEFAULT_NAMESPACE, "delegate"),
@@ -177,6 +184,8 @@ impl Program {
             Self::Increment { counter }
             | Self::IncrementSlowly { counter }
             | Self::Delegate { counter } => vec![counter],
+            Self::Count { counter, way } => vec![counter, way as u8],
+            Self::Peek { counter, look } => vec![counter, look as u8],
             Self::Workflow { first, second, table } => vec![first, second, table],
             Self::Sleeper { counter, table, ms, .. } => vec![counter, table, ms],
             Self::Order { ms } | Self::Postpone { ms } | Self::Keeper { ms, .. } => vec![ms],
@@ -224,6 +233,9 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"increment"},
         {"name":"increment-slowly"},
         {"name":"delegate"},
+        {"name":"count"},
+        {"name":"count-batched","batched":true},
+        {"name":"peek"},
         {"name":"audit","read_only":true},
         {"name":"read-shared","read_only":true},"#;
     let workflow_functions = r#"
@@ -250,6 +262,7 @@ pub(super) fn applications(salt: &str, is_bank_stored: bool) -> Vec<DeployBinary
         {"name":"sleeper","waits":true,"batched":true},
         {"name":"flaky-sleeper","waits":true,"batched":true},
         {"name":"add-one","batched":true},
+        {"name":"count-later","waits":true},
         {"name":"order","waits":true},
         {"name":"listener","waits":true},
         {"name":"lister","waits":true,"batched":true},
@@ -396,7 +409,7 @@ fn account(number: u8) -> [u8; 2] {
 }
 
 /// The key of a counter.
-fn counter(number: u8) -> [u8; 2] {
+pub(super) fn counter(number: u8) -> [u8; 2] {
     [b'c', number]
 }
 
@@ -434,6 +447,12 @@ pub(super) async fn run(
         ("audit", []) => audit(&caller).await?,
         ("increment", [counter]) => increment(&caller, *counter, 0).await?,
         ("increment-slowly", [counter]) => increment(&caller, *counter, SLOW_NS).await?,
+        ("count" | "count-batched" | "count-later", [counter, way]) => {
+            counters::count(&caller, *counter, Way::ALL[usize::from(*way)]).await?
+        }
+        ("peek", [counter, look]) => {
+            counters::peek(&caller, *counter, Look::ALL[usize::from(*look)]).await?
+        }
         ("workflow", [first, second, table]) => workflow(&caller, *first, *second, *table).await?,
         ("delegate", [counter]) => {
             let root = caller.spawn("increment", &[*counter]).await?;
@@ -523,7 +542,7 @@ async fn read_balance(caller: &Caller, number: u8) -> ProgramResult<i64> {
     Ok(decode_number(balance.as_deref(), BANK.balance))
 }
 
-async fn read_counter(caller: &Caller, number: u8) -> ProgramResult<i64> {
+pub(super) async fn read_counter(caller: &Caller, number: u8) -> ProgramResult<i64> {
     let value = caller.read(SHARED, &counter(number)).await?;
     let count = decode_number(value.as_deref(), 0);
     if number == book::COUNTER && value.is_some_and(|value| value != book::value(count)) {

@@ -247,6 +247,10 @@ impl Worker for SimWorker {
         Poll::Ready(Ok(message))
     }
 
+    fn vacate(&self) -> bool {
+        self.running.borrow().is_none()
+    }
+
     fn reply(&self, id: u64, answer: &Outcome<'_>) -> Result<(), WorkerLost> {
         self.answer(id, copy_answer(answer));
         Ok(())

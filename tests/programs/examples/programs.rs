@@ -5,9 +5,11 @@ use std::io::Write as _;
 use std::time::{Duration, SystemTime};
 
 use halfmoon::limits::KEY_MAX_BYTES;
-use halfmoon::{App, AsyncCtx, Ctx, Error, Function, Order, Protocol, Result, Txn, Value};
+use halfmoon::{
+    App, AsyncCtx, Ctx, Error, Function, Order, Prefer, Protocol, Refusal, Result, Txn, Value,
+};
 use halfmoon_programs::{
-    Access, Action, Books, End, Object, Op, Program, Report, Stamp, Table, WAITS,
+    Access, Action, Books, End, KEYS, Object, Op, Program, Report, Stamp, Table, WAITS,
 };
 
 /// The bytes of a range that [`Action::Amend`] writes. Some take a buffer, and the last one may not.
@@ -18,6 +20,9 @@ const SCATTERED_MAX: usize = 300;
 const BOOKS: &str = "books";
 /// The key of the counter that all transactions of a namespace change.
 const TRANSACTIONS: &str = "transactions";
+
+/// A table with the default settings, and the key of its counter.
+const TALLIES: (&str, &str) = ("tallies", "all");
 
 /// The key of the counter of scheduled runs that should not have happened.
 const WRONG_RUNS: &str = "wrong runs";
@@ -145,12 +150,14 @@ fn beat(ctx: &mut Ctx, planned: &[u8]) -> Result<Vec<u8>> {
 /// Reads the counters of a client.
 fn books(ctx: &mut Ctx, client: u32) -> Result<Books> {
     let last: Report = ctx.read_json(BOOKS, format!("turn/{client}"))?.unwrap_or_default();
+    let tallies = ctx.read_json(TALLIES.0, TALLIES.1)?.unwrap_or_default();
     let mut counter = |key: &str| ctx.read_json(BOOKS, key).map(Option::unwrap_or_default);
     Ok(Books {
         turn: last.number,
         sent: counter(&format!("sent/{client}"))?,
         received: counter(&format!("received/{client}"))?,
         transactions: counter(TRANSACTIONS)?,
+        tallies,
         wrong_runs: counter(WRONG_RUNS)?,
     })
 }
@@ -206,6 +213,7 @@ impl Run {
                 self.add(ctx.transaction(|txn| Self::of(client).transact(txn, &accesses))?);
             }
             Op::Refused(accesses) => self.transact_in_vain(ctx, &accesses)?,
+            Op::Tally(between) => self.tally(ctx, between)?,
             Op::Call(ops) => self.add(ctx.call_json("carry_out", &(self.client, ops))?),
             Op::Parallel(lists) => self.call_at_once(ctx, lists)?,
             Op::Spawn => {
@@ -230,9 +238,7 @@ impl Run {
             Op::Sleep(ms) => sleep(ctx, ms)?,
             Op::Promise(ms) => await_promise(ctx, ms)?,
             Op::Scan(table) => self.scan(ctx, table)?,
-            Op::Child(ms, ops) => {
-                self.add(ctx.call_json("carry_out_later", &(ms, self.client, ops))?)
-            }
+            Op::Child(ms, ops) => self.call_child(ctx, ms, &ops)?,
             Op::Unjoined(ms) => {
                 count(ctx, &format!("sent/{}", self.client))?;
                 drop(ctx.begin_call("receive_later", serde_json::to_vec(&(self.client, ms))?)?);
@@ -244,6 +250,28 @@ impl Run {
             }
         }
         Ok(())
+    }
+
+    fn tally(&mut self, ctx: &mut Ctx, between: Vec<Op>) -> Result<()> {
+        let (table, key) = TALLIES;
+        let old = ctx.read(table, key)?;
+        let may_conflict = !between.is_empty();
+        between.into_iter().try_for_each(|op| self.operate(ctx, op))?;
+        match ctx.write(table, key, one_more(old.as_deref())) {
+            Err(Error::Refused { code: Refusal::Conflict, .. }) if may_conflict => {
+                self.tally(ctx, Vec::new())
+            }
+            written => written,
+        }
+    }
+
+    fn call_child(&mut self, ctx: &mut Ctx, ms: u16, ops: &[Op]) -> Result<()> {
+        self.add(ctx.call_json("carry_out_later", &(ms, self.client, ops))?);
+        for key in 0..KEYS {
+            let (table, key) = self.place(Object(Table::Transactional, key));
+            ctx.read(table, key)?;
+        }
+        ctx.read(BOOKS, format!("drawn/{}", self.client)).map(drop)
     }
 
     fn read_many(&mut self, ctx: &mut Ctx, table: Table, keys: &[u8]) -> Result<()> {
@@ -389,7 +417,7 @@ fn declare(table: Table) -> halfmoon::Table {
         Table::ReadsFree => declared.protocol(Protocol::HalfmoonRead),
         Table::WritesFree => declared.protocol(Protocol::HalfmoonWrite),
         Table::Relaxed => declared.protocol(Protocol::HalfmoonWrite).order(Order::Relaxed),
-        Table::Chosen => declared,
+        Table::Chosen => declared.prefer(Prefer::Time),
         Table::Boki => declared.protocol(Protocol::Boki),
         Table::Unlogged => declared.protocol(Protocol::Unlogged),
         Table::Transactional => declared.transactional(),
@@ -424,6 +452,7 @@ fn main() {
     let app = Table::ALL.into_iter().map(declare).fold(App::new(), App::table);
     let app = app
         .table(halfmoon::Table::new(BOOKS).transactional())
+        .table(TALLIES.0)
         .function("carry_out", halfmoon::json(carry_out))
         .async_function("carry_out_async", halfmoon::json_async(carry_out_async))
         .function("receive", halfmoon::json(receive))

@@ -22,6 +22,9 @@ pub static WAITS: [u8; 24] = *b"the programs may wait: 1";
 /// function, `count`.
 pub const ONLY_AT: &str = "ONLY_AT";
 
+/// The number of a client's objects in each table. They are few, so that programs read what others wrote.
+pub const KEYS: u8 = 6;
+
 /// Whether a file has the value of an object.
 #[must_use]
 pub fn has_value(file: &[u8]) -> bool {
@@ -151,6 +154,9 @@ pub enum Op {
     Transaction(Vec<Access>),
     /// Does the same, but the body ignores a write that the SDK refuses. So nothing of it happens.
     Refused(Vec<Access>),
+    /// Reads a counter of all clients, does this, and writes the next number. It uses no transaction, and reads
+    /// the counter again after a conflict.
+    Tally(Vec<Self>),
     /// Has a blocking function carry out these operations.
     Call(Vec<Self>),
     /// Calls an async function for each list, all at once. No two lists have an object in common.
@@ -177,7 +183,8 @@ pub enum Op {
     Promise(u16),
     /// Lists the client's keys in a table. Each counts as a read of a stamp with the key as its id.
     Scan(Table),
-    /// Has a child sleep for this many ms, and then carry out these operations. Only `run` can.
+    /// Has a child sleep for this many ms, and then carry out these operations. Only `run` can. It then reads
+    /// what the child may have changed in tables that check writes.
     Child(u16, Vec<Self>),
     /// Is like [`Op::Spawn`], with a child that sleeps for this many ms, and that is not joined. It counts
     /// the message even if it is cancelled. Only `run` can.
@@ -243,6 +250,8 @@ pub struct Books {
     pub received: u64,
     /// The number of transactions of all clients in the namespace.
     pub transactions: u64,
+    /// How often they have done [`Op::Tally`].
+    pub tallies: u64,
     /// The number of scheduled runs in the namespace that began early, or for a time that had a run.
     pub wrong_runs: u64,
 }

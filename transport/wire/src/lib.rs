@@ -20,7 +20,7 @@ pub mod names;
 pub mod patch;
 pub mod payload;
 mod record;
-mod refused;
+pub mod refused;
 pub mod registry;
 mod retention;
 pub mod scan;

@@ -31,6 +31,17 @@ const PART_LIKELY_BYTES: usize = 96;
 /// A fence, for errors. Few functions ask for one by that name.
 pub const FENCE_IN_WORDS: &str = "a fence (part of `after`, `sleep` or `read_latest`)";
 
+/// The number in the commit of a plain write to a watched table. No transaction has it, or one of those below.
+pub const PLAIN_WRITE: u32 = u32::MAX;
+/// The number in the commit of a plain write that a fence follows, so that there is a place for a checkpoint.
+/// Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+pub const WRITE_BEFORE_FENCE: u32 = u32::MAX - 1;
+/// The commit of reads that were made anew has this number, plus what [`Body::Reread`] would have. Since the
+/// same version.
+pub const FIRST_REREAD: u32 = 1 << 31;
+/// How many such numbers there are.
+pub const REREAD_TRANSACTIONS: u32 = 1 << 30;
+
 /// The longest name of a function, in bytes.
 pub const FUNCTION_NAME_MAX_BYTES: usize = 256;
 
@@ -148,7 +159,7 @@ pub enum Kind {
     Init,
     /// A step other than a fence or a marker. Records that write without being a step are counted here, too.
     Step,
-    /// A fence, or a marker ([`Body::Marker`]). Both are empty steps.
+    /// A fence, or another empty step.
     Fence,
     /// The Finish of an instance.
     Finish,
@@ -172,7 +183,7 @@ impl Body {
     pub const fn kind(&self) -> Kind {
         match self {
             Self::Init | Self::Checkpoint { .. } => Kind::Init,
-            Self::Fence | Self::Marker { .. } => Kind::Fence,
+            Self::Fence | Self::Marker { .. } | Self::Reread { .. } => Kind::Fence,
             Self::Finish { .. } => Kind::Finish,
             Self::Cancel | Self::Ask => Kind::Cancel,
             Self::Rival => Kind::Rival,
@@ -185,6 +196,7 @@ impl Body {
             | Self::WriteDone { .. }
             | Self::Commit { .. }
             | Self::TooManyConflicts { .. }
+            | Self::Conflict { .. }
             | Self::SideEffect { .. }
             | Self::Try { .. }
             | Self::GivenUp(_)
@@ -468,6 +480,12 @@ pub enum Body {
     /// The transaction with this number was given up after many conflicts. Only earlier releases write this:
     /// now, a transaction runs until it commits.
     TooManyConflicts { transaction: u32 },
+    /// A write is refused, because its object has changed since the instance has read it. If it is part of a
+    /// transaction, that one is refused. Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
+    Conflict { object: Object, transaction: Option<u32> },
+    /// An empty step that a replay takes early: at its first read after so many moves of its cursor. So the
+    /// reads from there on are at this record. Since the same version.
+    Reread { cursor_moves: u32 },
     /// The result of a side effect, and the name that the function has given to the effect. Only a tree with
     /// a [`Seed`] records names.
     SideEffect { name: Option<Vec<u8>>, result: Stored },
@@ -492,8 +510,8 @@ pub enum Body {
     /// Under [`Mode::Boki`], the start of a callee.
     Begin,
     /// The end of the instance. A root whose end has to outlive its records writes it into the
-    /// [wait table](crate::wait). `trail` is what a root has done, for people. Only version
-    /// [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
+    /// [wait table](crate::wait). `trail` is what a root has done, for people, or the read set of a callee. Only
+    /// version [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
     Finish {
         status: Status,
         result: Stored,
@@ -991,6 +1009,14 @@ impl Body {
         }
     }
 
+    /// Set if the record says where reads were made anew: the moves of the cursor before the first of them.
+    pub fn reread(&self) -> Option<u32> {
+        if let Self::Commit { transaction, .. } = self {
+            return transaction.checked_sub(FIRST_REREAD).filter(|it| *it < REREAD_TRANSACTIONS);
+        }
+        if let Self::Reread { cursor_moves } = self { Some(*cursor_moves) } else { None }
+    }
+
     /// Whether the record ends the suspension of a root.
     pub fn is_wake(&self) -> bool {
         matches!(self, Self::Checkpoint { woken: Some(woken), .. } if !woken.writes.is_empty())
@@ -1009,7 +1035,10 @@ impl Body {
             Self::Read { .. } => "a read",
             Self::WriteIntent { .. } => "the start of a write",
             Self::WriteDone { .. } => "the end of a write",
+            Self::Commit { transaction: FIRST_REREAD.., .. } => "a write",
             Self::Commit { .. } | Self::TooManyConflicts { .. } => "a transaction",
+            Self::Conflict { .. } => "a write of an object that had changed",
+            Self::Reread { .. } => "a read that was made anew",
             Self::SideEffect { .. } | Self::Try { .. } | Self::GivenUp(_) => "a side effect",
             Self::Fence => FENCE_IN_WORDS,
             Self::Select { .. } => "a wait for the first of several calls",
@@ -1044,6 +1073,8 @@ impl Body {
                 put_writes(put_commit(out, *transaction, *cursor, *followed), writes);
             }
             Self::TooManyConflicts { transaction } => drop(out.u8(6).u32(*transaction)),
+            Self::Conflict { object, transaction } => put_conflict(out, object, *transaction),
+            Self::Reread { cursor_moves } => drop(out.u8(39).u32(*cursor_moves)),
             Self::SideEffect { name: None, result } => result.encode(out.u8(7)),
             Self::SideEffect { name: Some(name), result } => result.encode(out.u8(20).bytes(name)),
             Self::Try { at_ns } => drop(out.u8(31).u64(*at_ns)),
@@ -1148,6 +1179,11 @@ impl Body {
             31 => Self::Try { at_ns: reader.u64()? },
             32 => Self::GivenUp(GivenUp::decode(reader)?),
             33 => Self::KeyTaken { is_same: reader.flag()? },
+            38 => Self::Conflict {
+                object: take_object(reader)?,
+                transaction: reader.option(Reader::u32)?,
+            },
+            39 => Self::Reread { cursor_moves: reader.u32()? },
             other => return Err(reader.invalid_value(u64::from(other))),
         })
     }
@@ -1218,6 +1254,11 @@ fn take_commit(reader: &mut Reader<'_>, kind: u8) -> Result<Body, DecodeError> {
     let followed =
         if kind == 37 { Some(Followed { earliest_now_ns: reader.u64()? }) } else { None };
     Ok(Body::Commit { transaction, cursor, followed, writes: take_writes(reader)? })
+}
+
+fn put_conflict(out: &mut Writer<'_>, object: &Object, transaction: Option<u32>) {
+    put_object(out.u8(38), object);
+    out.option(transaction, |out, transaction| _ = out.u32(transaction));
 }
 
 fn put_resume(out: &mut Writer<'_>, current: bool, starts: Option<&Stored>) {

@@ -17,6 +17,10 @@ pub enum Refused {
     /// The body of a transaction wants to run two callees at the same time.
     #[error("a transaction calls one function at a time")]
     ParallelInTransaction,
+    /// The function wants to write an object that has changed since it has read it. [`conflict`] has the whole
+    /// text.
+    #[error("the object has changed since this call has read it")]
+    Conflict,
     /// No transaction is open.
     #[error("no transaction is open")]
     NoTransaction,
@@ -65,4 +69,19 @@ pub enum Refused {
     /// A function under [`Mode::Unlogged`](crate::payload::Mode::Unlogged) wants to spawn with a key.
     #[error("a spawned call cannot have a key in a namespace that logs nothing")]
     KeyUnlogged,
+}
+
+/// The text of [`Refused::Conflict`] for an object. `table` is the name that the function uses.
+#[must_use]
+pub fn conflict(table: &str, key: &[u8]) -> String {
+    /// A longer key would leave no room for the rest.
+    const SHOWN_MAX_BYTES: usize = 200;
+    let shown = &key[..key.len().min(SHOWN_MAX_BYTES)];
+    let shown = str::from_utf8(shown)
+        .map_or_else(|_| shown.escape_ascii().to_string(), |key| key.escape_debug().to_string());
+    let more = if key.len() > SHOWN_MAX_BYTES { "…" } else { "" };
+    format!(
+        "\"{shown}{more}\" in the table {table} has changed since this call has read it, so nothing is \
+         written. Read it again before the write, or change it with `update` or in a transaction"
+    )
 }

@@ -208,6 +208,7 @@ fn a_binary_is_deployed_with_its_manifest() {
             return reply.send(Err(refused)).unwrap();
         }
         let deploy = Deploy {
+            auto: false,
             env: Default::default(),
             namespace: binary.namespace,
             version: binary.version,

@@ -2,11 +2,12 @@
 //!
 //! An outcome is what the functions observed, and the values that are left in the tables. It is right if some
 //! *sequential run* has the same outcome: a run without failures, in which one operation takes effect after
-//! another, and each program keeps its own order.
+//! another, and each program keeps its own order. In that run, a checked write finds its object as its function
+//! has last seen it. A write is refused only if it does not, and its function has had an effect since.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::program::{NO_OBJECT, Observed, Op, Scenario};
+use super::program::{NO_OBJECT, Observed, Op, REFUSED, Scenario};
 use super::stage::When;
 use crate::Protocol;
 
@@ -16,6 +17,17 @@ struct Node {
     effects: Vec<Observed>,
     /// The indices of the operations that must come before this one.
     after: Vec<usize>,
+    /// For each checked write: its object, the value that the function has last seen, and what has to hold.
+    checks: Vec<(u8, u32, Check)>,
+}
+
+/// What the value of an object is like, compared with the one that a function has last seen.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Same,
+    Other,
+    /// The write is refused, although the function could have read anew. No run has that.
+    Never,
 }
 
 /// How an operation is ordered among those of its program.
@@ -36,6 +48,12 @@ struct Front {
     after: Vec<usize>,
     /// The log-free writes that may still take effect later.
     late: Vec<usize>,
+    /// The value that the function has last seen of each object that it has read, and the index of that node.
+    seen: BTreeMap<u8, (usize, u32)>,
+    /// The objects that it has read since its last effect.
+    recent: BTreeSet<u8>,
+    /// The number of effects so far.
+    effects: usize,
 }
 
 impl Front {
@@ -43,7 +61,37 @@ impl Front {
     fn and(mut self, other: Self) -> Self {
         self.after.extend(other.after);
         self.late.extend(other.late);
+        for (object, seen) in other.seen {
+            self.seen.entry(object).and_modify(|own| *own = seen.max(*own)).or_insert(seen);
+        }
+        self.recent.clear();
         self
+    }
+
+    fn note_effect(&mut self) {
+        self.recent.clear();
+        self.effects += 1;
+    }
+
+    /// Notes the effects of the node with this index. Returns its checks.
+    fn checks(&mut self, node: usize, effects: &[Observed]) -> Vec<(u8, u32, Check)> {
+        let mut checks = Vec::new();
+        for Observed { object, is_write, value, .. } in effects.iter().copied() {
+            let seen = self.seen.get(&object).copied();
+            if let Some((_, before)) = seen.filter(|(at, _)| is_write && *at != node) {
+                let refusal =
+                    if self.recent.contains(&object) { Check::Never } else { Check::Other };
+                checks.push((object, before, if value == REFUSED { refusal } else { Check::Same }));
+            }
+            if (!is_write || seen.is_some()) && value != REFUSED {
+                self.seen.insert(object, (node, value));
+                self.recent.insert(object);
+            }
+        }
+        if effects.iter().any(|one| one.is_write) {
+            self.note_effect();
+        }
+        checks
     }
 }
 
@@ -67,16 +115,15 @@ impl PartialOrder<'_> {
                 Op::Read(object) | Op::ReadMany(object) => self.add_read(place, object, front),
                 Op::Write(object, _) | Op::Delete(object) => self.add_write(place, object, front),
                 Op::Transaction(_) => self.add(place, Ordered::ByStep, front),
-                Op::Call(next)
-                | Op::CallReadOnly(next)
-                | Op::Suspend(next)
-                | Op::NextRound(next) => self.add_function(next, front),
+                Op::Call(next) | Op::CallReadOnly(next) => self.add_callee(next, front),
+                Op::Suspend(next) | Op::NextRound(next) => self.add_function(next, front),
                 Op::CallBoth(one, other) | Op::CallFirstOf(one, other) => {
-                    let first = self.add_function(one, front.clone());
-                    first.and(self.add_function(other, front))
+                    let first = self.add_callee(one, front.clone());
+                    first.and(self.add_callee(other, front))
                 }
                 Op::CallAndWrite(callee, object) => {
-                    let first = self.add_function(callee, front.clone());
+                    front.note_effect();
+                    let first = self.add_callee(callee, front.clone());
                     first.and(self.add_write(place, object, front))
                 }
                 Op::SideEffect
@@ -85,6 +132,7 @@ impl PartialOrder<'_> {
                 | Op::Detach(_)
                 | Op::SpawnWithKey(..) => {
                     front.after.append(&mut front.late);
+                    front.note_effect();
                     front
                 }
                 Op::Random | Op::Now => front,
@@ -92,6 +140,17 @@ impl PartialOrder<'_> {
         }
 
         front
+    }
+
+    /// A callee cannot read anew what its caller has read. The caller can, unless the callee has had an effect.
+    fn add_callee(&mut self, function: u8, mut front: Front) -> Front {
+        let (recent, effects) = (std::mem::take(&mut front.recent), front.effects);
+        let mut end = self.add_function(function, front);
+        match end.effects == effects {
+            true => end.recent.extend(recent),
+            false => end.recent.clear(),
+        }
+        end
     }
 
     fn add_read(&mut self, place: (u8, u8), object: u8, front: Front) -> Front {
@@ -115,7 +174,7 @@ impl PartialOrder<'_> {
 
     /// Adds the operation at `place`, which is a function and an index in it. An operation that has observed
     /// nothing is left out.
-    fn add(&mut self, place: (u8, u8), ordered: Ordered, front: Front) -> Front {
+    fn add(&mut self, place: (u8, u8), ordered: Ordered, mut front: Front) -> Front {
         let Some(observed) = self.observed.get(&place) else { return front };
         let effects: Vec<Observed> =
             observed.iter().filter(|one| one.object != NO_OBJECT).copied().collect();
@@ -123,23 +182,22 @@ impl PartialOrder<'_> {
 
         // A step comes after all writes in `late`. Any other operation comes only after those that write the
         // same object.
-        let Front { after, mut late } = front;
-        let mut before = after.clone();
-        before.extend(late.iter().copied().filter(|node| {
+        let mut before = front.after.clone();
+        before.extend(front.late.iter().copied().filter(|node| {
             let written = &self.nodes[*node].effects;
             ordered == Ordered::ByStep || written.iter().any(|one| one.object == first.object)
         }));
 
         let node = self.nodes.len();
-        self.nodes.push(Node { effects, after: before });
+        let mut checks = front.checks(node, &effects);
+        checks.retain(|(object, ..)| self.scenario.tables[usize::from(*object)].checks_writes);
+        self.nodes.push(Node { effects, after: before, checks });
         match ordered {
-            Ordered::MaybeLater => {
-                late.push(node);
-                Front { after, late }
-            }
-            Ordered::ByStep => Front { after: vec![node], late: Vec::new() },
-            Ordered::InPlace => Front { after: vec![node], late },
+            Ordered::MaybeLater => front.late.push(node),
+            Ordered::ByStep => (front.after, front.late) = (vec![node], Vec::new()),
+            Ordered::InPlace => front.after = vec![node],
         }
+        front
     }
 }
 
@@ -157,7 +215,7 @@ pub(crate) fn is_sequential(scenario: &Scenario, observed: &[Vec<Observed>], las
             Some(When::After(root) | When::AtTailAfter(root)) => ends[*root].after.clone(),
             Some(_) | None => Vec::new(),
         };
-        let mut end = order.add_function(spec.function, Front { after, late: Vec::new() });
+        let mut end = order.add_function(spec.function, Front { after, ..Front::default() });
         end.after.append(&mut end.late);
         ends.push(end);
     }
@@ -207,11 +265,17 @@ impl Search<'_> {
 
 /// Carries out an operation. Returns whether it observes the same as in the outcome.
 fn apply(node: &Node, values: &mut [u32]) -> bool {
-    node.effects.iter().all(|one| {
-        let value = &mut values[usize::from(one.object)];
-        if one.is_write {
-            *value = one.value;
-        }
-        *value == one.value
-    })
+    let holds = |(object, seen, check): &(u8, u32, Check)| match check {
+        Check::Same => values[usize::from(*object)] == *seen,
+        Check::Other => values[usize::from(*object)] != *seen,
+        Check::Never => false,
+    };
+    node.checks.iter().all(holds)
+        && node.effects.iter().filter(|one| one.value != REFUSED).all(|one| {
+            let value = &mut values[usize::from(one.object)];
+            if one.is_write {
+                *value = one.value;
+            }
+            *value == one.value
+        })
 }

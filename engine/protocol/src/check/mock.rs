@@ -369,6 +369,10 @@ impl Ops for Mock {
         }
     }
 
+    fn has_checked_writes(&self) -> bool {
+        self.stage.0.borrow().checks_writes
+    }
+
     fn has_lineages(&self) -> bool {
         true
     }

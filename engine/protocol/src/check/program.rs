@@ -103,6 +103,9 @@ pub(crate) struct Observed {
 /// The number in [`Observed`] for a value that belongs to no object.
 pub(crate) const NO_OBJECT: u8 = 255;
 
+/// The value in [`Observed`] for a write that was refused, because its object had changed.
+pub(crate) const REFUSED: u32 = u32::MAX;
+
 /// A root and its attempts.
 #[derive(Clone, Debug)]
 pub(crate) struct RootSpec {
@@ -133,6 +136,10 @@ pub(crate) struct Scenario {
     pub(crate) has_books: bool,
     /// The first so many attempts run before the cluster has patches.
     pub(crate) old_attempts: usize,
+    /// Whether the tables whose objects are in the log check writes.
+    pub(crate) checks_writes: bool,
+    /// Whether the first attempt of each root begins without a question for the end of the log.
+    pub(crate) begins_unconfirmed: bool,
     /// Whether attempts append their Finish.
     pub(crate) finish: bool,
     /// Whether only the weaker promise of [`crate::Order::Relaxed`] has to be kept.

@@ -49,6 +49,7 @@ fn tables(order: Order) -> Vec<TableSpec> {
         protocol,
         order,
         transactional,
+        checks_writes: false,
         watched: false,
         is_external: false,
         prefers_space: false,
@@ -76,17 +77,17 @@ pub(crate) fn root(function: u8, keyed: bool, attempts: &[When]) -> RootSpec {
 }
 
 /// A root with a key, and two attempts at any cursors.
-fn rivals(function: u8) -> RootSpec {
+pub(super) fn rivals(function: u8) -> RootSpec {
     root(function, true, &[When::Lagging, When::Rival])
 }
 
 /// A root without a key, and one attempt at any cursor.
-fn lagging(function: u8) -> RootSpec {
+pub(super) fn lagging(function: u8) -> RootSpec {
     root(function, false, &[When::Lagging])
 }
 
 /// A root without a key, and one attempt at the tail.
-fn at_tail(function: u8) -> RootSpec {
+pub(super) fn at_tail(function: u8) -> RootSpec {
     root(function, false, &[When::AtTail])
 }
 
@@ -116,6 +117,8 @@ pub(crate) fn case(name: &'static str, functions: &[&[Op]], roots: &[RootSpec]) 
         large: false,
         has_books: false,
         old_attempts: 0,
+        checks_writes: false,
+        begins_unconfirmed: false,
         finish: false,
         relaxed: false,
         cancel: None,
@@ -159,7 +162,7 @@ impl Scenario {
     }
 
     /// Garbage is collected at any time.
-    fn collected(self) -> Self {
+    pub(super) fn collected(self) -> Self {
         Self { collects: true, finish: true, ..self }
     }
 
@@ -185,7 +188,7 @@ impl Scenario {
     }
 
     /// Attempts make batches: the first one of each root as the first entry says, and so on.
-    fn batched(self, batching: &'static [Batching]) -> Self {
+    pub(super) fn batched(self, batching: &'static [Batching]) -> Self {
         Self { batching, ..self }
     }
 
@@ -238,6 +241,7 @@ pub(crate) fn all() -> Vec<Scenario> {
     all.extend([garbage(), checkpoints(), checkpoints_and_calls(), others()].concat());
     all.extend([batches(), batches_and_more(), many(), long_calls(), patches()].concat());
     all.extend(super::following::scenarios());
+    all.extend(super::checked::scenarios());
     all.extend(switching());
     all.extend(emptying());
     all

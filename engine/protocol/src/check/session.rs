@@ -12,7 +12,9 @@ use std::task::Poll;
 use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum};
 
 use super::mock::Mock;
-use super::program::{NO_OBJECT, Observed, Op, RootSpec, Scenario, TransactionBody, root_id};
+use super::program::{
+    NO_OBJECT, Observed, Op, REFUSED, RootSpec, Scenario, TransactionBody, root_id,
+};
 use super::scenarios::{S, U};
 use super::stage::{Never, Reply, When};
 use super::world::TestValue;
@@ -25,7 +27,10 @@ use crate::payload::{GivenUp, Seed};
 use crate::root::{self, Reload, Request, Start, Started};
 use crate::side_effect::SideEffect;
 use crate::transaction::Commit;
-use crate::{Attempt, Mode, Stop, TableSpec};
+use crate::{Attempt, Mode, Refused, Reread, Stop, TableSpec};
+
+/// No program has so many writes that a root would have to read anew more often.
+const REREADS_MAX: u32 = 12;
 
 type Stopped = Stop<TestValue, Never>;
 
@@ -126,6 +131,8 @@ enum Next {
     End,
     /// The session makes another attempt.
     AttemptAgain,
+    /// That attempt reads anew, with what this one leaves for it.
+    Reread(Option<Box<Reread<Mock>>>),
     /// The root is suspended. The session wakes it, and makes another attempt.
     Wake,
     /// The log no longer has what the attempt needs. The field is the attempt's run, if it had one yet.
@@ -145,10 +152,18 @@ pub(crate) async fn root_session(
     let session =
         RootSession { scenario: &scenario, mock: &mock, index, number: attempt_number, root };
 
+    let (mut is_unconfirmed, mut reread, mut rereads) = (scenario.begins_unconfirmed, None, 0);
     loop {
-        match session.attempt(cursor).await {
+        match session.attempt(cursor, is_unconfirmed, reread.take()).await {
             Next::End => return,
+            Next::AttemptAgain if std::mem::take(&mut is_unconfirmed) => {
+                cursor = mock.catch_up().await
+            }
             Next::AttemptAgain => {}
+            Next::Reread(_) if rereads == REREADS_MAX => {
+                return mock.violated(format!("root {index} reads anew for ever"));
+            }
+            Next::Reread(due) => (reread, rereads) = (due, rereads + 1),
             Next::Wake => cursor = session.wake().await,
             Next::Reload(run) => match session.reload(run).await {
                 Some(tail) => cursor = tail,
@@ -195,7 +210,12 @@ impl RootSession<'_> {
     }
 
     /// Makes an attempt. It begins at `cursor`, unless the log has an Init of the root.
-    async fn attempt(&self, cursor: SeqNum) -> Next {
+    async fn attempt(
+        &self,
+        cursor: SeqNum,
+        is_unconfirmed: bool,
+        reread: Option<Box<Reread<Mock>>>,
+    ) -> Next {
         let Self { scenario, mock, index, root, .. } = *self;
         let start = Start { root, cursor, seed: Some(self.seed()), request: self.request() };
         let mut attempt = match root::start(mock.clone(), start).await {
@@ -220,8 +240,13 @@ impl RootSession<'_> {
             before_batch: 0,
         };
         attempt.set_batching(batching(scenario, self.number));
+        reread.into_iter().for_each(|due| attempt.set_reread(due));
+        if is_unconfirmed {
+            attempt.begin_unconfirmed();
+        }
 
         let ending = match session.run(&mut attempt).await {
+            Err(Stop::Reread) => return Next::Reread(attempt.take_reread()),
             Ok(()) => {
                 let result = encode(session.seen, &session.observed);
                 attempt.finish(Ok(result)).await
@@ -266,6 +291,7 @@ impl RootSession<'_> {
     fn stopped(&self, run: Option<RunId>, stop: Stopped) -> Next {
         match stop {
             Stop::RunLost => Next::AttemptAgain,
+            Stop::Reread => Next::Reread(None),
             Stop::Asleep => Next::Wake,
             Stop::Ended(ended) => self.replied(&ended, None),
             Stop::KeyReused if self.scenario.roots[self.index].inputs.len() > 1 => Next::End,
@@ -335,18 +361,27 @@ async fn callee_session(
     };
 
     let call = envelope.call;
-    let mut attempt = match Attempt::callee(mock.clone(), envelope).await {
-        Ok(Callee::Run(attempt)) => attempt,
-        Ok(Callee::Ended(outcome)) => return give(CalleeEnd::Outcome(outcome, None)),
-        Err(stop) => return give(stopped(&mock, call, stop)),
-    };
+    let mut reread = None;
+    let (attempt, session, ran) = loop {
+        let mut attempt = match Attempt::callee(mock.clone(), envelope.clone()).await {
+            Ok(Callee::Run(attempt)) => attempt,
+            Ok(Callee::Ended(outcome)) => return give(CalleeEnd::Outcome(outcome, None)),
+            Err(stop) => return give(stopped(&mock, call, stop)),
+        };
 
-    let seen = number(Some(attempt.input()));
-    let observed = Vec::new();
-    let mut session =
-        Session { scenario: &scenario, mock: &mock, function, seen, observed, before_batch: 0 };
-    attempt.set_batching(batching(&scenario, 0));
-    let ending = match session.run(&mut attempt).await {
+        let (seen, observed) = (number(Some(attempt.input())), Vec::new());
+        let mut session =
+            Session { scenario: &scenario, mock: &mock, function, seen, observed, before_batch: 0 };
+        attempt.set_batching(batching(&scenario, 0));
+        reread.into_iter().for_each(|due| attempt.set_reread(due));
+        match session.run(&mut attempt).await {
+            Err(Stop::Reread) => reread = attempt.take_reread(),
+            // The next attempt finds the Finish, with what the callee has read.
+            Err(Stop::Ended(_)) if scenario.checks_writes => reread = None,
+            ran => break (attempt, session, ran),
+        }
+    };
+    let ending = match ran {
         Ok(()) => attempt.finish(Ok(encode(session.seen, &session.observed))).await,
         Err(Stop::Cancelled) => {
             return match attempt.finish_cancelled().await {
@@ -375,12 +410,11 @@ async fn callee_session(
 /// The end of a callee whose attempt has stopped.
 fn stopped(mock: &Mock, call: u32, stop: Stopped) -> CalleeEnd {
     match stop {
-        Stop::Ended(ended) => {
-            CalleeEnd::Outcome(Outcome { call, ended: *ended, transaction: None }, None)
-        }
+        Stop::Ended(ended) => CalleeEnd::Outcome(Outcome::of(call, *ended), None),
         Stop::RunLost => CalleeEnd::RunLost,
         Stop::RootGone | Stop::SnapshotTooOld if mock.collects() => CalleeEnd::Gone,
         Stop::Cancelled
+        | Stop::Reread
         | Stop::Asleep
         | Stop::KeyReused
         | Stop::RootGone
@@ -414,8 +448,12 @@ impl Session<'_> {
         }
 
         // The end sends the batch, too. But a cancel has to be met while the attempt can still log its end.
-        if self.scenario.cancel.is_some() {
-            attempt.send_batch().await?;
+        if self.scenario.cancel.is_some() || self.scenario.checks_writes {
+            attempt.before_end().await?;
+        }
+        if attempt.is_unconfirmed() && !attempt.confirms_itself() {
+            self.mock.catch_up().await;
+            attempt.confirm_reads()?;
         }
         Ok(())
     }
@@ -559,7 +597,13 @@ impl Session<'_> {
             true => books::with_marks(0..value),
             false => TestValue { bytes: value.to_le_bytes().as_slice().into(), large },
         });
-        attempt.write(&table, b"k", bytes).await?;
+        match attempt.write(&table, b"k", bytes).await {
+            Err(Stop::Refused(Refused::Conflict)) => {
+                self.note_write(at, object, REFUSED);
+                return Ok(());
+            }
+            written => written?,
+        }
         if attempt.batched_writes() == 1 {
             self.before_batch = self.observed.len();
         }
@@ -753,27 +797,25 @@ impl Session<'_> {
         loop {
             self.seen = before;
             self.observed.truncate(observed);
-            let begun = attempt.begin_transaction().await?;
-            if begun == BeginTransaction::Run {
-                self.body(attempt, at, body).await?;
-                let seen = &self.observed[observed..];
-                if !self.scenario.on_engine.is_empty() && !following::is_serial(self.scenario, seen)
-                {
-                    self.mock
-                        .violated(format!("no serial order has what a body has seen: {seen:?}"));
+            match (attempt.begin_transaction().await?, body) {
+                (BeginTransaction::Run, _) => self.body(attempt, at, body).await?,
+                (BeginTransaction::Refused(Some(_)), TransactionBody::Overwrite(object, _)) => {
+                    break self.note_write(at, object, REFUSED);
                 }
-                // A cancel may refuse the commit.
-                match attempt.commit().await.inspect_err(|_| self.observed.truncate(observed))? {
-                    Commit::Committed => break,
-                    Commit::Again => continue,
-                    Commit::TooManyConflicts => {}
-                }
+                // An earlier release has given this transaction up.
+                (BeginTransaction::Refused(_), _) => break self.note_read(at, NO_OBJECT, 1),
             }
 
-            // An earlier release has given this transaction up. What its body has observed does not count.
-            self.observed.truncate(observed);
-            self.note_read(at, NO_OBJECT, 1);
-            break;
+            let seen = &self.observed[observed..];
+            if !self.scenario.on_engine.is_empty() && !following::is_serial(self.scenario, seen) {
+                self.mock.violated(format!("no serial order has what a body has seen: {seen:?}"));
+            }
+            // A cancel may refuse the commit.
+            let commit =
+                attempt.commit().await.inspect_err(|_| self.observed.truncate(observed))?;
+            if commit == Commit::Committed {
+                break;
+            }
         }
 
         // The whole body counts as one operation of this function, even what its callees have observed.

@@ -82,6 +82,16 @@ fn commits_that_follow_each_other_hold_in_every_interleaving() {
 }
 
 #[test]
+fn no_update_is_lost_in_any_interleaving() {
+    all_hold("checked:");
+}
+
+#[test]
+fn a_root_sees_what_was_acknowledged_before_it_in_every_interleaving() {
+    all_hold("fresh:");
+}
+
+#[test]
 fn garbage_collection_changes_no_result_in_any_interleaving() {
     all_hold("garbage:");
 }

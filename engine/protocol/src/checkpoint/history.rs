@@ -7,7 +7,10 @@ use halfmoon_wire::wait::Carried;
 use halfmoon_wire::{DecodeError, Reader, Writer, limits};
 
 use super::reads::Read;
-use crate::{HISTORY_MAX_BYTES, HISTORY_WITH_VALUES_MAX_BYTES, INLINE_MAX_BYTES, Object};
+use crate::{HISTORY_MAX_BYTES, HISTORY_WITH_VALUES_MAX_BYTES, INLINE_MAX_BYTES, Object, ReadSet};
+
+/// A history with a read set begins with this byte, and then that set.
+const WITH_READ_SET: u8 = 4;
 
 /// The operation before which a checkpoint stands.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -45,6 +48,8 @@ pub(crate) struct History {
     pub(super) calls: BTreeMap<u32, Vec<u8>>,
     /// What the root has carried over from its last suspension, and a request to cancel it at a wait.
     pub(super) carried: Carried,
+    /// What the root has read, for its later writes (CW5).
+    pub(super) read_set: ReadSet,
 }
 
 impl NextOperation {
@@ -73,6 +78,9 @@ impl History {
         let mut bytes = Vec::new();
         let mut out = Writer(&mut bytes);
         let count = |len: usize| u32::try_from(len).unwrap_or(u32::MAX);
+        if !self.read_set.is_empty() {
+            self.read_set.encode(out.u8(WITH_READ_SET));
+        }
         self.next.encode(&mut out);
         out.u32(self.writes).u64(self.earliest_now_ns).u32(count(self.earlier.len()));
         for next in &self.earlier {
@@ -110,7 +118,12 @@ impl History {
     pub(super) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes, "history of a root");
         let (max, longest) = (bytes.len(), limits::VALUE_MAX_BYTES);
-        let mut history = Self { next: NextOperation::decode(&mut reader)?, ..Self::default() };
+        let mut history = Self::default();
+        if bytes.first() == Some(&WITH_READ_SET) {
+            reader.u8()?;
+            history.read_set = ReadSet::decode(&mut reader)?;
+        }
+        history.next = NextOperation::decode(&mut reader)?;
         (history.writes, history.earliest_now_ns) = (reader.u32()?, reader.u64()?);
         for _ in 0..reader.count(max)? {
             history.earlier.push(NextOperation::decode(&mut reader)?);
@@ -149,8 +162,8 @@ impl History {
 
     /// The approximate length of the encoding. Counts, lengths and times are left out.
     pub(super) fn size(&self) -> Size {
-        let bytes = self.steps.iter().chain(self.calls.values()).map(Vec::len).sum();
-        let mut size = Size { bytes, large_bytes: 0 };
+        let bytes: usize = self.steps.iter().chain(self.calls.values()).map(Vec::len).sum();
+        let mut size = Size { bytes: bytes + self.read_set.len_bytes(), large_bytes: 0 };
         self.reads.iter().for_each(|((_, object), read)| size.add(object, read));
         size
     }
@@ -180,9 +193,11 @@ impl Size {
 
 #[cfg(test)]
 mod tests {
+    use halfmoon_wire::SeqNum;
     use halfmoon_wire::patch::Patch;
 
     use super::*;
+    use crate::read_set::LastRead;
 
     #[test]
     fn a_history_survives_encoding_and_a_truncated_one_is_refused() {
@@ -202,13 +217,16 @@ mod tests {
             ]),
             calls: BTreeMap::from([(3, vec![4; 40])]),
             carried: Carried::default(),
+            read_set: ReadSet::default(),
         };
 
         let bytes = history.encode();
         assert_eq!(History::decode(&bytes), Ok(history.clone()));
 
         let carried = Carried { journals: vec![5], ..Carried::default() };
-        let of_woken = History { next: NextOperation::AfterWake, carried, ..history };
+        let mut read_set = ReadSet::default();
+        read_set.note(object(b"a").tag(), LastRead { at: SeqNum(3), exists: true, stretch: 0 });
+        let of_woken = History { next: NextOperation::AfterWake, carried, read_set, ..history };
         assert_eq!(History::decode(&of_woken.encode()), Ok(of_woken));
         assert!((0..bytes.len()).all(|len| History::decode(&bytes[..len]).is_err()));
         assert_eq!(History::decode(&History::default().encode()), Ok(History::default()));

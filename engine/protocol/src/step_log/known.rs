@@ -30,6 +30,8 @@ pub(crate) struct StepLog {
     /// The only one of those records that is in memory.
     held: Option<StreamRecord>,
     call_ends: Option<Box<CallEnds>>,
+    /// Whether the attempt has learned of a record since it began.
+    has_met_rival: bool,
 }
 
 /// What the searches for the ends of calls have passed. So each record is searched only once.
@@ -62,7 +64,12 @@ impl StepLog {
     /// Notes a record that the attempt needs next.
     pub(crate) fn learn(&mut self, record: StreamRecord) {
         self.learn_up_to(record.place, &record);
-        self.held = Some(record);
+        (self.held, self.has_met_rival) = (Some(record), true);
+    }
+
+    /// Whether another attempt has made a record of which this one did not know when it began.
+    pub(crate) const fn has_met_rival(&self) -> bool {
+        self.has_met_rival
     }
 
     /// Frees the memory of the record that was read last.

@@ -8,7 +8,7 @@ use crate::following::{Listing, Premises};
 use crate::payload::{Body, Followed};
 use crate::reservations::Reservation as _;
 use crate::step_log::Logged;
-use crate::{Attempt, Object, Ops, ProtocolResult, Stop};
+use crate::{Attempt, Object, Ops, ProtocolResult, Stop, checked};
 
 /// Tries to commit a run of the body. Another attempt may have committed the transaction already.
 pub(super) async fn commit<O: Ops>(
@@ -26,9 +26,8 @@ pub(super) async fn commit<O: Ops>(
             Some(Recorded::Commit { .. }) => {
                 return attempt.replay().await.map(|_| Commit::Committed);
             }
-            Some(Recorded::TooManyConflicts) => {
-                return attempt.replay().await.map(|_| Commit::TooManyConflicts);
-            }
+            // The next run is refused at its beginning, as it is in a replay.
+            Some(Recorded::Refused(_)) => return Ok(run_again(attempt, run, frame.cursor)),
             None if leaves_no_record(attempt, frame, run) => return Ok(Commit::Committed),
             None => {}
         }
@@ -37,18 +36,27 @@ pub(super) async fn commit<O: Ops>(
         if let Some((seq, entry)) = attempt.peek().await? {
             match outcome_in(seq, &entry.body, run.transaction) {
                 Some(_) => continue,
+                None if run.stretch().or(entry.body.reread()).is_some()
+                    && attempt.log.has_met_rival() =>
+                {
+                    return Err(attempt.after_rivals_reread());
+                }
                 None => return attempt.nondeterministic(&entry.body, "a transaction"),
             }
         }
 
         // A checkpoint goes before the transaction, and the body runs again after it (T7).
         if attempt.wants_checkpoint
+            && run.stretch().is_none()
             && attempt.checkpoint_before_transaction(run.transaction, run.cursor_moves).await?
         {
             attempt.rerun = Some(Run { cursor: attempt.point.cursor, is_first: true, ..run });
             return Ok(Commit::Again);
         }
 
+        let Some(of_writes) = conditions_of_writes(attempt, frame, run).await? else {
+            return Ok(lose(attempt, frame, run, SeqNum::ZERO));
+        };
         let waits =
             has_conditions(attempt, frame) && (!run.is_first || is_contended(attempt, frame));
         let is_hopeless = waits && run.is_first && has_rivals(attempt, frame);
@@ -65,7 +73,7 @@ pub(super) async fn commit<O: Ops>(
         }
 
         let writes = plan.store(attempt, frame).await?;
-        match append(attempt, frame, run, writes).await? {
+        match append(attempt, frame, run, writes, of_writes).await? {
             Logged::Step(step) => {
                 if frame.predecessors().is_some() && !broken!(CheckpointAtCursor) {
                     attempt.move_reads_after(run.cursor_moves, step.seq.prev()); // J4
@@ -82,6 +90,33 @@ pub(super) async fn commit<O: Ops>(
             }
         }
     }
+}
+
+/// The conditions for the objects that the body writes without reading them, if the instance has read them
+/// before (CW1). `None`: one has changed, and the next run has to decide what follows.
+async fn conditions_of_writes<O: Ops>(
+    attempt: &mut Attempt<O>,
+    frame: &Frame<O::Value>,
+    run: Run,
+) -> ProtocolResult<Option<Vec<Condition>>, O> {
+    let mut conditions = Vec::new();
+    let unread = frame.uses.iter().filter(|(_, used)| used.read.is_none());
+    for (tag, _) in unread.filter(|_| !broken!(CommitOverwritesRead)) {
+        let Some(read) = attempt.last_read(*tag) else { continue };
+        let Some(object) = frame.writes.keys().find(|it| it.tag() == *tag) else { continue };
+        match attempt.condition_of_write(object, read).await? {
+            Some(condition) => conditions.push(condition),
+            None if frame.predecessors().is_some() => return Ok(None), // J7
+            None => {
+                attempt.question = None;
+                let changed = checked::after_change(attempt, object, read, Some(run.transaction));
+                // The next attempt is refused before it runs the body, as every later one is.
+                let is_logged = matches!(Box::pin(changed).await?, Logged::Step(_));
+                return if is_logged { Err(Stop::Reread) } else { Ok(None) };
+            }
+        }
+    }
+    Ok(Some(conditions))
 }
 
 /// Whether a run has read the same as that of a recorded commit (T1, J4).
@@ -165,10 +200,12 @@ async fn append<O: Ops>(
     frame: &Frame<O::Value>,
     run: Run,
     writes: Writes,
+    of_writes: Vec<Condition>,
 ) -> ProtocolResult<Logged, O> {
     let needs_record = !frame.writes.is_empty() || !run.is_first || attempt.point.counter > 0;
     assert_rule!(needs_record, "T2: a first run that only reads leaves no record");
-    let is_latest = run.transaction == attempt.transactions.wrapping_sub(1);
+    let is_latest =
+        run.transaction == attempt.transactions.wrapping_sub(1) || run.stretch().is_some();
     assert_rule!(is_latest, "T3: a commit has the number of its transaction");
     assert_rule!(frame.is_within_limit(), "T8: only small values are held beyond the limit");
 
@@ -177,6 +214,7 @@ async fn append<O: Ops>(
     let reads = if is_checked { frame.versions() } else { Vec::new() };
     let mut conditions: Vec<_> =
         reads.iter().map(|(tag, it)| it.condition(&attempt.ops, *tag)).collect();
+    conditions.extend(of_writes);
     // Otherwise, the function could be told an earlier time after its commit.
     conditions.extend(
         frame.is_ahead_of_log.then_some(Condition::NotBefore { time_ns: frame.earliest_now_ns }),

@@ -30,6 +30,16 @@ pub struct Frame<V> {
     pub(crate) reads: BTreeSet<Object>,
     /// The buffered writes. `None`: the object is deleted.
     pub(crate) writes: BTreeMap<Object, Option<Buffered<V>>>,
+    /// What the function itself has done with each object, for its read set.
+    pub(super) uses: BTreeMap<Tag, Use>,
+}
+
+/// How a function has used an object in a body. Each field says whether the object existed then.
+#[derive(Clone, Copy, Default, Debug)]
+pub(super) struct Use {
+    /// Set if it has read the object before any write of it.
+    pub(super) read: Option<bool>,
+    pub(super) written: Option<bool>,
 }
 
 /// What a body reads.
@@ -84,8 +94,8 @@ impl<V: Value> Buffered<V> {
 
 impl<V: Value> Frame<V> {
     pub(super) fn new(cursor: SeqNum, sight: Sight, earliest_now_ns: u64) -> Self {
-        let (reads, writes) = (BTreeSet::new(), BTreeMap::new());
-        Self { cursor, sight, earliest_now_ns, is_ahead_of_log: false, reads, writes }
+        let (reads, writes, uses) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+        Self { cursor, sight, earliest_now_ns, is_ahead_of_log: false, reads, writes, uses }
     }
 
     /// The position at which the body reads an object without a pending write.
@@ -113,6 +123,12 @@ impl<V: Value> Frame<V> {
             None => Version::At(self.cursor),
         };
         self.reads.iter().map(|object| (object.tag(), version(object))).collect()
+    }
+
+    /// Notes that the function has got the value of an object.
+    pub(crate) fn note_seen(&mut self, object: Tag, exists: bool) {
+        let used = self.uses.entry(object).or_default();
+        used.read = used.read.or(used.written.is_none().then_some(exists));
     }
 
     /// All objects that were read or written.
@@ -216,6 +232,13 @@ pub(crate) fn note_read<O: Ops>(attempt: &mut Attempt<O>, object: Object) -> Res
     }
     frame.reads.insert(object);
     Ok(())
+}
+
+/// Notes that the function has written an object in the open transaction.
+pub(crate) fn note_written<O: Ops>(attempt: &mut Attempt<O>, object: Tag, exists: bool) {
+    if let Some(Open { frame, .. }) = &mut attempt.transaction {
+        frame.uses.entry(object).or_default().written = Some(exists);
+    }
 }
 
 /// Buffers a write.

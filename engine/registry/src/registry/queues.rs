@@ -131,6 +131,7 @@ mod tests {
             reach: None,
             time_s: None,
             removes: Vec::new(),
+            auto: false,
             exact_limits: false,
             manifest: Manifest::parse(manifest.as_bytes()).unwrap(),
         })

@@ -508,6 +508,10 @@ impl Ops for EngineOps {
         self.base.log.is_version_active(FOLLOWING - u16::from(broken!(FollowingBeforeItsVersion)))
     }
 
+    fn has_checked_writes(&self) -> bool {
+        self.base.has_safe_defaults() && !broken!(WritesUnchecked)
+    }
+
     fn safe_point(&self) -> SeqNum {
         self.base.log.safe_point()
     }

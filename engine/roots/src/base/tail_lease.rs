@@ -9,7 +9,10 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use futures_util::FutureExt as _;
+use futures_util::future::{LocalBoxFuture, WeakShared};
 use halfmoon_client::LogError;
+use halfmoon_host::sync::give_way;
 use halfmoon_protocol::Stop;
 use halfmoon_wire::limits::CLOCK_WRONG_NS;
 
@@ -30,8 +33,10 @@ const ASK_EVERY_NS: u64 = TAIL_LEASE_NS / 4;
 const READY_NS: u64 = 2 * TAIL_LEASE_NS;
 
 /// The tail lease of an engine.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct TailLease {
+    /// The question that is about to be sent. It serves all who come until then.
+    next: Cell<Option<WeakShared<LocalBoxFuture<'static, Result<(), LogError>>>>>,
     /// When the present lease began, in ns of the engine's own clock. That is when the engine asked for the
     /// latest tail that it has reached.
     asked_ns: Cell<Option<u64>>,
@@ -82,6 +87,19 @@ impl Base {
 
 /// Waits until the log is applied up to the tail that it has now, which renews the lease.
 pub(crate) async fn renew(base: &Rc<Base>) -> Result<(), LogError> {
+    let next = base.lease.next.take().and_then(|next| next.upgrade());
+    let question = next.unwrap_or_else(|| ask(Rc::clone(base)).boxed_local().shared());
+    base.lease.next.set(question.downgrade());
+    question.await
+}
+
+/// Renews the lease for all tasks of this turn.
+async fn ask(base: Rc<Base>) -> Result<(), LogError> {
+    give_way().await;
+    if !halfmoon_wire::broken!(QuestionServesLaterCalls) {
+        base.lease.next.take();
+    }
+
     let asked_ns = base.now_ns();
     base.log.catch_up().await?;
     base.know_deployments().await?;

@@ -59,6 +59,8 @@ pub(crate) struct Tree {
     pub(crate) may_have_changed: Cell<bool>,
     /// Whether the tree has started over because the log has refused a batch.
     pub(crate) has_lost_batch: Cell<bool>,
+    /// Whether the root's function has ended, and would have done without a question for the end of the log.
+    pub(crate) confirms_itself: Cell<bool>,
     /// The answers that the functions have got.
     pub(crate) journals: Rc<RefCell<Journals>>,
     /// Set while the version of a function has to repeat its own arguments: the position at which the root

@@ -18,9 +18,9 @@ use crate::base::{Ended, NotDone};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Consistency {
     /// Reads see what this engine has applied. The tail lease limits how far that may lag behind the log.
-    #[default]
     Sequential,
     /// Reads see everything that was written before the request came.
+    #[default]
     Linearizable,
 }
 

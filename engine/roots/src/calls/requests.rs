@@ -41,14 +41,12 @@ pub(crate) async fn status_of_root(calls: &Rc<Calls>, id: InstanceId) -> RootSta
         );
     }
 
-    if calls.base.log.tag_len(tag::step(id)) == 0 {
-        let until_ns = calls.base.now_ns() + TAIL_WITHIN_NS;
-        match calls.base.executor.timeout_at(until_ns, calls.base.log.catch_up()).await {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return RootStatus::Unavailable(error.to_string()),
-            Err(late) => {
-                return RootStatus::Unavailable(format!("the log did not say its end: {late}"));
-            }
+    let until_ns = calls.base.now_ns() + TAIL_WITHIN_NS;
+    match calls.base.executor.timeout_at(until_ns, tail_lease::renew(&calls.base)).await {
+        Ok(Ok(())) => {}
+        Ok(Err(error)) => return RootStatus::Unavailable(error.to_string()),
+        Err(late) => {
+            return RootStatus::Unavailable(format!("the log did not say its end: {late}"));
         }
     }
 

@@ -16,6 +16,7 @@ mod load;
 mod operations;
 mod releases;
 mod replays;
+mod rereads;
 mod starts;
 mod steps;
 mod stores;
@@ -31,6 +32,7 @@ use std::rc::Rc;
 
 use halfmoon_channel::tries::StepLimits;
 use halfmoon_channel::{Cause, EndReason, ErrorKind, Outcome as Answer, Refusal};
+use halfmoon_client::Executor;
 use halfmoon_host::budget::Charge;
 use halfmoon_host::operation::{Finished, Message, Operation};
 use halfmoon_host::stages::Stage;
@@ -46,13 +48,13 @@ use halfmoon_registry::Function;
 use halfmoon_wire::wait::child;
 use halfmoon_wire::{FunctionName, InstanceId, Tag, broken};
 
-use crate::base::Base;
 use crate::base::flights::InFlight;
 use crate::base::hold::{Activity, Advice};
 use crate::base::journal::{Asking, Extent, Recorder, Slot};
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::trace::{self, Trace};
 use crate::base::tree::{Awaited, Precedence, Tree};
+use crate::base::{Base, tail_lease};
 use crate::calls::Calls;
 use answers::RecordedWorker;
 pub(crate) use batches::Wary;
@@ -304,8 +306,18 @@ async fn run_on_worker(
 ) -> Result<Ending<EngineOps>, AttemptLost> {
     let known_as = attempt.identity().known_as;
     let place = place_in_tree(&plan, known_as);
-    let worker = load::wait_for_worker(calls, tree, &plan, attempt.identity().root, place).await?;
-    if attempt.ticket().is_some() && plan.debt.is_none() && plan.cancel != Cancel::Asked {
+    let (worker, is_rerun) = match rereads::resume(&plan, &mut attempt) {
+        Some(worker) => (worker, true),
+        None => (
+            load::wait_for_worker(calls, tree, &plan, attempt.identity().root, place).await?,
+            false,
+        ),
+    };
+    if attempt.ticket().is_some()
+        && plan.debt.is_none()
+        && plan.cancel != Cancel::Asked
+        && !is_rerun
+    {
         attempt = Box::pin(super::roots::start_at_rate(calls, attempt)).await?;
     }
 
@@ -316,7 +328,10 @@ async fn run_on_worker(
     let name = plan.function.name.clone();
     let (invocations_max, (held_up_before, _)) = (plan.invocations_max, tree.notes.held_up());
 
-    let recorder = slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
+    let mut recorder = slot.map(|slot| Recorder::new(&tree.journals, slot, known_as));
+    if let Some(recorder) = &mut recorder {
+        attempt.recall_reads(&recorder.keep_reads(attempt.read_set()));
+    }
     let steps = Steps::new(tree, &calls.base.executor, place, &plan);
     let is_compared = attempt.identity().seed.is_some_and(|seed| seed.is_compared);
     let asking = Asking::new(plan.function.version.short(), is_compared, plan.start);
@@ -450,9 +465,13 @@ impl Session {
                     return attempt.finish(result).await.map_err(AttemptLost::Stop);
                 }
                 Err(AttemptLost::Stop(Stop::Cancelled)) => return self.end_cancelled().await,
+                Err(AttemptLost::Stop(Stop::Reread)) => {
+                    return Err(Box::pin(self.end_to_reread()).await);
+                }
                 Err(lost) => lost,
             },
             Err(Unanswered::Worker(lost)) => lost.into(),
+            Err(Unanswered::Stop(Stop::Reread)) => return Err(Box::pin(self.end_to_reread()).await),
             Err(Unanswered::Attempt(AttemptLost::Stop(stop)) | Unanswered::Stop(stop)) => {
                 return self.end_stopped(stop).await;
             }
@@ -462,6 +481,10 @@ impl Session {
             }
         };
         self.flight = None;
+        // The function may have failed for what it has missed.
+        if matches!(lost, AttemptLost::Failed(_) | AttemptLost::Retry { .. }) {
+            Box::pin(self.confirm_reads()).await.map_err(AttemptLost::Stop)?;
+        }
         let lost = self.plan.watch.blame(&self.tree, self.plan.slot, lost);
         Err(Box::pin(self.let_callees_end(lost)).await)
     }
@@ -573,12 +596,12 @@ impl Session {
         }
         let replayed = sent.map_err(Unanswered::Stop).and_then(|()| self.replay(id, &operation));
         self.worker.steps.note_asked(&operation, is_in_journal || matches!(replayed, Ok(true)));
-        let may_move = self.attempt.may_move();
+        let (may_move, stretch) = (self.attempt.may_move(), self.attempt.stretch());
         let done = match replayed {
             Ok(false) => self.carry_out(id, operation).await,
             replayed => replayed.map(drop),
         };
-        if may_move {
+        if may_move || self.attempt.stretch() != stretch && self.attempt.is_stretch_tentative() {
             self.note_followed();
         }
 
@@ -619,6 +642,11 @@ impl Session {
             self.find_cause_in_words(why);
         }
         self.send_batch().await.map_err(AttemptLost::Stop)?;
+        if matches!(finished, Finished::Returned(_) | Finished::Failed(_))
+            || self.is_final_refusal()
+        {
+            self.before_answer().await.map_err(AttemptLost::Stop)?;
+        }
 
         let mut result = match finished {
             Finished::Returned(value) => Ok(value),
@@ -679,6 +707,36 @@ impl Session {
         Ok(result.map_err(|error| self.marked_if_told(error)))
     }
 
+    /// Makes sure that the function may answer with what it has read.
+    async fn before_answer(&mut self) -> Result<(), Halt> {
+        self.attempt.before_end().await?;
+        self.note_reached();
+        if self.is_root() {
+            self.tree.confirms_itself.set(self.attempt.confirms_itself());
+        }
+        match self.attempt.is_unconfirmed() && !self.attempt.confirms_itself() {
+            true => Box::pin(self.confirm_reads()).await,
+            false => Ok(()),
+        }
+    }
+
+    /// Stops the attempt of a root if it has missed what was acknowledged before its request came (FR3 in the
+    /// protocols).
+    async fn confirm_reads(&mut self) -> Result<(), Halt> {
+        if !self.attempt.is_unconfirmed() {
+            return Ok(());
+        }
+        let base = &self.calls.base;
+        let _under_way = self.tree.begin_operation(base.now_ns());
+        let _lap = self.tree.stopwatch.lap(&base.executor, Stage::Sequencer);
+        tail_lease::renew(base).await.map_err(|error| Stop::Ops(error.into()))?;
+        self.attempt.confirm_reads()
+    }
+
+    fn place(&self) -> u64 {
+        place_in_tree(&self.plan, self.attempt.identity().known_as)
+    }
+
     /// Ends a cancelled instance whose function has ended.
     async fn end_cancelled(mut self) -> Result<Ending<EngineOps>, AttemptLost> {
         self.handles = Handles::default();
@@ -722,19 +780,25 @@ async fn wait_and_send_init<T>(
 /// whose function does not end in time is killed.
 fn unwind(base: &Rc<Base>, worker: Rc<dyn Worker>, why: EndReason) {
     let executor = base.executor.clone();
-    let deadline_ns = executor.now_ns() + UNWIND_WITHIN_NS;
-    let task = async move {
-        let refuse_all = async {
-            while let Ok(Message::Ask(id, _)) = next_message_of(&*worker).await {
-                // If the worker is gone, the next message says so.
-                worker.reply(id, &Answer::Ended(why)).ok();
-            }
-        };
-        executor.timeout_at(deadline_ns, refuse_all).await.ok();
-        // The worker is dropped here. If its function has not ended, that kills the worker.
-    };
+    // The worker is dropped after that. If its function has not ended, that kills the worker.
+    let task = async move { refuse_until_end(&executor, &*worker, why).await };
     // Without room for the task, the worker is dropped at once.
     base.executor.spawn(task).map(drop).ok();
+}
+
+/// Refuses all that a function asks for, until it has ended or has had its time for that.
+async fn refuse_until_end(executor: &Executor, worker: &dyn Worker, why: EndReason) {
+    let refuse_all = async {
+        loop {
+            match next_message_of(worker).await {
+                // If the worker is gone, the next message says so.
+                Ok(Message::Ask(id, _)) => drop(worker.reply(id, &Answer::Ended(why))),
+                Ok(Message::Finish(Finished::Crashed(_))) => break worker.mark_panicked(),
+                Ok(Message::Finish(_)) | Err(_) => break,
+            }
+        }
+    };
+    executor.timeout_at(executor.now_ns() + UNWIND_WITHIN_NS, refuse_all).await.ok();
 }
 
 /// Waits for the next message of a worker.
@@ -756,6 +820,7 @@ const fn refusal(refused: Refused) -> Refusal {
         | Refused::ReservedValue
         | Refused::RangeBeyondEnd { .. }
         | Refused::CallsOutstanding => Refusal::NotAllowed,
+        Refused::Conflict => Refusal::Conflict,
         Refused::NotTransactional => Refusal::NotTransactional,
         Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
         Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {
@@ -770,7 +835,9 @@ const fn end_reason(stop: &Halt) -> EndReason {
     match stop {
         Stop::RunLost | Stop::Ended(_) | Stop::Asleep | Stop::KeyReused => EndReason::Superseded,
         Stop::Cancelled => EndReason::Cancelled,
-        Stop::RootGone | Stop::SnapshotTooOld | Stop::Refused(_) => EndReason::Restart,
+        Stop::Reread | Stop::RootGone | Stop::SnapshotTooOld | Stop::Refused(_) => {
+            EndReason::Restart
+        }
         Stop::Fault(_) => EndReason::Parked,
         Stop::Ops(_) => EndReason::Stopping,
     }

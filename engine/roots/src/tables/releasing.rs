@@ -48,7 +48,7 @@ pub struct DeployBinary {
     /// The namespace of the binary's functions and tables.
     pub namespace: String,
     /// The protocol that the client asks for. Without one, an existing namespace keeps its protocol, and a
-    /// new one gets `auto`.
+    /// new one has none.
     pub protocol: Option<Protocol>,
     /// The reach of the client's token; `None` means everything.
     pub reach: Option<Reach>,
@@ -69,6 +69,7 @@ impl DeployBinary {
             version: self.version,
             bytes: self.binary.len() as u64,
             protocol: self.protocol.or(registry.namespace(&self.namespace)).unwrap_or_default(),
+            auto: self.protocol == Some(Protocol::Auto) || registry.is_auto(&self.namespace),
             reach: self.reach.clone(),
             time_s: None,
             removes: Vec::new(),

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use halfmoon::testing::{self, FakeEngine, FakeError};
-use halfmoon::{App, Ctx, Error, Function, Limits, Queue, Refusal, Result, Table};
+use halfmoon::{
+    App, Ctx, Error, Function, Limits, Prefer, Protocol, Queue, Refusal, Result, Table,
+};
 use halfmoon_channel::ErrorKind;
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{Command, Ended, Invoked, RootStatus};
@@ -40,7 +42,7 @@ const REFUSALS: [(Refusal, Coverage); Refusal::ALL.len()] = [
     (Refusal::TooLong, Case("journal_too_long")),
     (Refusal::NotAllowed, Case("nest_too_deep")),
     (Refusal::NotTransactional, Case("update_plain")),
-    (Refusal::TooManyConflicts, Exception("only the log of an earlier release has it")),
+    (Refusal::Conflict, Case("write_changed")),
     (Refusal::TransactionTooLarge, Case("reads_too_many")),
     (Refusal::NoSuchCall, Case("join_twice")),
     (Refusal::CalleeParked, Exception("a callee that keeps failing fails its caller's attempt")),
@@ -76,6 +78,7 @@ fn refused_by_protocols() -> impl IntoIterator<Item = (Refused, Coverage)> {
         CallsOutstanding => Case("wait_beside_call"),
         CannotWait => Exception(NAMESPACE),
         KeyReused => Case("key_with_other_input"),
+        Conflict => InOtherWords("write_changed"),
         KeyUnlogged => Exception(NAMESPACE),
     }
 }
@@ -201,6 +204,78 @@ const TRANSACTIONS: &[Program] = &[
         PLAIN,
         |ctx| in_own_transaction(ctx, |_| Ok(())),
         "failed: the function ended inside",
+    ),
+];
+
+const CHANGED: &str = "Conflict: \"counter\" in the table plain has changed since";
+const CHANGED_ACCOUNT: &str = "Conflict: \"counter\" in the table accounts has changed since";
+
+/// A child writes `counter` in each table between the two parts of [`around_change`].
+const CHECKED_WRITES: &[Program] = &[
+    ("change", WAITS, |ctx| TABLES_WITH_COUNTER.iter().try_for_each(|it| put(ctx, it)), PASSES),
+    ("get", PLAIN, |ctx| get(ctx, "plain"), PASSES),
+    ("put", PLAIN, |ctx| put(ctx, "plain"), PASSES),
+    ("write_changed", WAITS, |ctx| around_change(ctx, "plain", get, put), CHANGED),
+    ("write_unread", WAITS, |ctx| around_change(ctx, "plain", put, put), PASSES),
+    ("write_named", WAITS, |ctx| around_change(ctx, "named", get, put), PASSES),
+    ("write_auto", WAITS, |ctx| around_change(ctx, "auto", get, put), PASSES),
+    (
+        "delete_changed",
+        WAITS,
+        |ctx| around_change(ctx, "plain", get, |ctx, table| ctx.delete(table, "counter")),
+        CHANGED,
+    ),
+    (
+        "write_after_read_many",
+        WAITS,
+        |ctx| around_change(ctx, "plain", |ctx, it| ctx.read_many(it, &["counter"]).map(drop), put),
+        CHANGED,
+    ),
+    (
+        "write_read_again",
+        WAITS,
+        |ctx| around_change(ctx, "plain", get, |ctx, it| get(ctx, it).and_then(|()| put(ctx, it))),
+        PASSES,
+    ),
+    (
+        "write_twice",
+        PLAIN,
+        |ctx| [get, put, put].iter().try_for_each(|it| it(ctx, "plain")),
+        PASSES,
+    ),
+    (
+        "write_with_callee",
+        PLAIN,
+        |ctx| ["get", "put", "put"].iter().try_for_each(|it| call(ctx, it)),
+        PASSES,
+    ),
+    (
+        "callee_reads",
+        WAITS,
+        |ctx| around_change(ctx, "plain", |ctx, _| call(ctx, "get"), put),
+        CHANGED,
+    ),
+    (
+        "callee_writes",
+        WAITS,
+        |ctx| around_change(ctx, "plain", get, |ctx, _| call(ctx, "put")),
+        CHANGED,
+    ),
+    ("update_changed", WAITS, |ctx| around_change(ctx, "accounts", get, update_counter), PASSES),
+    (
+        "write_after_update",
+        WAITS,
+        |ctx| around_change(ctx, "accounts", update_counter, put),
+        CHANGED_ACCOUNT,
+    ),
+    (
+        "transaction_writes_changed",
+        WAITS,
+        |ctx| {
+            let write: Part = |ctx, table| ctx.transaction(|txn| txn.write(table, "counter", "v"));
+            around_change(ctx, "accounts", get, write)
+        },
+        CHANGED_ACCOUNT,
     ),
 ];
 
@@ -379,10 +454,20 @@ fn with_undo(ctx: &mut Ctx, body: Body) -> Result<()> {
 }
 
 fn programs() -> impl Iterator<Item = Program> {
-    [TABLES, READ_ONLY_FUNCTIONS, TRANSACTIONS, CALLS, WAITING, LIMITS, FAILURES, QUEUES]
-        .into_iter()
-        .flatten()
-        .copied()
+    [
+        TABLES,
+        READ_ONLY_FUNCTIONS,
+        TRANSACTIONS,
+        CHECKED_WRITES,
+        CALLS,
+        WAITING,
+        LIMITS,
+        FAILURES,
+        QUEUES,
+    ]
+    .into_iter()
+    .flatten()
+    .copied()
 }
 
 /// Two such values are too long for one answer, and three for a worker's arena.
@@ -400,6 +485,30 @@ fn keys(count: usize) -> Vec<String> {
 
 fn update(ctx: &mut Ctx, table: &str) -> Result<()> {
     ctx.update(table, "k", |_| b"v".to_vec()).map(drop)
+}
+
+const TABLES_WITH_COUNTER: [&str; 4] = ["plain", "accounts", "named", "auto"];
+
+/// Does something with `counter` in a table.
+type Part = fn(&mut Ctx, &str) -> Result<()>;
+
+fn get(ctx: &mut Ctx, table: &str) -> Result<()> {
+    ctx.read(table, "counter").map(drop)
+}
+
+fn put(ctx: &mut Ctx, table: &str) -> Result<()> {
+    let value = ctx.random()?;
+    ctx.write(table, "counter", value.to_le_bytes())
+}
+
+fn update_counter(ctx: &mut Ctx, table: &str) -> Result<()> {
+    ctx.update(table, "counter", |_| b"v".to_vec()).map(drop)
+}
+
+fn around_change(ctx: &mut Ctx, table: &str, before: Part, after: Part) -> Result<()> {
+    before(ctx, table)?;
+    call(ctx, "change")?;
+    after(ctx, table)
 }
 
 /// Writes the first byte of an object by a range, and then the one at `offset`.
@@ -529,7 +638,7 @@ fn hold_too_much(ctx: &mut Ctx) -> Result<()> {
 /// Gets answers of every kind. The journal then has `excess` bytes more than the most that can be kept.
 fn fill_journal(ctx: &mut Ctx, excess: usize) -> Result<()> {
     /// The bytes of the journal, apart from the results of the side effects.
-    const OTHER_BYTES: usize = 747;
+    const OTHER_BYTES: usize = 803;
 
     ctx.secret(SECRET.0)?;
     ctx.write("plain", "k", "v")?;
@@ -575,6 +684,8 @@ fn app() -> App {
     let app = App::new()
         .table("plain")
         .table(Table::new("accounts").transactional())
+        .table(Table::new("named").protocol(Protocol::HalfmoonRead))
+        .table(Table::new("auto").prefer(Prefer::Time))
         .table(Table::new("promises").watched())
         .function("nest", |ctx, below| end_in_words(nest(ctx, below.len())))
         .function_with(

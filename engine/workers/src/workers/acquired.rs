@@ -373,6 +373,23 @@ impl Worker for AcquiredWorker {
         self.workers.processes.borrow().get(&self.id).is_none_or(|it| it.channel.is_current())
     }
 
+    fn vacate(&self) -> bool {
+        let Some(slot) = self.slot.get() else { return true };
+        let mut has_ended = false;
+        let left = self.with_process(|process| {
+            has_ended = !process.channel.is_busy_in(slot) && !self.has_panicked.get();
+            if !has_ended {
+                return Ok(());
+            }
+            self.slot.set(None);
+            process.session_count -= 1;
+            process.remove(slot)?;
+            process.update_label();
+            Ok(())
+        });
+        has_ended && left.is_ok()
+    }
+
     fn mark_panicked(&self) {
         self.has_panicked.set(true);
     }

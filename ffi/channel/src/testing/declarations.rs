@@ -40,12 +40,14 @@ pub(super) struct Queue {
 }
 
 /// The settings of a table.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) struct Table {
     /// Whether transactions cannot use the table.
     pub(super) is_plain: bool,
     /// Whether the table is external, and its writes are logged.
     pub(super) is_exported: bool,
+    /// Whether a write is checked against the call's read.
+    pub(super) checks_writes: bool,
 }
 
 /// The functions that may wait, and the tables on which they may.
@@ -132,13 +134,23 @@ impl Queue {
     }
 }
 
+impl Default for Table {
+    fn default() -> Self {
+        Self { is_plain: false, is_exported: false, checks_writes: true }
+    }
+}
+
 impl Table {
     fn of(declared: &Value) -> Self {
+        let is_auto = declared["auto"] == true || declared["prefer"] == "space";
+        let names_protocol = declared["protocol"].as_str().is_some_and(|it| it != "auto")
+            || is_auto && !declared["store"].is_string();
         let logs_writes =
             matches!(declared["protocol"].as_str(), None | Some("auto" | "halfmoon-read"));
         Self {
             is_plain: declared["transactional"] != true,
             is_exported: declared["store"].is_string() && logs_writes,
+            checks_writes: declared["transactional"] == true || !names_protocol,
         }
     }
 }

@@ -8,6 +8,7 @@ use halfmoon_wire::limits::{CALLEES_MAX, JOURNALS_MAX_BYTES, STARTS_MAX};
 use super::OwnedOutcome;
 use super::effects::Effect;
 use super::operations::{Asked, OwnedOperation};
+use super::read_set::{ReadSet, Stretch};
 use super::refusals::Reason;
 
 // A cluster keeps the journal of a call that waits in these many bytes. `engine/roots` has the encoding.
@@ -54,6 +55,9 @@ pub struct Journal {
     pub(super) progress: usize,
     /// The id and the journal of the callee in which the call was parked.
     pub(super) parked_callee: Option<Box<(u128, Self)>>,
+    /// What the call has read. A callee has it while it runs.
+    pub(super) reads: ReadSet,
+    pub(super) stretch: Stretch,
     /// Set if a cancel has stopped the function.
     stop: Option<Stop>,
     /// Whether this attempt has failed at a result that its function cannot read.
@@ -200,6 +204,17 @@ impl Journal {
         }
     }
 
+    /// Notes that the function has had an effect.
+    pub(super) fn begin_stretch(&mut self) {
+        self.stretch = Stretch::at(self.entries.len());
+    }
+
+    /// Forgets the answers since the last effect, so that the next attempt gets new ones.
+    pub(super) fn forget_stretch(&mut self) {
+        self.entries.truncate(self.stretch.begin);
+        self.begin_stretch();
+    }
+
     /// Stops the function here, with this many undo calls. Returns false if an earlier attempt got further.
     pub(super) fn stop_with(&mut self, undos: u32) -> bool {
         if self.next < self.entries.len() || self.effect.may_be_sent {
@@ -263,13 +278,15 @@ impl Journal {
             0 => 0,
             count => STARTS_BYTES.0 + count * STARTS_BYTES.1,
         };
-        ROOT_BYTES + entries + starts + secrets.sum::<usize>() > JOURNALS_MAX_BYTES
+        let reads = self.reads.kept_bytes();
+        ROOT_BYTES + entries + starts + reads + secrets.sum::<usize>() > JOURNALS_MAX_BYTES
             || new_callees.count() > CALLEES_MAX
     }
 
     /// Notes that the instance has to wait here.
-    pub(super) const fn note_suspension(&mut self) {
+    pub(super) fn note_suspension(&mut self) {
         self.suspended_at = self.entries.len();
+        self.begin_stretch();
     }
 
     /// The first operation from before the last wait that this attempt has not repeated, with its index.

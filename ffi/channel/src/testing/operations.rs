@@ -3,6 +3,7 @@
 use halfmoon_wire::payload::Question;
 use halfmoon_wire::{Refused, patch, scan};
 
+use super::read_set::conflict;
 use super::refusals::{Reason, own_name};
 use super::{
     Attempt, Attempts, Caller, Ended, FakeEngine, FakeError, Instance, Journal, Object, Run,
@@ -170,7 +171,7 @@ impl FakeEngine {
         }
 
         Ok(match operation {
-            OwnedOperation::Read { table, key } => self.read(attempt, &(table, key)),
+            OwnedOperation::Read { table, key } => self.read(attempt, (table, key)),
             OwnedOperation::ReadMany { table, keys } => self.read_many(attempt, &table, &keys),
             OwnedOperation::Write { table, key, value } => self.write(attempt, (table, key), value),
             OwnedOperation::WriteAt { table, key, offset, bytes } => {
@@ -178,10 +179,7 @@ impl FakeEngine {
             }
             OwnedOperation::TxnBegin => self.begin_transaction(attempt),
             OwnedOperation::TxnCommit => self.commit(attempt),
-            OwnedOperation::TxnAbort => {
-                attempt.transaction = None;
-                OwnedOutcome::Committed
-            }
+            OwnedOperation::TxnAbort => self.abort(attempt),
             OwnedOperation::Scan { table, prefix, after } => {
                 self.scan(&table, &prefix, after.as_deref())
             }
@@ -308,6 +306,10 @@ impl FakeEngine {
         let parked = attempt.journal.parked_callee.take();
         let (id, mut journal) = parked.map_or((new.id, Journal::default()), |parked| *parked);
         journal.has_new_secret |= attempt.journal.has_new_secret;
+        let shares_reads = attempt.transaction.is_none() && !attempt.journal.is_undoing;
+        if shares_reads {
+            std::mem::swap(&mut journal.reads, &mut attempt.journal.reads);
+        }
         let callee = Instance { id, ..new };
         let caller = Caller {
             depth: attempt.depth + 1,
@@ -318,6 +320,9 @@ impl FakeEngine {
             transaction: attempt.transaction.as_mut(),
         };
         let run = self.run(&callee, &mut journal, caller, Attempts::default());
+        if shares_reads {
+            std::mem::swap(&mut journal.reads, &mut attempt.journal.reads);
+        }
         attempt.journal.has_undos |= journal.has_undos;
         attempt.journal.has_new_secret |= journal.has_new_secret;
         attempt.journal.parked_callee = run.is_err().then(|| Box::new((id, journal)));
@@ -328,17 +333,18 @@ impl FakeEngine {
         })
     }
 
-    fn read(&self, attempt: &Attempt<'_>, object: &Object) -> OwnedOutcome {
+    fn read(&self, attempt: &mut Attempt<'_>, object: Object) -> OwnedOutcome {
         // A transaction reads what it has written itself.
-        let own_write = attempt.transaction.as_ref().and_then(|open| open.writes.get(object));
-        let value = own_write.map_or_else(|| self.objects.get(object), Option::as_ref);
-        value.map_or(OwnedOutcome::Absent, |value| OwnedOutcome::Value(value.clone()))
+        let own_write = attempt.transaction.as_ref().and_then(|open| open.writes.get(&object));
+        let value = own_write.map_or_else(|| self.objects.get(&object), Option::as_ref).cloned();
+        self.note_read(attempt, object);
+        value.map_or(OwnedOutcome::Absent, OwnedOutcome::Value)
     }
 
-    fn read_many(&self, attempt: &Attempt<'_>, table: &str, keys: &[u8]) -> OwnedOutcome {
+    fn read_many(&self, attempt: &mut Attempt<'_>, table: &str, keys: &[u8]) -> OwnedOutcome {
         let mut values = Vec::new();
         for key in many::decode_keys(keys).into_iter().flatten() {
-            let outcome = self.read(attempt, &(table.to_owned(), key.to_vec()));
+            let outcome = self.read(attempt, (table.to_owned(), key.to_vec()));
             values.push(if let OwnedOutcome::Value(value) = outcome { Some(value) } else { None });
         }
 
@@ -362,9 +368,12 @@ impl FakeEngine {
         object: Object,
         value: Option<Vec<u8>>,
     ) -> OwnedOutcome {
-        match &mut attempt.transaction {
-            Some(open) => drop(open.writes.insert(object, value)),
-            None => self.apply(object, value),
+        if let Some(open) = &mut attempt.transaction {
+            open.writes.insert(object, value);
+        } else if let Some(outcome) = self.after_change(attempt, &object) {
+            return outcome;
+        } else {
+            self.apply(attempt, &object, value);
         }
         OwnedOutcome::Done
     }
@@ -376,7 +385,7 @@ impl FakeEngine {
         offset: u64,
         bytes: &[u8],
     ) -> OwnedOutcome {
-        let mut value = if let OwnedOutcome::Value(old) = self.read(attempt, &object) {
+        let mut value = if let OwnedOutcome::Value(old) = self.read(attempt, object.clone()) {
             old
         } else {
             Vec::new()
@@ -387,30 +396,42 @@ impl FakeEngine {
         }
     }
 
-    fn apply(&mut self, object: Object, value: Option<Vec<u8>>) {
+    fn apply(&mut self, attempt: &mut Attempt<'_>, object: &Object, value: Option<Vec<u8>>) {
         match value {
-            Some(value) => self.objects.insert(object, value),
-            None => self.objects.remove(&object),
+            Some(value) => self.objects.insert(object.clone(), value),
+            None => self.objects.remove(object),
         };
+        self.note_written(attempt, object);
     }
 
     fn begin_transaction(&self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
+        if let Some(object) = attempt.changed.take() {
+            return conflict(&object);
+        }
         let last_instance = self.last_instance;
         attempt.transaction = Some(Transaction { last_instance, ..Transaction::default() });
         OwnedOutcome::Done
     }
 
     fn commit(&mut self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
-        let Transaction { writes, last_instance, .. } =
+        let open =
             attempt.transaction.take().expect("only the commit of an open transaction is admitted");
-        if self.conflicts > 0 {
-            self.conflicts -= 1;
-            self.last_instance = last_instance;
+        attempt.changed = self.changed_in(&attempt.journal.reads, &open);
+        if self.conflicts > 0 || attempt.changed.is_some() {
+            self.conflicts -= u32::from(attempt.changed.is_none());
+            self.last_instance = open.last_instance;
             return OwnedOutcome::Conflict;
         }
-        for (object, value) in writes {
-            self.apply(object, value);
+        open.reads.into_iter().for_each(|object| self.note_read(attempt, object));
+        for (object, value) in open.writes {
+            self.apply(attempt, &object, value);
         }
+        OwnedOutcome::Committed
+    }
+
+    fn abort(&self, attempt: &mut Attempt<'_>) -> OwnedOutcome {
+        let reads = attempt.transaction.take().into_iter().flat_map(|open| open.reads);
+        reads.for_each(|object| self.note_read(attempt, object));
         OwnedOutcome::Committed
     }
 }

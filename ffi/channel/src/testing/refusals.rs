@@ -23,7 +23,7 @@ use crate::{many, queues};
 const OWN_NAMESPACE: &str = "default.";
 
 /// Why an operation is refused: the code, and the reason in words.
-pub(super) struct Reason(Refusal, String);
+pub(super) struct Reason(pub(super) Refusal, pub(super) String);
 
 type Checked<T = ()> = Result<T, Reason>;
 
@@ -55,6 +55,7 @@ impl From<Refused> for Reason {
             | Refused::ReservedValue
             | Refused::RangeBeyondEnd { .. }
             | Refused::CallsOutstanding => Refusal::NotAllowed,
+            Refused::Conflict => Refusal::Conflict,
             Refused::NotTransactional => Refusal::NotTransactional,
             Refused::TransactionTooLarge => Refusal::TransactionTooLarge,
             Refused::NameTooLong | Refused::ValueTooLong | Refused::RangeBeyondLimit => {

@@ -154,7 +154,11 @@ class Ctx:
         return ready(self._inner.view(table, key))
 
     def write(self, table: Table[T], key: Key, value: T) -> None:
-        """Writes an object."""
+        """Writes an object.
+
+        Raises `Refused` if the call has read the object before its last effect, and somebody else has written
+        it since. Read it again then, or use `update`.
+        """
         ready(self._inner.write(table, key, value))
 
     def draft(self, length: int) -> memoryview:

@@ -56,6 +56,7 @@ class TableOptions(TypedDict, total=False):
     protocol: Literal["auto", "halfmoon-read", "halfmoon-write", "boki", "unlogged"]
     order: Literal["sequential", "relaxed"]
     prefer: Literal["time", "space"]
+    """Lets the cluster choose the protocol. A write is then not checked against the call's read."""
 
 
 class Table(Generic[T]):
@@ -77,7 +78,7 @@ class Table(Generic[T]):
         self.store = options.get("store")
         self.protocol = options.get("protocol", "auto")
         self.order = options.get("order", "sequential")
-        self.prefer = options.get("prefer", "time")
+        self.prefer = options.get("prefer")
         self._values, self._names = values, names_of_caller()
 
     def __repr__(self) -> str:

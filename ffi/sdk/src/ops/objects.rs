@@ -212,6 +212,12 @@ impl Ctx {
     }
 
     /// Writes an object.
+    ///
+    /// If the call has read the object, and somebody else has written it since, the function runs again and reads
+    /// it anew. If the call has had an effect since its read, this fails with [`Refusal::Conflict`] instead.
+    /// Tables that name a protocol have no such check.
+    ///
+    /// [`Refusal::Conflict`]: crate::Refusal::Conflict
     pub fn write(
         &mut self,
         table: &str,
@@ -270,7 +276,7 @@ impl AsyncCtx {
         self.ops.read_latest(table, key.as_ref()).await
     }
 
-    /// Writes an object.
+    /// Writes an object, as [`Ctx::write`] does.
     pub async fn write(
         &mut self,
         table: &str,

@@ -98,8 +98,8 @@ struct Account {
 pub(super) struct Programs {
     seed: u64,
     begins_with: Release,
-    /// Whether all engines let transactions write ranges.
-    has_ranges: bool,
+    /// Whether all engines have the program under test from the start.
+    is_all_current: bool,
     /// `None`: the machine has no PostgreSQL, or the nodes have no secrets.
     outside: Option<Outside>,
     /// The flags that the engines need for the world outside, also in a restored cluster.
@@ -148,7 +148,7 @@ impl Programs {
         Ok(Self {
             seed,
             begins_with,
-            has_ranges: options.upgrade_from.is_none(),
+            is_all_current: options.upgrade_from.is_none(),
             outside,
             outside_flags,
             functions,

@@ -101,6 +101,8 @@ fn bodies() -> Vec<Body> {
         Body::Commit { transaction: 3, cursor: SeqNum(9), followed: None, writes: writes.clone() },
         following_commit(),
         Body::TooManyConflicts { transaction: 4 },
+        Body::Conflict { object: object(), transaction: Some(4) },
+        Body::Reread { cursor_moves: 4 },
         Body::SideEffect { name: None, result: large() },
         Body::SideEffect { name: Some(b"mail".to_vec()), result: small() },
         Body::Fence,

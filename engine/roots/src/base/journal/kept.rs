@@ -11,14 +11,18 @@
 //!            slot u128 | 7 | count u32 | (number u32, digest u64, version u64) …    questions (J11)
 //!            slot u128 | 8 | version u64 | count u32 | (entry u32, digest u64) …    those for that version
 //!            slot u128 | 9                          no function has noted an undo call (J16)
+//!            slot u128 | 10 | read set              what the instance before has read (J17)
 //! ```
 
 use std::borrow::Cow;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use halfmoon_channel::tries::Tries;
 use halfmoon_host::value::Value;
+use halfmoon_protocol::ReadSet;
 use halfmoon_protocol::call::{Ended, Status};
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
@@ -69,6 +73,19 @@ pub(super) struct Unended {
     /// Set if the last entries have only looked: the end of the journal before them, and the number of its
     /// questions there (J15).
     pub(super) before_looks: Option<(Mark, u32)>,
+    /// What the instance has read (J17). An attempt that runs adds to it.
+    pub(super) reads: Rc<RefCell<ReadSet>>,
+    /// The position of the last step that has had a stretch made anew, as far as an attempt has come (J18).
+    pub(super) reread_at: SeqNum,
+}
+
+/// A place between two operations of an instance: its journal there, and how many of each it has had.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Place {
+    pub(super) mark: Mark,
+    pub(super) calls: u32,
+    pub(super) starts: usize,
+    pub(super) questions: u32,
 }
 
 /// What becomes of the last entries of journals, if they have only looked (J15).
@@ -110,7 +127,7 @@ pub(super) struct ReadSecret {
 #[derive(Clone, Debug)]
 enum Kept {
     Unended(Unended),
-    Ended(CallResult),
+    Ended(CallResult, ReadSet),
     /// The callee has ended, and there was no room for its result.
     LongResult,
 }
@@ -270,7 +287,7 @@ impl Journals {
 
     /// The result that a callee had before its root was suspended.
     pub(crate) fn woken_result(&self, slot: Slot) -> Option<CallResult> {
-        if let Some(Kept::Ended(result)) = self.woken.get(&slot) {
+        if let Some(Kept::Ended(result, _)) = self.woken.get(&slot) {
             Some(result.clone())
         } else {
             None
@@ -295,7 +312,7 @@ impl Journals {
     fn is_pinned(&self, slot: Slot, unended: &Unended) -> bool {
         let has_stopped = |slot| match self.callee(slot) {
             Some(Kept::Unended(callee)) => self.is_pinned(slot, callee),
-            Some(Kept::Ended(_) | Kept::LongResult) => true,
+            Some(Kept::Ended(..) | Kept::LongResult) => true,
             None => false,
         };
         let stands = match unended.pin {
@@ -336,13 +353,44 @@ impl Journals {
 
         match self.callees.get_mut(&slot) {
             Some(Kept::Unended(old)) => self.have_diverged |= !old.merge(new),
-            Some(Kept::Ended(_) | Kept::LongResult) => {}
+            Some(Kept::Ended(..) | Kept::LongResult) => {}
             None => self.insert(slot, Kept::Unended(new)),
         }
     }
 
-    /// Keeps the result of a callee, in place of its journal.
-    pub(crate) fn note_end(&mut self, slot: Slot, ended: &Ended<Value>) {
+    /// Forgets what attempts have done from this place on, if they have not taken the step at `reread_at` (J18).
+    pub(super) fn forget_before_reread(&mut self, slot: Slot, place: Place, reread_at: SeqNum) {
+        if self.kept_mut(slot).is_some_and(|kept| kept.reread_at < reread_at) {
+            self.forget(slot, place);
+        }
+    }
+
+    /// Forgets what an instance has done from this place on. All of that has only looked (J18).
+    pub(super) fn forget(&mut self, slot: Slot, place: Place) {
+        let kept = self.kept_mut(slot).filter(|_| !broken!(StretchKept));
+        let Some(kept) = kept.filter(|kept| kept.journal.len >= place.mark.1) else { return };
+        let calls = place.calls..std::mem::replace(&mut kept.journal.calls, place.calls);
+        kept.journal.cut_to(place.mark);
+        kept.questions.truncate(place.questions);
+        (kept.reached, kept.pin, kept.before_looks) = (None, None, None);
+        let callees = Vec::from_iter(calls.map(|number| slot.callee(number)));
+        self.starts.truncate(slot, place.starts);
+        for callee in callees {
+            self.starts.remove_tree(callee);
+            self.remove(callee);
+        }
+    }
+
+    fn kept_mut(&mut self, slot: Slot) -> Option<&mut Unended> {
+        match self.callees.get_mut(&slot) {
+            Some(Kept::Unended(kept)) => Some(kept),
+            Some(Kept::Ended(..) | Kept::LongResult) => None,
+            None => self.root.as_mut().filter(|_| slot == Slot::ROOT),
+        }
+    }
+
+    /// Keeps the result of a callee and what it has read, in place of its journal.
+    pub(crate) fn note_end(&mut self, slot: Slot, ended: &Ended<Value>, reads: ReadSet) {
         let has_failed = match ended.status {
             Status::Returned => false,
             Status::Failed => true,
@@ -352,9 +400,10 @@ impl Journals {
             (0..unended.journal.calls).for_each(|number| drop(self.remove(slot.callee(number))));
         }
 
-        let has_room = self.result_bytes + ended.result.len_bytes() <= self.max_bytes;
+        let has_room =
+            self.result_bytes + ended.result.len_bytes() + reads.len_bytes() <= self.max_bytes;
         let result = has_room.then(|| CallResult { has_failed, bytes: ended.result.bytes() });
-        self.insert(slot, result.map_or(Kept::LongResult, Kept::Ended));
+        self.insert(slot, result.map_or(Kept::LongResult, |result| Kept::Ended(result, reads)));
     }
 
     fn insert(&mut self, slot: Slot, kept: Kept) {
@@ -362,16 +411,16 @@ impl Journals {
         if self.is_full {
             return self.callees.clear();
         }
-        if let Kept::Ended(result) = &kept {
-            self.result_bytes += result.bytes.len();
+        if let Kept::Ended(result, reads) = &kept {
+            self.result_bytes += result.bytes.len() + reads.len_bytes();
         }
         self.callees.insert(slot, kept);
     }
 
     fn remove(&mut self, slot: Slot) -> Option<Kept> {
         let kept = self.callees.remove(&slot);
-        if let Some(Kept::Ended(result)) = &kept {
-            self.result_bytes -= result.bytes.len();
+        if let Some(Kept::Ended(result, reads)) = &kept {
+            self.result_bytes -= result.bytes.len() + reads.len_bytes();
         }
         kept
     }
@@ -453,19 +502,24 @@ impl Journals {
         {
             own.encode(Writer(questions).u128(slot.0).u8(8));
         }
+        let mut reads = unended.reads.borrow().clone();
         for slot in (0..journal.calls).map(|number| slot.callee(number)) {
             match self.callee(slot) {
                 Some(Kept::Unended(_)) if broken!(CalleeJournalsForgotten) => {}
                 Some(Kept::Unended(callee)) => {
                     self.encode_unended(slot, callee, looks, out, questions)?
                 }
-                Some(Kept::Ended(CallResult { has_failed, bytes })) => {
+                Some(Kept::Ended(CallResult { has_failed, bytes }, of_callee)) => {
+                    reads.extend(of_callee);
                     out.u128(slot.0).u8(1 + u8::from(*has_failed)).bytes(bytes);
                 }
                 Some(Kept::LongResult) => return None,
                 // The callee has never run.
                 None => {}
             }
+        }
+        if !reads.is_empty() && self.lane_version >= SAFE_DEFAULTS && !broken!(ReadsNotCarried) {
+            reads.encode(out.u128(slot.0).u8(10));
         }
         Some(())
     }
@@ -488,6 +542,8 @@ impl Unended {
             undos: None,
             lacks_result: false,
             before_looks: None,
+            reads: Rc::default(),
+            reread_at: SeqNum::default(),
         }
     }
 
@@ -508,7 +564,9 @@ impl Unended {
     }
 
     /// Takes over what a later attempt has done. Returns false if the two journals contradict each other.
-    fn merge(&mut self, later: Self) -> bool {
+    fn merge(&mut self, mut later: Self) -> bool {
+        later.reread_at = later.reread_at.max(self.reread_at);
+        self.reread_at = later.reread_at;
         let (old, new) = (&self.journal, &later.journal);
         let do_agree = old.bytes.starts_with(&new.bytes) || new.bytes.starts_with(&old.bytes);
 
@@ -566,7 +624,7 @@ fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
                 undos = Undos::None;
                 continue;
             }
-            kind @ 3..=8 => {
+            kind @ 3..=10 => {
                 let Some(Kept::Unended(unended)) = all.get_mut(&slot) else {
                     return Err(reader.invalid_value(kind.into()));
                 };
@@ -575,7 +633,7 @@ fn decode(bytes: &[u8]) -> Result<Journals, DecodeError> {
             }
             kind @ (1 | 2) => {
                 let bytes = Bytes::copy_from_slice(reader.bytes(JOURNALS_MAX_BYTES)?);
-                Kept::Ended(CallResult { has_failed: kind == 2, bytes })
+                Kept::Ended(CallResult { has_failed: kind == 2, bytes }, ReadSet::default())
             }
             other => return Err(reader.invalid_value(other.into())),
         };
@@ -604,6 +662,7 @@ fn decode_part(
         }
         5 => unended.may_have_sent = true,
         7 => unended.questions = Questions::decode(reader)?,
+        10 => unended.reads = Rc::new(ReadSet::decode(reader)?.into()),
         8 => unended.own_questions = OwnQuestions::decode(reader)?,
         other => return Err(reader.invalid_value(other.into())),
     }

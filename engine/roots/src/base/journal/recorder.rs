@@ -9,14 +9,15 @@ use bytes::Bytes;
 use halfmoon_channel::Refusal;
 use halfmoon_channel::tries::Tries;
 use halfmoon_host::value::Value;
+use halfmoon_protocol::ReadSet;
 use halfmoon_protocol::ops::Value as _;
 use halfmoon_protocol::suspend::Reached;
 use halfmoon_registry::manifest::Version;
 use halfmoon_wire::patch::Patch;
 use halfmoon_wire::payload::Question;
-use halfmoon_wire::{InstanceId, broken};
+use halfmoon_wire::{InstanceId, SeqNum, broken};
 
-use super::kept::{ReadSecret, Unended};
+use super::kept::{Place, ReadSecret, Unended};
 use super::versions::{self, Versions};
 use super::{
     Asked, Difference, Journal, Journals, Kind, LastLooks, Mark, Pin, Recorded, Slot, Start, Way,
@@ -63,6 +64,12 @@ pub(crate) struct Recorder {
     versions_of_transaction: Versions,
     /// Whether the open transaction changes something if it ends now.
     has_writes: bool,
+    /// Where the last operation has begun.
+    before_asked: Place,
+    /// The number of the present stretch, and where it has begun (J18).
+    stretch: (u32, Place),
+    /// Whether the answers in that stretch do not count, if the attempt ends now.
+    is_tentative: bool,
 }
 
 /// A value as a journal is going to have it.
@@ -110,6 +117,9 @@ impl Recorder {
             versions: Versions::new(),
             versions_of_transaction: Versions::new(),
             has_writes: false,
+            before_asked: Place::default(),
+            stretch: (0, Place::default()),
+            is_tentative: false,
             ahead: ahead.unwrap_or_default(),
             asked: None,
             ahead_after: None,
@@ -125,6 +135,28 @@ impl Recorder {
         }
     }
 
+    /// Keeps this read set with the journal from now on. Returns the one that the instance was woken with (J17).
+    pub(crate) fn keep_reads(&mut self, reads: Rc<RefCell<ReadSet>>) -> ReadSet {
+        self.own.reads = reads;
+        let all = self.all.borrow();
+        all.woken(self.slot).map(|woken| woken.reads.borrow().clone()).unwrap_or_default()
+    }
+
+    /// Notes the stretch of the operation that was asked for last. `reread_at` is the position of the last step
+    /// that has had a stretch made anew (J18).
+    pub(crate) fn note_stretch(&mut self, number: u32, reread_at: SeqNum) {
+        if number == self.stretch.0 {
+            return;
+        }
+        (self.stretch, self.own.reread_at) = ((number, self.before_asked), reread_at);
+        self.all.borrow_mut().forget_before_reread(self.slot, self.before_asked, reread_at);
+    }
+
+    /// Notes whether the answers in the present stretch are forgotten, if the attempt ends now (J18).
+    pub(crate) const fn note_tentative(&mut self, is_tentative: bool) {
+        self.is_tentative = is_tentative;
+    }
+
     /// Notes that the function asks for an operation. `is_other_version` says whether a person has chosen
     /// another version of the function. That one may read other objects than the journal has.
     pub(crate) fn ask(&mut self, asked: Option<Asked>, is_other_version: bool) -> Replay {
@@ -135,6 +167,13 @@ impl Recorder {
         (self.asked, self.ahead_after) = (asked.filter(has_entry), None);
         (self.start, self.replayed_way, self.question) = (None, None, None);
         self.before_unknown.take_if(|_| self.asked.is_some());
+        let Self { own: Unended { journal, .. }, starts, questions, .. } = self;
+        self.before_asked = Place {
+            mark: journal.mark(),
+            calls: journal.calls,
+            starts: *starts,
+            questions: *questions,
+        };
         let Some(asked) = self.asked.filter(|_| !self.ahead.is_empty()) else { return Replay::New };
 
         let mut entries = self.ahead.clone();
@@ -521,8 +560,13 @@ impl Drop for Recorder {
         };
         let woken = all.woken(self.slot).filter(|woken| woken.journal.len == journal.len);
         self.own.may_have_sent |= woken.is_some_and(|woken| woken.may_have_sent);
-        let secrets = std::mem::take(&mut self.own.secrets);
-        let questions = std::mem::take(&mut self.own.questions);
-        all.keep(self.slot, Unended { journal, secrets, questions, own_questions, ..self.own });
+        let new = Unended::new(self.own.known_as, Journal::default());
+        all.keep(
+            self.slot,
+            Unended { journal, own_questions, ..std::mem::replace(&mut self.own, new) },
+        );
+        if self.is_tentative && self.ahead.is_empty() {
+            all.forget(self.slot, self.stretch.1);
+        }
     }
 }

@@ -162,6 +162,20 @@ impl Starts {
         }
     }
 
+    /// Forgets the starts of an instance from this number on. Returns how many callees they had.
+    pub(super) fn truncate(&mut self, caller: Slot, count: usize) -> u32 {
+        let Some(starts) = self.by_caller.get_mut(&caller).filter(|it| it.len() > count) else {
+            return 0;
+        };
+        self.count -= starts.len() - count;
+        starts.drain(count..).map(|start| u32::from(start.way == Way::Callee)).sum()
+    }
+
+    /// Forgets all starts of an instance, and those of its callees.
+    pub(super) fn remove_tree(&mut self, caller: Slot) {
+        (0..self.truncate(caller, 0)).for_each(|number| self.remove_tree(caller.callee(number)));
+    }
+
     /// Adds a start, if it is the next one of its caller.
     pub(super) fn add(&mut self, caller: Slot, number: usize, start: Start) {
         if !self.are_full() && number == self.of(caller).len() {

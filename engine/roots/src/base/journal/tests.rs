@@ -148,7 +148,7 @@ fn a_callee_goes_on_under_its_id_unless_it_has_ended() {
     }
     let end =
         Ended { status: Status::Failed, result: b"no".to_vec().into(), point: Point::default() };
-    all.borrow_mut().note_end(ended, &end);
+    all.borrow_mut().note_end(ended, &end, halfmoon_protocol::ReadSet::default());
 
     let all = after_wake(&all).unwrap();
     let result = CallResult { has_failed: true, bytes: b"no"[..].into() };

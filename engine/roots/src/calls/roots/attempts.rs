@@ -26,6 +26,7 @@ use halfmoon_registry::manifest::Version;
 use halfmoon_wire::{InstanceId, SeqNum, broken, tag, wait};
 
 use super::ended::EndedRoot;
+use super::fresh::{self, Freshness};
 use super::gates::{Arrival, Gate};
 use super::hand_on::{Prospect, hand_on};
 use super::life::{Event, Past, Setback};
@@ -43,7 +44,7 @@ use crate::base::limits::Failures;
 use crate::base::ops::{EngineOps, Halt, OpsError};
 use crate::base::{Base, Ended, Look, client_end, tail_lease, trace};
 use crate::calls::admission::Crowds;
-use crate::calls::messages::{Consistency, Invoke, Invoked};
+use crate::calls::messages::{Invoke, Invoked};
 use crate::calls::session::{self, AttemptLost, Cancel, Plan, Watch};
 use crate::calls::sleepers::Deferral;
 use crate::calls::{Calls, queues, sleepers};
@@ -102,7 +103,9 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
     let span = trace::Open::request(base, invoke.caller, root.id, &invoke.function);
     root.tree.stopwatch.start(base.now_ns());
     let lap = root.tree.stopwatch.lap(&base.executor, Stage::Sequencer);
-    catch_up_for_request(base, &invoke).await?;
+    let (freshness, must_ask) = fresh::choose(calls, &invoke);
+    root.freshness.set(freshness);
+    catch_up_for_request(base, &invoke, must_ask).await?;
     drop(lap);
     root.horizon.set(base.log.applied());
     let (function, mut refusal) = match find_function(base, root, &invoke).await? {
@@ -159,9 +162,12 @@ pub(super) async fn prepare(calls: &Calls, root: &Root) -> Result<(), Invoked> {
 }
 
 /// Waits until this engine has seen as much of the log as a client's request needs.
-async fn catch_up_for_request(base: &Rc<Base>, invoke: &Invoke) -> Result<(), Invoked> {
-    let is_linearizable = invoke.consistency == Consistency::Linearizable;
-    if is_linearizable || invoke.cursor > base.log.applied() {
+async fn catch_up_for_request(
+    base: &Rc<Base>,
+    invoke: &Invoke,
+    must_ask: bool,
+) -> Result<(), Invoked> {
+    if must_ask || invoke.cursor > base.log.applied() {
         tail_lease::renew(base).await.map_err(unavailable)?;
     }
 
@@ -221,14 +227,29 @@ fn unavailable(error: LogError) -> Invoked {
 
 /// Makes one attempt.
 pub(super) async fn attempt(calls: &Rc<Calls>, root: &Rc<Root>) -> Next {
-    let attempt = match start(calls, root).await {
-        Ok(attempt) => attempt,
-        Err(next) => return next,
-    };
+    if root.freshness.get() == Freshness::ToAsk
+        && let Err(error) = Box::pin(fresh::confirm(&calls.base, root)).await
+    {
+        return Next::After(Setback::Outage(error.to_string()));
+    }
 
     let watch = Rc::<Watch>::default();
-    let ran = Box::pin(run(calls, root, attempt, Rc::clone(&watch))).await;
+    let ran = loop {
+        let attempt = match start(calls, root).await {
+            Ok(attempt) => attempt,
+            Err(next) => {
+                fresh::note_no_attempt(root);
+                return next;
+            }
+        };
+        match Box::pin(run(calls, root, attempt, Rc::clone(&watch))).await {
+            Err(AttemptLost::Stop(Stop::Reread)) => {}
+            ran => break ran,
+        }
+    };
+    watch.forget_rerun();
     root.tree.contention.release();
+    fresh::note_end(calls, root, ran.as_ref().err());
     match ran {
         Ok(ending) => end(calls, root, ending).await,
         Err(lost) => Box::pin(after_loss(calls, root, lost, watch.has_progressed())).await,
@@ -549,6 +570,10 @@ async fn run(
         note_init(&calls.base, root);
     }
 
+    if root.freshness.get() == Freshness::Unconfirmed {
+        attempt.begin_unconfirmed();
+    }
+
     // The request can only be a repeated one. The append of the Init finds the earlier call with this key.
     if attempt.identity().version == Version::NONE.0 {
         Box::pin(attempt.ensure_init()).await.map_err(AttemptLost::Stop)?;
@@ -557,6 +582,7 @@ async fn run(
     if root.wants_acceptance() {
         // The caller gets the id, and may ask for the result much later.
         attempt.keep_result();
+        attempt.need_confirmed().map_err(AttemptLost::Stop)?;
         match attempt.ensure_init().await {
             Ok(_) => root.accept(),
             Err(Stop::Cancelled) => {
@@ -715,6 +741,7 @@ fn after_pressure(base: &Base, root: &Root, pressed: &Pressed) -> AttemptLost {
             root.tree.flights.leave();
             AttemptLost::Moves
         }
+        Pressed::Confirm => start_over(Ok(())),
         Pressed::Leave if surplus::has_not_begun(base, root) => start_over(Ok(())),
         Pressed::Leave => AttemptLost::Failed(HOLDS_LOG.to_owned()),
     }
@@ -900,6 +927,7 @@ pub(super) async fn after_stop(calls: &Rc<Calls>, root: &Root, stop: Halt) -> Ne
             turns::follow_new_keys(&calls.base, root);
             Next::After(Setback::StartOver)
         }
+        Stop::Reread => Next::After(Setback::StartOver),
         Stop::Ended(ended) => answer_with_end(calls, root, *ended).await,
         Stop::Cancelled => after_cancel(calls, root).await,
         Stop::Asleep => Next::Left(hand_over_callers(calls, root)),

@@ -10,6 +10,7 @@ use halfmoon_wire::{InstanceId, broken};
 use tokio::sync::oneshot;
 
 use super::attempts::{has_init, is_in_cluster, next_start};
+use super::fresh::{self, Freshness};
 use super::{Acceptance, Origin, Root};
 use crate::base::Base;
 use crate::base::ops::Halt;
@@ -50,7 +51,14 @@ async fn try_keep(calls: &Rc<Calls>, id: InstanceId) -> Option<Invoked> {
     root.acceptance.set(Acceptance::Asked);
     // Before the function is looked up, the first attempt is still to come, and appends the Init.
     let is_prepared = matches!(*root.origin.borrow(), Origin::Request(_));
-    if is_prepared && matches!(append_init(&calls.base, &root).await, Ok(true)) {
+    if root.freshness.get() == Freshness::ToAsk {
+        fresh::confirm(&calls.base, &root).await.ok()?;
+    }
+    if root.freshness.get() == Freshness::Unconfirmed && !broken!(KeptUnconfirmed) {
+        // An Init would keep the root from seeing what it has missed. So its attempt ends, and the next one
+        // appends the Init.
+        root.tree.changed.notify();
+    } else if is_prepared && matches!(append_init(&calls.base, &root).await, Ok(true)) {
         root.accept();
     }
 

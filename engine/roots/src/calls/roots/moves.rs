@@ -14,10 +14,11 @@ use halfmoon_protocol::{HOLD_MAX_NS, Stop};
 use halfmoon_wire::broken;
 use halfmoon_wire::wait::Failures;
 
-use super::Root;
-use super::attempts::settle;
+use super::attempts::{has_init, settle};
+use super::fresh::Freshness;
 use super::life::Event;
 use super::suspension::{Journals, suspend_for};
+use super::{Acceptance, Root};
 use crate::base::Base;
 use crate::base::hold::{Activity, Advice, HoldEvent};
 use crate::base::ops::Halt;
@@ -34,12 +35,23 @@ pub(super) enum Pressed {
     Move,
     /// The root holds a log that is nearly full, and cannot move.
     Leave,
+    /// The root needs an Init, and has begun [unconfirmed](super::fresh).
+    Confirm,
 }
 
 /// Returns once the attempt of a root has to end. `has_journals` says whether the root can be suspended.
 pub(super) async fn wait_until_pressed(base: &Base, root: &Root, has_journals: bool) -> Pressed {
     let (tree, every_ns) = (&root.tree, HOLD_MAX_NS.min(base.move_after_ns));
     loop {
+        let is_unconfirmed = root.freshness.get() == Freshness::Unconfirmed;
+        if is_unconfirmed && root.acceptance.get() == Acceptance::Asked && !broken!(KeptUnconfirmed)
+        {
+            if !has_init(base, root) {
+                return Pressed::Confirm;
+            }
+            root.accept();
+        }
+
         if has_flights(tree) {
             let look_ns = (tree.hold().since_ns() + every_ns).max(base.now_ns() + every_ns / 4);
             base.executor.timeout_at(look_ns, tree.changed.notified()).await.ok();

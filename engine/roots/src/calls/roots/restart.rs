@@ -227,7 +227,7 @@ async fn same_request(
         known_ids: Vec::new(),
         function: beginning.init.function.clone(),
         input: input.bytes().to_vec(),
-        consistency: Consistency::Sequential,
+        consistency: Consistency::Linearizable,
         cursor: SeqNum::ZERO,
         wait: Wait::Accepted,
         caller: Default::default(),

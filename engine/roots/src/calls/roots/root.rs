@@ -22,6 +22,7 @@ use halfmoon_wire::{FunctionName, InstanceId, RunId, SeqNum, broken, tag};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::attempts::has_init;
+use super::fresh::Freshness;
 use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::base::busy_objects::with_busy_object;
 use crate::base::horizons::Horizon;
@@ -109,6 +110,7 @@ pub(crate) struct Root {
     /// true as long as it is not known.
     pub(crate) has_key: Cell<bool>,
     pub(super) sight: Cell<Sight>,
+    pub(super) freshness: Cell<Freshness>,
 
     // What the root takes up on this engine.
     /// From this position on, the root needs the log, so the engine does not let it be trimmed. This is the
@@ -198,6 +200,7 @@ impl Root {
             own_seed: Cell::new(None),
             has_key: Cell::new(is_keyed),
             sight: Cell::new(Sight { positions, is_chosen: false }),
+            freshness: Cell::new(Freshness::Confirmed),
 
             horizon,
             seat: RefCell::default(),

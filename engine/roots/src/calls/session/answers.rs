@@ -272,6 +272,10 @@ impl Session {
         if self.attempt.batched_writes() == 0 {
             self.worker.journal(Recorder::end_batch);
         }
+        self.worker.journal(|recorder| {
+            recorder.note_stretch(self.attempt.stretch(), self.attempt.reread_at());
+            recorder.note_tentative(self.attempt.is_stretch_tentative());
+        });
         if self.is_root() {
             let reached = self.attempt.reached(self.begun_effect.is_some());
             self.worker.journal(|recorder| recorder.note_reached(reached));

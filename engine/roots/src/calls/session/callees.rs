@@ -412,7 +412,7 @@ impl Session {
 /// Keeps the result of a callee among the journals, if the callee has a slot there.
 fn note_end(tree: &Tree, slot: Option<Slot>, outcome: &Outcome<Value>) {
     if let Some(slot) = slot {
-        tree.journals.borrow_mut().note_end(slot, &outcome.ended);
+        tree.journals.borrow_mut().note_end(slot, &outcome.ended, outcome.reads.clone());
     }
 }
 
@@ -424,12 +424,15 @@ async fn run_callee(
     envelope: Envelope<Value>,
 ) -> Result<Outcome<Value>, AttemptLost> {
     let call = envelope.call;
-    let mut full_queues = 0;
+    let (mut full_queues, mut has_ended) = (0, false);
     loop {
         match attempt_callee(&calls, &tree, &plan, envelope.clone()).await {
+            Err(AttemptLost::Stop(Stop::Reread)) => {}
+            // The next attempt finds the Finish, and what the callee has read.
+            Err(AttemptLost::Stop(Stop::Ended(_))) if !std::mem::replace(&mut has_ended, true) => {}
             Err(AttemptLost::Stop(Stop::Ended(ended))) => {
                 tree.may_have_changed.set(true);
-                return Ok(Outcome { call, ended: *ended, transaction: None });
+                return Ok(Outcome::of(call, *ended));
             }
             Err(AttemptLost::SharedWorker { why, invocations }) => {
                 let invocations_max = fewer_invocations(invocations);
@@ -450,7 +453,10 @@ async fn run_callee(
                 full_queues += 1;
                 calls.base.executor.sleep(calls.base.backoff_ns(full_queues)).await;
             }
-            result => return result,
+            result => {
+                plan.watch.forget_rerun();
+                return result;
+            }
         }
     }
 }

@@ -150,8 +150,9 @@ impl Session {
     }
 
     /// Cancels a child at its next wait. That is no step, because it does no harm to repeat it.
-    pub(super) async fn cancel_child(&self, id: u64, child: u128) -> Result<(), Unanswered> {
+    pub(super) async fn cancel_child(&mut self, id: u64, child: u128) -> Result<(), Unanswered> {
         let _under_way = self.tree.begin_operation(self.calls.base.now_ns());
+        self.attempt.before_own_effect().await?;
         cancel(&self.calls.base, self.attempt.identity().root, InstanceId(child)).await?;
         Ok(self.worker.reply(id, &Answer::Done)?)
     }

@@ -63,7 +63,10 @@ impl Session {
             Operation::NamedEffectBegin { name } => self.begin_side_effect(id, Some(name)).await,
             Operation::SideEffectDone { result } => self.record_side_effect(id, &result).await,
             Operation::Wait { request } => Box::pin(self.wait(id, &request)).await,
-            Operation::Secret { name } => Box::pin(self.secret(id, &name)).await,
+            Operation::Secret { name } => {
+                self.attempt.need_confirmed()?;
+                Box::pin(self.secret(id, &name)).await
+            }
             Operation::LastSqlStep { secret } => Box::pin(self.last_sql_step(id, &secret)).await,
             any_notice!() => Ok(self.take_notice(id, operation)?),
             Operation::Ending { undos, has_failed, has_panicked } => {
@@ -212,6 +215,9 @@ impl Session {
         match self.attempt.write(&spec, key, value).await {
             Err(Stop::Refused(Refused::NotTransactional)) => {
                 return Ok(self.refuse_plain_table(id, table)?);
+            }
+            Err(Stop::Refused(Refused::Conflict)) => {
+                return Ok(self.refuse_conflict(id, table, key)?);
             }
             Err(unsent @ Stop::Ops(OpsError::Unsent(_))) => {
                 self.worker.journal(Recorder::forget_effect); // E13 of the stores

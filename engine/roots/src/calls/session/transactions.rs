@@ -3,12 +3,12 @@
 use halfmoon_channel::{Outcome as Answer, Refusal};
 use halfmoon_host::WorkerLost;
 use halfmoon_host::metrics::count;
-use halfmoon_protocol::Stop;
 use halfmoon_protocol::attempt::BeginTransaction;
 use halfmoon_protocol::transaction::Commit;
+use halfmoon_protocol::{Object, Stop};
 use halfmoon_wire::broken;
 
-use super::{AttemptLost, Session, Unanswered, place_in_tree};
+use super::{AttemptLost, Session, Unanswered};
 use crate::base::journal::Recorder;
 
 impl Session {
@@ -18,8 +18,16 @@ impl Session {
         self.note_followed();
         match begun {
             BeginTransaction::Run => Ok(self.worker.reply(id, &Answer::Done)?),
-            BeginTransaction::TooManyConflicts => {
-                Ok(self.reply_commit(id, Commit::TooManyConflicts)?)
+            BeginTransaction::Refused(changed) => {
+                self.worker.steps.note_transaction(false);
+                Ok(match changed {
+                    Some(Object { table, key }) => {
+                        self.refuse_conflict(id, table.rsplit('/').next().unwrap_or_default(), &key)
+                    }
+                    None => {
+                        self.refuse(id, Refusal::Conflict, "the transaction met too many conflicts")
+                    }
+                }?)
             }
         }
     }
@@ -40,7 +48,7 @@ impl Session {
     pub(super) async fn abandon_for_good(&mut self) -> Result<(), AttemptLost> {
         match self.attempt.abandon().await.map_err(AttemptLost::Stop)? {
             Commit::Again => Err(AttemptLost::Stop(Stop::RunLost)),
-            Commit::Committed | Commit::TooManyConflicts => Ok(()),
+            Commit::Committed => Ok(()),
         }
     }
 
@@ -52,8 +60,7 @@ impl Session {
 
     /// Tells the root on which commits a failure of this function depends (J7 in the protocols).
     pub(super) fn note_followed(&self) {
-        let instance = place_in_tree(&self.plan, self.attempt.identity().known_as);
-        self.tree.contention.note_followed(instance, self.attempt.predecessors());
+        self.tree.contention.note_followed(self.place(), self.attempt.predecessors());
     }
 
     /// Tells the function how its transaction has ended.
@@ -75,9 +82,6 @@ impl Session {
                     );
                 }
                 self.worker.reply(id, &Answer::Conflict)
-            }
-            Commit::TooManyConflicts => {
-                self.refuse(id, Refusal::TooManyConflicts, "the transaction met too many conflicts")
             }
         }
     }

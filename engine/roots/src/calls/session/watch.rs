@@ -59,6 +59,8 @@ pub(crate) struct Watch {
     has_progressed: Cell<bool>,
     /// Whether the function makes its undo calls, or is a callee in one.
     pub(super) is_undoing: Cell<bool>,
+    /// Set between two runs of a function that reads anew.
+    pub(super) rerun: Cell<Option<Box<super::rereads::Rerun>>>,
 }
 
 /// What a function does.
@@ -118,6 +120,11 @@ impl Watch {
     pub(super) fn of_callee(&self, limits: Option<Limits>) -> Self {
         let (has_progressed, is_undoing) = (self.has_progressed.clone(), self.is_undoing.clone());
         Self { limits: limits.or(self.limits), has_progressed, is_undoing, ..Self::default() }
+    }
+
+    /// Frees what a function has left for a further run, because there is none.
+    pub(crate) fn forget_rerun(&self) {
+        self.rerun.take();
     }
 
     /// Notes that the function has got its worker.

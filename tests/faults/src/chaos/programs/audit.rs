@@ -8,6 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::client::KEYLESS_WITHIN;
+use super::model::Model;
 use super::{Account, NAMESPACES, Programs, draw};
 use crate::chaos::stage::{Stage, lock};
 use crate::gateways::Gateways;
@@ -28,18 +29,19 @@ pub(super) fn audit(
     stage.insist(|| gateways.check_all_ended())?;
 
     for namespace in NAMESPACES {
-        let (mut committed, mut counted) = (0, 0);
+        let (mut done, mut counted) = ((0, 0), (0, 0));
         for (account, turn) in programs.accounts.iter().zip(turns) {
             if account.namespace == namespace {
                 let auditor = Auditor { stage, gateways, account };
                 let client = || format!("client {} of {namespace}", account.client);
                 let (books, own) = auditor.audit(*turn).with_context(client)?;
-                (committed, counted) = (committed + own, books.transactions);
+                done = (done.0 + own.transactions, done.1 + own.tallies);
+                counted = (books.transactions, books.tallies);
             }
         }
         anyhow::ensure!(
-            committed == counted,
-            "{namespace} has counted {counted} transactions, and not {committed}"
+            done == counted,
+            "{namespace} has counted {counted:?} transactions and tallies, and not {done:?}"
         );
     }
     Ok(())
@@ -53,8 +55,8 @@ struct Auditor<'a> {
 }
 
 impl Auditor<'_> {
-    /// Returns the client's books, and the number of its transactions.
-    fn audit(&self, answered: u64) -> anyhow::Result<(Books, u64)> {
+    /// Returns the client's books, and what the model has of it.
+    fn audit(&self, answered: u64) -> anyhow::Result<(Books, Model)> {
         let client = self.account.client;
         let books: Books = self.call("books", &client)?;
         let Books { turn, sent, received, wrong_runs, .. } = books;
@@ -80,7 +82,7 @@ impl Auditor<'_> {
                 "after program {turn}, {object:?} is {found:?}, and not {expected:?}"
             );
         }
-        Ok((books, state.transactions))
+        Ok((books, state))
     }
 
     /// Calls a function that only reads.

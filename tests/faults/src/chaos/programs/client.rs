@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use halfmoon_api::invocations::{Invocation, Progress};
-use halfmoon_api::{Error, ErrorCode, ErrorReply, Outcome, Request, Returned};
+use halfmoon_api::{Error, ErrorCode, ErrorReply, Outcome, Request, Returned, header};
 use halfmoon_cluster::returned;
 use halfmoon_programs::{Action, End, Op, Program, Report};
 use halfmoon_wire::limits::PIECES_MAX;
@@ -51,11 +51,11 @@ pub(super) struct Client<'a> {
     route: Route,
 }
 
-/// How a client reaches the engines, and sees its own writes there.
+/// How a client reaches the engines.
 enum Route {
-    /// It asks them in turn, with the cursor of the last answer, if that had one.
+    /// It asks them in turn. Some calls are sequential, with the cursor of the last answer, if that had one.
     InTurn { cursor: Option<u64> },
-    /// It leaves both to the library.
+    /// It leaves that to the library.
     Spread(Box<Spreading>),
 }
 
@@ -85,9 +85,15 @@ impl<'a> Client<'a> {
                 let end = if self.dice.one_in(10) { End::Fail } else { End::Succeed };
                 let mut ops = self.dice.ops();
                 if self.dice.one_in(3) {
-                    self.dice.add_changes(&mut ops, self.programs.has_ranges);
+                    self.dice.add_changes(&mut ops, self.programs.is_all_current);
                 }
-                if self.programs.has_waits(self.account.namespace) {
+                let may_wait = self.programs.has_waits(self.account.namespace);
+                if self.programs.is_all_current && self.dice.one_in(2) {
+                    let fits =
+                        lock(&self.account.ledger).bytes_read_by(&ops) <= READ_WITH_WAIT_MAX_BYTES;
+                    self.dice.add_tally(&mut ops, may_wait && fits);
+                }
+                if may_wait {
                     let mut with_wait = ops.clone();
                     self.dice.add_wait(&mut with_wait);
                     let times =
@@ -236,12 +242,16 @@ impl<'a> Client<'a> {
             None => (call, KEYLESS_WITHIN),
         };
 
-        let gateways = &self.stage.gateways;
-        let outcome = match &self.route {
-            Route::InTurn { cursor: Some(cursor) } if !self.dice.one_in(4) => {
-                gateways.call(call.cursor(*cursor), within)
+        let call = match self.route {
+            // An earlier release has another default.
+            _ if !self.programs.is_all_current => call.linearizable(),
+            Route::InTurn { cursor: Some(cursor) } if self.dice.one_in(4) => {
+                call.header(header::CONSISTENCY, "sequential").cursor(cursor)
             }
-            Route::InTurn { .. } => gateways.call(call.linearizable(), within),
+            Route::InTurn { .. } | Route::Spread(_) => call,
+        };
+        let outcome = match &self.route {
+            Route::InTurn { .. } => self.stage.gateways.call(call, within),
             Route::Spread(client) => client.call(call, within),
         };
         match outcome {

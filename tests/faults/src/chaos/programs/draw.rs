@@ -2,12 +2,10 @@
 
 use std::ops::Range;
 
-use halfmoon_programs::{Access, Action, Object, Op, Stamp, Table};
+use halfmoon_programs::{Access, Action, KEYS, Object, Op, Stamp, Table};
 
 use crate::chaos::plan::Random;
 
-/// The number of a client's objects in each table. They are few, so that programs read what others wrote.
-const KEYS: u8 = 6;
 /// The most operations in a list.
 const OPS_MAX: usize = 6;
 /// The sizes at which a value takes another way: out of a worker's message, of a full record, of a put's
@@ -86,6 +84,21 @@ impl Dice {
             let long = Stamp(self.stamp().0, (32 << 10) + self.0.index(40_000));
             ops.insert(0, Op::Access((book, Action::Write(long))));
         }
+    }
+
+    /// Puts an increment without a transaction among the other operations. An earlier release would lose it.
+    pub(super) fn add_tally(&mut self, ops: &mut Vec<Op>, may_wait: bool) {
+        let between = match self.0.below(6) {
+            0 => vec![self.op(1)],
+            1 | 2 if may_wait => vec![Op::Sleep(u16::try_from(self.0.below(400)).unwrap_or(0))],
+            _ => Vec::new(),
+        };
+        let tally = Op::Tally(between);
+        let has_callee = !may_wait && self.one_in(3);
+        ops.insert(
+            self.0.index(ops.len() + 1),
+            if has_callee { Op::Call(vec![tally]) } else { tally },
+        );
     }
 
     /// Operations that only read.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use halfmoon_programs::{Access, Action, End, Object, Op, Program, Stamp, Table};
+use halfmoon_programs::{Access, Action, End, KEYS, Object, Op, Program, Stamp, Table};
 
 /// The state of one client.
 #[derive(Clone, Default)]
@@ -10,6 +10,8 @@ pub(super) struct Model {
     objects: BTreeMap<Object, Stamp>,
     /// How many transactions the client has committed.
     pub(super) transactions: u64,
+    /// How often it has done [`Op::Tally`].
+    pub(super) tallies: u64,
     /// The bytes of all values that the client has read.
     read_bytes: usize,
 }
@@ -31,7 +33,17 @@ impl Model {
                     self.transactions += 1;
                     self.access(accesses)
                 }
-                Op::Call(ops) | Op::Child(_, ops) => self.run(ops),
+                Op::Tally(between) => {
+                    self.tallies += 1;
+                    self.run(between)
+                }
+                Op::Call(ops) => self.run(ops),
+                Op::Child(_, ops) => {
+                    let of_child = self.run(ops);
+                    let read = |key| (Object(Table::Transactional, key), Action::Read);
+                    self.access(&Vec::from_iter((0..KEYS).map(read)));
+                    of_child
+                }
                 Op::Scan(table) => {
                     let objects = self
                         .objects
