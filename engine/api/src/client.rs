@@ -26,7 +26,7 @@ pub use request::{Outcome, Request, Returned};
 #[cfg(test)]
 pub(crate) use servers::Resolver;
 pub(crate) use servers::Servers;
-use spread::{Need, Spread};
+use spread::Spread;
 
 use crate::header;
 use crate::http::{self, Patience, Server};
@@ -89,10 +89,6 @@ impl Client {
     }
 
     /// Spreads calls over all engines. Without this, all clients use the first engine until it fails.
-    ///
-    /// A call still sees all that this client has written or seen, and all that was acknowledged before now.
-    /// It may miss what another client has written some milliseconds ago, unless it is
-    /// [linearizable](Request::linearizable).
     #[must_use]
     pub fn spread(self) -> Self {
         let spread = Spread::new(self.servers.current().len());
@@ -175,23 +171,11 @@ impl Client {
         request: &Request<T>,
         patience: Patience,
     ) -> Result<T, Failure> {
-        let spread = self.with_spread(|spread, now| (spread.need(now), now));
-        let (need, sent) = spread.unwrap_or((Need::Nothing, Duration::ZERO));
-        let further = match need {
-            Need::Nothing => None,
-            Need::Cursor(cursor) if request.header_value(header::CURSOR).is_none() => {
-                Some((header::CURSOR, cursor.to_string()))
-            }
-            Need::Cursor(_) | Need::Linearizable => {
-                Some((header::CONSISTENCY, "linearizable".to_owned()))
-            }
-        };
-
-        let reply = server.exchange(request, further, patience).await;
+        let sent = self.with_spread(|_, now| now).unwrap_or_default();
+        let reply = server.exchange(request, patience).await;
         if reply.as_ref().is_ok_and(|reply| reply.status.is_success()) {
             self.has_succeeded.store(true, Ordering::Relaxed);
         }
-        let cursor = reply.as_ref().ok().and_then(|reply| reply.number(header::CURSOR));
         let answer = reply.and_then(|reply| {
             request.read(&reply).map_err(|error| Failure::of_answer(error, &reply))
         });
@@ -199,7 +183,7 @@ impl Client {
         let has_failed = answer.as_ref().is_err_and(|failure| failure.error.is_of_engine());
         self.with_spread(|spread, now| match has_failed {
             true => spread.note_failure(engine, now.saturating_sub(sent), now),
-            false => spread.note_answer(engine, cursor, now),
+            false => spread.note_answer(engine),
         });
         answer
     }

@@ -26,8 +26,6 @@ def test_the_cases_of_all_clients_hold(name: str) -> None:
         match step:
             case {"chooses": choice}:
                 assert spread.choose(choice["hash"]) == choice["engine"], now
-            case {"needs": need}:
-                assert spread.need() == need, now
             case {"answer": answer}:
                 spread.note_answer(**answer)
             case _:
@@ -64,19 +62,14 @@ def test_a_setting_that_is_neither_true_nor_false_is_refused(monkeypatch: pytest
         hm.Client(SERVERS)
 
 
-def test_a_call_sees_earlier_ones_and_avoids_an_engine_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 0.0
-    monkeypatch.setattr(time, "monotonic", lambda: now)
+def test_a_call_avoids_an_engine_that_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 0.0)
     cluster = Cluster(SERVERS, None, None, 60, spread=True)
-    now = 1.5
-    refused, taken = requests_of(cluster, "k", 503)
-    assert taken.headers["halfmoon-consistency"] == "linearizable"
-
-    now = 2.0
+    refused, _ = requests_of(cluster, "k", 503)
     (later,) = requests_of(cluster, "k")
     assert later.server != refused.server
-    assert later.headers["halfmoon-cursor"] == "7"
-    (own,) = requests_of(cluster, "k", **{"Halfmoon-Cursor": "3"})
-    assert (own.headers["halfmoon-cursor"], own.headers["halfmoon-consistency"]) == ("3", "linearizable")
-    # A proxy may strip these headers.
-    assert b"/keys/6b/invoke?halfmoon-consistency=linearizable&halfmoon-cursor=3 " in own.encode("1")[0]
+
+
+def test_the_query_repeats_headers_that_a_proxy_may_strip() -> None:
+    (own,) = requests_of(Cluster(SERVERS, None, None, 60), "k", **{"Halfmoon-Cursor": "3"})
+    assert b"/keys/6b/invoke?halfmoon-cursor=3 " in own.encode("1")[0]

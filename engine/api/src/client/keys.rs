@@ -68,7 +68,7 @@ impl http::Client {
         let function = format!("{namespace}.{CHECK}");
         let check = Request::invoke(&function, "").key(CHECK).timeout(CHECK_WITHIN);
         pause_for_proxy(refusal).await;
-        let reply = self.send_to(None, &check, None, patience).await?;
+        let reply = self.send_to(None, &check, patience).await?;
 
         let id = reply.header(header::INSTANCE);
         if id.is_some_and(|id| follows(id, &function, CHECK)) || broken!(KeysAreTakenToPass) {

@@ -223,7 +223,7 @@ impl Request<Outcome> {
         self.header(header::CURSOR, cursor)
     }
 
-    /// Lets the call see everything that was acknowledged to any client.
+    /// Lets the call see everything that was acknowledged to any client. Since 0.9.0, that is the default.
     pub fn linearizable(self) -> Self {
         self.header(header::CONSISTENCY, "linearizable")
     }
@@ -555,16 +555,14 @@ impl<T> fmt::Debug for Request<T> {
 impl http::Client {
     /// Sends a typed request, and reads its answer.
     pub async fn ask<T>(&self, request: &Request<T>) -> Result<T, Error> {
-        let reply = self.exchange(request, None, Patience::Unlimited).await;
+        let reply = self.exchange(request, Patience::Unlimited).await;
         request.read(&reply.map_err(|failure| failure.error)?)
     }
 
-    /// Sends a typed request, and returns an engine's answer to it. A `further` header replaces one with its
-    /// name.
+    /// Sends a typed request, and returns an engine's answer to it.
     pub(super) async fn exchange<T>(
         &self,
         request: &Request<T>,
-        further: Option<(&str, String)>,
         patience: Patience,
     ) -> Result<Reply, Failure> {
         let Request { path, timeout, needs, .. } = request;
@@ -576,16 +574,15 @@ impl http::Client {
 
         self.check_lane_version(*needs, ANSWER_WITHIN.min(*timeout), patience).await?;
 
-        let further = further.as_ref().map(|(name, value)| (*name, &**value));
         if let Some((function, key)) = request.keyed_call()
             && !key.is_empty()
             && !self.is_checked()
         {
-            let reply = self.send_to(Some(key), request, further, patience).await;
+            let reply = self.send_to(Some(key), request, patience).await;
             let Some(refusal) = refusal_of_path(&reply) else { return Ok(reply?) };
             Box::pin(self.check_keys(function, refusal, patience)).await?;
         }
-        Ok(self.send_to(None, request, further, patience).await?)
+        Ok(self.send_to(None, request, patience).await?)
     }
 
     /// Sends a request once. A call whose key is not `in_path` has that in its query.
@@ -593,17 +590,14 @@ impl http::Client {
         &self,
         in_path: Option<&str>,
         request: &Request<T>,
-        further: Option<(&str, &str)>,
         patience: Patience,
     ) -> Result<Reply, RequestError> {
         let Request { method, path, headers, body, timeout, form, .. } = request;
         let expected =
             Expected::new(self, path, request.header_value(header::IDEMPOTENCY_KEY), *form);
         let mut headers = Vec::from_iter(headers.iter().map(|(name, value)| (&**name, &**value)));
-        for (name, value) in further.into_iter().chain([(header::REQUEST_ID, &*expected.id)]) {
-            headers.retain(|(known, _)| !known.eq_ignore_ascii_case(name));
-            headers.push((name, value));
-        }
+        headers.retain(|(name, _)| !name.eq_ignore_ascii_case(header::REQUEST_ID));
+        headers.push((header::REQUEST_ID, &expected.id));
         let in_query = |&(name, value): &(&str, _)| {
             let name =
                 header::ALSO_IN_QUERY.into_iter().find(|it| it.eq_ignore_ascii_case(name))?;

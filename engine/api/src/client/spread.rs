@@ -1,13 +1,10 @@
-//! Chooses the engine for each call, and lets the call see what its client has seen at other engines. Nothing
-//! here does I/O or reads a clock: times count from the making of the client.
+//! Chooses the engine for each call. Nothing here does I/O or reads a clock: times count from the making of the
+//! client.
 //!
 //! Python has the same rules. Both run the cases in `spread.json`.
 
 use std::time::Duration;
 
-/// After this time, every engine shows a write by itself. They promise that for half of it. So a client
-/// forgets its cursor, which a restored cluster would refuse.
-const SETTLED_AFTER: Duration = Duration::from_secs(2);
 /// An engine that has failed a request rests for this many times as long as the request took.
 const REST_FACTOR: u32 = 10;
 const REST_MIN: Duration = Duration::from_secs(1);
@@ -16,11 +13,6 @@ const REST_MAX: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) struct Spread {
     rests: Vec<Rest>,
-    /// The highest cursor of the answers, and until when calls need it.
-    cursor: u64,
-    cursor_until: Duration,
-    /// Until this time, the client may know of a write that its cursor does not cover.
-    unsure_until: Duration,
 }
 
 /// An engine gets no calls while it rests, unless all do. Both times are zero for a sound one.
@@ -30,19 +22,9 @@ struct Rest {
     until: Duration,
 }
 
-/// What a call has to ask for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Need {
-    Nothing,
-    Cursor(u64),
-    Linearizable,
-}
-
 impl Spread {
-    /// A new client sees all that was acknowledged before it was made.
     pub(super) fn new(engines: usize) -> Self {
-        let rests = vec![Rest::default(); engines];
-        Self { rests, cursor: 0, cursor_until: Duration::ZERO, unsure_until: SETTLED_AFTER }
+        Self { rests: vec![Rest::default(); engines] }
     }
 
     /// A name may have got more addresses, or fewer.
@@ -68,25 +50,9 @@ impl Spread {
         Some(chosen)
     }
 
-    pub(super) fn need(&self, now: Duration) -> Need {
-        if now < self.unsure_until {
-            Need::Linearizable
-        } else if now < self.cursor_until {
-            Need::Cursor(self.cursor)
-        } else {
-            Need::Nothing
-        }
-    }
-
     /// The engine has served a request.
-    pub(super) fn note_answer(&mut self, engine: usize, cursor: Option<u64>, now: Duration) {
+    pub(super) fn note_answer(&mut self, engine: usize) {
         self.set_rest(engine, Rest::default());
-        let Some(cursor) = cursor else {
-            self.unsure_until = now + SETTLED_AFTER;
-            return;
-        };
-        self.cursor = if now < self.cursor_until { self.cursor.max(cursor) } else { cursor };
-        self.cursor_until = now + SETTLED_AFTER;
     }
 
     /// The engine has not answered, or cannot serve.
@@ -107,16 +73,13 @@ impl Spread {
 mod tests {
     use std::collections::BTreeMap;
 
-    use serde_json::{Value, json};
-
     use super::*;
 
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "snake_case")]
     enum Step {
         Chooses { hash: usize, engine: usize },
-        Needs(Value),
-        Answer { engine: usize, cursor: Option<u64> },
+        Answer { engine: usize },
         Failure { engine: usize, took_s: u64 },
     }
 
@@ -127,10 +90,7 @@ mod tests {
 
     #[test]
     fn each_planted_bug_is_found() {
-        let bugs: [fn(&mut Spread); 5] = [
-            |spread| spread.cursor = 0,
-            |spread| spread.cursor_until = Duration::MAX,
-            |spread| spread.unsure_until = Duration::ZERO,
+        let bugs: [fn(&mut Spread); 2] = [
             |spread| spread.rests.fill(Rest::default()),
             |spread| spread.rests.iter_mut().for_each(|rest| rest.length = Duration::ZERO),
         ];
@@ -152,15 +112,7 @@ mod tests {
                     Step::Chooses { hash, engine } => {
                         assert_eq!(spread.choose(hash, now), Some(engine), "{name}: {now:?}");
                     }
-                    Step::Needs(expected) => {
-                        let need = match spread.need(now) {
-                            Need::Nothing => Value::Null,
-                            Need::Cursor(cursor) => json!(cursor),
-                            Need::Linearizable => json!("linearizable"),
-                        };
-                        assert_eq!(need, expected, "{name}: {now:?}");
-                    }
-                    Step::Answer { engine, cursor } => spread.note_answer(engine, cursor, now),
+                    Step::Answer { engine } => spread.note_answer(engine),
                     Step::Failure { engine, took_s } => {
                         spread.note_failure(engine, Duration::from_secs(took_s), now);
                     }

@@ -395,13 +395,13 @@ async fn a_call_is_sent_with_its_key_until_it_has_ended() {
     }
 }
 
-/// Answers a request at whichever server gets it. Returns the number of that server, and the request's head.
-async fn spread_to(client: &Client, servers: &[TcpListener; 2], key: &str) -> (usize, String) {
+/// Answers a request at whichever server gets it. Returns the number of that server.
+async fn spread_to(client: &Client, servers: &[TcpListener; 2], key: &str) -> usize {
     let (request, head) = (Request::invoke("f", "").key(key), "200 OK\r\nhalfmoon-cursor: 7");
     let either = async {
         tokio::select! {
-            request = answer(&servers[0], head, "") => (0, request),
-            request = answer(&servers[1], head, "") => (1, request),
+            _ = answer(&servers[0], head, "") => 0,
+            _ = answer(&servers[1], head, "") => 1,
         }
     };
     tokio::join!(client.send(&request), either).1
@@ -413,29 +413,12 @@ async fn only_a_client_that_spreads_uses_all_engines_and_a_key_keeps_its_engine(
     let (servers, plain) = ([one, other], client_of([first, second]));
     let mut counts = [0; 2];
     for key in (0..40).map(|number| format!("order-{number}")) {
-        let (server, head) = spread_to(&plain, &servers, &key).await;
-        let asks_to_see = head.contains("halfmoon-cursor") || head.contains("halfmoon-consistency");
-        assert!(server == 0 && !asks_to_see, "{head}");
+        assert_eq!(spread_to(&plain, &servers, &key).await, 0);
 
         let [client, twin] = [(); 2].map(|()| client_of([first, second]).spread());
-        let (server, _) = spread_to(&client, &servers, &key).await;
-        assert_eq!(spread_to(&twin, &servers, &key).await.0, server);
+        let server = spread_to(&client, &servers, &key).await;
+        assert_eq!(spread_to(&twin, &servers, &key).await, server);
         counts[server] += 1;
     }
     assert!(counts.iter().all(|count| *count >= 10), "{counts:?}");
-}
-
-#[tokio::test]
-async fn a_client_that_spreads_asks_to_see_what_it_has_seen() {
-    let ((one, first), (other, second)) = (listen().await, listen().await);
-    let (servers, new) = ([one, other], || client_of([first, second]).spread());
-    // A client asks for nothing after it has stood still, so each header gets many tries.
-    let both_are_sent = async {
-        while !spread_to(&new(), &servers, "k").await.1.contains("consistency: linearizable") {}
-        let (client, mut pace) = (new(), tokio::time::interval(Duration::from_millis(50)));
-        while !spread_to(&client, &servers, "k").await.1.contains("halfmoon-cursor: 7") {
-            pace.tick().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), both_are_sent).await.unwrap();
 }

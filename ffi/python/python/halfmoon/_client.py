@@ -38,8 +38,8 @@ class Settings:
                 `ca.pem` in `tls_dir`, or else the authorities of the system.
             namespace: The namespace of functions and tables whose names have none.
             retry_for: For how long (seconds) a request is repeated while no engine takes it.
-            spread: Whether calls go to all engines, and not to the first one until it fails. A call still
-                sees what this client has written. The default is the setting `spread`, or else `False`.
+            spread: Whether calls go to all engines, and not to the first one until it fails. The default
+                is the setting `spread`, or else `False`.
         """
         settings = _settings.Settings()
         servers, spread = servers or settings.server(), settings.spread() if spread is None else spread

@@ -15,7 +15,6 @@ from typing import Any, TypeAlias
 from urllib.parse import quote
 
 from halfmoon._answers import (
-    CURSOR,
     INSTANCE,
     PASS_ON,
     Answer,
@@ -195,10 +194,9 @@ class Cluster:
             # Requests with one key meet at one engine, which runs the function once for all of them.
             index = self._spread.choose(zlib.crc32((key or path).encode()))
         while True:
-            whole = headers | _headers_to_see(self._spread, headers) if self._spread else headers
             server, is_last = self.servers[index], (failures + 1) % len(self.servers) == 0
             request = Request(
-                server, method, path, whole, body, timeout_s, form, is_last, is_sole, wait_s, until
+                server, method, path, headers, body, timeout_s, form, is_last, is_sole, wait_s, until
             )
             answer = yield from self._ask(index, request)
             if isinstance(answer, Answer) and answer.status in (200, 202):
@@ -237,18 +235,9 @@ class Cluster:
         return answer
 
 
-def _headers_to_see(spread: Spread, given: Mapping[str, str]) -> dict[str, str]:
-    """The headers with which a call sees what its client has seen."""
-    need = spread.need()
-    if isinstance(need, int) and CURSOR not in given:
-        return {CURSOR: str(need)}
-    return {} if need is None else {"halfmoon-consistency": "linearizable"}
-
-
 def _note(spread: Spread, engine: int, answer: Answer | NoAnswer, took_s: float) -> None:
     if isinstance(answer, Answer) and answer.status not in (429, 502, 503, 504):
-        cursor = answer.headers.get(CURSOR, "")
-        spread.note_answer(engine, int(cursor) if cursor.isdecimal() else None)
+        spread.note_answer(engine)
     else:
         spread.note_failure(engine, took_s)
 

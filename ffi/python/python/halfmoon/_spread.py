@@ -1,4 +1,4 @@
-"""Chooses the engine for each call, and lets the call see what its client has seen at other engines.
+"""Chooses the engine for each call.
 
 Nothing here does I/O. Rust has the same rules, and both run the cases in its `spread.json`.
 """
@@ -7,11 +7,8 @@ import math
 import os
 import threading
 from collections.abc import Callable
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-# After this time, every engine shows a write by itself. They promise that for half of it. So a client forgets
-# its cursor, which a restored cluster would refuse.
-SETTLED_AFTER_S = 2.0
 # An engine that has failed a request rests for this many times as long as the request took.
 REST_FACTOR = 10
 REST_MIN_S = 1.0
@@ -30,10 +27,6 @@ class Spread:
         self._clock = clock
         self._locks: dict[int, threading.Lock] = {}
         self._rests = [Rest()] * engines
-        # The highest cursor of the answers, and until when calls need it.
-        self._cursor, self._cursor_until = 0, -math.inf
-        # Until this time, the client may know of a write that its cursor does not cover.
-        self._unsure_until = clock() + SETTLED_AFTER_S
 
     @property
     def _lock(self) -> threading.Lock:
@@ -53,24 +46,10 @@ class Spread:
                 self._rests[chosen] = Rest(length_s, now + length_s)
             return chosen
 
-    def need(self) -> int | Literal["linearizable"] | None:
-        """What a call has to ask for. A number is a cursor."""
-        with self._lock:
-            now = self._clock()
-            if now < self._unsure_until:
-                return "linearizable"
-            return self._cursor if now < self._cursor_until else None
-
-    def note_answer(self, engine: int, cursor: int | None) -> None:
+    def note_answer(self, engine: int) -> None:
         """The engine has served a request."""
         with self._lock:
-            now = self._clock()
             self._rests[engine] = Rest()
-            if cursor is None:
-                self._unsure_until = now + SETTLED_AFTER_S
-            else:
-                self._cursor = max(self._cursor, cursor) if now < self._cursor_until else cursor
-                self._cursor_until = now + SETTLED_AFTER_S
 
     def note_failure(self, engine: int, took_s: float) -> None:
         """The engine has not answered, or cannot serve."""
