@@ -181,8 +181,7 @@ fn setting(name: &str) -> Result<String> {
 }
 
 pub(crate) fn app() -> App {
-    // The provider names no event. To resolve a promise twice does no harm.
-    let webhook = Webhook::new().header("x-signature").without_key().public(100);
+    let webhook = Webhook::new().header("x-signature").without_key().public(100); // Repeats do no harm.
     App::new()
         .table(Table::from(CUSTOMERS).transactional())
         .table(Table::from(INVOICES).transactional())

@@ -117,11 +117,16 @@ pub(super) async fn run(
     let must_not_come_again = !keyed && may_have_effects(&outcome);
     let mut response = respond(id, outcome, has_right);
     if must_not_come_again && response.status() >= StatusCode::BAD_REQUEST {
-        let status = response.status().as_u16();
-        tracing::warn!(root = %id, %function, status, "a webhook without a key answers 202 for an error");
-        *response.status_mut() = StatusCode::ACCEPTED;
+        accept(&mut response, id, &function);
     }
     Ok(share.count(response).await)
+}
+
+/// Gives an error the status 202, so that its request does not come again.
+fn accept(response: &mut Response, root: InstanceId, function: &FunctionName) {
+    let status = response.status().as_u16();
+    tracing::warn!(%root, %function, status, "a webhook without a key answers 202 for an error");
+    *response.status_mut() = StatusCode::ACCEPTED;
 }
 
 /// Whether a call may have had an effect, or may still have one (K4 in [`halfmoon_roots::webhooks`]).

@@ -211,8 +211,8 @@ pub trait Worker {
         true
     }
 
-    /// Makes room for another invocation of the same function, if the last one has ended. Returns whether there
-    /// is room.
+    /// Makes room for another invocation of the same function, if the last one has ended. Returns whether
+    /// there is room.
     fn vacate(&self) -> bool {
         false
     }

@@ -51,8 +51,8 @@ pub enum Callee<O: Ops> {
 pub enum BeginTransaction {
     /// Run the body.
     Run,
-    /// Do not run the body. It writes this object, which has changed since the instance has read it. Without an
-    /// object, an earlier release of Halfmoon gave the transaction up after many conflicts.
+    /// Do not run the body. It writes this object, which has changed since the instance has read it. Without
+    /// an object, an earlier release of Halfmoon gave the transaction up after many conflicts.
     Refused(Option<Object>),
 }
 
@@ -697,8 +697,8 @@ impl<O: Ops> Attempt<O> {
         self.frees_key = self.keeps_result && self.ops.has_lineages();
     }
 
-    /// Prepares for the end of the function. All that it has read or written counts from then on, so the driver
-    /// may act on its result.
+    /// Prepares for the end of the function. All that it has read or written counts from then on, so the
+    /// driver may act on its result.
     pub async fn before_end(&mut self) -> ProtocolResult<(), O> {
         self.send_batch().await?;
         self.commit_reread().await

@@ -4,15 +4,18 @@
 //!
 //! - CW1. The record of a checked write has the condition that its object was not written since the instance
 //!   has last seen it. That also holds in a batch, and in a transaction whose body has not read the object.
-//! - CW2. If the object has changed, the instance [reads anew](crate::reread) where it can. Otherwise, it makes
-//!   a step that says so, and the function gets an error. So all attempts agree, even if their
-//!   [read sets](crate::read_set) differ.
-//! - CW3. A write of the instance moves its read forward. A write without a read is not checked, and is no read.
-//! - CW4. A callee is like a part of its caller. It begins with the caller's read set, and the caller takes over
-//!   what the callee has added. An undo call begins with none, because it has to undo whatever has happened since.
-//! - CW5. A read set outlives the log of its reads. A checkpoint, the Finish of a callee and a journal have it.
-//! - CW6. A checkpoint before a write would keep the instance from reading anew. So the record of the write says
-//!   that a fence follows, and the checkpoint goes before that.
+//! - CW2. If the object has changed, the instance [reads anew](crate::reread) where it can. Otherwise, it
+//!   makes a step that says so, and the function gets an error. So all attempts agree, even if their [read
+//!   sets](crate::read_set) differ.
+//! - CW3. A write of the instance moves its read forward. A write without a read is not checked, and is no
+//!   read.
+//! - CW4. A callee is like a part of its caller. It begins with the caller's read set, and the caller takes
+//!   over what the callee has added. An undo call begins with none, because it has to undo whatever has
+//!   happened since.
+//! - CW5. A read set outlives the log of its reads. A checkpoint, the Finish of a callee and a journal have
+//!   it.
+//! - CW6. A checkpoint before a write would keep the instance from reading anew. So the record of the write
+//!   says that a fence follows, and the checkpoint goes before that.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -176,6 +179,7 @@ pub(crate) async fn write<O: Ops>(
 
     // A checkpoint does not carry the writes of a commit over.
     let is_own = |writes: &[(Object, _)]| writes.first().is_none_or(|(it, _)| it == object);
+    #[expect(clippy::wildcard_enum_match_arm, reason = "no other step is a write")]
     match &step.body {
         Body::Write { object: written, value: stored } if written == object => {
             if let (true, Some(Stored::Large(id)), Some(value)) =

@@ -15,8 +15,8 @@ pub enum Stop<V, E> {
     /// lost as well.
     #[error("another run of this root has won")]
     RunLost,
-    /// An object has changed that the instance has read and wants to write. The driver makes another attempt of
-    /// this instance at once, which reads anew. That is no failure.
+    /// An object has changed that the instance has read and wants to write. The driver makes another attempt
+    /// of this instance at once, which reads anew. That is no failure.
     #[error("an object has changed, and the function reads anew")]
     Reread,
     /// Another attempt has ended the instance, with this outcome.

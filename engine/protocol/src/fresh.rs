@@ -1,15 +1,16 @@
 //! Fresh reads without a question. A root has to see all that was acknowledged before its request came. The
-//! driver may ask for the end of the log first. It may also begin at a cursor that is *unconfirmed*, and let the
-//! root's first record show that nothing was missed.
+//! driver may ask for the end of the log first. It may also begin at a cursor that is *unconfirmed*, and let
+//! the root's first record show that nothing was missed.
 //!
-//! - FR1. The Init of such a root has the conditions that neither the registry nor any object that the root has
-//!   read was written since. The cursor then moves to a record of the root before it reads again.
-//! - FR2. A callee reads at its caller's cursor, also after the Init, and a scan reads more than objects. So these
-//!   need a confirmed cursor.
-//! - FR3. If the root ends without an Init, the driver applies the log to its end, and has the reads compared.
+//! - FR1. The Init of such a root has the conditions that neither the registry nor any object that the root
+//!   has read was written since. The cursor then moves to a record of the root before it reads again.
+//! - FR2. A callee reads at its caller's cursor, also after the Init, and a scan reads more than objects. So
+//!   these need a confirmed cursor.
+//! - FR3. If the root ends without an Init, the driver applies the log to its end, and has the reads
+//!   compared.
 //!
-//! In each case, an attempt that may have missed something ends with [`Stop::RunLost`]. It has had no effect, and
-//! the driver begins anew at the end of the log.
+//! In each case, an attempt that may have missed something ends with [`Stop::RunLost`]. It has had no effect,
+//! and the driver begins anew at the end of the log.
 
 use halfmoon_wire::limits::CONDITIONS_MAX;
 use halfmoon_wire::{Condition, SeqNum, Tag, tag};

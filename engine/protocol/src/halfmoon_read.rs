@@ -84,7 +84,8 @@ pub async fn in_cluster<O: Ops>(
     }
 }
 
-/// Makes the step that writes `object` while its table is switched. Any other write is [checked](crate::checked).
+/// Makes the step that writes `object` while its table is switched. Any other write is
+/// [checked](crate::checked).
 pub(crate) async fn record<O: Ops>(
     attempt: &mut Attempt<O>,
     object: &Object,

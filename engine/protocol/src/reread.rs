@@ -4,13 +4,14 @@
 //! A *stretch* is what an instance does between two effects. It reads, asks for the time, and calls functions
 //! that do no more. All of that is at one cursor.
 //!
-//! - RR1. Every attempt that makes the stretch at its old cursor comes to the same write, and needs a step for
-//!   it. So the record at that place decides where the stretch reads. An attempt that finds such a record only
-//!   at the write starts over.
-//! - RR2. The record names the stretch by [`Attempt::cursor_moves`] at its beginning. A replay takes it there.
-//! - RR3. A stretch of plain reads is made anew as a transaction, which the write commits. So it takes its turn,
-//!   and follows pending commits. If the function does something else this time, the transaction commits first,
-//!   without a write.
+//! - RR1. Every attempt that makes the stretch at its old cursor comes to the same write, and needs a step
+//!   for it. So the record at that place decides where the stretch reads. An attempt that finds such a record
+//!   only at the write starts over.
+//! - RR2. The record names the stretch by [`Attempt::cursor_moves`] at its beginning. A replay takes it
+//!   there.
+//! - RR3. A stretch of plain reads is made anew as a transaction, which the write commits. So it takes its
+//!   turn, and follows pending commits. If the function does something else this time, the transaction
+//!   commits first, without a write.
 //! - RR4. For any other stretch, the instance reserves the object, and appends an empty step that moves the
 //!   cursor. It keeps the reservation until the write. Several such steps may follow each other.
 
@@ -98,7 +99,8 @@ impl<O: Ops> Attempt<O> {
         }
     }
 
-    /// The number of the present stretch. If an operation changes it, a stretch has begun with that operation.
+    /// The number of the present stretch. If an operation changes it, a stretch has begun with that
+    /// operation.
     #[must_use]
     pub const fn stretch(&self) -> u32 {
         self.stretch.number
@@ -163,7 +165,8 @@ impl<O: Ops> Attempt<O> {
         self.take_reserved().into_iter().for_each(O::Reservation::finish);
     }
 
-    /// Takes the reservation of RR4, if there is one. A transaction that is to make the write goes on with it.
+    /// Takes the reservation of RR4, if there is one. A transaction that is to make the write goes on with
+    /// it.
     pub(crate) fn take_reserved(&mut self) -> Option<O::Reservation> {
         match std::mem::take(&mut self.rereading) {
             Rereading::Reserved(reservation) => return Some(*reservation),

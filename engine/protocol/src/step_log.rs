@@ -258,7 +258,8 @@ impl<O: Ops> Attempt<O> {
                     let winner = winner.map_or(SeqNum::ZERO, |winner| winner.seq);
                     Ok(Logged::ConditionFailed(winner))
                 }
-                // The root's line has no room any more, a queue has other keys, or the root has missed a write.
+                // The root's line has no room any more, a queue has other keys, or the root has missed a
+                // write.
                 _ if condition >= first_of_entry => Err(Stop::RunLost),
                 _ if self.known_init().is_none() && !broken!(LateInitIsGone) => {
                     Box::pin(self.ensure_init()).await.map(|_| Logged::PlaceTaken) // I4

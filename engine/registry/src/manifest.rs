@@ -159,8 +159,8 @@ pub struct TableDecl {
     /// What the system minimizes if it chooses the protocol.
     #[serde(default)]
     pub prefer: Prefer,
-    /// Whether the system chooses the protocol, if neither the table nor its namespace has another one. It also
-    /// does so if the table prefers space.
+    /// Whether the system chooses the protocol, if neither the table nor its namespace has another one. It
+    /// also does so if the table prefers space.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub auto: bool,
     /// The name of the secret with the address of the table's store, if the table is external.

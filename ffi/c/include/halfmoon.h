@@ -64,7 +64,7 @@ extern "C" {
 /* A side effect has reached the limits of hm_limit_next, and may have happened. The function may go on. */
 #define HM_IN_DOUBT 8
 
-/* The system chooses how a table is logged. */
+/* The table names no protocol. Its writes are logged, and no update is lost. */
 #define HM_PROTOCOL_AUTO 0
 
 /* Reads append nothing to the log, a write is one record. */
@@ -346,7 +346,8 @@ int32_t hm_secret(hm_ctx *ctx, const char *name, hm_value **out);
 int32_t hm_read_latest(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,
     hm_value **out);
 
-/* Writes an object. */
+/* Writes an object. Returns HM_REFUSED if the call has read it before its last effect, and somebody
+ * else has written it since. Read it again then. */
 int32_t hm_write(hm_ctx *ctx, const char *table, const uint8_t *key, size_t key_len,
     const uint8_t *data, size_t len);
 

@@ -17,8 +17,8 @@ use crate::tasks::AsyncHandler;
 use crate::webhook::Webhook;
 use crate::{Ctx, Result, queue};
 
-/// How reads and writes of a table are logged. If a table names a protocol and is not transactional, each read and
-/// each write is atomic only by itself.
+/// How reads and writes of a table are logged. If a table names a protocol and is not transactional, each
+/// read and each write is atomic only by itself.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub enum Protocol {
     /// The table names no protocol. Its writes are logged, and [no update is lost](Ctx::write). With
@@ -100,8 +100,8 @@ impl Table {
         Self { protocol, ..self }
     }
 
-    /// Lets the system choose the protocol, and sets what it minimizes. Each read and each write is then atomic
-    /// only by itself. This has an effect only with [`Protocol::Auto`].
+    /// Lets the system choose the protocol, and sets what it minimizes. Each read and each write is then
+    /// atomic only by itself. This has an effect only with [`Protocol::Auto`].
     #[must_use]
     pub fn prefer(self, prefer: Prefer) -> Self {
         Self { prefer: Some(prefer), ..self }

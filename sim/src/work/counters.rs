@@ -72,7 +72,8 @@ impl Look {
 }
 
 /// Adds one to a counter, and returns the new number. After a conflict, it reads the counter again.
-pub(super) async fn count(caller: &Caller, number: u8, mut way: Way) -> ProgramResult<Reply> {
+pub(super) async fn count(caller: &Caller, number: u8, way: u8) -> ProgramResult<Reply> {
+    let mut way = Way::ALL[usize::from(way)];
     let mut waits = Waits::of(caller);
     if way == Way::ByCallee {
         return Ok(waits.end(vec![call(caller, "count", [number, Way::Plainly as u8]).await?]));
@@ -104,7 +105,8 @@ pub(super) async fn count(caller: &Caller, number: u8, mut way: Way) -> ProgramR
 }
 
 /// Returns the number in a counter.
-pub(super) async fn peek(caller: &Caller, number: u8, look: Look) -> ProgramResult<Reply> {
+pub(super) async fn peek(caller: &Caller, number: u8, look: u8) -> ProgramResult<Reply> {
+    let look = Look::ALL[usize::from(look)];
     if look == Look::ByCallee {
         return Ok(vec![call(caller, "peek", [number, Look::Only as u8]).await?]);
     } else if look == Look::AfterWrite {
@@ -138,12 +140,14 @@ async fn write_counter(
             caller.begin().await?;
         }
         let (table, key) = (SHARED.to_owned(), counter(number).to_vec());
-        match caller.ask(Operation::Write { table, key, value: Some(value.clone().into()) }).await?
-        {
-            Answer::Refused { code: Refusal::Conflict, .. } => return Ok(false),
-            answer if answer != Answer::Done => return Err(unexpected(answer)),
-            _ if !is_in_transaction || caller.commit().await? => return Ok(true),
-            _ => {}
+        let answer =
+            caller.ask(Operation::Write { table, key, value: Some(value.clone().into()) }).await?;
+        if let Answer::Refused { code: Refusal::Conflict, .. } = answer {
+            return Ok(false);
+        } else if answer != Answer::Done {
+            return Err(unexpected(answer));
+        } else if !is_in_transaction || caller.commit().await? {
+            return Ok(true);
         }
     }
 }

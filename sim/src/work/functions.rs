@@ -52,7 +52,8 @@ use crate::time::{MILLI, SECOND};
 const ASKED_TWICE_CHANCE: u64 = 200_000;
 /// The chance, in millionths, that a client does not wait for a root's result, but asks for it later.
 const ONLY_STARTED_CHANCE: u64 = 150_000;
-/// The chance, in millionths, that a client sends an audit or a peek without a key, too, before it asks for one.
+/// The chance, in millionths, that a client sends an audit or a peek without a key, too, before it asks for
+/// one.
 const WITHOUT_KEY_CHANCE: u64 = 500_000;
 /// The chance, in millionths, that a root uses a counter without a transaction.
 const PLAIN_CHANCE: u64 = 300_000;
@@ -243,7 +244,8 @@ impl FunctionWork {
         }
     }
 
-    /// Draws a root that uses a counter without a transaction. Its write is checked once all engines can do that.
+    /// Draws a root that uses a counter without a transaction. Its write is checked once all engines can do
+    /// that.
     fn draw_plain(&self, random: &mut Random) -> (Program, Task) {
         let counters = if self.plan.scenario == Scenario::Contention { 1 } else { BANK.counters };
         let counter = u8::try_from(random.index(counters.into())).unwrap_or(0);

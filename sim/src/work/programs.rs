@@ -448,11 +448,9 @@ pub(super) async fn run(
         ("increment", [counter]) => increment(&caller, *counter, 0).await?,
         ("increment-slowly", [counter]) => increment(&caller, *counter, SLOW_NS).await?,
         ("count" | "count-batched" | "count-later", [counter, way]) => {
-            counters::count(&caller, *counter, Way::ALL[usize::from(*way)]).await?
+            counters::count(&caller, *counter, *way).await?
         }
-        ("peek", [counter, look]) => {
-            counters::peek(&caller, *counter, Look::ALL[usize::from(*look)]).await?
-        }
+        ("peek", [counter, look]) => counters::peek(&caller, *counter, *look).await?,
         ("workflow", [first, second, table]) => workflow(&caller, *first, *second, *table).await?,
         ("delegate", [counter]) => {
             let root = caller.spawn("increment", &[*counter]).await?;

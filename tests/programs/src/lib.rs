@@ -154,8 +154,8 @@ pub enum Op {
     Transaction(Vec<Access>),
     /// Does the same, but the body ignores a write that the SDK refuses. So nothing of it happens.
     Refused(Vec<Access>),
-    /// Reads a counter of all clients, does this, and writes the next number. It uses no transaction, and reads
-    /// the counter again after a conflict.
+    /// Reads a counter of all clients, does this, and writes the next number. It uses no transaction, and
+    /// reads the counter again after a conflict.
     Tally(Vec<Self>),
     /// Has a blocking function carry out these operations.
     Call(Vec<Self>),

@@ -31,7 +31,8 @@ const PART_LIKELY_BYTES: usize = 96;
 /// A fence, for errors. Few functions ask for one by that name.
 pub const FENCE_IN_WORDS: &str = "a fence (part of `after`, `sleep` or `read_latest`)";
 
-/// The number in the commit of a plain write to a watched table. No transaction has it, or one of those below.
+/// The number in the commit of a plain write to a watched table. No transaction has it, or one of those
+/// below.
 pub const PLAIN_WRITE: u32 = u32::MAX;
 /// The number in the commit of a plain write that a fence follows, so that there is a place for a checkpoint.
 /// Since version [`SAFE_DEFAULTS`](crate::version::SAFE_DEFAULTS).
@@ -510,8 +511,8 @@ pub enum Body {
     /// Under [`Mode::Boki`], the start of a callee.
     Begin,
     /// The end of the instance. A root whose end has to outlive its records writes it into the
-    /// [wait table](crate::wait). `trail` is what a root has done, for people, or the read set of a callee. Only
-    /// version [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
+    /// [wait table](crate::wait). `trail` is what a root has done, for people, or the read set of a callee.
+    /// Only version [`LINEAGES`](crate::version::LINEAGES) and later ones have one.
     Finish {
         status: Status,
         result: Stored,

@@ -17,8 +17,8 @@ pub enum Refused {
     /// The body of a transaction wants to run two callees at the same time.
     #[error("a transaction calls one function at a time")]
     ParallelInTransaction,
-    /// The function wants to write an object that has changed since it has read it. [`conflict`] has the whole
-    /// text.
+    /// The function wants to write an object that has changed since it has read it. [`conflict`] has the
+    /// whole text.
     #[error("the object has changed since this call has read it")]
     Conflict,
     /// No transaction is open.

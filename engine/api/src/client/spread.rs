@@ -1,5 +1,5 @@
-//! Chooses the engine for each call. Nothing here does I/O or reads a clock: times count from the making of the
-//! client.
+//! Chooses the engine for each call. Nothing here does I/O or reads a clock: times count from the making of
+//! the client.
 //!
 //! Python has the same rules. Both run the cases in `spread.json`.
 

@@ -2,8 +2,9 @@
 //!
 //! An outcome is what the functions observed, and the values that are left in the tables. It is right if some
 //! *sequential run* has the same outcome: a run without failures, in which one operation takes effect after
-//! another, and each program keeps its own order. In that run, a checked write finds its object as its function
-//! has last seen it. A write is refused only if it does not, and its function has had an effect since.
+//! another, and each program keeps its own order. In that run, a checked write finds its object as its
+//! function has last seen it. A write is refused only if it does not, and its function has had an effect
+//! since.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -142,7 +143,8 @@ impl PartialOrder<'_> {
         front
     }
 
-    /// A callee cannot read anew what its caller has read. The caller can, unless the callee has had an effect.
+    /// A callee cannot read anew what its caller has read. The caller can, unless the callee has had an
+    /// effect.
     fn add_callee(&mut self, function: u8, mut front: Front) -> Front {
         let (recent, effects) = (std::mem::take(&mut front.recent), front.effects);
         let mut end = self.add_function(function, front);

@@ -37,10 +37,10 @@
 //!   has acted on these answers, so the next one gets new ones.
 //! - J16. The journals say so if no function of the tree has noted an undo call. A cancel may then end a root
 //!   that does not wait at once.
-//! - J17. Beside its entries, a journal keeps the read set of its instance. That includes what its ended callees
-//!   have read.
-//! - J18. If an instance reads anew, no attempt has acted on the answers in its last stretch. They are forgotten,
-//!   with the callees that it has begun there.
+//! - J17. Beside its entries, a journal keeps the read set of its instance. That includes what its ended
+//!   callees have read.
+//! - J18. If an instance reads anew, no attempt has acted on the answers in its last stretch. They are
+//!   forgotten, with the callees that it has begun there.
 
 mod handover;
 mod kept;

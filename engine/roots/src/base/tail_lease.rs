@@ -32,11 +32,14 @@ const ASK_EVERY_NS: u64 = TAIL_LEASE_NS / 4;
 /// then go to other engines.
 const READY_NS: u64 = 2 * TAIL_LEASE_NS;
 
+/// A question for the end of the log, with the wait until that is applied.
+type Question = LocalBoxFuture<'static, Result<(), LogError>>;
+
 /// The tail lease of an engine.
 #[derive(Default)]
 pub struct TailLease {
     /// The question that is about to be sent. It serves all who come until then.
-    next: Cell<Option<WeakShared<LocalBoxFuture<'static, Result<(), LogError>>>>>,
+    next: Cell<Option<WeakShared<Question>>>,
     /// When the present lease began, in ns of the engine's own clock. That is when the engine asked for the
     /// latest tail that it has reached.
     asked_ns: Cell<Option<u64>>,

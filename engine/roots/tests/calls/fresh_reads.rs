@@ -1,4 +1,5 @@
-//! A call sees all that the log had when its request came. An engine does not always ask for the end of the log.
+//! A call sees all that the log had when its request came. An engine does not always ask for the end of the
+//! log.
 
 use halfmoon::App;
 use halfmoon_roots::command::{Command, Consistency, Invoke, Invoked};
@@ -12,8 +13,8 @@ fn fresh(request: Invoke) -> Invoke {
     Invoke { consistency: Consistency::Linearizable, ..request }
 }
 
-/// An engine that has seen so many calls of `copy` write that it begins the next one without a question. With the
-/// input `wait`, that function waits at the gate after its read. With `look`, it writes nothing.
+/// An engine that has seen so many calls of `copy` write that it begins the next one without a question. With
+/// the input `wait`, that function waits at the gate after its read. With `look`, it writes nothing.
 fn engine(gate: &Gate) -> TestEngine {
     let gate = gate.clone();
     let app = App::new()

@@ -136,26 +136,22 @@ fn a_call_from_a_backup_has_the_same_names_in_each_cluster() {
 
 #[test]
 fn a_planned_time_has_the_same_names_in_each_cluster() {
-    let drawn = Drawn::default();
-    let app = || app_with(Function::new("f", draw(&drawn)).schedule("* * * * * *", "UTC"));
-    let mut first = TestEngine::with_waits(app());
+    let app =
+        |drawn: &Drawn| app_with(Function::new("f", draw(drawn)).schedule("* * * * * *", "UTC"));
+    let mut first = TestEngine::with_waits(app(&Drawn::default()));
     first.until("the plan", |engine| !engine.wait_keys().is_empty());
     let backup = first.back_up(0);
 
-    for fillers in [0, 3] {
-        let mut engine = TestEngine::restored(app(), &backup, fillers);
-        for runs in 1..=2 {
-            engine.pass(1_000_000_000);
-            engine.until("a run", |engine| {
-                let started = engine.entries().iter().filter_map(|it| it.body.detached()).count();
-                started == runs && engine.inner.unfinished_of_cluster() == 0
-            });
-        }
-    }
-
-    let drawn = drawn.lock().unwrap();
-    let uuids: BTreeSet<_> = drawn.iter().map(|(_, uuid)| uuid).collect();
-    assert_eq!((drawn.len(), uuids.len()), (2, 2), "{drawn:?}");
+    // Time passes while a run computes, so further ones may follow the first two.
+    let [one, other] = [0, 3].map(|fillers| {
+        let drawn = Drawn::default();
+        let mut engine = TestEngine::restored(app(&drawn), &backup, fillers);
+        engine.pass(2_000_000_000);
+        engine.until("two runs", |_| drawn.lock().unwrap().len() >= 2);
+        let drawn = drawn.lock().unwrap();
+        drawn.iter().take(2).map(|(_, uuid)| uuid.clone()).collect::<BTreeSet<_>>()
+    });
+    assert_eq!((one.len(), &one), (2, &other));
 }
 
 #[test]

@@ -213,9 +213,9 @@ impl Ctx {
 
     /// Writes an object.
     ///
-    /// If the call has read the object, and somebody else has written it since, the function runs again and reads
-    /// it anew. If the call has had an effect since its read, this fails with [`Refusal::Conflict`] instead.
-    /// Tables that name a protocol have no such check.
+    /// If the call has read the object, and somebody else has written it since, the function runs again and
+    /// reads it anew. If the call has had an effect since its read, this fails with [`Refusal::Conflict`]
+    /// instead. Tables that name a protocol have no such check.
     ///
     /// [`Refusal::Conflict`]: crate::Refusal::Conflict
     pub fn write(

@@ -125,6 +125,7 @@ pub(super) struct ReadSecret {
 
 /// What is kept of an instance.
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each callee")]
 enum Kept {
     Unended(Unended),
     Ended(CallResult, ReadSet),
@@ -358,7 +359,8 @@ impl Journals {
         }
     }
 
-    /// Forgets what attempts have done from this place on, if they have not taken the step at `reread_at` (J18).
+    /// Forgets what attempts have done from this place on, if they have not taken the step at `reread_at`
+    /// (J18).
     pub(super) fn forget_before_reread(&mut self, slot: Slot, place: Place, reread_at: SeqNum) {
         if self.kept_mut(slot).is_some_and(|kept| kept.reread_at < reread_at) {
             self.forget(slot, place);

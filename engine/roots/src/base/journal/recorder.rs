@@ -135,15 +135,16 @@ impl Recorder {
         }
     }
 
-    /// Keeps this read set with the journal from now on. Returns the one that the instance was woken with (J17).
+    /// Keeps this read set with the journal from now on. Returns the one that the instance was woken with
+    /// (J17).
     pub(crate) fn keep_reads(&mut self, reads: Rc<RefCell<ReadSet>>) -> ReadSet {
         self.own.reads = reads;
         let all = self.all.borrow();
         all.woken(self.slot).map(|woken| woken.reads.borrow().clone()).unwrap_or_default()
     }
 
-    /// Notes the stretch of the operation that was asked for last. `reread_at` is the position of the last step
-    /// that has had a stretch made anew (J18).
+    /// Notes the stretch of the operation that was asked for last. `reread_at` is the position of the last
+    /// step that has had a stretch made anew (J18).
     pub(crate) fn note_stretch(&mut self, number: u32, reread_at: SeqNum) {
         if number == self.stretch.0 {
             return;

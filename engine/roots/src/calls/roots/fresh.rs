@@ -1,8 +1,8 @@
 //! Lets a call see all that was acknowledged before its request came, at any engine.
 //!
-//! The engine asks for the end of the log before it begins the root. That costs a round trip. Most functions that
-//! write need none, because their first record shows that they have missed nothing (FR1 in the protocols). So the
-//! roots of a function whose last calls were like that begin *unconfirmed*.
+//! The engine asks for the end of the log before it begins the root. That costs a round trip. Most functions
+//! that write need none, because their first record shows that they have missed nothing (FR1 in the
+//! protocols). So the roots of a function whose last calls were like that begin *unconfirmed*.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -20,8 +20,8 @@ use crate::calls::Calls;
 use crate::calls::messages::{Consistency, Invoke, Wait};
 use crate::calls::session::AttemptLost;
 
-/// A function gains 1 with each call that needs no question, and loses this much with any other. A wrong guess runs
-/// the function twice, and a right one only saves a round trip.
+/// A function gains 1 with each call that needs no question, and loses this much with any other. A wrong
+/// guess runs the function twice, and a right one only saves a round trip.
 const LOSS: u8 = 8;
 /// From this credit on, the roots of a function begin unconfirmed.
 const CREDIT_MIN: u8 = 8;

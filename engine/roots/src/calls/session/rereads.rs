@@ -17,8 +17,8 @@ use crate::base::ops::EngineOps;
 /// What a run of a function leaves for the next one.
 pub(super) struct Rerun {
     reread: Option<Box<Reread<EngineOps>>>,
-    /// The instance may have reserved an object. If it had to wait for another worker, it might wait for those
-    /// that wait for the object.
+    /// The instance may have reserved an object. If it had to wait for another worker, it might wait for
+    /// those that wait for the object.
     worker: Option<(Version, Rc<dyn Worker>)>,
 }
 
