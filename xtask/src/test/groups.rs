@@ -105,7 +105,7 @@ const SLOW_UNIT_TESTS: &[&str] = &[
     "a_caller_outlasts_its_time_limit",
     "a_member_with_a_damaged_value_serves",
     "a_root_that_asks_for_retries_for_a_long_time",
-    "a_schedule_runs_once_for_missed_times",
+    "a_schedule_runs_its_missed_times",
     "parks_no_root",
 ];
 

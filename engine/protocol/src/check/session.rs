@@ -35,6 +35,7 @@ const REREADS_MAX: u32 = 12;
 type Stopped = Stop<TestValue, Never>;
 
 /// How the session of a callee has ended.
+#[expect(clippy::large_enum_variant, reason = "nearly every callee has an outcome")]
 enum CalleeEnd {
     /// The callee has this outcome. If the callee was cancelled, the second field has its observations.
     /// Otherwise, they are encoded in its result.

@@ -112,7 +112,9 @@ pub(crate) fn relay(port: u16, on_commit: impl Fn() -> bool + Send + Sync + 'sta
         let mut buffer = [0; 4096];
         to.set_nodelay(true).ok();
         while let Ok(len @ 1..) = from.read(&mut buffer) {
-            let has_committed = buffer[..len].windows(7).any(|bytes| bytes == b"COMMIT\0");
+            // The search for earlier steps has a commit of its own, and the step begins after that.
+            let last = |tag: &[u8]| buffer[..len].windows(tag.len()).rposition(|it| it == tag);
+            let has_committed = last(b"COMMIT\0") > last(b"BEGIN\0");
             if has_committed && !on_commit() || to.write_all(&buffer[..len]).is_err() {
                 break;
             }
