@@ -75,7 +75,8 @@ def buy(ctx: hm.Ctx, order: Order) -> str:
         raise hm.Fail("the payment was not confirmed", expected=True)
 
     def sell(txn: hm.Txn) -> None:
-        txn.write(seats, order.seat, Seat(seat.cents, owner=order.customer))
+        latest = txn.read(seats, order.seat) or seat  # others have joined the line meanwhile
+        txn.write(seats, order.seat, Seat(latest.cents, owner=order.customer))
         txn.write(states, order.id, "sold")
 
     ctx.transaction(sell)

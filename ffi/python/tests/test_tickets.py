@@ -153,7 +153,7 @@ def test_the_books_of_a_sale_under_kills_are_right(tmp_path: Path, monkeypatch: 
         assert sorted(id[:2] for id in sold) == sorted(prices)
         assert {CUSTOMERS[int(id[3])] for id in sold} == {"good"}
         assert objects(dev, "seats") == {
-            id[:2]: {"cents": prices[id[:2]], "line": [], "owner": id} for id in sold
+            id[:2]: {"seat": id[:2], "cents": prices[id[:2]], "line": [], "owner": id} for id in sold
         }
         assert all(state == ends[id]["state"] for id, state in objects(dev, "states").items())
 
