@@ -177,7 +177,7 @@ inline constexpr bool is_dense =
 
 // In a constant expression, clang treats the padding of a struct as unknown bytes.
 template <class T, class Byte> struct Raw {
-    Byte bytes[sizeof(T) / sizeof(Byte)];
+    Byte bytes[sizeof(T) / sizeof(Byte)]; // NOLINT(bugprone-sizeof-expression): `Word` divides the size
 };
 template <class T, class Byte> constexpr Raw<T, Byte> raw_zeros() {
     struct Whole {
