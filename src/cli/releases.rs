@@ -63,6 +63,14 @@ pub(crate) struct Deploy {
     #[arg(long)]
     pub(crate) prune: bool,
 
+    /// Let those functions stay, with their old code and their schedules.
+    #[arg(long, conflicts_with = "prune")]
+    pub(crate) keep: bool,
+
+    /// Replace functions also if they seem to belong to another program.
+    #[arg(long)]
+    pub(crate) replace: bool,
+
     /// Deploy nothing. Replay a sample of the waiting and parked calls on the program, and say which could
     /// move to it. The exit code is 1 if any could not.
     #[arg(long)]
@@ -72,6 +80,10 @@ pub(crate) struct Deploy {
     /// use `halfmoon secret` for keys.
     #[arg(long, value_name = "NAME=VALUE")]
     pub(crate) env: Vec<String>,
+
+    /// Go on without those variables of the replaced version that --env does not name.
+    #[arg(long)]
+    pub(crate) forget_env: bool,
 }
 
 #[derive(Debug, Args)]

@@ -35,6 +35,9 @@ pub(crate) fn run(options: &Deploy) -> anyhow::Result<ExitCode> {
         protocol: options.protocol.as_deref().map(Into::into),
         without_transactions: options.without_transactions,
         prune: options.prune,
+        keep: options.keep,
+        replace: options.replace,
+        forget_env: options.forget_env,
     };
     let request = Request::deploy(binary.clone(), &query).program(&program_name(&options.binary));
     let request = options.env.iter().map(String::as_str).fold(request, Request::env);
@@ -84,7 +87,7 @@ fn mention_older_calls(target: &Target, namespace: &str) {
     }
 }
 
-/// The name of a program's file or project, for people.
+/// The name of a program's file or project.
 pub(crate) fn program_name(path: &Path) -> String {
     // A path such as `.` does not have the name.
     let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());

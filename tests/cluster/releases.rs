@@ -43,12 +43,16 @@ fn a_rollback_brings_back_what_a_deployment_has_pruned() {
     assert!(refusal(&dev, &["rollback"]).contains("has replaced no version"));
     dev.deploy(&example("large_values"));
 
-    let second = run(&dev, &["deploy", &example("unruly")]);
+    let unruly = example("unruly");
+    let taken = refusal(&dev, &["deploy", &unruly, "--prune"]);
+    assert!(taken.contains(r#"order, free_seat of the program "order""#), "{taken}");
+    assert!(refusal(&dev, &["deploy", &unruly, "--replace"]).contains("it lacks free_seat"));
+    let second = run(&dev, &["deploy", &unruly, "--replace", "--keep"]);
     assert_eq!([note(&second, "order"), note(&second, "count")], ["changed", "new"]);
     assert!(note(&second, "free_seat").starts_with("left behind"), "{second}");
     run(&dev, &["invoke", "free_seat", r#""1A""#]);
 
-    let pruned = json(&dev, &["deploy", &example("unruly"), "--prune"]);
+    let pruned = json(&dev, &["deploy", &unruly, "--replace", "--prune"]);
     assert_eq!(
         pruned["removed"],
         serde_json::json!(["free_seat"]),

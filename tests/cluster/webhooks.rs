@@ -6,6 +6,7 @@ use halfmoon_cluster::http::Reply;
 use tokio::task::JoinSet;
 
 use crate::sleepers::run;
+use crate::stored::refusal;
 use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
 
 fn shown(reply: &Reply) -> String {
@@ -183,6 +184,11 @@ fn a_rollback_brings_back_the_variables_of_the_same_binary() {
     let dev = Dev::start(&data);
     assert!(run(&dev, &["rollback"]).contains("PROXY="));
     assert_eq!(value(&dev, "PROXY").trim(), "a=1&b c");
+
+    let with_one = ["deploy", &example("hooks"), "--env", "PROXY=third"];
+    assert!(refusal(&dev, &with_one).contains("it lacks the variables PATH,"));
+    run(&dev, &[&with_one[..], &["--forget-env"]].concat());
+    assert_ne!(value(&dev, "PATH").trim(), "/own");
 
     // Without tokens, anybody may call a webhook that is not public.
     assert_eq!(block_on(get(dev.engines[1], "/v1/webhooks/private")).status, 200);

@@ -94,7 +94,9 @@ fn deploy_query(protocol: Protocol) -> DeployQuery {
         namespace: Some(protocol.name().to_owned()),
         protocol: Some(protocol.name().into()),
         without_transactions: !protocol.has_transactions(),
-        prune: false,
+        // An earlier run may have had tables in a store.
+        forget_env: true,
+        ..DeployQuery::default()
     }
 }
 

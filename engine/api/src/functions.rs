@@ -25,9 +25,19 @@ pub struct DeployQuery {
     /// Whether to remove the functions that the binary leaves behind.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub prune: bool,
+    /// Whether those functions stay, with their old code. A binary that leaves some behind needs this or
+    /// `prune`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keep: bool,
+    /// Whether the binary may replace or remove functions of what looks like another program.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replace: bool,
+    /// Whether the deployment may lack variables that the replaced version has.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub forget_env: bool,
 }
 
-/// The part of a deployment's query that is only for people.
+/// The part of a deployment's query that names the program.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]

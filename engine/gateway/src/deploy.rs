@@ -14,7 +14,7 @@ use halfmoon_api::ErrorCode;
 use halfmoon_api::functions::{DeployQuery, ProgramQuery};
 use halfmoon_registry::manifest::{FunctionSpec, Manifest, ManifestError, Protocol, Version};
 use halfmoon_registry::names::{self, DEFAULT_NAMESPACE};
-use halfmoon_registry::variables;
+use halfmoon_registry::{Consent, LeftBehind, variables};
 use halfmoon_roots::command::{Command, DeployBinary, NotDone, Release};
 use halfmoon_workers::binaries::{StoreError, Unpacked};
 use halfmoon_workers::bundles::{self, BundleError, Runnable};
@@ -56,7 +56,7 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
         Problem::bad_request("the query does not parse").hint(usage)
     };
     let (Query(query), Query(program)) = (query.map_err(wrong)?, program.map_err(wrong)?);
-    let namespace = query.namespace.unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    let namespace = query.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     caller.check_namespace(&namespace)?;
 
     let requested = Instant::now();
@@ -73,6 +73,7 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
     };
 
     names::check(&namespace).map_err(Problem::bad_request)?;
+    let consent = consent_of(&query)?;
     let protocol = query.protocol.map(|protocol| parse_protocol(protocol.as_str())).transpose()?;
     let program = check_program(program)?;
     let env = parameters.iter().filter(|(name, _)| name == "env").map(|(_, value)| value.as_str());
@@ -106,8 +107,8 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
         manifest.tables.iter_mut().for_each(|table| table.transactional = false);
     }
 
-    let (reach, prune) = (caller.reach(), query.prune);
-    let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, prune };
+    let reach = caller.reach();
+    let deploy = DeployBinary { namespace, protocol, reach, manifest, version, binary, consent };
     if ONLY_CHECKS {
         return check(&context, deploy, unpacked, deadline).await;
     }
@@ -115,6 +116,16 @@ pub(super) async fn deploy<const ONLY_CHECKS: bool>(
         tracing::warn!(%error, "a binary is not kept, so its first worker fetches it");
     }
     starts::release(context, Release::Deploy(deploy), headers, requested).await
+}
+
+fn consent_of(query: &DeployQuery) -> Result<Consent, Problem> {
+    let left_behind = match (query.prune, query.keep) {
+        (false, false) => LeftBehind::Refused,
+        (false, true) => LeftBehind::Kept,
+        (true, false) => LeftBehind::Removed,
+        (true, true) => return Err(Problem::bad_request("`prune` and `keep` exclude each other")),
+    };
+    Ok(Consent { left_behind, replace: query.replace, forget_env: query.forget_env })
 }
 
 /// Puts a binary on this engine's disk.

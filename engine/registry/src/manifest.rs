@@ -176,7 +176,7 @@ pub struct Manifest {
     /// The binary's tables.
     #[serde(default)]
     pub tables: Vec<TableDecl>,
-    /// The name of the program, for people. The engine sets this, whatever a program says.
+    /// The name of the program, such as that of its file. The engine sets this, whatever a program says.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<String>,
 }
@@ -317,6 +317,11 @@ impl Manifest {
     #[must_use]
     pub fn declares(&self, function: &str) -> bool {
         self.functions.iter().any(|spec| spec.name == function)
+    }
+
+    /// Whether both binaries have a function of the same name.
+    pub(crate) fn shares_function_with(&self, other: &Self) -> bool {
+        self.functions.iter().any(|function| other.declares(&function.name))
     }
 
     /// Whether a function waits, has a schedule or is in a queue, or a table is watched.

@@ -20,6 +20,7 @@
 //! - G4. A record that does not parse, or that breaks G2, is skipped. All engines skip the same ones.
 
 mod claims;
+mod consent;
 mod limits;
 mod queues;
 mod releases;
@@ -41,6 +42,7 @@ use crate::names::{self, BadName};
 use crate::walls::Reach;
 use crate::{Queue, Record};
 pub use claims::{Claim, Owner};
+pub use consent::{Consent, LeftBehind, NoConsent};
 pub use limits::{CLUSTER_FUNCTIONS_MAX, CLUSTER_TABLES_MAX};
 pub use releases::{Changes, Release};
 

@@ -18,6 +18,7 @@ use halfmoon_host::{
 use halfmoon_protocol::intents::Owner;
 use halfmoon_registry::manifest::{Manifest, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{Consent, LeftBehind};
 use halfmoon_wire::{FunctionName, Incarnation, InstanceId, SeqNum};
 use tokio::sync::oneshot;
 
@@ -148,7 +149,7 @@ pub(crate) fn deployment(manifest: &[u8], binary: &[u8]) -> Box<DeployBinary> {
         manifest,
         version,
         binary,
-        prune: false,
+        consent: Consent::to_all(LeftBehind::Kept),
     })
 }
 

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{Consent, LeftBehind};
 use halfmoon_roots::command::DeployBinary;
 use halfmoon_wire::{FunctionName, InstanceId};
 
@@ -383,7 +384,7 @@ fn application(namespace: &str, protocol: Protocol, manifest: &str, salt: &str) 
         manifest: Manifest::parse(manifest.as_bytes()).expect("the manifest keeps the rules"),
         version: Version::of(binary.as_bytes()),
         binary: binary.into_bytes().into(),
-        prune: false,
+        consent: Consent::to_all(LeftBehind::Kept),
     }
 }
 

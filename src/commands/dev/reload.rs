@@ -67,7 +67,6 @@ impl Program {
     /// Goes on until the process ends. If a version cannot be deployed, the earlier one stays.
     pub(super) fn keep_deployed(&self, target: &Target) -> Infallible {
         let (mut inputs, mut deployed) = (Inputs::from([self.path.clone()]), None);
-        let mut version = None;
         loop {
             let (before, mut found) = (Before::build(&inputs), Inputs::new());
             let built = self.build(&mut found);
@@ -81,7 +80,7 @@ impl Program {
 
             let outcome = built.and_then(|binary| {
                 if deployed.as_ref() != Some(&binary) {
-                    version = Some(self.deploy(target, binary.clone(), version.as_deref())?);
+                    self.deploy(target, binary.clone())?;
                 }
                 Ok(binary)
             });
@@ -100,42 +99,22 @@ impl Program {
         }
     }
 
-    /// Returns the new version. `last` is the one that this process has deployed before.
-    fn deploy(
-        &self,
-        target: &Target,
-        binary: Vec<u8>,
-        last: Option<&str>,
-    ) -> anyhow::Result<String> {
-        let request = Request::deploy(binary, &DeployQuery { prune: true, ..Default::default() });
-        let name = deploy::program_name(&self.path);
-        let request = request.program(&name);
+    /// Makes the cluster's program what the files and the options say now.
+    fn deploy(&self, target: &Target, binary: Vec<u8>) -> anyhow::Result<()> {
+        let query =
+            DeployQuery { prune: true, replace: true, forget_env: true, ..Default::default() };
+        let request = Request::deploy(binary, &query).program(&deploy::program_name(&self.path));
         let request = self.env.iter().map(String::as_str).fold(request, Request::env);
 
         let mut session = Session::open(target)?;
-        let mut deployment = session.send_until_answered(&request).map_err(|error| {
+        let deployment = session.send_until_answered(&request).map_err(|error| {
             let is_unknown =
                 matches!(error.downcast_ref(), Some(halfmoon_api::Error::Unknown { .. }));
             let verdict = if is_unknown { "may not be deployed" } else { "is not deployed" };
             error.context(format!("{} {verdict}", self.path.display()))
         })?;
-
-        // The cluster prunes only a version that has a function in common with the new one.
-        for kept in session.send_until_answered(&Request::versions())?.versions {
-            let is_earlier =
-                last.map_or(kept.program.as_ref() == Some(&name), |last| last == kept.version);
-            if is_earlier
-                && kept.namespace == deployment.namespace
-                && kept.version != deployment.version
-            {
-                for function in kept.current_for {
-                    session.send_until_answered(&Request::undeploy(&function))?;
-                    deployment.removed.push(function);
-                }
-            }
-        }
         print(&deploy::describe(&deployment).join("\n"));
-        Ok(deployment.version)
+        Ok(())
     }
 }
 

@@ -55,7 +55,7 @@ fn a_release_goes_live_once_each_engine_has_started_it_and_else_changes_nothing(
 
     let versions = run(&dev, &["versions"]);
     for (variable, words) in [("GATE=", "there is no gate"), ("CRASH=1", "starting.c:")] {
-        let error = refusal(&dev, &["deploy", &program, "--env", variable]);
+        let error = refusal(&dev, &["deploy", &program, "--env", variable, "--forget-env"]);
         assert!(error.contains(words), "{error}");
     }
     assert_eq!((run(&dev, &["versions"]), gates_in_use()), (versions, vec![to_second; 2]));

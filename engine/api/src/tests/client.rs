@@ -103,7 +103,8 @@ fn names_and_queries_are_encoded() {
     let (states, function) = (vec![State::Parked, State::Failed], Some("a&b".to_owned()));
     let list = ListQuery { states, function, limit: Some(5), id: None };
     let (namespace, protocol) = (Some("shop".to_owned()), Some(Protocol::Boki));
-    let deploy = DeployQuery { namespace, protocol, without_transactions: true, prune: false };
+    let deploy =
+        DeployQuery { namespace, protocol, without_transactions: true, ..DeployQuery::default() };
     let time = TimeQuery { since_ms: Some(3), until_ms: None, newest_first: true };
     let set = SetTableQuery { protocol: Protocol::Auto, prefer: Some(Prefer::Space) };
     let resume = ResumeQuery { version: Some(ResumeVersion::Recorded) };

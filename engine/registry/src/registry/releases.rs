@@ -1,7 +1,7 @@
 //! Releases: what a deployment changes, and which binaries are kept for a rollback.
 //!
 //! A namespace may have the functions of several programs. Two binaries count as versions of one program if
-//! they have a function in common.
+//! they have a function in common. A binary whose functions are all new follows the programs with its name.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -83,8 +83,7 @@ impl Registry {
     }
 
     /// How a deployment would change the functions.
-    #[must_use]
-    pub fn changes(&self, deploy: &Deploy) -> Changes {
+    pub(super) fn changes(&self, deploy: &Deploy) -> Changes {
         let Deploy { namespace, manifest, .. } = deploy;
         let mut changes = Changes::default();
         for spec in &manifest.functions {
@@ -97,14 +96,17 @@ impl Registry {
             }
         }
 
+        let is_all_new = changes.new.len() == manifest.functions.len();
+        let is_followed = |release: &Release| {
+            let earlier = &release.deploy.manifest;
+            earlier.shares_function_with(manifest)
+                || is_all_new && earlier.program.is_some() && earlier.program == manifest.program
+        };
         for Function { name, version, .. } in self.functions() {
             if name.namespace() != namespace || manifest.declares(name.name()) {
                 continue;
             }
-            let release = self.releases.get(&(namespace.clone(), *version));
-            let mut siblings =
-                release.iter().flat_map(|release| &release.deploy.manifest.functions);
-            if siblings.any(|sibling| manifest.declares(&sibling.name)) {
+            if self.releases.get(&(namespace.clone(), *version)).is_some_and(is_followed) {
                 changes.left_behind.push(name.name().to_owned());
             }
         }
@@ -174,7 +176,7 @@ impl Registry {
         self.releases.insert(key, Release { seq, deploy: deploy.clone(), replaces });
     }
 
-    fn current(&self, namespace: &str, name: &str) -> Option<&Function> {
+    pub(super) fn current(&self, namespace: &str, name: &str) -> Option<&Function> {
         self.function(&FunctionName::new(namespace, name).ok()?, SeqNum::MAX)
     }
 }

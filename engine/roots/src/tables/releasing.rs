@@ -13,7 +13,7 @@ use halfmoon_client::{AppendRequest, Appended};
 use halfmoon_host::NextVersion;
 use halfmoon_registry::manifest::{Deploy, Manifest, Protocol, Version};
 use halfmoon_registry::walls::Reach;
-use halfmoon_registry::{Changes, Claim, Record, Registry, names, variables};
+use halfmoon_registry::{Changes, Claim, Consent, LeftBehind, Record, Registry, names, variables};
 use halfmoon_wire::limits::CONDITIONS_MAX;
 use halfmoon_wire::version::{LINEAGES, REMOVALS, SEEDS, TROUBLES};
 use halfmoon_wire::{Condition, FunctionName, SeqNum, broken, tag};
@@ -58,8 +58,8 @@ pub struct DeployBinary {
     pub version: Version,
     /// The bytes of the binary.
     pub binary: Arc<[u8]>,
-    /// Whether the functions that the binary leaves behind are removed.
-    pub prune: bool,
+    /// What it may do to the functions that there are.
+    pub consent: Consent,
 }
 
 impl DeployBinary {
@@ -170,13 +170,15 @@ pub(crate) async fn deploy(
     binary: DeployBinary,
     gate: Option<Gate>,
 ) -> Deployed {
-    let DeployBinary { version, prune, .. } = binary;
+    let DeployBinary { version, consent, .. } = binary;
     base.check_room(Growth::Binary).map_err(NotDone::Busy)?;
     if !base.deployments.are_known() {
         tail_lease::renew(&base).await?;
     }
 
     let wanted = binary.record(&base.registry.borrow());
+    // The record is checked again when it is appended. This spares a mistake all steps until then.
+    base.registry.borrow().changes_with(&wanted, consent).map_err(NotDone::refused)?;
     // Once the safe point has passed the position at which a binary was stored, storage nodes may delete the
     // binary, unless it is deployed. The hold fails if the engine is evicted. The log then refuses the
     // deployment.
@@ -204,7 +206,7 @@ pub(crate) async fn deploy(
     }
 
     held.take_if(|_| may_wait_for_safe_point(&base, &wanted));
-    prepare_for(&base, &wanted, prune).await?;
+    prepare_for(&base, &wanted, consent.left_behind).await?;
     let held = match held {
         Some(held) => held,
         None => store().await?,
@@ -212,7 +214,7 @@ pub(crate) async fn deploy(
 
     // Beyond the horizon, storage nodes may have deleted the binary.
     let horizon = if broken!(DeploymentTooLate) { SeqNum::MAX } else { held.get() };
-    release(&base, &*backlog, horizon, prune, |registry| Ok(binary.record(registry))).await
+    release(&base, &*backlog, horizon, consent, |registry| Ok(binary.record(registry))).await
 }
 
 /// The deployment of a binary, or why it would be refused now.
@@ -229,7 +231,7 @@ pub(crate) fn check(
             && !(table.transactional
                 && registry.has_table(&names::table(&wanted.namespace, &table.name)))
     });
-    complete(base, backlog, &registry, wanted, binary.prune).map(|(deploy, _)| deploy)
+    complete(base, backlog, &registry, wanted, binary.consent).map(|(deploy, _)| deploy)
 }
 
 /// Deploys a version again whose binary is kept.
@@ -245,10 +247,11 @@ pub(crate) async fn roll_back(
     if let Some(gate) = gate {
         gate.pass(&base, &wanted).await?;
     }
-    prepare_for(&base, &wanted, true).await?;
+    let consent = Consent::to_all(LeftBehind::Removed);
+    prepare_for(&base, &wanted, consent.left_behind).await?;
 
     let rollback = Rollback { version: wanted.version.to_string(), ..rollback };
-    release(&base, &*backlog, SeqNum::MAX, true, |registry| kept_deployment(registry, &rollback))
+    release(&base, &*backlog, SeqNum::MAX, consent, |registry| kept_deployment(registry, &rollback))
         .await
 }
 
@@ -309,7 +312,11 @@ fn may_wait_for_safe_point(base: &Base, deploy: &Deploy) -> bool {
 }
 
 /// Makes the cluster ready for a deployment.
-async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<(), NotDone> {
+async fn prepare_for(
+    base: &Rc<Base>,
+    deploy: &Deploy,
+    left_behind: LeftBehind,
+) -> Result<(), NotDone> {
     if let Some((version, what)) = deploy.manifest.needs() {
         base.require_version(version, what).await?;
     }
@@ -324,7 +331,7 @@ async fn prepare_for(base: &Rc<Base>, deploy: &Deploy, prune: bool) -> Result<()
         let what = "removed functions and tables stop counting towards the limits of the cluster";
         base.require_version(TROUBLES, what).await?;
     }
-    if prune {
+    if left_behind == LeftBehind::Removed {
         base.require_version(REMOVALS, "functions are removed").await?;
     }
     if !base.registry.borrow().rekeyed_by(deploy).is_empty() {
@@ -354,12 +361,12 @@ async fn release(
     base: &Base,
     backlog: &dyn Backlog,
     horizon: SeqNum,
-    prune: bool,
+    consent: Consent,
     wanted: impl Fn(&Registry) -> Result<Deploy, NotDone>,
 ) -> Deployed {
     let mut last = None;
     let appended = append_to_registry(base, horizon, |registry| {
-        let (deploy, changes) = complete(base, backlog, registry, wanted(registry)?, prune)?;
+        let (deploy, changes) = complete(base, backlog, registry, wanted(registry)?, consent)?;
         let mut unused = registry.unused_after(&deploy, base.deployments.versions_kept);
         keep_for_waiters(base, backlog, &mut unused, |name| {
             name.namespace() == deploy.namespace
@@ -379,10 +386,10 @@ fn complete(
     backlog: &dyn Backlog,
     registry: &Registry,
     wanted: Deploy,
-    prune: bool,
+    consent: Consent,
 ) -> Result<(Deploy, Changes), NotDone> {
-    let changes = registry.changes(&wanted);
-    let removes = if prune { changes.left_behind.clone() } else { Vec::new() };
+    let changes = registry.changes_with(&wanted, consent).map_err(NotDone::refused)?;
+    let removes = consent.removes(&changes).to_vec();
     let time_s = Some((base.clock_ns)() / 1_000_000_000);
     let exact_limits = base.log.lane_version() >= TROUBLES;
     let deploy = Deploy { time_s, removes, exact_limits, ..wanted };

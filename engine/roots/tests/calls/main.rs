@@ -85,6 +85,7 @@ use halfmoon_host::metrics::Metrics;
 use halfmoon_protocol::intents::Owner;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
+use halfmoon_registry::{Consent, LeftBehind};
 use halfmoon_roots::command::{
     Cancelled, Choice, Command, Consistency, DeployBinary, Deployed, Ended, Filter, Invoke,
     Invoked, Listing, NotDone, Resumed, RootStatus, Wait,
@@ -346,7 +347,7 @@ impl TestEngine {
     ) -> oneshot::Receiver<Deployed> {
         let (reply, deployed) = oneshot::channel();
         let deploy = DeployBinary {
-            prune,
+            consent: Consent::to_all(if prune { LeftBehind::Removed } else { LeftBehind::Kept }),
             namespace: DEFAULT_NAMESPACE.to_owned(),
             protocol,
             reach: None,

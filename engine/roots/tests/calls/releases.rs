@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use halfmoon::{App, Ctx, Error, Function, JsonFunction, JsonTable, Queue, Result, Table};
 use halfmoon_api::functions::DeployCheck;
+use halfmoon_registry::Consent;
 use halfmoon_registry::manifest::{Manifest, Protocol, Version};
 use halfmoon_registry::names::DEFAULT_NAMESPACE;
 use halfmoon_roots::command::{
@@ -180,7 +181,7 @@ impl TestEngine {
             manifest,
             version,
             binary,
-            prune: false,
+            consent: Consent::default(),
         };
 
         let end = self.end_of_log();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use halfmoon::{App, AsyncCtx, Ctx, Function, Result, Table};
 use halfmoon_client::testing::World;
+use halfmoon_registry::Consent;
 use halfmoon_registry::manifest::{Manifest, Version};
 use halfmoon_roots::command::{Command, DeployBinary, Invoke};
 use halfmoon_wire::broken::assert_found;
@@ -320,7 +321,7 @@ fn a_third_namespace_gets_the_memory_for_views_from_the_workers_of_another() {
             manifest: Manifest::parse(engine.app.manifest().as_bytes()).unwrap(),
             version: Version::of(BINARY),
             binary: BINARY.into(),
-            prune: false,
+            consent: Consent::default(),
         };
         engine.ask(|reply| Command::Deploy(Box::new(deploy), reply)).unwrap();
         engine.call(new_call(&format!("{namespace}.fill"), b""));
