@@ -16,6 +16,7 @@ pub(super) const INSTANCE: HeaderName = HeaderName::from_static(header::INSTANCE
 pub(super) const CURSOR: HeaderName = HeaderName::from_static(header::CURSOR);
 const APPENDS: HeaderName = HeaderName::from_static(header::APPENDS);
 const APPENDS_BY_KIND: HeaderName = HeaderName::from_static(header::APPENDS_BY_KIND);
+const EXPECTED_ERROR: HeaderName = HeaderName::from_static(header::EXPECTED_ERROR);
 
 /// A result of up to this many bytes gets the content type JSON if it parses as JSON. Checking a longer one
 /// would take too long.
@@ -135,6 +136,7 @@ pub(super) fn document(status: StatusCode, document: &impl Serialize) -> Respons
 
 /// The answer to an invocation.
 pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
+    let is_expected_error = matches!(outcome, Invoked::Ended { is_expected_error: true, .. });
     let mut response = match outcome {
         Invoked::Ended { ended, cursor, appends, .. } => ended_invocation(ended, cursor, &appends),
         Invoked::Accepted => still_running(id, Progress::Accepted),
@@ -173,6 +175,9 @@ pub(super) fn invocation(id: InstanceId, outcome: Invoked) -> Response {
     };
 
     set_header(response.headers_mut(), INSTANCE, &id.to_string());
+    if is_expected_error {
+        set_header(response.headers_mut(), EXPECTED_ERROR, "true");
+    }
     response
 }
 

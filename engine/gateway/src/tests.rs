@@ -219,6 +219,7 @@ fn ended(ended: Ended) -> Invoked {
         cursor: SeqNum(42),
         appends,
         may_have_effects: true,
+        is_expected_error: false,
         stages: Some(Default::default()),
     }
 }

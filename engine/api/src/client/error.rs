@@ -125,6 +125,10 @@ pub struct ErrorReply {
     pub cursor: Option<u64>,
     /// The time after which the request may be sent again, if the answer invites to that.
     pub retry_after: Option<Duration>,
+    /// Whether the answer has the header [`header::EXPECTED_ERROR`].
+    pub is_expected: bool,
+    /// The header [`header::SERVER_TIMING`], if the request has asked for it.
+    pub server_timing: Option<String>,
 }
 
 impl Error {
@@ -184,6 +188,8 @@ impl Error {
             id,
             cursor: reply.number(header::CURSOR),
             retry_after: retry_after(reply),
+            is_expected: reply.header(header::EXPECTED_ERROR) == Some("true"),
+            server_timing: reply.header(header::SERVER_TIMING).map(str::to_owned),
         }))
     }
 

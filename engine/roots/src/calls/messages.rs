@@ -78,6 +78,8 @@ pub enum Invoked {
         appends: Appends,
         /// False only if the root is known to have changed nothing.
         may_have_effects: bool,
+        /// Whether the function has returned an error that is a normal end.
+        is_expected_error: bool,
         /// Where the time has gone. `None` if the root was suspended, or has had several callers.
         stages: Option<Stages>,
     },
@@ -134,6 +136,7 @@ impl Invoked {
             cursor,
             appends: Appends::default(),
             may_have_effects: true,
+            is_expected_error: false,
             stages: None,
         }
     }

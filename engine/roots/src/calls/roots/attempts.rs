@@ -307,7 +307,7 @@ async fn after_loss(
             Next::Left(hand_over_callers(calls, root))
         }
         AttemptLost::Declined(ended) => {
-            root.answer_ended(ended, root.horizon.get(), calls.base.now_ns());
+            root.answer_ended(ended, false, root.horizon.get(), calls.base.now_ns());
             Next::Left(Exit::Done)
         }
         AttemptLost::Refused => {
@@ -856,7 +856,7 @@ fn reply(calls: &Calls, root: &Root, end: &call::Ended<Value>, source: Source) -
     if source == Source::Log {
         root.tree.may_have_changed.set(true);
     }
-    root.answer_ended(ended, cursor, calls.base.now_ns())
+    root.answer_ended(ended, is_expected, cursor, calls.base.now_ns())
 }
 
 /// Logs the end of a root, and tries again until that succeeds. The function is not run again, because its

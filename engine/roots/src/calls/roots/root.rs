@@ -341,13 +341,20 @@ impl Root {
     }
 
     /// Answers the callers with the root's end, and with what it has cost.
-    pub(super) fn answer_ended(&self, ended: Ended, cursor: SeqNum, now_ns: u64) -> bool {
+    pub(super) fn answer_ended(
+        &self,
+        ended: Ended,
+        is_expected_error: bool,
+        cursor: SeqNum,
+        now_ns: u64,
+    ) -> bool {
         let stages = self.tree.stopwatch.read(now_ns);
         let has_caller = self.answer(&Invoked::Ended {
             ended,
             cursor,
             appends: self.tree.appends.get(),
             may_have_effects: self.may_have_effects(),
+            is_expected_error,
             stages,
         });
         // Callers that come later have not waited for this long.
