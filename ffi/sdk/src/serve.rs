@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use halfmoon_channel::limits::THREADS_MAX;
 use halfmoon_channel::{
-    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, connect_from_env,
-    thread_bytes,
+    ConnectError, Invocation, RunsAs, Sender, Slot, WorkerError, WorkerSide, broken,
+    connect_from_env, thread_bytes,
 };
 
 use crate::app::Handler;
@@ -159,11 +159,11 @@ impl Threads {
     fn start_more(self: &Arc<Self>, slot: Slot) -> io::Result<()> {
         for side in self.sides_to_start(slot) {
             let (threads, number) = (Arc::clone(self), side.slot().number());
-            let serve = move || {
+            let serve = broken::inherited(move || {
                 if let Err(error) = serve_thread(&threads, side) {
                     std::process::exit(report_error(&threads.app, &error));
                 }
-            };
+            });
             let thread = std::thread::Builder::new().name("function".to_owned());
             if let Err(error) = thread.stack_size(thread_bytes()).spawn(serve)
                 && !self.lacks_thread(number)

@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use halfmoon_channel::{Incoming, Invocation, Slot, TaskSide, thread_bytes};
+use halfmoon_channel::{Incoming, Invocation, Slot, TaskSide, broken, thread_bytes};
 use tokio::runtime::{Builder, Runtime};
 use tokio::task::LocalSet;
 
@@ -57,7 +57,7 @@ pub(crate) fn start(app: &App, tasks: TaskSide) -> io::Result<()> {
     let built = catch_unwind(AssertUnwindSafe(|| builder.build()));
     let runtime = built.map_err(|panic| io::Error::other(panic_text(&*panic)))??;
     let app = app.clone();
-    let serve = move || serve(app, tasks, &runtime);
+    let serve = broken::inherited(move || serve(app, tasks, &runtime));
     let thread = std::thread::Builder::new().name("async functions".to_owned());
     thread.stack_size(thread_bytes()).spawn(serve).map(drop)
 }

@@ -40,6 +40,22 @@ pub const fn is(_: &str) -> bool {
     false
 }
 
+/// Gives the work of a new thread the bug that is planted on this one.
+#[cfg(feature = "mutants")]
+pub fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    let bug = planted();
+    move || {
+        set(bug);
+        work()
+    }
+}
+
+/// The work of a new thread, unchanged: this build has no planted bug.
+#[cfg(not(feature = "mutants"))]
+pub const fn inherited<T>(work: impl FnOnce() -> T) -> impl FnOnce() -> T {
+    work
+}
+
 /// Plants each bug in turn, and runs the test beside it.
 ///
 /// # Panics

@@ -224,13 +224,10 @@ impl Spawner for ThreadWorkers {
         if self.control.lack_views.get() {
             inheritance.fds.truncate(2);
         }
-        // A bug in the SDK is planted in the worker's first thread.
-        let bug = broken::planted();
-        std::thread::spawn(move || {
-            broken::set(bug);
+        std::thread::spawn(broken::inherited(move || {
             halfmoon::testing::serve_inherited(&app, &inheritance);
             events.send(Event::Exited { id, how: "gone".to_owned() }).ok();
-        });
+        }));
     }
 
     fn look_for_descendants(&self, id: WorkerId, _oldest: Duration, _youngest: Duration) {
