@@ -1,7 +1,6 @@
 //! The types that the releases of a saga change, and calls that sleep, queue and loop beside it.
 
 use halfmoon::{App, Ctx, JsonFunction, JsonTable, Queue, Result, Table};
-use halfmoon_wire::broken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -58,10 +57,7 @@ pub(super) fn make_entry<Account: Form>(ctx: &mut Ctx, key: &str) -> Result<()> 
 /// An app with the accounts, and with a loop that waits for the promise `p`.
 pub(super) fn beside_saga<Account: Form, In: Form>() -> App {
     let handle = JsonFunction::<In>::new("remind");
-    let bug = broken::planted();
     let remind = handle.declare(move |ctx, mut round| {
-        // A bug in the SDK has to be on the thread that this call has got.
-        broken::set(bug);
         ctx.promise("promises", "p", None)?;
         make_entry::<Account>(ctx, ACCOUNTS[1])?;
         if *round.number() == ROUNDS {
