@@ -63,8 +63,7 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "NODE", value_delimiter = ',')]
     pub(crate) members: Vec<u32>,
 
-    /// For a trial: leave unfinished calls, sleeping calls and schedules alone until `halfmoon wake on`, so
-    /// that they have no effects outside. New calls run.
+    /// Pause the cluster even if the backup has no unfinished calls and no schedules.
     #[arg(long)]
     pub(crate) paused: bool,
 

@@ -55,10 +55,14 @@ pub(crate) fn run(options: &Restore) -> anyhow::Result<ExitCode> {
         }
         print(&result.to_string());
     } else {
-        if let Some(line) =
-            unfinished.and_then(|unfinished| describe_unfinished(unfinished, is_paused))
+        if let Some(Unfinished { calls, schedules }) =
+            unfinished.filter(|it| *it != Unfinished::default())
         {
-            print(&line);
+            let when = if is_paused { "after `halfmoon wake on`" } else { "once the cluster runs" };
+            print(&format!("unfinished calls: {calls}, schedules: {schedules}. They go on {when}"));
+        }
+        if is_paused {
+            print(&format!("the cluster is paused until {}", wake_command(options)));
         }
         print(&format!("the new cluster is {id}; next: {next_step}"));
     }
@@ -76,21 +80,16 @@ fn explain(error: BackupError, options: &Restore) -> anyhow::Error {
     }
 }
 
-/// Says what goes on by itself in the new cluster, if anything does.
-fn describe_unfinished(
-    Unfinished { calls, schedules }: Unfinished,
-    is_paused: bool,
-) -> Option<String> {
-    let when = if is_paused {
-        "after `halfmoon wake on`"
-    } else {
-        "once the cluster runs; for a trial, restore with --paused"
-    };
-    (calls + schedules > 0)
-        .then(|| format!("unfinished calls: {calls}, schedules: {schedules}. They go on {when}"))
+/// The command that ends the pause. The address of the metadata is left out, because it may have a password.
+fn wake_command(options: &Restore) -> String {
+    match (options.node, &options.data_dir) {
+        (Some(_), _) => "`halfmoon wake on`, with the same --meta".to_owned(),
+        (None, Some(directory)) => format!("`halfmoon wake on --data-dir {}`", directory.display()),
+        (None, None) => "`halfmoon wake on`".to_owned(),
+    }
 }
 
-/// `halfmoon wake on`: ends the pause of a cluster that was restored with `--paused`.
+/// `halfmoon wake on`: ends the pause of a restored cluster.
 pub(crate) fn wake(Wake::On(cluster): &Wake) -> anyhow::Result<ExitCode> {
     let meta = open_metadata(cluster)?;
     halfmoon_meta::cluster::read(&*meta)?;

@@ -35,10 +35,15 @@ pub fn backup(target: &Path, data: &Path) -> Value {
     serde_json::from_str(&message).unwrap()
 }
 
-/// Makes a new cluster in `data` from a backup.
+/// Makes a new cluster in `data` from a backup. Its calls go on, unless `more` has `--paused`.
 pub fn restore(source: &Path, data: &Path, more: &[&str]) -> Output {
-    let arguments = ["restore", source.to_str().unwrap(), "--data-dir", data.to_str().unwrap()];
-    halfmoon(&[&arguments, more].concat())
+    let data = data.to_str().unwrap();
+    let restored =
+        halfmoon(&[&["restore", source.to_str().unwrap(), "--data-dir", data], more].concat());
+    if restored.status.success() && !more.contains(&"--paused") {
+        expect_success(&halfmoon(&["wake", "on", "--data-dir", data]));
+    }
+    restored
 }
 
 /// The state of a name in both tables of `functions/each_kind.rs`: `whole whole` after a call of `store`, and
@@ -109,6 +114,10 @@ fn a_backup_under_load_restores_all_acknowledged_calls_and_no_partial_ones() {
         let data = scratch.path(&format!("of-{}", members.len()));
         let message = expect_success(&restore(&target, &data, &["--members", members]));
         assert!(message.contains("halfmoon dev --data-dir"), "{message}");
+        assert!(message.contains("paused until `halfmoon wake on --data-dir"), "{message}");
+        // A pause that has ended does not begin again.
+        let message = expect_success(&restore(&target, &data, &["--members", members]));
+        assert!(!message.contains("paused"), "{message}");
 
         let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
         block_on(async {
@@ -164,9 +173,13 @@ fn a_backup_after_deletes_in_all_protocols_lacks_only_the_deleted_objects() {
     backup(&target, &data);
     dev.kill_everything();
 
-    let new = scratch.path("new");
-    expect_success(&restore(&target, &new, &[]));
-    let dev = Dev::start_with(&new, &SMALL_SEGMENTS);
+    // Without calls and schedules, there is a pause only on request.
+    let is_paused = |name, more: &[&str]| {
+        let message = expect_success(&restore(&target, &scratch.path(name), more));
+        message.contains("the cluster is paused")
+    };
+    assert!(!is_paused("new", &[]) && is_paused("trial", &["--paused"]));
+    let dev = Dev::start_with(&scratch.path("new"), &SMALL_SEGMENTS);
     assert_eq!(block_on(call(&dev, "count", "kept")), "4");
     assert_eq!(block_on(call(&dev, "count", "deleted")), "0");
 }

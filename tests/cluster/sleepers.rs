@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::backup::{backup, restore};
+use crate::backup::backup;
 use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
 use crate::tables::{set_protocol, until_protocol_is};
 use crate::waiting::until;
@@ -90,7 +90,7 @@ fn orders_survive_a_switch_a_new_version_and_kills_while_they_wait() {
 }
 
 #[test]
-fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
+fn a_restored_cluster_wakes_nothing_until_it_is_told_to() {
     let scratch = Scratch::new();
     let (data, backups, trial) =
         (scratch.path("data"), scratch.path("backups"), scratch.path("trial"));
@@ -104,7 +104,8 @@ fn a_cluster_that_is_restored_paused_wakes_nothing_until_it_is_told_to() {
         backup(&backups, &data);
         dev.kill_everything();
 
-        let said = text(&restore(&backups, &trial, &["--paused"]).stdout);
+        let restore = ["restore", backups.to_str().unwrap(), "--data-dir", trial.to_str().unwrap()];
+        let said = text(&halfmoon(&restore).stdout);
         assert!(said.contains("unfinished calls: 2, schedules: 0. They go on after"), "{said}");
         let dev = Dev::start_with(&trial, &["--engines", "2"]);
         run(&dev, &["table", "resolve", "payments", "o1A", r#""paid""#]);

@@ -29,8 +29,8 @@ pub struct NewCluster {
 }
 
 /// Founds a cluster whose storage nodes are `members`, and fills the directories of some or all of them.
-/// With `is_paused`, the cluster is [paused](pause). `progress` is called with the number of bytes that were
-/// read so far.
+/// The cluster is [paused](pause) if the backup has calls or schedules, and always with `is_paused`.
+/// `progress` is called with the number of bytes that were read so far.
 ///
 /// The function can be called again, on this machine or on another one. It then does only the work that is
 /// left.
@@ -50,7 +50,12 @@ pub fn restore(
         return Err(no_member(*node, members));
     }
     let info = restored::create(meta, &manifest.origin(), members)?;
-    if is_paused {
+    // An engine may start before the backup is read, and only asks then. So the pause comes first.
+    let mut is_restored = true;
+    for (node, _) in directories {
+        is_restored &= restored::directory(meta, *node)?.is_none_or(|it| it.is_whole);
+    }
+    if is_paused || !is_restored {
         pause::begin(meta)?;
     }
 
@@ -78,6 +83,9 @@ pub fn restore(
     }
 
     let unfinished = fill(backup, &mut unfilled, progress)?;
+    if !is_paused && unfinished == Some(Unfinished::default()) {
+        pause::end(meta)?;
+    }
     for (node, filler) in unfilled {
         filled.push((node, filler.finish(SeqNum(manifest.folded))?));
     }

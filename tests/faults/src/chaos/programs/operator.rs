@@ -186,6 +186,7 @@ impl<'a> Operator<'a> {
     fn restore(&self, backup: &Path, Past { turns, paid }: &Past) -> anyhow::Result<()> {
         let data = self.empty_folder("restored")?;
         self.halfmoon(["restore".as_ref(), backup.as_ref(), "--data-dir".as_ref(), data.as_ref()])?;
+        self.halfmoon(["wake".as_ref(), "on".as_ref(), "--data-dir".as_ref(), data.as_ref()])?;
 
         let flags: Vec<&str> = self.programs.outside_flags.iter().map(String::as_str).collect();
         let log = Stdio::from(fs::File::create(self.stage.setup.folder.join("restored.log"))?);
