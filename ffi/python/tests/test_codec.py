@@ -185,6 +185,24 @@ def test_a_table_reads_a_text_without_quotes_and_a_value_from_before_its_constra
         codec_of(str, "it", "table").decode(b'{"paid": ')
 
 
+@pytest.mark.parametrize(
+    "text", ["10115", "01067", "1.50", "1e5", " 7", "true", "null", "", "[draft] 2", '"A" b']
+)
+def test_a_table_of_texts_reads_a_text_that_looks_like_json(text: str) -> None:
+    assert codec_of(str, "it", "table").decode(text.encode()) == text
+
+
+def test_a_table_prefers_json_and_takes_no_structure_for_a_text() -> None:
+    optional = codec_of(str | None, "it", "table")
+    assert [optional.decode(it) for it in (b"null", b"7", b"paid", b'"7"')] == [None, "7", "paid", "7"]
+    assert codec_of(int | str, "it", "table").decode(b"7") == 7
+    for hint, data in [(str, b'{"a": 1}'), (str, b"[1]"), (int, b"true"), (Any, b"paid")]:
+        with pytest.raises(hm.Invalid):
+            codec_of(hint, "it", "table").decode(data)
+    with pytest.raises(hm.Invalid):
+        codec_of(str, "it", "input").decode(b"7")
+
+
 def test_a_byte_order_mark_and_unknown_fields_are_skipped() -> None:
     assert codec_of(Tree, "it").decode(b'\xef\xbb\xbf{"value": null, "more": 1}\r\n') == Tree(None)
 

@@ -1,5 +1,7 @@
 """Values as bytes. The type chooses the encoding: `bytes` stay as they are, and all else is JSON."""
 
+import contextlib
+import json
 import typing
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -36,6 +38,7 @@ def codec_of(hint: object, what: str, use: Use = "input") -> Codec[Any]:
         raise TypeError(f"{what}: {error}") from None
 
     write, read, has_any, runs_code = form.write, form.read, forms.has_any, forms.runs_code
+    takes_bare_text = use == "table" and not has_any
     format = text_of if use == "result" else _text_with_secrets
 
     def encode(value: object) -> bytes:
@@ -61,13 +64,9 @@ def codec_of(hint: object, what: str, use: Use = "input") -> Codec[Any]:
     def decode(data: bytes) -> Any:
         try:
             text = data.decode().removeprefix("\ufeff")
-            try:
-                parsed = parse(text) if data else None
-            except ValueError as error:
-                if use != "table":
-                    raise
-                return _read_bare_text(form, text, error)
-            return read(parsed)
+            if takes_bare_text:
+                return _read_json_or_text(form, text)
+            return read(parse(text) if data else None)
         except (ValueError, ArithmeticError, RecursionError) as error:
             raise Invalid(f"{what} is not valid: {error}") from None
 
@@ -97,11 +96,26 @@ def _check_by_reading(form: Form, format: Callable[[object], str], text: str) ->
         check_same(parse(text), parse(again))
 
 
-def _read_bare_text(form: Form, text: str, not_json: ValueError) -> Any:
-    """A command or a file gives a text without quotes. A type of texts takes all but broken JSON."""
-    if form.kind is not object and not text.lstrip().startswith(("{", "[", '"')):
+def _read_json_or_text(form: Form, text: str) -> Any:
+    """A command or a file gives a text without quotes, which may look like a number, `true` or `null`.
+
+    It counts as that text if the type does not take it as JSON. An object or an array may be from another
+    version of the program, and so is no text.
+    """
+    is_plain = not text.lstrip().startswith(("{", "[", '"'))
+    try:
+        parsed = parse(text) if text else None
+    except ValueError as error:
+        is_cut_off = isinstance(error, json.JSONDecodeError) and error.pos >= len(text.rstrip())
+        is_plain |= form.kind is str and not is_cut_off
+        mistake: Exception = ValueError(f"it is no JSON: {error}")
+    else:
         try:
+            return form.read(parsed)
+        except Mismatch as mismatch:
+            mistake = mismatch
+
+    if is_plain:
+        with contextlib.suppress(Mismatch):
             return form.read(text)
-        except Mismatch:
-            pass
-    raise ValueError(f"it is no JSON: {not_json}")
+    raise mistake
