@@ -12,6 +12,7 @@ mod releases;
 mod secret;
 mod table;
 mod tokens;
+mod values;
 
 use std::path::PathBuf;
 
@@ -34,6 +35,7 @@ pub(crate) use releases::{Deploy, New, Rollback, Undeploy};
 pub(crate) use secret::{Secret, SecretsOf};
 pub(crate) use table::{Table, TableProtocol, TableSet, TableShow};
 pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
+pub(crate) use values::refuse_empty;
 
 /// Exactly-once stateful functions at the speed of the network and the disk.
 ///
@@ -41,6 +43,7 @@ pub(crate) use tokens::{TokenAdd, TokenList, Tokens};
 /// project with `halfmoon new`, run it with `halfmoon dev PROJECT`, and call it with `halfmoon invoke`.
 #[derive(Debug, Parser)]
 #[command(name = "halfmoon", version, long_version = long_version(), max_term_width = 100)]
+#[command(mut_subcommands(values::take_negative_numbers))]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -131,6 +134,9 @@ pub(crate) enum Command {
     /// On one machine, this fills the data directory of `halfmoon dev`. On several machines, run it once for
     /// each storage node, with --node, --data-dir and --meta, and then start the nodes. If the command is
     /// interrupted, run it again.
+    ///
+    /// If the backup has unfinished calls or schedules, the cluster is paused: they would repeat their
+    /// effects outside, and so wait for `halfmoon wake on`. New calls run.
     Restore(Restore),
     /// Bring a cluster back whose metadata store is lost, or most of whose storage nodes are lost or old.
     ///
@@ -138,7 +144,7 @@ pub(crate) enum Command {
     /// lost. If that is nothing, it rebuilds the metadata. Otherwise it changes nothing without
     /// --accept-loss.
     Recover(Recover),
-    /// Let the calls and schedules of a cluster go on that was restored with --paused.
+    /// Let the calls and schedules of a restored cluster go on.
     #[command(subcommand)]
     Wake(Wake),
     /// Check what a cluster has on its disks: logs, replicas, steps, state.
@@ -424,8 +430,8 @@ pub(crate) struct Invoke {
     pub(crate) function: String,
 
     /// The input, as text. With `-`, it is read from standard input: `- < order.json`. If that input is a
-    /// single line, its line ending is removed, so `echo visits | halfmoon invoke count -` counts `visits`.
-    /// Anything else is passed on unchanged.
+    /// single line without control characters, its line ending is removed, so `echo visits | halfmoon invoke
+    /// count -` counts `visits`. Anything else is passed on unchanged.
     #[arg(default_value = "{}")]
     pub(crate) input: String,
 
@@ -443,7 +449,7 @@ pub(crate) struct Invoke {
     #[arg(long = "async")]
     pub(crate) asynchronous: bool,
 
-    /// Begin at this time, such as 2027-01-31T09:00:00+01:00, or after this long, such as 90m. This implies
+    /// Begin at this time, such as 2027-01-31T09:00:00+01:00, or after this long, such as 90min. This implies
     /// --async.
     #[arg(long, value_name = "TIME")]
     pub(crate) at: Option<String>,

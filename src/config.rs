@@ -99,6 +99,7 @@ pub(crate) fn parse() -> anyhow::Result<(Cli, Origins)> {
 
     let matches = with_defaults(Cli::command(), &values).try_get_matches();
     let matches = matches.unwrap_or_else(|error| exit(&error));
+    crate::cli::refuse_empty(&Cli::command(), &matches)?;
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| exit(&error));
 
     let settings = origins(&matches, &values);

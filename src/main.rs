@@ -10,7 +10,7 @@ mod config;
 use std::process::ExitCode;
 
 use halfmoon_cluster::logging;
-use halfmoon_cluster::output::complain;
+use halfmoon_cluster::output::{check_written, complain};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -34,7 +34,11 @@ fn main() -> ExitCode {
         }
         commands::run(cli, &origins).map_err(|error| origins.explain(error))
     });
-    let code = result.inspect_err(complain).unwrap_or(ExitCode::FAILURE);
+    let mut code = result.inspect_err(complain).unwrap_or(ExitCode::FAILURE);
+    if let Err(error) = check_written() {
+        complain(&error.context("the command has run, but its output is lost"));
+        code = ExitCode::FAILURE;
+    }
     logging::flush();
     code
 }

@@ -23,7 +23,6 @@ pub(crate) struct TableKey {
     pub(crate) table: String,
 
     /// The key.
-    #[arg(allow_negative_numbers = true)]
     pub(crate) key: OsString,
 
     /// The key is written in base64.
@@ -40,7 +39,6 @@ pub(crate) struct TablePut {
     pub(crate) object: TableKey,
 
     /// The value, or - to read it from standard input.
-    #[arg(allow_negative_numbers = true)]
     pub(crate) value: OsString,
 }
 
@@ -89,6 +87,18 @@ pub(crate) struct TableImport {
     /// The file, or - for standard input.
     pub(crate) file: PathBuf,
 
+    /// Where the table has another value for a key, write that of the file.
+    #[arg(long)]
+    pub(crate) replace: bool,
+
+    /// Where the table has another value for a key, keep that of the table.
+    #[arg(long, conflicts_with = "replace")]
+    pub(crate) keep_existing: bool,
+
+    /// Of several rows with the same key and different values, take the last one.
+    #[arg(long)]
+    pub(crate) last_row_counts: bool,
+
     #[command(flatten)]
     pub(crate) layout: FileLayout,
 
@@ -124,6 +134,10 @@ pub(crate) struct FileLayout {
     /// CSV: what quotes mean [default: double, but lines that look like rows are not joined].
     #[arg(long, value_enum, ignore_case = true)]
     pub(crate) quotes: Option<Quotes>,
+
+    /// CSV: the point in a number like 1.250 is a decimal point, and does not separate thousands.
+    #[arg(long)]
+    pub(crate) decimal_point: bool,
 
     /// The encoding, such as windows-1252 [default: UTF-8 or UTF-16].
     #[arg(long, value_name = "NAME")]

@@ -1,5 +1,7 @@
 //! The command-line arguments of `halfmoon table`.
 
+use std::ffi::OsString;
+
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::Target;
@@ -23,6 +25,7 @@ pub(crate) enum Table {
     Export(TableExport),
     /// Write the objects of a file into a table: an export, other JSON Lines, or CSV.
     ///
+    /// Nothing is written if the file leaves a doubt, or if the table has another value for one of its keys.
     /// Other objects of the table stay. An import that has stopped can be repeated.
     Import(TableImport),
     /// Delete all objects of a table, and remove it unless a deployed binary declares it.
@@ -93,9 +96,8 @@ pub(crate) struct TableResolve {
     /// The promise's key.
     pub(crate) key: String,
 
-    /// The value.
-    #[arg(allow_negative_numbers = true)]
-    pub(crate) value: String,
+    /// The value, or - to read it from standard input.
+    pub(crate) value: OsString,
 
     #[command(flatten)]
     pub(crate) target: Target,

@@ -1,6 +1,6 @@
 //! `halfmoon invoke`: calls a function.
 
-use std::io::{Read, Write};
+use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
@@ -8,12 +8,14 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use halfmoon_api::invocations::{Invocation, Output, Progress};
 use halfmoon_api::{Error, ErrorCode, Outcome, Request, Returned};
+use halfmoon_cluster::output;
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::Serialize;
 
 use crate::cli::Invoke;
 use crate::client::{send, send_to_any};
 use crate::commands::print;
+use crate::commands::text::bytes_text;
 
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
@@ -50,7 +52,7 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
         Ok(Outcome::Returned(returned)) => print_result(options, &returned),
         Ok(Outcome::Running(invocation)) => print_running(options, &invocation),
         Err(error) if is_from_engine(&error) => {
-            anyhow::bail!("{}: {error}{}", options.function, file_hint(options))
+            anyhow::bail!("{}: {}{}", options.function, indented(&error), file_hint(options))
         }
         Err(error) if matches!(error.downcast_ref(), Some(Error::Unknown { .. })) => {
             let advice = match options.key {
@@ -69,14 +71,18 @@ fn print_result(options: &Invoke, returned: &Returned) -> anyhow::Result<ExitCod
     if options.target.json {
         let result = Some(Output::from(&returned.result[..]));
         print(&serde_json::to_string(&Printed { id: &returned.id, result, status: "finished" })?);
+    } else if std::io::stdout().is_terminal() {
+        output::show(&bytes_text(&returned.result));
     } else {
-        let mut out = std::io::stdout().lock();
-        let end: &[u8] = if is_text(&returned.result) { b"\n" } else { b"" };
-        out.write_all(&returned.result)
-            .and_then(|()| out.write_all(end))
-            .and_then(|()| out.flush())?;
+        output::write(&returned.result);
+        output::write(if is_text(&returned.result) { b"\n" } else { b"" });
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// The error of a function. None of its lines can pass for one of this command.
+fn indented(error: &impl std::fmt::Display) -> String {
+    error.to_string().replace('\n', "\n  ")
 }
 
 /// Whether a result gets a line end. Other bytes, such as those of a struct, stay as they are.
@@ -95,7 +101,7 @@ fn print_running(options: &Invoke, invocation: &Invocation) -> anyhow::Result<Ex
 
     if let Progress::Retrying { trouble, .. } = &invocation.progress {
         let more = format!("`halfmoon invocations show {id}` tells how it goes on");
-        writeln!(std::io::stderr(), "halfmoon: {trouble}; {more}").ok();
+        output::note(&format!("halfmoon: {}; {more}", indented(trouble)));
     }
     Ok(if is_asynchronous(options) { ExitCode::SUCCESS } else { STILL_RUNNING.into() })
 }
@@ -115,9 +121,8 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
         request = request.key(key);
     }
     if let Some(time) = &options.at {
-        let from_now = humantime::parse_duration(time)
-            .ok()
-            .and_then(|pause| SystemTime::now().checked_add(pause.min(PAUSE_MAX)));
+        let from_now =
+            pause_of(time)?.and_then(|pause| SystemTime::now().checked_add(pause.min(PAUSE_MAX)));
         request = match from_now {
             Some(time) => request.start_at(&humantime::format_rfc3339(time).to_string()),
             None => request.start_at(time),
@@ -125,6 +130,17 @@ fn call(options: &Invoke, input: &[u8]) -> anyhow::Result<Outcome> {
     }
     let send = if options.engines.spread { send_to_any } else { send };
     send(&options.target, &request)
+}
+
+/// The duration that `--at` names, unless it names a time.
+fn pause_of(time: &str) -> anyhow::Result<Option<Duration>> {
+    let Ok(pause) = humantime::parse_duration(time) else { return Ok(None) };
+    let mut units = time.split(|letter: char| !letter.is_alphabetic());
+    anyhow::ensure!(
+        units.all(|unit| unit != "M"),
+        "--at {time}: `M` may mean minutes or months; write `min` or `months`"
+    );
+    Ok(Some(pause))
 }
 
 const fn is_asynchronous(options: &Invoke) -> bool {
@@ -136,8 +152,8 @@ const fn is_asynchronous(options: &Invoke) -> bool {
 fn without_line_end(input: &[u8]) -> &[u8] {
     let Some(line) = input.strip_suffix(b"\n") else { return input };
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    let is_single = !line.iter().any(|byte| matches!(byte, b'\n' | b'\r' | 0));
-    if is_single && std::str::from_utf8(line).is_ok() { line } else { input }
+    let is_binary = |letter: char| letter.is_control() && letter != '\t';
+    if std::str::from_utf8(line).is_ok_and(|text| !text.contains(is_binary)) { line } else { input }
 }
 
 /// Whether the error says that the idempotency key was used before with another input.
@@ -171,11 +187,20 @@ mod tests {
     }
 
     #[test]
+    fn a_unit_that_may_be_minutes_or_months_is_refused() {
+        assert!(["5M", "5 M", "1h30M", "1M 2d"].iter().all(|time| pause_of(time).is_err()));
+        assert_eq!(pause_of("5m").unwrap(), Some(Duration::from_secs(300)));
+        assert!(pause_of("5months").unwrap().is_some());
+        assert_eq!(pause_of("2027-01-31T09:00:00Z").unwrap(), None);
+    }
+
+    #[test]
     fn a_single_line_loses_its_line_end_and_nothing_else_is_changed() {
         assert_eq!(without_line_end(b"visits\n"), b"visits");
         assert_eq!(without_line_end(b"visits\r\n"), b"visits");
         assert_eq!(without_line_end(b"\n"), b"");
-        for same in ["", "visits", "a\nb\n", "a\n\n", "a\rb\n", "\0\n"] {
+        for same in ["", "visits", "a\nb\n", "a\n\n", "a\rb\n", "\0\n", "\x08\x07\x10\n", "\x1b\n"]
+        {
             assert_eq!(without_line_end(same.as_bytes()), same.as_bytes());
         }
         assert_eq!(without_line_end(b"\x1f\x8b\xff\n"), b"\x1f\x8b\xff\n");

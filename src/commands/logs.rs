@@ -1,13 +1,12 @@
 //! `halfmoon logs`: prints what functions have logged or printed.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use halfmoon_api::history::SilentEngine;
 use halfmoon_api::logs::{Line, LogsQuery};
 use halfmoon_api::{Error, ErrorCode, Request};
-use halfmoon_cluster::output::with_causes;
+use halfmoon_cluster::output::{self, print, with_causes};
 
 use super::invocations::check_id;
 use super::text::{printable, time_text};
@@ -40,8 +39,8 @@ pub(crate) fn run(options: &Logs) -> anyhow::Result<ExitCode> {
         for line in &logs.lines {
             let text =
                 if options.target.json { serde_json::to_string(line)? } else { describe(line) };
-            if writeln!(std::io::stdout(), "{text}").is_err() {
-                // The reader is gone.
+            print(&text);
+            if !output::is_open() {
                 return Ok(ExitCode::SUCCESS);
             }
             has_printed = true;
@@ -92,5 +91,5 @@ fn note_troubles(earlier: &mut Vec<String>, present: Vec<String>) {
 }
 
 fn note(text: &str) {
-    writeln!(std::io::stderr(), "halfmoon: {text}").ok();
+    output::note(&format!("halfmoon: {text}"));
 }

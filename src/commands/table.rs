@@ -15,7 +15,7 @@ use halfmoon_api::objects::Size;
 use halfmoon_api::tables::{
     self as api, DecidedBy, Load, Prefer, SetTableQuery, SwitchProgress, SwitchStep,
 };
-use halfmoon_cluster::output::print;
+use halfmoon_cluster::output::{self, note, print};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -49,7 +49,8 @@ pub(crate) fn run(options: &Table) -> anyhow::Result<ExitCode> {
             })?;
         }
         Table::Resolve(options) => {
-            let request = Request::resolve(&options.table, &options.key, options.value.clone());
+            let value = objects::value_of(&options.value)?;
+            let request = Request::resolve(&options.table, &options.key, value);
             print_answer(&options.target, request, |_| vec!["resolved".to_owned()])?;
         }
     }
@@ -91,7 +92,7 @@ fn list(TableList { exact, target }: &TableList) -> anyhow::Result<()> {
         row(&table.name, [&objects, &bytes], &protocol_text(table));
     }
     if sizes.iter().any(|size| size.next.is_some()) {
-        progress::note("+ means at least; --exact counts all objects");
+        note("+ means at least; --exact counts all objects");
     }
     Ok(())
 }
@@ -108,7 +109,7 @@ fn sizes<'a>(
             Ok(size) => sizes.push(size),
             Err(error) if is_exact => return Err(error),
             Err(error) => {
-                progress::note(&format!("the objects of {table} cannot be counted: {error}"));
+                note(&format!("the objects of {table} cannot be counted: {error}"));
                 break;
             }
         }
@@ -130,7 +131,7 @@ fn show(options: &TableShow) -> anyhow::Result<()> {
     if options.target.json {
         print(&given.to_string());
     } else {
-        describe(&table).iter().for_each(|line| print(line));
+        describe(&table).iter().for_each(|line| output::show(line));
     }
     Ok(())
 }

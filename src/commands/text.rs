@@ -2,22 +2,17 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+pub(crate) use halfmoon_cluster::output::printable;
+
 /// The last moment that can be written as a date, in ms since 1970.
 const DATE_MAX_MS: u64 = 253_402_300_799_999;
 
-/// A text in which control characters are written as escapes. So it stays on its line, and gives the terminal
-/// no orders.
-pub(crate) fn printable(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for letter in text.chars() {
-        let turns_direction = matches!(letter, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (letter.is_control() && letter != '\t') || turns_direction {
-            shown.extend(letter.escape_default());
-        } else {
-            shown.push(letter);
-        }
-    }
-    shown
+/// Bytes as text. Those that are not UTF-8 are written as escapes.
+pub(crate) fn bytes_text(bytes: &[u8]) -> String {
+    let text = |chunk: std::str::Utf8Chunk<'_>| {
+        format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())
+    };
+    bytes.utf8_chunks().map(text).collect()
 }
 
 /// An error on one line. Of a traceback of Python, that is the exception at its end.

@@ -1,8 +1,8 @@
 //! `halfmoon token`: manages the tokens for requests to engines.
 
-use std::io::Write as _;
 use std::process::ExitCode;
 
+use halfmoon_cluster::output;
 use halfmoon_gateway::tokens::{self, Grant, Right};
 use serde_json::{Value, json};
 
@@ -29,13 +29,21 @@ fn add(options: &TokenAdd) -> anyhow::Result<()> {
         let mut object = as_json(&grant);
         object["token"] = token.into();
         print(&object.to_string());
-        return Ok(());
+    } else {
+        print(&token);
     }
 
-    print(&token);
-    let note =
-        format!("this is the only time that the token is shown; {} has its hash", file.display());
-    writeln!(std::io::stderr(), "halfmoon: {note}").ok();
+    // Nobody has the token, so it must not keep its name.
+    if output::check_written().is_err() {
+        tokens::remove(file, &grant.name)?;
+        anyhow::bail!("the token cannot be shown, so it is removed again");
+    }
+    if !options.json {
+        let file = file.display();
+        output::note(&format!(
+            "halfmoon: this is the only time that the token is shown; {file} has its hash"
+        ));
+    }
     Ok(())
 }
 

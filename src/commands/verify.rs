@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use halfmoon_cluster::Layout;
+use halfmoon_cluster::{Layout, output};
 use halfmoon_meta::ClusterInfo;
 use halfmoon_verify::Report;
 
@@ -91,10 +91,10 @@ fn show(report: &Report) {
     }
 
     for note in &report.notes {
-        print(&format!("note: {note}"));
+        output::show(&format!("note: {note}"));
     }
     for flaw in &report.first_flaws {
-        print(&format!("FLAW: {flaw}"));
+        output::show(&format!("FLAW: {flaw}"));
     }
 
     let further_flaws = report.flaws - report.first_flaws.len() as u64;

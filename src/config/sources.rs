@@ -113,7 +113,14 @@ pub(super) fn exit(error: &clap::Error, variables: &[Source]) -> ! {
 
     let sentences: Vec<String> = variables.iter().filter(is_meant).map(Source::sentence).collect();
     if sentences.is_empty() {
-        error.exit();
+        let failure = error.print().err().filter(|it| it.kind() != std::io::ErrorKind::BrokenPipe);
+        if let Some(failure) = failure.filter(|_| !error.use_stderr()) {
+            halfmoon_cluster::output::complain(&anyhow::anyhow!(
+                "cannot write the help: {failure}"
+            ));
+            std::process::exit(1);
+        }
+        std::process::exit(error.exit_code());
     }
     write!(std::io::stderr(), "{message} ({})\n\n{rest}", sentences.join("; ")).ok();
     std::process::exit(error.exit_code())

@@ -1,8 +1,12 @@
 //! The everyday use of a cluster.
 
+use std::fs::File;
+use std::process::{Command, Stdio};
+
 use serde_json::json;
 
-use crate::support::{Dev, HALFMOON, Scratch, block_on, halfmoon, text};
+use crate::sleepers::run;
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, halfmoon, text};
 
 #[test]
 fn a_cluster_comes_up_runs_functions_and_stops_when_asked() {
@@ -106,4 +110,67 @@ fn a_log_file_that_cannot_be_written_stops_neither_nodes_nor_commands() {
         .stderr(std::fs::File::options().write(true).open(full).unwrap())
         .status();
     assert_eq!(status.unwrap().code(), Some(1));
+}
+
+#[test]
+fn lost_output_is_an_error_unless_its_reader_has_left() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("notes"));
+    run(&dev, &["table", "put", "signatures", "a", "ada"]);
+    run(&dev, &["invoke", "keep", "a"]);
+
+    let into = |line: &str, output: Stdio| {
+        let mut command = Command::new(*HALFMOON);
+        command.env("HALFMOON_SERVER", dev.server()).env("HALFMOON_TOKENS", scratch.path("tokens"));
+        command.args(line.split(' ')).stdout(output).output().unwrap()
+    };
+    // The name of the token is free again after the failure.
+    for line in [
+        "token add shop --rights=invoke",
+        "invoke keep a",
+        "invoke keep a --json",
+        "table get notes a",
+        "table scan notes",
+        "table export notes",
+        "logs --follow",
+        "sql schema",
+        "--help",
+    ] {
+        let full = into(line, File::create("/dev/full").unwrap().into());
+        assert!(
+            full.status.code() == Some(1) && text(&full.stderr).contains("No space"),
+            "{line}: {full:?}"
+        );
+
+        let (_, closed) = std::io::pipe().unwrap();
+        let unread = into(line, closed.into());
+        assert!(unread.status.success(), "{line}: {unread:?}");
+    }
+}
+
+#[test]
+fn the_error_of_a_function_gives_the_terminal_no_orders_and_forges_no_line() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("notes"));
+    let input = "a\x1b[2K\r\u{9b}\nhalfmoon: all is well";
+
+    let error = text(&halfmoon(&["invoke", "refuse", input, "--server", &dev.server()]).stderr);
+    assert!(error.contains("a\\u{1b}[2K\\r\\u{9b}\n  halfmoon: all"), "{error:?}");
+    let error = text(
+        &halfmoon(&[
+            "bench",
+            "call",
+            "refuse",
+            input,
+            "--cluster",
+            &format!("http://{}", dev.engines[0]),
+        ])
+        .stderr,
+    );
+    assert!(error.contains("a\\u{1b}[2K\\r\\u{9b}\\nhalfmoon: all"), "{error:?}");
+
+    let error = text(&halfmoon(&["invocations", "cancel", "--function=keep", "--state="]).stderr);
+    assert!(error.contains("--state has an empty value"), "{error}");
 }

@@ -1,13 +1,16 @@
 //! The objects of tables, as people read, write, export, import and drop them.
 
 use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::process::{Command, Output, Stdio};
 
 use halfmoon_api::objects::{Batch, Object};
 use serde_json::{Value, json};
 
 use crate::backup::{backup, restore};
 use crate::sleepers::{json, run, until_state};
-use crate::support::{Dev, Scratch, block_on, example, get, halfmoon, post, text};
+use crate::support::{Dev, HALFMOON, Scratch, block_on, example, get, halfmoon, post, text};
 use crate::tables::{set_protocol, until_protocol_is};
 
 /// The tables of `functions/each_protocol.rs`.
@@ -17,6 +20,20 @@ fn refusal(dev: &Dev, arguments: &[&str]) -> String {
     let output = halfmoon(&[arguments, &["--server", &dev.server()]].concat());
     assert!(!output.status.success(), "{arguments:?}: {}", text(&output.stdout));
     text(&output.stderr)
+}
+
+/// Runs a command with this standard input.
+fn piped(dev: &Dev, arguments: &[&str], input: &str) -> Output {
+    let mut command = Command::new(*HALFMOON);
+    command.args(arguments).args(["--server", &dev.server()]);
+    let mut child = command
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    child.wait_with_output().unwrap()
 }
 
 /// Objects in the order of their keys. They fill several pages, and have bytes of every kind.
@@ -159,4 +176,63 @@ fn a_write_wakes_a_call_and_a_dropped_table_stays_only_while_a_program_declares_
 
     dev.deploy(&example("notes"));
     assert_eq!(json(&dev, &["table", "scan", "signatures"]), json!({"objects": []}));
+}
+
+#[test]
+fn an_import_writes_nothing_if_it_would_lose_a_value() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("notes"));
+    let import = |rows: &str, flags: &[&str]| {
+        let arguments = [&["table", "import", "notes", "-", "--value=v"], flags].concat();
+        let output = piped(&dev, &arguments, &format!("key;v\n{rows}"));
+        if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+    };
+    let stored = || run(&dev, &["table", "scan", "notes", "--prefix=z"]);
+
+    // More rows than a batch has stand before the doubt.
+    let many: String = (0..5000).map(|number| format!("k{number};x\n")).collect();
+    for (rows, why) in [("za;1.250", "--decimal-point"), ("za;1\nza;2", r#""za" on line 5002"#)] {
+        let error = import(&(many.clone() + rows), &[]).unwrap_err();
+        assert!(error.contains("nothing is imported") && error.contains(why), "{error}");
+    }
+    assert_eq!(run(&dev, &["table", "export", "notes"]), "");
+    import(&(many.clone() + "za;1\nza;2"), &["--last-row-counts"]).unwrap();
+
+    // A long file is compared by a scan, and a short one key by key.
+    for before in [&*many, ""] {
+        let error = import(&format!("{before}zb;1\nza;3"), &[]).unwrap_err();
+        assert!(error.contains("for 1 of the keys: \"za\""), "{error}");
+        assert_eq!(stored(), "za\t2\n");
+        assert!(import(&format!("{before}za;2\nza;2"), &[]).unwrap().contains("already"));
+    }
+    import("zb;1\nza;3", &["--keep-existing"]).unwrap();
+    assert_eq!(stored(), "za\t2\nzb\t1\n");
+    import("za;3", &["--replace"]).unwrap();
+    assert_eq!(stored(), "za\t3\nzb\t1\n");
+
+    assert!(piped(&dev, &["table", "resolve", "signatures", "-1", "-"], "ada\n").status.success());
+    assert_eq!(run(&dev, &["table", "get", "signatures", "-1"]), "ada\n");
+}
+
+#[test]
+fn an_export_through_a_link_replaces_the_earlier_one_only_when_it_is_whole() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("notes"));
+    let (file, link) = (scratch.path("file"), scratch.path("link"));
+    symlink("file", &link).unwrap();
+    let export = ["table", "export", "notes", link.to_str().unwrap()];
+
+    run(&dev, &export);
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o640)).unwrap();
+    run(&dev, &["table", "put", "notes", "a", "1"]);
+    run(&dev, &export);
+    refusal(&dev, &["table", "export", "absent", link.to_str().unwrap()]);
+
+    let whole = "{\"key\":\"a\",\"value\":1}\n";
+    assert!(link.is_symlink());
+    assert_eq!(fs::read_to_string(&file).unwrap(), whole);
+    assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o640);
+    assert_eq!(run(&dev, &["table", "export", "notes", "/dev/stdout"]), whole);
 }

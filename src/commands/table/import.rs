@@ -2,7 +2,7 @@
 
 mod csv;
 mod json_lines;
-mod repeats;
+mod plan;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -12,75 +12,229 @@ use std::fs::File;
 use std::io::{self, Read, Seek as _};
 use std::path::Path;
 
-use anyhow::{Context as _, anyhow, ensure};
-use halfmoon_api::Request;
-use halfmoon_api::objects::{Batch, Object, ScanQuery};
-use halfmoon_cluster::output::print;
+use anyhow::{Context as _, anyhow, bail, ensure};
+use halfmoon_api::objects::{Batch, Object, PAGE_MAX, ScanQuery};
+use halfmoon_api::{Error, ErrorCode, Request};
+use halfmoon_cluster::output::{note, print};
 use halfmoon_wire::limits::{KEY_MAX_BYTES, VALUE_MAX_BYTES};
 use serde_json::json;
 
-use super::progress::{Progress, note, objects};
+use super::objects::one_line;
+use super::progress::{Progress, objects};
 use crate::cli::objects::{FileLayout, Format, TableImport};
 use crate::client::Session;
 use csv::Csv;
-use repeats::Repeats;
+use plan::{Fate, Plan};
 use text::Text;
 
 /// The most objects of a batch.
 const BATCH_OBJECTS: usize = 4800;
 /// The most bytes of the keys and values of a batch, unless it has only one object.
 const BATCH_BYTES: usize = 2 << 20;
+/// A page of a scan takes about as long as this many requests for one key.
+const GETS_PER_PAGE: u64 = 20;
+/// The most rows that a message names.
+const NAMED_MAX: usize = 5;
 
-/// What a file has that is in no object of the table, or may be meant otherwise.
-#[derive(Default)]
-struct Remarks {
-    repeats: Repeats,
-    has_row_numbers: bool,
-    doubts: Vec<String>,
+/// A file that is read several times.
+struct Source {
+    file: File,
+    layout: FileLayout,
 }
 
 pub(super) fn run(options: &TableImport) -> anyhow::Result<()> {
-    let TableImport { table, file, layout, target } = options;
-    let layout =
-        &FileLayout { format: layout.format.or_else(|| format_of(file)), ..layout.clone() };
+    let TableImport { table, file, target, .. } = options;
     let mut session = Session::open(target)?;
     // A wrong table or token is told before a long file is read.
     session.send(&Request::scan(table, &ScanQuery { limit: Some(1), ..ScanQuery::default() }))?;
 
-    let (input, total): (Box<dyn Read>, _) = if file == Path::new("-") {
-        (Box::new(io::stdin().lock()), None)
-    } else {
-        let name = file.display();
-        let mut file = File::open(file).with_context(|| format!("cannot read {name}"))?;
-        let total = check(&mut file, layout);
-        (Box::new(file), total.with_context(|| format!("nothing is imported from {name}"))?)
-    };
+    let name =
+        if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
+    let source = Source::open(options).with_context(|| format!("cannot read {name}"))?;
+    let plan = check(options, &source, &mut session);
+    let plan = plan.with_context(|| format!("nothing is imported from {name}"))?;
 
-    let (mut done, mut progress) = (0, Progress::new("imported", total));
-    // One batch follows the other. So of two lines with the same key, the later one counts.
-    let written = for_each_batch(input, layout, |batch| {
+    let mut done = 0;
+    let written = write(&source, &plan, |batch| {
         done += session.send_until_answered(&Request::write(table, batch))?.objects;
-        progress.show(done);
-        Ok(())
+        Ok(done)
     });
-    drop(progress);
-
-    let Remarks { repeats, has_row_numbers, doubts } = written.with_context(|| {
+    written.with_context(|| {
         format!("the import has stopped after {}, and can be repeated", objects(done))
     })?;
-    if has_row_numbers {
-        note("the first column has numbers and no name, so it is left out");
-    }
-    doubts.into_iter().chain(repeats.notes()).for_each(|line| note(&line));
-
-    let count = done.saturating_sub(repeats.count);
-    print(&match (target.json, repeats.count) {
-        (true, 0) => json!({ "objects": count }).to_string(),
-        (true, replaced) => json!({ "objects": count, "replaced_rows": replaced }).to_string(),
-        (false, 0) => format!("imported {}", objects(count)),
-        (false, _) => format!("imported {} from {done} rows", objects(count)),
-    });
+    print(&summary(&plan, target.json));
     Ok(())
+}
+
+/// Reads the whole file, compares it with the table, and decides which of its rows are written.
+fn check(
+    options: &TableImport,
+    source: &Source,
+    session: &mut Session<'_>,
+) -> anyhow::Result<Plan> {
+    let (mut plan, mut progress) = (Plan::default(), Progress::new("checked", None));
+    let has_row_numbers = source.for_each(|row, object, _| {
+        progress.show(row);
+        plan.add(&object)
+    })?;
+    drop(progress);
+
+    plan.find_repeats();
+    if !options.last_row_counts
+        && let Some((count, named)) = source.name(&plan, Fate::Overruled)?
+    {
+        bail!(
+            "a later row has the same key and another value, for {count} of the rows: {named}; correct the \
+             file, or say --last-row-counts"
+        );
+    }
+
+    if !options.replace {
+        compare(&options.table, source, &mut plan, session)?;
+    }
+    if !options.keep_existing
+        && let Some((count, named)) = source.name(&plan, Fate::Differs)?
+    {
+        bail!(
+            "the table has another value for {count} of the keys: {named}; say --replace to overwrite these \
+             objects, or --keep-existing to leave them"
+        );
+    }
+    if has_row_numbers {
+        note("the first column has no name and only counts the rows, so it is left out");
+    }
+    Ok(plan)
+}
+
+/// Tells the plan what the table has. A scan does that, unless the table is far larger than the file.
+fn compare(
+    table: &str,
+    source: &Source,
+    plan: &mut Plan,
+    session: &mut Session<'_>,
+) -> anyhow::Result<()> {
+    let (mut done, mut progress) = (0, Progress::new("compared", None));
+    let mut query = ScanQuery { limit: Some(PAGE_MAX), ..ScanQuery::default() };
+    for _ in 0..=plan.count(Fate::New) / GETS_PER_PAGE {
+        let page = session.send_until_answered(&Request::scan(table, &query))?;
+        page.objects.iter().for_each(|object| plan.note_stored(object));
+        done += page.objects.len() as u64;
+        progress.show(done);
+        query.after = page.next;
+        if query.after.is_none() {
+            return Ok(());
+        }
+    }
+
+    source.for_each(|row, object, _| {
+        if plan.fate(row, &object)? != Fate::New {
+            return Ok(());
+        }
+        progress.show(done + row);
+        match session.send_until_answered(&Request::get(table, &object.key)) {
+            Ok(value) => plan.note_stored(&Object { value: Some(value.into()), ..object }),
+            Err(error)
+                if error.downcast_ref().and_then(Error::code)
+                    == Some(&ErrorCode::UnknownObject) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// Sends the new objects in batches. `send` returns how many are written so far.
+fn write(
+    source: &Source,
+    plan: &Plan,
+    mut send: impl FnMut(&Batch) -> anyhow::Result<u64>,
+) -> anyhow::Result<()> {
+    let mut progress = Progress::new("imported", Some(plan.count(Fate::New)));
+    let (mut batch, mut bytes, mut rows) = (Batch::default(), 0, 0);
+    source.for_each(|row, object, _| {
+        rows += 1;
+        if plan.fate(row, &object)? != Fate::New {
+            return Ok(());
+        }
+        let len = checked_len(&object)?;
+        if batch.objects.len() == BATCH_OBJECTS || bytes > 0 && bytes + len > BATCH_BYTES {
+            progress.show(send(&std::mem::take(&mut batch))?);
+            bytes = 0;
+        }
+        batch.objects.push(object);
+        bytes += len;
+        Ok(())
+    })?;
+    ensure!(rows == plan.len(), plan::CHANGED);
+    if !batch.objects.is_empty() {
+        send(&batch)?;
+    }
+    Ok(())
+}
+
+/// What the command prints at its end.
+fn summary(plan: &Plan, is_json: bool) -> String {
+    let (stored, kept) = (plan.count(Fate::Stored), plan.count(Fate::Differs));
+    let count = plan.count(Fate::New) + stored;
+    let repeated = plan.len() - count - kept;
+    if is_json {
+        let mut summary = json!({ "objects": count });
+        for (name, count) in [("replaced_rows", repeated), ("kept", kept)] {
+            if count > 0 {
+                summary[name] = count.into();
+            }
+        }
+        return summary.to_string();
+    }
+
+    let parts = [
+        Some(format!("imported {}", objects(count))),
+        (repeated > 0).then(|| format!(" from {} rows", count + repeated)),
+        (stored > 0).then(|| format!("; the table had {stored} of them already")),
+        (kept > 0).then(|| format!("; kept {} with another value", objects(kept))),
+    ];
+    parts.into_iter().flatten().collect()
+}
+
+impl Source {
+    /// A pipe can be read only once, so it is copied into a temporary file.
+    fn open(TableImport { file: path, layout, .. }: &TableImport) -> anyhow::Result<Self> {
+        let copy_of = |pipe: &mut dyn Read| {
+            let copy = tempfile::tempfile().and_then(|mut it| io::copy(pipe, &mut it).map(|_| it));
+            copy.with_context(|| format!("cannot copy it into {}", std::env::temp_dir().display()))
+        };
+        let file = match (path != Path::new("-")).then(|| File::open(path)).transpose()? {
+            Some(file) if file.metadata()?.is_file() => file,
+            Some(mut pipe) => copy_of(&mut pipe)?,
+            None => copy_of(&mut io::stdin())?,
+        };
+        let format = layout.format.or_else(|| format_of(path));
+        Ok(Self { file, layout: FileLayout { format, ..layout.clone() } })
+    }
+
+    fn for_each(
+        &self,
+        take: impl FnMut(u64, Object, u64) -> anyhow::Result<()>,
+    ) -> anyhow::Result<bool> {
+        (&self.file).rewind()?;
+        for_each_object(&self.file, &self.layout, take)
+    }
+
+    /// If there are rows with this fate: their number, and the keys and lines of the first ones.
+    fn name(&self, plan: &Plan, fate: Fate) -> anyhow::Result<Option<(u64, String)>> {
+        let (count, mut named) = (plan.count(fate), Vec::new());
+        if count == 0 {
+            return Ok(None);
+        }
+        self.for_each(|row, object, line| {
+            if named.len() < NAMED_MAX && plan.fate(row, &object)? == fate {
+                named.push(format!("\"{}\" on line {line}", one_line(&object.key)));
+            }
+            Ok(())
+        })?;
+        named.extend((count > named.len() as u64).then(|| "…".to_owned()));
+        Ok(Some((count, named.join(", "))))
+    }
 }
 
 /// The format that the name of a file shows.
@@ -92,30 +246,15 @@ fn format_of(file: &Path) -> Option<Format> {
     }
 }
 
-/// Reads a whole file, and goes back to its beginning. Returns the number of its objects, or `None` if it can
-/// be read only once, as a pipe.
-fn check(file: &mut File, layout: &FileLayout) -> anyhow::Result<Option<u64>> {
-    if !file.metadata()?.is_file() {
-        return Ok(None);
-    }
-
-    let (mut total, mut progress) = (0, Progress::new("checked", None));
-    for_each_batch(&*file, layout, |batch| {
-        total += batch.objects.len() as u64;
-        progress.show(total);
-        Ok(())
-    })?;
-    file.rewind()?;
-    Ok(Some(total))
-}
-
-fn for_each_batch(
+/// `take` gets the number of each row from 0 on, its object, and its line. Returns whether a column with the
+/// numbers of the rows was left out.
+fn for_each_object(
     input: impl Read,
     layout: &FileLayout,
-    mut take: impl FnMut(&Batch) -> anyhow::Result<()>,
-) -> anyhow::Result<Remarks> {
+    mut take: impl FnMut(u64, Object, u64) -> anyhow::Result<()>,
+) -> anyhow::Result<bool> {
     let mut text = Text::open(input, layout.encoding.as_deref())?;
-    let Some(first) = text.skip_blank_lines()? else { return Ok(Remarks::default()) };
+    let Some(first) = text.skip_blank_lines()? else { return Ok(false) };
     let is_json = matches!(first, b'{' | b'[');
     let mut csv = match layout.format.unwrap_or(if is_json { Format::Jsonl } else { Format::Csv }) {
         Format::Csv => Some(Csv::open(&mut text, layout).map_err(|error| text.locate(&error))?),
@@ -126,29 +265,16 @@ fn for_each_batch(
     let has_dialect = layout.delimiter.is_some() || layout.quotes.is_some();
     ensure!(csv.is_some() || !has_dialect, "--delimiter and --quotes are only for CSV");
 
-    let (mut batch, mut bytes, mut repeats) = (Batch::default(), 0, Repeats::default());
-    loop {
+    for row in 0.. {
         let next = match &mut csv {
             Some(csv) => csv.next(&mut text),
             None => json_lines::next(&mut text, layout.key.as_deref()),
         };
         let Some(object) = next.map_err(|error| text.locate(&error))? else { break };
-        let len = checked_len(&object).map_err(|error| text.locate(&error))?;
-        repeats.add(&object.key, text.row_line());
-
-        if batch.objects.len() == BATCH_OBJECTS || bytes > 0 && bytes + len > BATCH_BYTES {
-            take(&std::mem::take(&mut batch))?;
-            bytes = 0;
-        }
-        batch.objects.push(object);
-        bytes += len;
+        checked_len(&object).map_err(|error| text.locate(&error))?;
+        take(row, object, text.row_line())?;
     }
-    if !batch.objects.is_empty() {
-        take(&batch)?;
-    }
-    let has_row_numbers = csv.as_ref().is_some_and(|csv| csv.has_row_numbers);
-    let doubts = csv.into_iter().flat_map(|csv| csv.doubts.into_values()).collect();
-    Ok(Remarks { repeats, has_row_numbers, doubts })
+    Ok(csv.is_some_and(|csv| csv.row_number.is_some()))
 }
 
 /// The bytes of an object, if a table can have it.

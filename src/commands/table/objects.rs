@@ -1,18 +1,20 @@
 //! `halfmoon table get`, `put`, `delete`, `scan` and `drop`, and the sizes of tables.
 
+use std::ffi::OsStr;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 
 use anyhow::{Context as _, bail, ensure};
 use halfmoon_api::Request;
 use halfmoon_api::objects::{AfterQuery, Batch, Dropped, Object, Page, ScanQuery, Size};
-use halfmoon_cluster::output::print;
+use halfmoon_cluster::output::{self, note, print};
 use halfmoon_wire::limits::VALUE_MAX_BYTES;
 use serde_json::json;
 
-use super::progress::{Progress, note, objects};
+use super::progress::{Progress, objects};
 use crate::cli::objects::{TableDrop, TableKey, TablePut, TableScan};
 use crate::client::{Session, print_answer};
+use crate::commands::text::{bytes_text, printable};
 
 /// A scan shows at most this many characters of a value.
 const SHOWN_MAX: usize = 100;
@@ -25,26 +27,29 @@ pub(super) fn get(options: &TableKey) -> anyhow::Result<()> {
     if options.target.json {
         print(&serde_json::to_string(&object)?);
     } else if io::stdout().is_terminal() {
-        let value = object.value.as_deref().unwrap_or_default();
-        let text = object.text().map(|text| text.replace("\r\n", "\n").replace('\r', "\\r"));
-        print(&text.unwrap_or_else(|| one_line(value)));
+        match object.text() {
+            Some(text) => output::show(text),
+            None => print(&one_line(object.value.as_deref().unwrap_or_default())),
+        }
     } else {
-        let mut out = io::stdout().lock();
-        let written = out.write_all(&object.value.unwrap_or_default()).and_then(|()| out.flush());
-        written.context("cannot write the value")?;
+        output::write(&object.value.unwrap_or_default());
     }
     Ok(())
 }
 
 pub(super) fn put(options: &TablePut) -> anyhow::Result<()> {
-    let mut value = options.value.as_bytes().to_vec();
-    if value == b"-" {
-        value.clear();
-        let mut input = io::stdin().take(VALUE_MAX_BYTES as u64 + 1);
-        input.read_to_end(&mut value).context("cannot read standard input")?;
-        ensure!(value.len() <= VALUE_MAX_BYTES, "the value has more than {VALUE_MAX_BYTES} bytes");
+    write(&options.object, Some(value_of(&options.value)?), "written")
+}
+
+/// The bytes of an argument, or for `-` those of standard input.
+pub(super) fn value_of(argument: &OsStr) -> anyhow::Result<Vec<u8>> {
+    if argument != "-" {
+        return Ok(argument.as_bytes().to_vec());
     }
-    write(&options.object, Some(value), "written")
+    let (mut value, mut input) = (Vec::new(), io::stdin().take(VALUE_MAX_BYTES as u64 + 1));
+    input.read_to_end(&mut value).context("cannot read standard input")?;
+    ensure!(value.len() <= VALUE_MAX_BYTES, "the value has more than {VALUE_MAX_BYTES} bytes");
+    Ok(value)
 }
 
 pub(super) fn delete(options: &TableKey) -> anyhow::Result<()> {
@@ -109,17 +114,7 @@ fn describe(Object { key, value }: &Object) -> String {
 
 /// Bytes as text. Control characters, and bytes that are not UTF-8, are escaped.
 pub(super) fn one_line(bytes: &[u8]) -> String {
-    let mut line = String::new();
-    for chunk in bytes.utf8_chunks() {
-        for letter in chunk.valid().chars() {
-            match letter.is_control() {
-                true => line.extend(letter.escape_default()),
-                false => line.push(letter),
-            }
-        }
-        line.extend(chunk.invalid().escape_ascii().map(char::from));
-    }
-    line
+    printable(&bytes_text(bytes)).replace('\t', "\\t")
 }
 
 /// Counts the objects of a table. Unless `is_exact`, this may end early: the size then has a `next`.

@@ -42,11 +42,6 @@ impl Drop for Progress {
     }
 }
 
-/// Prints a line on standard error, because standard output has the data.
-pub(super) fn note(line: &str) {
-    writeln!(io::stderr(), "{line}").ok();
-}
-
 /// A number of objects, in words.
 pub(super) fn objects(count: u64) -> String {
     if count == 1 { "1 object".to_owned() } else { format!("{count} objects") }

@@ -1,7 +1,5 @@
 //! Reads CSV, as spreadsheets save it. The first row has the names of the columns.
 
-use std::collections::BTreeMap;
-
 use anyhow::{Context as _, anyhow, ensure};
 use halfmoon_api::objects::Object;
 use serde_json::value::RawValue;
@@ -24,10 +22,11 @@ pub(super) struct Csv {
     key: usize,
     value: Option<usize>,
     json_columns: Vec<usize>,
-    /// Whether numbers in a first column without a name were left out. pandas and R write them.
-    pub(super) has_row_numbers: bool,
-    /// For each column with a number whose point may separate thousands: a note about the first.
-    pub(super) doubts: BTreeMap<usize, String>,
+    /// Whether the point in a number may separate thousands. Where the comma is the decimal mark,
+    /// spreadsheets separate cells by something else, and write 1250 as `1.250`.
+    doubts_points: bool,
+    /// The last number in a first column without a name. pandas counts the rows there from 0, and R from 1.
+    pub(super) row_number: Option<u64>,
 }
 
 impl Csv {
@@ -58,8 +57,8 @@ impl Csv {
             key,
             value,
             json_columns,
-            has_row_numbers: false,
-            doubts: BTreeMap::new(),
+            doubts_points: dialect.delimiter != b',' && !layout.decimal_point,
+            row_number: None,
         })
     }
 
@@ -75,7 +74,7 @@ impl Csv {
             cells.iter_mut().for_each(|cell| *cell = cell.trim().to_owned());
         }
 
-        self.note_doubts(&cells, text.row_line());
+        self.check_points(&cells)?;
 
         let (key, column) = (&cells[self.key], &self.names[self.key]);
         ensure!(!key.is_empty(), "the row has no key in the column {column:?}");
@@ -87,25 +86,18 @@ impl Csv {
         Ok(Some(Object { key: key.clone().into_bytes(), value: Some(value.into_bytes()) }))
     }
 
-    /// Where the comma is the decimal mark, spreadsheets separate cells by something else, and write 1250 as
-    /// `1.250`. Other programs mean 1.25 by that, so such a cell is not refused.
-    fn note_doubts(&mut self, cells: &[String], line: u64) {
-        if self.dialect.delimiter == b',' {
-            return;
-        }
-        for &column in self.json_columns.iter().chain(&self.value) {
+    /// Refuses a number that may be meant in two ways.
+    fn check_points(&self, cells: &[String]) -> anyhow::Result<()> {
+        for &column in self.json_columns.iter().chain(&self.value).filter(|_| self.doubts_points) {
             let (cell, name) = (cells[column].trim(), &self.names[column]);
-            if may_have_thousands(cell) {
-                self.doubts.entry(column).or_insert_with(|| {
-                    format!(
-                        "the column {name:?} has numbers such as {cell} on line {line}, whose point \
-                         counts as a decimal point; if that means {}, save the file without \
-                         separators of thousands, and import it again",
-                        cell.replace('.', "")
-                    )
-                });
-            }
+            ensure!(
+                !may_have_thousands(cell),
+                "{cell} in the column {name:?} may mean {}; save the file without separators of \
+                 thousands, or say --decimal-point",
+                cell.replace('.', "")
+            );
         }
+        Ok(())
     }
 
     /// A row as a JSON object, in the order of the columns.
@@ -114,13 +106,18 @@ impl Csv {
         for (index, (name, cell)) in self.names.iter().zip(cells).enumerate() {
             if name.is_empty() {
                 let is_unused = !cell.is_empty() && index != self.key;
-                let is_row_number = index == 0 && cell.bytes().all(|byte| byte.is_ascii_digit());
-                ensure!(
-                    !is_unused || is_row_number,
-                    "column {} has a value, but no name; if it has the keys, say --key ''",
-                    index + 1
-                );
-                self.has_row_numbers |= is_unused;
+                if is_unused {
+                    let is_next =
+                        |it: &u64| self.row_number.map_or(*it <= 1, |last| *it == last + 1);
+                    let number = cell.parse().ok().filter(|it| index == 0 && is_next(it));
+                    self.row_number = Some(number.with_context(|| {
+                        format!(
+                            "column {} has a value, but no name; name it in the file, or say --key '' if it \
+                             has the keys",
+                            index + 1
+                        )
+                    })?);
+                }
                 continue;
             }
             let value = match self.json_columns.contains(&index) {

@@ -4,10 +4,8 @@ use crate::cli::objects::Quotes;
 /// The objects of a file, each as `key=value`, or the message.
 fn read(file: &[u8], layout: &FileLayout) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
-    let result = for_each_batch(file, layout, |batch| {
-        for Object { key, value } in batch.objects.clone() {
-            all.push(String::from_utf8([key, b"=".to_vec(), value.unwrap()].concat()).unwrap());
-        }
+    let result = for_each_object(file, layout, |_, Object { key, value }, _| {
+        all.push(String::from_utf8([key, b"=".to_vec(), value.unwrap()].concat()).unwrap());
         Ok(())
     });
     result.map(|_| all).map_err(|error| error.to_string())
@@ -94,38 +92,56 @@ fn the_delimiter_is_named_or_gives_the_column_of_the_keys() {
 }
 
 #[test]
-fn repeated_keys_and_row_numbers_are_remarked_and_other_values_need_a_name() {
+fn a_column_without_a_name_is_left_out_only_if_it_counts_the_rows() {
     let layout = FileLayout::default();
-    let file = b",key\n0,a\n1,b\n2,a\n3,a\n4,b";
-    let remarks = for_each_batch(&file[..], &layout, |_| Ok(())).unwrap();
-    let [repeated] = &remarks.repeats.notes().collect::<Vec<_>>()[..] else { panic!() };
-    assert!(
-        repeated.starts_with("3 rows") && repeated.ends_with(r#""a" on line 4, "b" on line 6"#)
-    );
-    assert!(remarks.has_row_numbers);
-
-    assert!(read(b",key\nx,a", &layout).unwrap_err().contains("column 1 has a value, but no name"));
+    for file in [",key\n0,a\n1,b", ",key\n1,a\n2,b"] {
+        assert!(for_each_object(file.as_bytes(), &layout, |_, _, _| Ok(())).unwrap());
+    }
+    for file in [",key\nx,a", ",key\n4711,a", ",key\n0,a\n2,b"] {
+        let error = read(file.as_bytes(), &layout).unwrap_err();
+        assert!(error.contains("column 1 has a value, but no name"), "{error}");
+    }
     let layout = FileLayout { key: Some(String::new()), ..layout };
     assert_eq!(read(b",n\nx,1", &layout).unwrap(), [r#"x={"n":"1"}"#]);
 }
 
 #[test]
-fn a_point_that_may_separate_thousands_is_remarked() {
-    let doubts = |layout: &FileLayout, delimiter: &str, cell: &str| {
-        let file = format!("id;n;text\na;90;1.250\nb;{cell};\nc;{cell};").replace(';', delimiter);
-        for_each_batch(file.as_bytes(), layout, |_| Ok(())).unwrap().doubts
+fn a_point_that_may_separate_thousands_is_refused() {
+    let read = |layout: &FileLayout, delimiter: &str, cell: &str| {
+        let file = format!("id;n;text\na;90;1.250\nb;{cell};").replace(';', delimiter);
+        read(file.as_bytes(), layout)
     };
     let as_value = FileLayout { value: Some("n".to_owned()), json_columns: vec![], ..by_id() };
     for layout in [by_id(), as_value] {
         for (delimiter, cell) in [(";", "1.250"), ("\t", "-12.000"), ("|", "\" 999.999\"")] {
-            let [doubt] = &doubts(&layout, delimiter, cell)[..] else { panic!("{cell}") };
-            assert!(doubt.contains("\"n\"") && doubt.contains("line 3"), "{doubt}");
+            let error = read(&layout, delimiter, cell).unwrap_err();
+            assert!(error.starts_with("line 3") && error.contains("--decimal-point"), "{error}");
+            read(&FileLayout { decimal_point: true, ..layout.clone() }, delimiter, cell).unwrap();
         }
         for plain in ["1250", "1.25", "1.2500", "0.250", "1250.000", "1.2e3"] {
-            assert!(doubts(&layout, ";", plain).is_empty(), "{plain}");
+            read(&layout, ";", plain).unwrap();
         }
-        assert!(doubts(&layout, ",", "1.250").is_empty());
+        read(&layout, ",", "1.250").unwrap();
     }
+}
+
+#[test]
+fn only_the_last_row_of_a_key_is_written_and_only_if_the_table_lacks_it() {
+    let object = |text: &str| Object { key: text[..1].into(), value: Some(text[1..].into()) };
+    let rows = ["a1", "b1", "a2", "c1", "a2", "d1"].map(object);
+    let mut plan = Plan::default();
+    rows.iter().for_each(|row| plan.add(row).unwrap());
+    plan.find_repeats();
+    ["a2", "c2", "e1"].map(object).iter().for_each(|stored| plan.note_stored(stored));
+
+    let fates =
+        Vec::from_iter((0..).zip(&rows).map(|(number, row)| plan.fate(number, row).unwrap()));
+    assert_eq!(
+        fates,
+        [Fate::Overruled, Fate::New, Fate::Repeated, Fate::Differs, Fate::Stored, Fate::New]
+    );
+    assert_eq!(summary(&plan, true), r#"{"kept":1,"objects":3,"replaced_rows":2}"#);
+    assert!(plan.fate(1, &object("b2")).is_err() && plan.fate(0, &object("b1")).is_err());
 }
 
 #[test]
