@@ -14,6 +14,7 @@ use halfmoon_cluster::settings::NodeSettings;
 
 use crate::benchmark::{Benchmark, Results};
 use crate::calls::{self, FunctionBenchmark, Running};
+use crate::early_end::in_parts;
 use crate::report::page::Provenance;
 use crate::report::{Report, local_provenance, publish, say};
 use crate::{
@@ -33,7 +34,7 @@ pub struct Arguments {
     pub other_host: Option<SocketAddr>,
 
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 
     #[command(flatten)]
     pub(crate) running: Running,
@@ -186,7 +187,7 @@ fn run_parts(
         let options = if arguments.quick { &quick[..] } else { &[] };
         all.push(transport::results(&parse_options(&[&["--json"], options].concat())?, address));
     }
-    for (index, part) in parts.iter().enumerate() {
+    all.extend(in_parts(parts.iter().enumerate(), |(index, part)| {
         say(format!("{} of {}: bench {}", index + 1, parts.len(), part.name));
         let own_options: Vec<&str> = match arguments.quick {
             true => part.quick_options.split(' ').collect(),
@@ -196,8 +197,8 @@ fn run_parts(
             Run::Local(run) => run(&own_options, arguments, common),
             Run::Anywhere(run) => run(&own_options, arguments, common, cluster.cloned()),
         };
-        all.push(results.with_context(|| format!("bench {}", part.name))?);
-    }
+        results.with_context(|| format!("bench {}", part.name))
+    })?);
     Ok(all)
 }
 

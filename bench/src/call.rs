@@ -85,7 +85,7 @@ pub struct Arguments {
     processes: Vec<u32>,
 
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 }
 
 /// The loads.

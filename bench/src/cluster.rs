@@ -3,9 +3,11 @@
 mod remote;
 mod survey;
 
+use std::future::poll_fn;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -21,6 +23,7 @@ use halfmoon_wire::NodeId;
 pub(crate) use remote::Remote;
 pub(crate) use survey::Survey;
 
+use crate::early_end;
 use crate::log_client::LogClient;
 
 /// The node id of the benchmark's log client, which joins the cluster like an engine.
@@ -154,13 +157,15 @@ pub(crate) fn run_until_interrupted<R>(
 }
 
 /// This is not generic, so it is compiled once, and not for each measurement.
-fn block_until_interrupted(work: Pin<Box<dyn Future<Output = ()> + '_>>) -> anyhow::Result<()> {
+fn block_until_interrupted(mut work: Pin<Box<dyn Future<Output = ()> + '_>>) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         tokio::select! {
-            () = work => {}
-            () = stop::wait_for_sigterm_sigint_or_sighup() => {}
+            () = &mut work => return,
+            () = stop::wait_for_sigterm_sigint_or_sighup() => early_end::interrupt(),
         }
+        // The work may return the figures that it has so far.
+        poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx).is_ready())).await;
     });
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use halfmoon_cluster::options::Common;
 
 use crate::calls::FunctionBenchmark;
-use crate::report::say;
+use crate::report::{self, Report, say};
 use crate::{
     all, call, compare, contention, endless, failover, fill, functions, log, ops, overhead, peers,
     recovery, scale, steal, stores, switching, transport, travel,
@@ -110,8 +110,33 @@ impl Bench {
         running.cluster.is_some()
     }
 
+    /// The options of the report, if the benchmark can write one.
+    const fn report(&self) -> Option<&Report> {
+        Some(match self {
+            Self::Call(arguments) => &arguments.report,
+            Self::All(arguments) => &arguments.report,
+            Self::Log(arguments) => &arguments.report,
+            Self::Peers(arguments) => &arguments.report,
+            Self::Scale(arguments) => &arguments.report,
+            Self::Functions(benchmark) => &benchmark.report,
+            Self::Ops(benchmark) => &benchmark.report,
+            Self::Overhead(benchmark) => &benchmark.report,
+            Self::Switching(benchmark) => &benchmark.report,
+            Self::Travel(benchmark) => &benchmark.report,
+            Self::Recovery(benchmark) => &benchmark.report,
+            Self::Stores(benchmark) => &benchmark.report,
+            Self::Compare(_)
+            | Self::Fill(_)
+            | Self::Failover(_)
+            | Self::Contention(_)
+            | Self::Endless(_)
+            | Self::Transport(_) => return None,
+        })
+    }
+
     /// Runs the benchmark, and prints its results.
     pub fn run(&self, common: &Common) -> anyhow::Result<ExitCode> {
+        self.report().and_then(|it| it.output.as_deref()).map(report::prepare).transpose()?;
         steal::watch();
         let code = match self {
             Self::Compare(arguments) => return compare::run(arguments),

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use halfmoon_cluster::output::print;
+use halfmoon_cluster::output::{print, show};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::ratio::{Ratio, STALL_FACTOR};
+use crate::ratio::{ERRORS, Errors, NOT_COMPARABLE, Ratio, STALL_FACTOR, is_clear};
 use crate::report::JSON;
 use crate::report::page::{Table, digits};
 use crate::rounds::median;
@@ -82,7 +82,8 @@ struct Change {
     /// `None` unless both runs have several rounds.
     #[serde(flatten)]
     ratio: Option<Ratio>,
-    /// Whether the interval shows that the difference is more than noise.
+    verdict: &'static str,
+    /// Whether the difference is more than noise.
     is_clear: bool,
 }
 
@@ -133,7 +134,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     let is_shown = |change: &&Change| arguments.all || change.is_notable();
     let shown: Vec<&Change> = changes.iter().filter(is_shown).collect();
     if !shown.is_empty() {
-        print(table(shown.iter().copied()).text().trim_end());
+        show(table(shown.iter().copied()).text().trim_end());
     }
 
     let clear = changes.iter().filter(|change| change.is_clear).count();
@@ -153,11 +154,11 @@ fn read(place: &Path) -> anyhow::Result<Run> {
 
 /// Compares all figures that both runs have.
 fn compare(before: &Run, after: &Run) -> Vec<Change> {
-    let (run, after) = (&after.name, figures(after));
+    let (run, both) = (&after.name, [before, after].map(figures));
     let mut changes = Vec::new();
-    for (key, before) in figures(before) {
-        let Some(after) = after.get(&key) else { continue };
-        let FigureKey { benchmark, measured, figure } = key;
+    for (key, before) in &both[0] {
+        let Some(after) = both[1].get(key) else { continue };
+        let FigureKey { benchmark, measured, figure } = key.clone();
         let mut ratio = Ratio::unpaired(&before.rounds, &after.rounds);
         let of_all_calls = before.of_all_calls.zip(after.of_all_calls);
         if let Some((before, after)) = of_all_calls.filter(|both| both.0.min(both.1) > 0.0) {
@@ -165,6 +166,7 @@ fn compare(before: &Run, after: &Run) -> Vec<Change> {
         }
 
         let (before, after) = of_all_calls.unwrap_or((before.median, after.median));
+        let verdict = errors(&both, key).verdict(&figure, ratio);
         changes.push(Change {
             run: run.clone(),
             benchmark,
@@ -173,10 +175,22 @@ fn compare(before: &Run, after: &Run) -> Vec<Change> {
             before,
             after,
             ratio,
-            is_clear: ratio.is_some_and(|ratio| ratio.is_clear()),
+            verdict,
+            is_clear: is_clear(verdict),
         });
     }
     changes
+}
+
+/// The errors in the row of a figure.
+fn errors(both: &[BTreeMap<FigureKey, Value>; 2], key: &FigureKey) -> Errors {
+    let values = |figure: &str| {
+        let key = FigureKey { figure: figure.to_owned(), ..key.clone() };
+        both.each_ref().map(|figures| figures.get(&key).map(|value| value.median))
+    };
+    let counts = ERRORS.map(|figure| values(figure).map(Option::unwrap_or_default));
+    let ([first, second], failed) = (values("calls"), counts[0]);
+    Errors { counts, calls: first.zip(second).map(|it| [it.0 + failed[0], it.1 + failed[1]]) }
 }
 
 /// The changes as a table.
@@ -195,7 +209,7 @@ fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
                 None if *before > 0.0 => format!("× {:.2}", after / before),
                 None => String::new(),
             },
-            change.verdict().to_owned(),
+            change.verdict.to_owned(),
         ]
     };
     let rows = changes.into_iter().map(row).collect();
@@ -203,16 +217,14 @@ fn table<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Table {
 }
 
 impl Change {
-    fn verdict(&self) -> &'static str {
-        self.ratio.map_or("no interval", |ratio| ratio.verdict(&self.figure))
-    }
-
     /// Whether the change is clear, or large and without an interval.
     fn is_notable(&self) -> bool {
         let factor = if self.figure.starts_with("max ") { STALL_FACTOR } else { NOTABLE_FACTOR };
         let is_large = self.before.max(self.after) > self.before.min(self.after) * factor;
         // The number of calls only says how many were measured.
-        self.is_clear || self.ratio.is_none() && is_large && self.figure != "calls"
+        self.is_clear
+            || self.verdict == NOT_COMPARABLE
+            || self.ratio.is_none() && is_large && self.figure != "calls"
     }
 }
 
@@ -226,6 +238,9 @@ fn figures(run: &Run) -> BTreeMap<FigureKey, Value> {
             // This column came with the percentiles of all calls.
             let is_of_all_calls = values.contains_key("max ms");
             for (figure, rounds) in table.rounds.get(index).into_iter().flatten() {
+                // A round without a success has no latency.
+                let is_measured = |value: &f64| *value > 0.0 || !figure.ends_with(" ms");
+                let rounds = Vec::from_iter(rounds.iter().copied().filter(is_measured));
                 let median = match values.get(figure) {
                     Some(printed) if rounds.is_empty() => printed.median,
                     _ => median(rounds.iter().copied()),
@@ -233,8 +248,7 @@ fn figures(run: &Run) -> BTreeMap<FigureKey, Value> {
                 let is_percentile =
                     is_of_all_calls && ["p5", "p9"].iter().any(|it| figure.starts_with(it));
                 let of_all_calls = values.get(figure).filter(|_| is_percentile).map(|it| it.median);
-                values
-                    .insert(figure.clone(), Value { median, of_all_calls, rounds: rounds.clone() });
+                values.insert(figure.clone(), Value { median, of_all_calls, rounds });
             }
 
             let key =
@@ -289,10 +303,38 @@ mod tests {
     fn only_an_interval_makes_a_change_better_or_worse() {
         let before = run("100", "90–110", &[3.0, 3.5, 2.8]);
         let verdicts =
-            |after: Run| Vec::from_iter(compare(&before, &after).iter().map(Change::verdict));
+            |after: Run| Vec::from_iter(compare(&before, &after).iter().map(|it| it.verdict));
         assert_eq!(verdicts(run("120", "111–130", &[3.6, 4.4, 3.9])), ["no difference"; 2]);
         assert_eq!(verdicts(run("300", "290–310", &[103.0, 90.0, 110.0])), ["better", "worse"]);
         assert_eq!(verdicts(run("300", "300–300", &[103.0])), ["no interval"; 2]);
+    }
+
+    #[test]
+    fn a_release_that_answers_only_its_cheap_calls_is_worse() {
+        let run = |p50: f64, [failed, expected, calls]: [&str; 3]| -> Run {
+            let table = json!({
+                "columns": ["load", "failed", "expected errors", "calls"], "keys": 1,
+                "rows": [["30 a second", failed, expected, calls]],
+                "rounds": [{ "p50 ms": [p50, p50 * 1.01, p50] }],
+            });
+            serde_json::from_value(json!({ "benchmarks": [{ "name": "call", "table": table }] }))
+                .unwrap()
+        };
+        let verdicts = |counts| {
+            let changes = compare(&run(300.0, ["0", "0", "240"]), &run(2.0, counts));
+            Vec::from_iter(
+                changes
+                    .iter()
+                    .filter(|it| it.is_notable())
+                    .map(|it| format!("{}: {}", it.figure, it.verdict)),
+            )
+        };
+        assert_eq!(verdicts(["0", "0", "240"]), ["p50 ms: better"]);
+        assert_eq!(verdicts(["216", "0", "24"]), ["failed: worse", "p50 ms: not comparable"]);
+        assert_eq!(
+            verdicts(["0", "216", "240"]),
+            ["expected errors: worse", "p50 ms: not comparable"]
+        );
     }
 
     #[test]
@@ -308,7 +350,7 @@ mod tests {
         };
         let p99 = |before: &Run, after: &Run| {
             let change = compare(before, after).pop().unwrap();
-            (change.after, change.verdict(), change.is_notable())
+            (change.after, change.verdict, change.is_notable())
         };
 
         let (calm, stalled) = (run("max ms", "3.10", 3.0), run("max ms", "900", 990.0));

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::apps::work::{Deployed, VALUE_COUNT, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::{Protocol, fresh_seed};
+use crate::early_end::{self, in_rounds, unless_interrupted};
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
@@ -180,24 +181,25 @@ impl Benchmark for Options {
             }
         }
 
-        for round in 1..=self.repeats.rounds {
+        in_rounds(self.repeats.rounds, async |round| {
             for (rounds, keys) in &mut loads {
                 let Kind { work, clients } = rounds.kind;
                 rounds.add(caller(work, *keys).load(clients, self.repeats.lasting(), round).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
-        }
+            Ok(())
+        })
+        .await?;
 
         let mut rounds =
             rounds::Measured::new(&Vec::from_iter(loads.into_iter().map(|load| load.0)));
         rounds.latencies.extend(tail.iter().flat_map(Tail::intervals));
 
         let mut overload = None;
-        if self.overload_seconds > 0 {
+        if self.overload_seconds > 0 && early_end::reason().is_none() {
             say("loads beyond the capacity of a function".to_owned());
-            overload = Some(
-                Overload::measure(&deployed, Duration::from_secs(self.overload_seconds)).await?,
-            );
+            let measured = Overload::measure(&deployed, Duration::from_secs(self.overload_seconds));
+            overload = early_end::keep(true, unless_interrupted(measured).await)?;
         }
         Ok(Measured { rounds, tail, overload })
     }

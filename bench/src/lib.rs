@@ -7,7 +7,8 @@
 //! - Loads: `load` makes calls, and `log_client` makes appends. `rounds` repeats loads, `floors` measures the
 //!   least latency that the machine allows, and `takeover` measures how soon other engines finish the work of
 //!   a dead one. `steal` notices a busy host, and `ratio` tells a change from noise.
-//! - `benchmark` has what the results of all benchmarks have in common. `report` prints and draws them.
+//! - `benchmark` has what the results of all benchmarks have in common. `report` prints and draws them,
+//!   also after an `early_end`.
 
 #![forbid(unsafe_code)]
 
@@ -21,6 +22,7 @@ mod command;
 pub mod compare;
 pub mod contention;
 pub mod demo;
+mod early_end;
 pub mod endless;
 pub mod failover;
 pub mod faults;

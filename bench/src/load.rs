@@ -142,7 +142,7 @@ impl Calls {
 
     fn fail(&mut self, failure: String) {
         self.failed += 1;
-        self.failure.get_or_insert(failure);
+        self.failure.get_or_insert_with(|| halfmoon_cluster::output::printable(&failure));
     }
 
     /// What a report has to say about the pace of this load, which has this name.

@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::apps::work::{Deployed, Operation, Timed, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
+use crate::early_end::in_rounds;
 use crate::load::Slowest;
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Bar, Bars};
@@ -58,6 +59,7 @@ pub struct Latency {
 }
 
 /// The measurements so far of one operation under one protocol.
+#[derive(Clone)]
 struct Measurements {
     protocol: Protocol,
     operation: Operation,
@@ -87,16 +89,21 @@ impl Benchmark for Options {
             }
         }
 
-        for round in 0..self.rounds {
-            for measurements in &mut all {
-                measurements.round(&deployed, deployed.seed ^ u64::from(round) << 32).await?;
+        let rounds = in_rounds(self.rounds, async |round| {
+            // An unfinished round would spoil the appends of an operation.
+            let mut next = all.clone();
+            for measurements in &mut next {
+                measurements.round(&deployed, deployed.seed ^ u64::from(round - 1) << 32).await?;
             }
-            if (round + 1).is_multiple_of(10) {
-                say(format!("round {} of {}", round + 1, self.rounds));
+            all = next;
+            if round.is_multiple_of(10) {
+                say(format!("round {round} of {}", self.rounds));
             }
-        }
+            Ok(())
+        })
+        .await?;
 
-        let operations = all.iter().map(|measurements| measurements.result(self.rounds)).collect();
+        let operations = all.iter().map(|measurements| measurements.result(rounds)).collect();
         Ok(Measured { operations })
     }
 }

@@ -16,6 +16,7 @@ use serde::Serialize;
 use crate::apps::work::{Deployed, ReadsAndWrites, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
+use crate::early_end::in_rounds;
 use crate::load::{Call, Schedule, fitting_rate, open_loop};
 use crate::report::page::Table;
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
@@ -105,7 +106,7 @@ impl Benchmark for Options {
         }
 
         let deployed = Deployed::new(gateways, &Protocol::FIXED, Values::RELAXED, say).await?;
-        Ok(self.sweep(&deployed, say).await)
+        self.sweep(&deployed, say).await
     }
 }
 
@@ -115,7 +116,7 @@ impl Options {
         &self,
         deployed: &Arc<Deployed>,
         say: &(dyn Fn(String) + Send + Sync),
-    ) -> Measured {
+    ) -> anyhow::Result<Measured> {
         let mut loads = Vec::new();
         for store_us in self.store_us.iter().copied() {
             for reads_percent in self.reads.iter().copied() {
@@ -139,14 +140,16 @@ impl Options {
             )
             .await;
         }
-        for round in 1..=self.repeats.rounds {
+        in_rounds(self.repeats.rounds, async |round| {
             for rounds in &mut loads {
                 let schedule = Schedule::round(self.repeats.lasting(), rate);
                 rounds.add(open_loop(schedule, self.calls(deployed, rounds.kind, round)).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
-        }
-        Measured::new(&loads, None)
+            Ok(())
+        })
+        .await?;
+        Ok(Measured::new(&loads, None))
     }
 
     /// The rate that the user has asked for, or one that fits the slowest calls.

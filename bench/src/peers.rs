@@ -27,6 +27,7 @@ use crate::apps::work::{BOOK_BYTES, Deployed, Values};
 use crate::benchmark::Name;
 use crate::cluster::UP_WITHIN;
 use crate::demo::{Protocol, fresh_seed};
+use crate::early_end::{self, in_parts};
 use crate::floors::{floors, flushes};
 use crate::functions::{Caller, Keys, Work};
 use crate::load::{Arrivals, Calls, Schedule, closed_loop};
@@ -457,13 +458,14 @@ fn measure(
     let mut bare_flushes = Rounds::new((), "bare flush".to_owned());
 
     let (keep, mut was_busy) = (Duration::from_secs(settings.keep_results_s.into()), false);
-    for number in 0..=options.repeats.rounds {
+    let mut run_round = |number| {
         let lasting = if number == 0 { WARM_UP } else { options.repeats.lasting() };
         let round = Round { number, lasting };
         let mut wait_for_quiet = || {
             was_busy = was_busy || number > 0 && !running.is_empty() && !quiet::wait();
         };
         for rounds in &mut all {
+            early_end::check_interrupted()?;
             wait_for_quiet();
             let load = rounds.kind;
             let calls = match running.iter().find(|server| server.peer.name() == load.system) {
@@ -472,6 +474,8 @@ fn measure(
                     .block_on(load_other(server, load, lasting, keep))
                     .context(load.system)?,
             };
+            // The signal has also reached the servers.
+            early_end::check_interrupted()?;
             if number > 0 {
                 rounds.add(calls);
             }
@@ -481,7 +485,10 @@ fn measure(
             bare_flushes.add(flush_in_turn(directory, settings)?);
             say(format!("round {number} of {}", options.repeats.rounds));
         }
-    }
+        Ok(())
+    };
+    run_round(0)?;
+    in_parts(1..=options.repeats.rounds, run_round)?;
 
     let rounds::Measured { loads, latencies } = rounds::Measured::new(&all);
     let has_restate = running.iter().any(|server| server.peer == Peer::Restate);

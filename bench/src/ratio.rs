@@ -38,6 +38,67 @@ pub(crate) struct Ratio {
     is_of_some_rounds: bool,
 }
 
+/// The names of the figures that count calls without a result.
+pub(crate) const ERRORS: [&str; 2] = ["failed", "expected errors"];
+
+/// The quantile 0.995 of the normal distribution.
+const Z: f64 = 2.576;
+
+/// How many calls of two runs had no result, for each of [`ERRORS`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Errors {
+    pub(crate) counts: [[f64; 2]; 2],
+    /// The number of all calls in each run, if both tell it.
+    pub(crate) calls: Option<[f64; 2]>,
+}
+
+impl Errors {
+    /// Judges a figure of the second run, whose rounds have given this ratio.
+    ///
+    /// A run that answers fewer calls cannot win: a call that ends with an error may have done less work.
+    pub(crate) fn verdict(&self, figure: &str, ratio: Option<Ratio>) -> &'static str {
+        let of_errors = [0, 1].map(|kind| self.of_kind(kind));
+        if let Some(kind) = ERRORS.iter().position(|name| *name == figure) {
+            return of_errors[kind];
+        }
+        let verdict = ratio.map_or("no interval", |ratio| ratio.verdict(figure));
+        let is_spoilt =
+            |(word, opposite)| verdict.starts_with(word) && of_errors.contains(&opposite);
+        if [("better", "worse"), ("worse", "better")].into_iter().any(is_spoilt) {
+            return NOT_COMPARABLE;
+        }
+        verdict
+    }
+
+    /// Compares the shares of the errors among all calls.
+    fn of_kind(&self, kind: usize) -> &'static str {
+        let [first, second] = self.counts[kind];
+        // Without the numbers of calls, both runs count as equally long, and errors as rare.
+        let [of_first, of_second] = self.calls.unwrap_or([1e15; 2]).map(|calls| calls.max(1.0));
+        let (first_share, second_share) = (first / of_first, second / of_second);
+        let share = (first + second) / (of_first + of_second);
+        let noise = Z * (share * (1.0 - share) * (of_first.recip() + of_second.recip())).sqrt();
+        let exceeds = |one: f64, other: f64| one > (other + noise).max(other * ALIKE_FACTOR);
+
+        // A run with a failure ends with an error, so the first one is no noise.
+        if exceeds(second_share, first_share) || kind == 0 && first < 1.0 && second >= 1.0 {
+            "worse"
+        } else if exceeds(first_share, second_share) {
+            "better"
+        } else {
+            "no difference"
+        }
+    }
+}
+
+/// The verdict on a figure that favours the run with more errors.
+pub(crate) const NOT_COMPARABLE: &str = "not comparable";
+
+/// Whether a verdict says that the figures differ by more than noise.
+pub(crate) fn is_clear(verdict: &str) -> bool {
+    verdict.starts_with("better") || verdict.starts_with("worse")
+}
+
 /// The mean of some logarithms.
 struct Mean {
     value: f64,
@@ -76,17 +137,12 @@ impl Ratio {
         Self { ratio, interval: [low.min(ratio), high.max(ratio)], is_of_some_rounds }
     }
 
-    /// Whether the figures differ by more than noise.
-    pub(crate) fn is_clear(&self) -> bool {
-        self.is_of_some_rounds || self.is_clear_in_rounds()
-    }
-
     fn is_clear_in_rounds(&self) -> bool {
         self.interval[0] > ALIKE_FACTOR || self.interval[1] < 1.0 / ALIKE_FACTOR
     }
 
     /// Judges the second figure by its name. Rates should be high, and all others low.
-    pub(crate) fn verdict(&self, figure: &str) -> &'static str {
+    fn verdict(&self, figure: &str) -> &'static str {
         let is_better = (self.ratio > 1.0) == figure.ends_with("/s");
         match (self.is_clear_in_rounds(), self.is_of_some_rounds, is_better) {
             (true, _, true) => "better",
@@ -140,6 +196,28 @@ mod tests {
             let misses = intervals.filter(|[low, high]| !(low..high).contains(&&2.0)).count();
             assert!((5..45).contains(&misses), "{misses}");
         }
+    }
+
+    #[test]
+    fn a_larger_share_of_errors_is_worse_and_wins_nothing() {
+        let failed = |counts, calls| Errors { counts: [counts, [0.0; 2]], calls };
+        for (counts, calls, expected) in [
+            ([0.0, 0.0], Some([100.0; 2]), "no difference"),
+            ([0.0, 1.0], Some([1e6; 2]), "worse"),
+            ([10.0, 12.0], Some([100.0; 2]), "no difference"),
+            ([100.0, 200.0], Some([1e3, 2e3]), "no difference"),
+            ([100.0, 100.0], Some([1e4, 100.0]), "worse"),
+            ([90.0, 0.0], None, "better"),
+        ] {
+            assert_eq!(failed(counts, calls).verdict("failed", None), expected, "{counts:?}");
+        }
+
+        let (faster, slower) = (Ratio::paired(&[0.5; 9]), Ratio::paired(&[2.0; 9]));
+        let refuses = Errors { counts: [[0.0; 2], [30.0, 90.0]], calls: Some([100.0; 2]) };
+        assert_eq!(refuses.verdict("p50 ms", faster), NOT_COMPARABLE);
+        assert_eq!(refuses.verdict("calls/s", slower), NOT_COMPARABLE);
+        assert_eq!(refuses.verdict("p50 ms", slower), "worse");
+        assert_eq!(failed([90.0, 0.0], None).verdict("p50 ms", slower), NOT_COMPARABLE);
     }
 
     #[test]

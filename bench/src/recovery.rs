@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::apps::work::{Deployed, Fragile, Values};
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::demo::Protocol;
+use crate::early_end::in_rounds;
 use crate::load::Calls;
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
@@ -83,12 +84,14 @@ impl Benchmark for Options {
         for protocol in Protocol::FIXED {
             self.calls(&deployed, Kind { protocol, crashes_after: None }, 0).await;
         }
-        for round in 1..=self.rounds {
+        in_rounds(self.rounds, async |round| {
             for rounds in &mut loads {
                 rounds.add(self.calls(&deployed, rounds.kind, round).await);
             }
             say(format!("round {round} of {}", self.rounds));
-        }
+            Ok(())
+        })
+        .await?;
         Ok(Measured::new(&loads))
     }
 }

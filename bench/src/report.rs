@@ -5,20 +5,22 @@ pub(crate) mod plot;
 pub(crate) mod stack;
 
 use std::fmt::Debug;
-use std::io::Write as _;
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::SystemTime;
 
 use anyhow::Context as _;
 use chrono::{DateTime, Utc};
-use halfmoon_cluster::output::print;
+use halfmoon_cluster::output::{note, print, show};
 use halfmoon_cluster::{paths, private};
 use halfmoon_meta::machine;
 use page::{Provenance, page};
 use serde_json::json;
 
 use crate::benchmark::Results;
+use crate::early_end;
 use crate::rounds::write_log;
 
 /// The name of the file that `bench compare` reads.
@@ -39,7 +41,19 @@ pub(crate) struct Report {
 
 /// Prints a line of progress, or a warning, on standard error.
 pub(crate) fn say(line: String) {
-    writeln!(std::io::stderr(), "{line}").ok();
+    note(&line);
+}
+
+/// Makes the directory of a report, and tries to write there. A mistake must show before the first call.
+pub(crate) fn prepare(directory: &Path) -> anyhow::Result<()> {
+    let trial = directory.join(format!(".trial-{}", std::process::id()));
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .and_then(|()| std::fs::write(&trial, "trial"))
+        .and_then(|()| std::fs::remove_file(&trial))
+        .with_context(|| format!("cannot write a report into {}", directory.display()))
 }
 
 /// The exit code of a command that has checked something.
@@ -91,10 +105,14 @@ pub(crate) fn publish(
     provenance: &Provenance,
     report: &Report,
 ) -> anyhow::Result<ExitCode> {
+    let warnings =
+        Vec::from_iter(early_end::reason().into_iter().chain(provenance.warning.as_deref()));
+    let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
+    let provenance = &Provenance { warning, ..provenance.clone() };
+
+    // The figures are printed even if the report cannot be written.
     let json = json!({ "benchmarks": all, "provenance": provenance }).to_string();
-    if let Some(directory) = &report.output {
-        write_report(directory, title, all, provenance, &json)?;
-    }
+    let written = report.output.as_ref().map(|it| write_report(it, title, all, provenance, &json));
 
     if report.json {
         print(&json);
@@ -104,18 +122,22 @@ pub(crate) fn publish(
                 print(&format!("\n{}", results.title));
             }
             print(results.table.text().trim_end());
-            results.summary.iter().for_each(|line| print(line));
+            results.summary.iter().for_each(|line| show(line));
         }
         let Provenance { durability, host, transport, cluster, profile, .. } = provenance;
         cluster.iter().for_each(|table| print(&format!("\n{}", table.text().trim_end())));
         print(&format!(
             "durability: {durability}; {host}; transport {transport}; profile {profile}"
         ));
-        if let Some(output) = &report.output {
+        if let (Some(output), Some(Ok(()))) = (&report.output, &written) {
             print(&format!("report: {}", output.join("report.html").display()));
         }
     }
 
+    written.transpose()?;
+    if let Some(reason) = early_end::reason() {
+        anyhow::bail!(reason);
+    }
     Ok(exit_code(all.iter().all(|results| results.failed == 0)))
 }
 
@@ -128,7 +150,7 @@ fn write_report(
     json: &str,
 ) -> anyhow::Result<()> {
     private::by_default();
-    std::fs::create_dir_all(directory)?;
+    prepare(directory)?;
 
     let intervals: Vec<_> =
         all.iter().flat_map(|results| results.latencies.iter().cloned()).collect();

@@ -159,7 +159,7 @@ impl<Kind> Rounds<Kind> {
             rate_per_s: median(rates()),
             rate_range_per_s: range(rates()),
             p50_ms: quantile_ms(&all.latency_us, 0.5),
-            p50_range_ms: range(self.quantiles_ms(0.5)),
+            p50_range_ms: range(self.quantiles_ms(0.5).filter(|ms| *ms > 0.0)),
             p99_ms: quantile_ms(&all.latency_us, 0.99),
             slowest: Slowest::of(&all.latency_us),
             calls: all.succeeded(),
@@ -178,7 +178,7 @@ impl<Kind> Rounds<Kind> {
         all
     }
 
-    /// A quantile of the latencies in each round, in ms.
+    /// A quantile of the latencies in each round, in ms. It is zero for a round without a success.
     pub(crate) fn quantiles_ms(&self, share: f64) -> impl Iterator<Item = f64> + Clone {
         self.calls.iter().map(move |calls| quantile_ms(&calls.latency_us, share))
     }
@@ -221,14 +221,15 @@ impl Overall {
     pub(crate) fn cells(&self) -> [String; 9] {
         let range = |[low, high]: [f64; 2]| format!("{}–{}", digits(low), digits(high));
         let [p999, max] = self.slowest.cells_ms();
+        let if_measured = |cell: String| if self.calls > 0 { cell } else { String::new() };
         [
             digits(self.rate_per_s),
             range(self.rate_range_per_s),
-            digits(self.p50_ms),
-            range(self.p50_range_ms),
+            if_measured(digits(self.p50_ms)),
+            if_measured(range(self.p50_range_ms)),
             if is_carried(0.99, self.calls) { digits(self.p99_ms) } else { String::new() },
             p999,
-            max,
+            if_measured(max),
             self.failed.to_string(),
             self.calls.to_string(),
         ]
@@ -247,9 +248,9 @@ pub(crate) fn median(values: impl IntoIterator<Item = f64>) -> f64 {
     lower.midpoint(upper)
 }
 
-/// The lowest and the highest value.
+/// The lowest and the highest value, or zeros if there are none.
 pub(crate) fn range(values: impl Iterator<Item = f64> + Clone) -> [f64; 2] {
-    [values.clone().fold(f64::INFINITY, f64::min), values.fold(0.0, f64::max)]
+    [values.clone().reduce(f64::min).unwrap_or(0.0), values.fold(0.0, f64::max)]
 }
 
 /// What a summary has to say about these loads: their pace, whether their rounds agree, and the first
@@ -283,7 +284,8 @@ pub(crate) fn merged(all: &[Interval]) -> BTreeMap<&str, Histogram<u64>> {
     merged
 }
 
-/// Writes latencies in the format of interval logs, which tools for `HdrHistogram` read.
+/// Writes latencies in the format of interval logs, which tools for `HdrHistogram` read. By default, those
+/// take values for ns, and read only intervals without a tag. So the first load is also there without one.
 ///
 /// # Errors
 /// The log cannot be written.
@@ -291,22 +293,40 @@ pub fn write_log(output: &mut impl io::Write, all: &[Interval]) -> io::Result<()
     let mut serializer = V2DeflateSerializer::new();
     let start = all.iter().map(|interval| interval.began).min().unwrap_or(SystemTime::UNIX_EPOCH);
     let mut log = IntervalLogWriterBuilder::new()
-        .add_comment("latencies in µs, and their maximum in ms")
+        .add_comment(
+            "latencies in ns, and their maximum in ms; lines without a tag repeat the first load",
+        )
+        .with_start_time(start)
         .with_base_time(start)
-        .with_max_value_divisor(1000.0)
+        .with_max_value_divisor(1e6)
         .begin_log_with(output, &mut serializer)?;
     for Interval { name, began, lasting, latency_us } in all {
         let since_start = began.duration_since(start).unwrap_or_default();
         // Tags cannot have these characters.
         let tag = name.replace([' ', ',', '\n'], "_");
-        log.write_histogram(latency_us, since_start, *lasting, Tag::new(&tag))
-            .map_err(|error| io::Error::other(error.to_string()))?;
+        let (latency_ns, is_first) = (in_ns(latency_us), *name == all[0].name);
+        for tag in [Tag::new(&tag)].into_iter().chain(is_first.then_some(None)) {
+            log.write_histogram(&latency_ns, since_start, *lasting, tag)
+                .map_err(|error| io::Error::other(error.to_string()))?;
+        }
     }
     Ok(())
 }
 
+fn in_ns(latency_us: &Histogram<u64>) -> Histogram<u64> {
+    let latency_ns = Histogram::new_with_max(latency_us.high() * 1000, latency_us.sigfig());
+    let mut latency_ns = latency_ns.expect("the bounds are those of a histogram");
+    for step in latency_us.iter_recorded() {
+        let us = latency_us.median_equivalent(step.value_iterated_to());
+        latency_ns.saturating_record_n(us * 1000, step.count_at_value());
+    }
+    latency_ns
+}
+
 #[cfg(test)]
 mod tests {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+    use hdrhistogram::serialization::Deserializer;
     use hdrhistogram::serialization::interval_log::{IntervalLogIterator, LogEntry};
 
     use super::*;
@@ -359,6 +379,15 @@ mod tests {
     }
 
     #[test]
+    fn a_round_without_a_success_has_no_latency() {
+        let mut rounds = Rounds::new((), "load".to_owned());
+        rounds.add(calls(0, 0));
+        assert_eq!(rounds.overall().cells()[2..7], [""; 5]);
+        rounds.add(calls(1, 5));
+        assert_eq!(rounds.overall().cells()[2..4], ["1.00", "1.00–1.00"]);
+    }
+
+    #[test]
     fn the_log_of_latencies_can_be_parsed() {
         let mut rounds = Rounds::new((), "1 read, 64 clients".to_owned());
         rounds.add(calls(3, 5));
@@ -373,7 +402,10 @@ mod tests {
                 LogEntry::StartTime(_) | LogEntry::BaseTime(_) => None,
             })
             .collect();
-        assert_eq!(intervals.len(), 1);
+        assert!(intervals.len() == 2 && intervals[1].tag().is_none());
+        let bytes = BASE64_STANDARD.decode(intervals[1].encoded_histogram()).unwrap();
+        let ns: Histogram<u64> = Deserializer::new().deserialize(&mut &bytes[..]).unwrap();
+        assert_eq!((ns.len(), ns.max() / 10_000), (5, 300));
         assert_eq!(intervals[0].tag().unwrap().as_str(), "1_read__64_clients");
         assert_eq!(intervals[0].duration(), Duration::from_secs(1));
     }

@@ -26,6 +26,7 @@ use self::exports::Exports;
 use crate::benchmark::{Benchmark, Figures, Name};
 use crate::calls::{FunctionBenchmark, measure};
 use crate::demo::fresh_seed;
+use crate::early_end::{in_parts, in_rounds};
 use crate::load::{Calls, closed_loop};
 use crate::overhead::stored::Sweep;
 use crate::overhead::{self, Layout};
@@ -154,12 +155,13 @@ pub(crate) fn run(
     );
 
     let (results, provenance) = benchmark.on_cluster(common, |cluster| {
-        let steps = has_steps.then(|| measure(options, Arc::clone(&cluster))).transpose()?;
-        let tables =
-            has_tables.then(|| measure(&options.sweep(), Arc::clone(&cluster))).transpose()?;
-        let exports =
-            has_exports.then(|| measure(&Exports(options.clone()), cluster)).transpose()?;
-        Ok(steps.into_iter().chain(tables).chain(exports).collect::<Vec<_>>())
+        let parts =
+            [(has_steps, Part::Steps), (has_tables, Part::Tables), (has_exports, Part::Exports)];
+        in_parts(parts.into_iter().filter(|(is_wanted, _)| *is_wanted), |(_, part)| match part {
+            Part::Steps => measure(options, Arc::clone(&cluster)),
+            Part::Tables => measure(&options.sweep(), Arc::clone(&cluster)),
+            Part::Exports => measure(&Exports(options.clone()), Arc::clone(&cluster)),
+        })
     })?;
     publish("PostgreSQL", &results, &provenance, &benchmark.report)
 }
@@ -212,13 +214,15 @@ impl Options {
             loads.extend(WORK.map(|work| Rounds::new(Kind { work, clients }, name(work))));
         }
 
-        for round in 1..=self.repeats.rounds {
+        in_rounds(self.repeats.rounds, async |round| {
             for rounds in &mut loads {
                 bank.load(rounds.kind, WARM_UP).await?;
                 rounds.add(bank.load(rounds.kind, self.repeats.lasting()).await?);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
-        }
+            Ok(())
+        })
+        .await?;
         Ok(Measured::new(&loads))
     }
 }

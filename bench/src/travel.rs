@@ -9,6 +9,7 @@ use serde::Serialize;
 use crate::apps::travel::Travel;
 use crate::benchmark::{Benchmark, Figures, Name, own_binary};
 use crate::demo::{Protocol, deploy, fresh_seed, populate, send_mix_request};
+use crate::early_end::in_rounds;
 use crate::load::{Calls, Schedule, closed_loop, open_loop};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
@@ -78,7 +79,7 @@ impl Benchmark for Options {
 
         // The loads that are to be compared are measured one right after the other.
         loads.sort_by_key(|rounds| rounds.kind.load_percent);
-        for round in 1..=self.repeats.rounds {
+        in_rounds(self.repeats.rounds, async |round| {
             for rounds in &mut loads {
                 let Kind { protocol, asked_per_s, .. } = rounds.kind;
                 let schedule = Schedule::round(self.repeats.lasting(), asked_per_s);
@@ -86,7 +87,9 @@ impl Benchmark for Options {
                 rounds.add(open_loop(schedule, move |number| request(0, number)).await);
             }
             say(format!("round {round} of {}", self.repeats.rounds));
-        }
+            Ok(())
+        })
+        .await?;
         Ok(Measured::new(&loads))
     }
 }

@@ -1,11 +1,13 @@
 //! Benchmarks, with hardly any load.
 
-use std::process::Command;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 
+use rustix::process::{Signal, kill_process};
 use serde_json::Value;
 
 use crate::sleepers::run;
-use crate::support::{Dev, HALFMOON, Scratch, example, halfmoon, text};
+use crate::support::{Dev, HALFMOON, Scratch, example, halfmoon, process, text};
 
 /// Runs a benchmark in a directory, and returns its standard output.
 fn bench(scratch: &Scratch, arguments: &[&str]) -> String {
@@ -120,6 +122,43 @@ fn a_users_function_is_measured_on_two_clusters_with_its_stages() {
         assert!(!output.status.success() && text(&output.stderr).contains(why), "{output:?}");
     }
     assert!(clusters.into_iter().all(Dev::stop));
+}
+
+#[test]
+fn expected_errors_are_measured_and_an_interrupt_keeps_the_finished_rounds() {
+    let scratch = Scratch::new();
+    let dev = Dev::start(&scratch.path("data"));
+    dev.deploy(&example("notes"));
+    let call = |more: &[&str]| {
+        let mut command = Command::new(*HALFMOON);
+        command
+            .args(["bench", "call", "decline", "--data-dir=data", "--rate=10", "--json"])
+            .args(more);
+        command.current_dir(scratch.path(".")).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.spawn().unwrap()
+    };
+
+    std::fs::write(scratch.path("file"), "").unwrap();
+    let error = text(&call(&["--output=file/report"]).wait_with_output().unwrap().stderr);
+    assert!(error.contains("file/report") && !error.contains("real calls"), "{error}");
+    assert!(call(&["--rounds=1"]).wait_with_output().unwrap().status.success());
+
+    let mut child = call(&["--rounds=1000", "--output=report"]);
+    let mut said = BufReader::new(child.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(said.any(|line| line == "round 1 of 1000"));
+    kill_process(process(child.id()), Signal::INT).unwrap();
+    assert!(said.any(|line| line.contains("ended early") && line.ends_with("interrupted")));
+
+    let output = child.wait_with_output().unwrap();
+    assert_eq!(output.status.code(), Some(1));
+    let report = std::fs::read_to_string(scratch.path("report/report.json")).unwrap();
+    assert_eq!(report, text(&output.stdout).trim_end());
+    let report: Value = serde_json::from_str(&report).unwrap();
+    let load = &report["benchmarks"][0]["figures"]["clusters"][0]["loads"][0];
+    assert!(
+        load["calls"].as_u64() >= Some(10) && load["calls"] == load["expected_errors"],
+        "{load}"
+    );
 }
 
 #[test]

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::measure::{Load, Track, Trial, label};
 use super::stages::{self, NETWORK, Split};
 use crate::benchmark::Figures;
-use crate::ratio::Ratio;
+use crate::ratio::{ERRORS, Errors, Ratio};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width, distribution, is_carried};
 use crate::report::stack;
@@ -41,6 +41,9 @@ pub(crate) struct Row<M> {
     load: String,
     #[serde(flatten)]
     overall: M,
+    /// The calls that have ended with an expected error. They are measured like those with a result.
+    #[serde(default)]
+    expected_errors: u64,
     /// The stages of the median call, and of the slowest hundredth.
     median_us: Split,
     slowest_us: Split,
@@ -63,7 +66,7 @@ struct Comparison {
     first: f64,
     second: f64,
     #[serde(flatten)]
-    ratio: Ratio,
+    ratio: Option<Ratio>,
     verdict: &'static str,
 }
 
@@ -104,16 +107,27 @@ impl Row<Overall> {
         if !track.processor_us.is_empty() {
             overall.rounds.insert(PROCESSOR.to_owned(), track.processor_us.clone());
         }
-        let slowest_us = is_carried(0.99, overall.calls).then(|| track.stages.split(0.99..1.0));
+        let slowest_us =
+            is_carried(0.99, overall.calls).then(|| track.answers.stages.split(0.99..1.0));
         let (median_us, slowest_us) =
-            (track.stages.split(0.45..0.55), slowest_us.unwrap_or_default());
-        Self { load: load.to_string(), overall, median_us, slowest_us }
+            (track.answers.stages.split(0.45..0.55), slowest_us.unwrap_or_default());
+        let expected_errors = track.answers.expected_errors;
+        Self { load: load.to_string(), overall, expected_errors, median_us, slowest_us }
     }
 }
 
 fn compare(trial: &Trial) -> Vec<Comparison> {
     let [first, second] = &trial.tracks[..] else { return Vec::new() };
     let sides = [first, second].map(|track| Row::new(trial.load, track).overall);
+    let failed = sides.each_ref().map(|side| side.failed as f64);
+    let errors = Errors {
+        counts: [failed, [first, second].map(|track| track.answers.expected_errors as f64)],
+        calls: Some(sides.each_ref().map(|side| (side.calls + side.failed) as f64)),
+    };
+    let comparison = |figure, [first, second]: [f64; 2], ratio| {
+        let (load, verdict) = (trial.load.to_string(), errors.verdict(figure, ratio));
+        Comparison { load, figure, first, second, ratio, verdict }
+    };
     let of_all_calls = |ms: fn(&Overall) -> Option<f64>| Some([ms(&sides[0])?, ms(&sides[1])?]);
 
     let compare_in = |(figure, of_slices, of_calls): (_, Option<&Vec<f64>>, Option<[f64; 2]>)| {
@@ -125,10 +139,8 @@ fn compare(trial: &Trial) -> Vec<Comparison> {
             ratio = ratio.of_all_calls(second / first);
         }
 
-        let [first, second] =
-            of_calls.unwrap_or([first, second].map(|rounds| median(rounds.iter().copied())));
-        let (load, verdict) = (trial.load.to_string(), ratio.verdict(figure));
-        Some(Comparison { load, figure, first, second, ratio, verdict })
+        let medians = [first, second].map(|rounds| median(rounds.iter().copied()));
+        Some(comparison(figure, of_calls.unwrap_or(medians), Some(ratio)))
     };
     // A slice is too short for a tail.
     let [p50, rate] = trial.ratios.each_ref().map(Some);
@@ -139,16 +151,23 @@ fn compare(trial: &Trial) -> Vec<Comparison> {
         ("calls/s", rate, None),
         (PROCESSOR, None, None),
     ];
-    figures.into_iter().filter_map(compare_in).collect()
+    let of_errors = ERRORS.into_iter().zip(errors.counts).filter(|(_, it)| it[0] + it[1] > 0.0);
+    let of_errors = of_errors.map(|(figure, counts)| comparison(figure, counts, None));
+    figures.into_iter().filter_map(compare_in).chain(of_errors).collect()
 }
 
 impl Figures for Measured {
     fn table(&self) -> Table {
-        let row = |Row { overall, .. }: &Row<Overall>| {
-            [overall.name.clone()].into_iter().chain(overall.cells()).collect()
+        let row = |Row { overall, expected_errors, .. }: &Row<Overall>| {
+            let cells = overall.cells().into_iter().chain([expected_errors.to_string()]);
+            [overall.name.clone()].into_iter().chain(cells).collect()
         };
-        Table::new(&["load"], &COLUMNS, self.rows().map(row).collect())
-            .with_rounds(self.rows().map(|row| &row.overall))
+        Table::new(
+            &["load"],
+            &[&COLUMNS[..], &ERRORS[1..]].concat(),
+            self.rows().map(row).collect(),
+        )
+        .with_rounds(self.rows().map(|row| &row.overall))
     }
 
     fn plots(&self) -> String {
@@ -178,11 +197,12 @@ impl Figures for Measured {
 
         for Comparison { load, figure, first, second, ratio, verdict } in &self.comparisons {
             let (first, second) = (digits(*first), digits(*second));
+            let ratio = ratio.map(|ratio| format!(", {ratio}")).unwrap_or_default();
             lines.push(format!(
-                "{load}, {figure}: first {first}, second {second}, {ratio}: {verdict}"
+                "{load}, {figure}: first {first}, second {second}{ratio}: {verdict}"
             ));
         }
-        if self.clusters.len() > 1 && self.comparisons.is_empty() {
+        if self.clusters.len() > 1 && self.comparisons.iter().all(|it| it.ratio.is_none()) {
             lines.push("A comparison needs at least two rounds with successful calls.".to_owned());
         }
         lines.extend(remarks(self.rows().map(|row| &row.overall)));

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::Context as _;
-use halfmoon_api::{Request, header};
+use anyhow::anyhow;
+use halfmoon_api::{Error, Request, header};
+use halfmoon_cluster::output::{printable, with_causes};
 use halfmoon_cluster::{Cluster, Gateways, returned, wait_until_up};
 
 use super::figures::Measured;
@@ -17,8 +18,10 @@ use super::stages::ByLatency;
 use super::{Arguments, Options};
 use crate::cluster::{Survey, UP_WITHIN};
 use crate::demo::fresh_seed;
+use crate::early_end::in_rounds;
 use crate::load::{
-    Arrivals, Calls, Schedule, closed_loop_with, fitting_rate, open_loop_with, quantile_ms,
+    Arrivals, Calls, EndedCall, Notes, Schedule, closed_loop_with, fitting_rate, open_loop_with,
+    quantile_ms,
 };
 use crate::random::random_from;
 use crate::report::say;
@@ -54,9 +57,37 @@ pub(super) struct Trial {
 /// One load, on one cluster.
 pub(super) struct Track {
     pub(super) rounds: Rounds<()>,
-    pub(super) stages: ByLatency,
+    pub(super) answers: Answers,
     /// The processor time of a call in each round, if that is known.
     pub(super) processor_us: Vec<f64>,
+}
+
+/// What a call has ended with, if that is a normal end.
+struct Answer {
+    /// The header with its stages.
+    server_timing: Option<String>,
+    is_expected_error: bool,
+}
+
+/// What is kept of the answers to a load.
+#[derive(Default)]
+pub(super) struct Answers {
+    pub(super) stages: ByLatency,
+    pub(super) expected_errors: u64,
+}
+
+impl Notes<Answer> for Answers {
+    fn note(&mut self, EndedCall { due, latency, answer }: EndedCall<Answer>) {
+        self.expected_errors += u64::from(answer.is_expected_error);
+        self.stages.note(EndedCall { due, latency, answer: answer.server_timing });
+    }
+}
+
+impl Answers {
+    fn merge(&mut self, other: Self) {
+        self.stages.merge(other.stages);
+        self.expected_errors += other.expected_errors;
+    }
 }
 
 /// Calls the function on one cluster.
@@ -91,10 +122,12 @@ pub(super) async fn run(
             calls: AtomicU64::new(0),
         });
         wait_until_up(&caller.gateways, UP_WITHIN).await?;
-        caller
-            .call()
-            .await
-            .with_context(|| format!("the first call of {function} has no result"))?;
+        caller.call().await.map_err(|error| {
+            anyhow!(
+                "the first call of {function} has no result: {}",
+                printable(&with_causes(&error))
+            )
+        })?;
         callers.push(caller);
     }
 
@@ -110,12 +143,14 @@ pub(super) async fn run(
         }
     }
 
-    for round in 1..=rounds {
+    in_rounds(rounds, async |round| {
         for trial in &mut trials {
             trial.run_round(&callers, lasting).await;
         }
         say(format!("round {round} of {rounds}"));
-    }
+        Ok(())
+    })
+    .await?;
     Ok(Measured::new(&floors, &trials))
 }
 
@@ -151,7 +186,7 @@ impl Trial {
             slice = slice.max(SLICE_CALLS_MIN * latency.max(gap));
 
             let rounds = Rounds::new((), label(caller.name, &load.to_string()));
-            tracks.push(Track { rounds, stages: ByLatency::default(), processor_us: Vec::new() });
+            tracks.push(Track { rounds, answers: Answers::default(), processor_us: Vec::new() });
         }
         let slices = (round.div_duration_f64(slice) as u32).max(1);
         Self { load, tracks, ratios: Default::default(), slices }
@@ -161,22 +196,24 @@ impl Trial {
         let before = Vec::from_iter(callers.iter().map(|caller| caller.processor_time()));
         let mut rounds = vec![Calls::new(); callers.len()];
         let mut slices = vec![Vec::new(); callers.len()];
+        let mut answers = Vec::from_iter(callers.iter().map(|_| Answers::default()));
         for _ in 0..self.slices {
             let first = usize::from(random_from(fresh_seed()).is_multiple_of(2));
             for side in (0..callers.len()).map(|turn| (first + turn) % callers.len()) {
-                let (calls, stages) =
+                let (calls, of_slice) =
                     callers[side].load(self.load, lasting / self.slices, Schedule::round).await;
                 slices[side].push([quantile_ms(&calls.latency_us, 0.5), calls.rate_per_s()]);
                 rounds[side].merge(&calls);
-                self.tracks[side].stages.merge(stages);
+                answers[side].merge(of_slice);
             }
         }
 
         if let [first, second] = &slices[..] {
             for (figure, ratios) in self.ratios.iter_mut().enumerate() {
-                ratios.push(median(
-                    first.iter().zip(second).map(|(one, other)| other[figure] / one[figure]),
-                ));
+                let of_slices =
+                    first.iter().zip(second).map(|(one, other)| other[figure] / one[figure]);
+                // A slice without a success has no figures.
+                ratios.push(median(of_slices.filter(|ratio| ratio.is_normal())));
             }
         }
         // A cluster works on after its slices, so its processor time is counted for the whole round.
@@ -186,15 +223,14 @@ impl Trial {
                 track.processor_us.push(spent_us / calls.succeeded().max(1) as f64);
             }
             track.rounds.add(calls);
+            track.answers.merge(std::mem::take(&mut answers[side]));
         }
     }
 }
 
 impl Caller {
-    /// Prepares the next call. It returns the header with its stages.
-    fn call(
-        self: &Arc<Self>,
-    ) -> impl Future<Output = anyhow::Result<Option<String>>> + Send + use<> {
+    /// Prepares the next call.
+    fn call(self: &Arc<Self>) -> impl Future<Output = anyhow::Result<Answer>> + Send + use<> {
         let number = self.calls.fetch_add(1, Ordering::Relaxed);
         let mut request = Request::invoke(&self.function, self.inputs.of_call(number));
         if self.process.is_none() || number.is_multiple_of(TIMED_ONE_IN) {
@@ -204,7 +240,13 @@ impl Caller {
             request = request.key(&format!("bench-{run:x}-{number:x}"));
         }
         let caller = Arc::clone(self);
-        async move { Ok(returned(caller.gateways.ask(&request).await?)?.server_timing) }
+        async move {
+            let (server_timing, is_expected_error) = match caller.gateways.ask(&request).await {
+                Err(Error::Answered(reply)) if reply.is_expected => (reply.server_timing, true),
+                outcome => (returned(outcome?)?.server_timing, false),
+            };
+            Ok(Answer { server_timing, is_expected_error })
+        }
     }
 
     async fn load(
@@ -212,7 +254,7 @@ impl Caller {
         load: Load,
         lasting: Duration,
         schedule: fn(Duration, f64) -> Schedule,
-    ) -> (Calls, ByLatency) {
+    ) -> (Calls, Answers) {
         let caller = Arc::clone(self);
         match load {
             Load::Clients(clients) => {

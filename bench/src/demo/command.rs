@@ -114,6 +114,7 @@ impl Arguments {
 /// Runs the demo, and prints its results.
 pub fn run(arguments: &Arguments, common: &Common) -> anyhow::Result<ExitCode> {
     let options = options(arguments)?;
+    report::prepare(&arguments.output)?;
     crate::steal::watch();
     let begin = Instant::now();
     let json = arguments.json;

@@ -34,7 +34,7 @@ const HEADLINE_DEPTH: usize = 128;
 }))]
 pub struct Arguments {
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 
     #[command(flatten)]
     pub(crate) running: Running,

@@ -14,6 +14,7 @@ use serde_json::json;
 use super::{Kind, Measured, Options, crossing, plot, published};
 use crate::apps::work::{Deployed, External, ExternalTimes, ReadsAndWrites, VALUE_BYTES, Values};
 use crate::demo::Protocol;
+use crate::early_end::in_rounds;
 use crate::load::{Call, Schedule, open_loop};
 use crate::random::random_from;
 use crate::report::page::digits;
@@ -92,7 +93,7 @@ pub(super) async fn run(
 
     let mut logged_bytes = vec![Vec::new(); loads.len()];
     let mut times_us = Vec::new();
-    for round in 1..=options.repeats.rounds {
+    in_rounds(options.repeats.rounds, async |round| {
         for (rounds, bytes) in loads.iter_mut().zip(&mut logged_bytes) {
             let before = log_bytes(&gateways).await?;
             let Kind { reads_percent, protocol, .. } = rounds.kind;
@@ -105,7 +106,9 @@ pub(super) async fn run(
         // The speed of the machine changes.
         times_us.push(loader.correct_pause());
         say(format!("round {round} of {}", options.repeats.rounds));
-    }
+        Ok(())
+    })
+    .await?;
 
     let mut shares = Vec::new();
     for (loads, bytes) in

@@ -41,7 +41,7 @@ impl Benchmark for Sweep {
     ) -> anyhow::Result<Swept> {
         let database = Database::start().await?;
         let deployed = Deployed::stored(gateways, &database.address(), say).await?;
-        Ok(Swept::new(self.0.sweep(&deployed, say).await))
+        Ok(Swept::new(self.0.sweep(&deployed, say).await?))
     }
 }
 

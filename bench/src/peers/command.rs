@@ -9,6 +9,7 @@ use halfmoon_cluster::settings::NodeSettings;
 use super::{Measured, NAME, Options, Subject, appends, calls};
 use crate::benchmark::Results;
 use crate::cluster::{OwnCluster, Shape, with_directory};
+use crate::early_end::{self, in_parts};
 use crate::report::{Report, local_provenance, options_text, publish, say};
 
 /// The options of the command.
@@ -18,7 +19,7 @@ pub struct Arguments {
     pub(crate) options: Options,
 
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 
     /// Directory for the data of all systems [default: a temporary one in this directory].
     #[arg(long)]
@@ -40,31 +41,30 @@ pub(crate) fn results(arguments: &Arguments, common: &Common) -> anyhow::Result<
         "--rate is for keyed updates beside PostgreSQL, which --only or --peer leaves out"
     );
 
+    early_end::watch_for_interrupt()?;
     let measured = with_directory(arguments.data_dir.as_ref(), |directory| {
         let start = |name: &str, engines| {
             OwnCluster::start(&directory.join(name), Shape::new(engines, 0), settings, common)
         };
-        let (mut measured, peers) = (Measured::default(), directory.join("peers"));
-
-        if options.wants(Subject::Records) {
-            // This cluster has no engines, because they would only use up processor time.
-            let appends = start("log", 0)?
-                .run(|own| appends(options, settings, &mut own.log_client()?, &peers, &say));
-            measured = measured.and(appends?);
-        }
-        let of_calls = [
+        let peers = directory.join("peers");
+        let subjects = [
+            ("log", Subject::Records),
             ("functions", Subject::Functions),
             ("updates", Subject::Updates),
             ("ranges", Subject::Ranges),
         ];
-        for (name, subject) in of_calls {
-            if options.wants(subject) {
-                let calls = start(name, 1)?
-                    .run(|own| calls(options, subject, settings, own.gateways(), &peers, &say));
-                measured = measured.and(calls?);
+        let wanted = subjects.into_iter().filter(|(_, subject)| options.wants(*subject));
+        let all = in_parts(wanted, |(name, subject)| {
+            if subject == Subject::Records {
+                // This cluster has no engines, because they would only use up processor time.
+                start(name, 0)?
+                    .run(|own| appends(options, settings, &mut own.log_client()?, &peers, &say))
+            } else {
+                start(name, 1)?
+                    .run(|own| calls(options, subject, settings, own.gateways(), &peers, &say))
             }
-        }
-        Ok(measured)
+        })?;
+        Ok(all.into_iter().fold(Measured::default(), Measured::and))
     })?;
     Ok(Results::new(NAME, options_text(options), &measured))
 }

@@ -19,7 +19,7 @@ pub struct Arguments {
     pub(crate) options: Options,
 
     #[command(flatten)]
-    report: Report,
+    pub(crate) report: Report,
 
     #[command(flatten)]
     pub(crate) local: Local,

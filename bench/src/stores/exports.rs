@@ -16,6 +16,7 @@ use super::{Database, Options, WARM_UP};
 use crate::apps::work::RELAXED;
 use crate::apps::{STORE_SECRET, STORED_ENV};
 use crate::benchmark::{Benchmark, Figures, Name, own_binary};
+use crate::early_end::in_rounds;
 use crate::load::{Calls, closed_loop};
 use crate::random::random_from;
 use crate::report::page::{Table, digits};
@@ -84,13 +85,15 @@ impl Benchmark for Exports {
             }
         }
 
-        for round in 1..=options.repeats.rounds {
+        in_rounds(options.repeats.rounds, async |round| {
             for rounds in &mut loads {
                 self.read(&gateways, rounds.kind, WARM_UP).await;
                 rounds.add(self.read(&gateways, rounds.kind, options.repeats.lasting()).await);
             }
             say(format!("round {round} of {}", options.repeats.rounds));
-        }
+            Ok(())
+        })
+        .await?;
         Ok(Measured { exports, reads: rounds::Measured::new(&loads) })
     }
 }

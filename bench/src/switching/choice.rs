@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::{Load, Options, PROTOCOLS, Prefer, admin};
 use crate::demo::Protocol;
+use crate::early_end::{self, in_rounds, unless_interrupted};
 use crate::report::page::{Table, digits};
 use crate::report::plot::{Axis, Line, Plot, Point, Width};
 use crate::rounds::{COLUMNS, Interval, Overall, Rounds, median, range, remarks};
@@ -55,14 +56,23 @@ pub(super) async fn measure(load: &Load<'_>) -> anyhow::Result<(Choice, Vec<Inte
     let Options { reads, prefer, repeats, .. } = load.options;
     let (mut loads, mut latencies) = (Vec::new(), Vec::new());
     for reads_percent in reads {
-        load.settle(*reads_percent).await?;
+        let settled = unless_interrupted(load.settle(*reads_percent));
+        if early_end::reason().is_some()
+            || early_end::keep(!loads.is_empty(), settled.await)?.is_none()
+        {
+            break;
+        }
         let mut all = PROTOCOLS.map(|protocol| Measurements::new(*reads_percent, protocol));
-        for _ in 0..repeats.rounds {
+        let finished = in_rounds(repeats.rounds, async |_| {
             for measurements in &mut all {
                 measurements.round(load).await?;
             }
             // In the next round, the protocols come in another order.
             all.rotate_left(1);
+            Ok(())
+        });
+        if early_end::keep(!loads.is_empty(), finished.await)?.is_none() {
+            break;
         }
         all.sort_by_key(|measurements| {
             PROTOCOLS.iter().position(|protocol| *protocol == measurements.rounds.kind)
