@@ -2,7 +2,7 @@
 # time, so the cluster goes on meanwhile. In each role, the stopped nodes come first: the cluster needs them
 # before it can do without another one.
 - name: Find the nodes that do not run
-  hosts: storage:sequencer:engine
+  hosts: storage:sequencer:engine:&halfmoon
   become: true
   any_errors_fatal: true
   gather_facts: false
@@ -27,7 +27,7 @@
       changed_when: false
 
 - name: Run the storage nodes, one after the other
-  hosts: "{{ groups.halfmoon_stopped_storage | default([]) + ['storage'] }}"
+  hosts: "{{ groups.halfmoon_stopped_storage | default([]) + ['storage', '&halfmoon'] }}"
   become: true
   environment: "{{ halfmoon_environment }}"
   serial: 1
@@ -36,7 +36,7 @@
   roles: [halfmoon, {role: node, node_role: storage}]
 
 - name: Find out which sequencer is active
-  hosts: sequencer
+  hosts: sequencer:&halfmoon
   become: true
   environment: "{{ halfmoon_environment }}"
   any_errors_fatal: true
@@ -58,7 +58,7 @@
           and (nodes_listed.stdout | from_json).in_charge | default(0, true) | int == halfmoon_numbers.sequencer | int }}
 
 - name: Run the standby sequencers, one after the other
-  hosts: "{{ groups.halfmoon_stopped_sequencer | default([]) + ['sequencer'] }}"
+  hosts: "{{ groups.halfmoon_stopped_sequencer | default([]) + ['sequencer', '&halfmoon'] }}"
   become: true
   environment: "{{ halfmoon_environment }}"
   serial: 1
@@ -68,7 +68,7 @@
 
 # The active sequencer restarts last. So another one takes over only once.
 - name: Run the active sequencer
-  hosts: sequencer
+  hosts: sequencer:&halfmoon
   become: true
   environment: "{{ halfmoon_environment }}"
   serial: 1
@@ -77,7 +77,7 @@
   roles: [halfmoon, {role: node, node_role: sequencer, when: halfmoon_is_active}]
 
 - name: Run the engines, one after the other
-  hosts: "{{ groups.halfmoon_stopped_engine | default([]) + ['engine'] }}"
+  hosts: "{{ groups.halfmoon_stopped_engine | default([]) + ['engine', '&halfmoon'] }}"
   become: true
   environment: "{{ halfmoon_environment }}"
   serial: 1

@@ -6,6 +6,7 @@
   become: true
   any_errors_fatal: true
   gather_subset: [network]
+  vars: {halfmoon_needed_hosts: "{{ groups.halfmoon }}"}
   roles: [halfmoon, preflight]
 
 - name: Install the program
@@ -16,7 +17,7 @@
   roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Make a new metadata store, unless the old one works
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   any_errors_fatal: true
   gather_facts: false
@@ -113,7 +114,7 @@
   ansible.builtin.import_playbook: replace-node.yml
   when: >-
     (recover_listed.stdout | from_json).members
-    | difference(groups.storage | map('extract', hostvars, 'host_id') | map('int')) | length > 0
+    | difference(halfmoon_groups.storage | map('extract', hostvars, 'host_id') | map('int')) | length > 0
 
 - name: Run all nodes, and add the members that are missing
   ansible.builtin.import_playbook: site.yml

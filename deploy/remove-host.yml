@@ -4,6 +4,14 @@
 #
 # If the host holds data, a spare takes its place. If the cluster has more than `halfmoon_members` members, it
 # goes on with one fewer instead.
+- name: Check the inventory
+  hosts: halfmoon
+  gather_facts: false
+  vars:
+    halfmoon_only_checks: true
+    halfmoon_needed_hosts: "{{ [removed_host] if removed_host is defined else [] }}"
+  roles: [halfmoon]
+
 - name: Let the cluster do without the host
   hosts: "{{ removed_host | default('halfmoon') }}"
   become: true
@@ -36,7 +44,7 @@
           why: "Name one host with -e removed_host=NAME."
         - holds: "{{ 'etcd' in group_names }}"
           why: "{{ inventory_hostname }} has a member of etcd. Replace the host, with replace-node.yml."
-        - holds: "{{ groups.sequencer == [inventory_hostname] or groups.engine == [inventory_hostname] }}"
+        - holds: "{{ halfmoon_groups.sequencer == [inventory_hostname] or halfmoon_groups.engine == [inventory_hostname] }}"
           why: "{{ inventory_hostname }} has the only sequencer or the only engine. Add another one first."
         - holds: "{{ remove_is_member and not remove_shrinks and remove_spares | length == 0 }}"
           why: >-

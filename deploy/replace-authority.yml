@@ -7,14 +7,14 @@
   any_errors_fatal: true
   gather_subset: [network]
   tags: [trust]
-  vars: {preflight_takes_new_authority: true}
+  vars: {preflight_takes_new_authority: true, halfmoon_needed_hosts: "{{ groups.halfmoon }}"}
   roles: [halfmoon, preflight]
   tasks:
     - name: Make the new authority, and let the hosts trust it beside the old one
       ansible.builtin.import_role: {name: credentials, tasks_from: successor}
 
 - name: Let etcd trust both authorities, one member after the other
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   serial: 1
   any_errors_fatal: true
@@ -49,7 +49,7 @@
       ansible.builtin.import_role: {name: credentials}
 
 - name: Let etcd trust only the new authority, one member after the other
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   serial: 1
   any_errors_fatal: true
@@ -63,6 +63,6 @@
       ansible.builtin.import_role: {name: etcd, tasks_from: restart}
 
 - name: Write the files for commands and for Prometheus
-  hosts: engine
+  hosts: halfmoon
   gather_facts: false
   roles: [halfmoon, access]

@@ -6,6 +6,7 @@
   become: true
   any_errors_fatal: true
   gather_subset: [network]
+  vars: {halfmoon_needed_hosts: "{{ groups.halfmoon }}"}
   roles: [halfmoon, preflight]
 
 - name: Install the program
@@ -16,7 +17,7 @@
   roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Replace the member of the metadata store
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   environment: "{{ halfmoon_environment }}"
   any_errors_fatal: true
@@ -27,7 +28,7 @@
       ansible.builtin.include_role: {name: etcd, tasks_from: replace}
 
 - name: Start new storage nodes as spares
-  hosts: storage
+  hosts: storage:&halfmoon
   become: true
   environment: "{{ halfmoon_environment }}"
   any_errors_fatal: true
@@ -47,8 +48,10 @@
       when: host_id | int not in (replace_listed.stdout | from_json).members
 
 - name: Replace the lost storage nodes by the spares
-  hosts: storage[0]
+  hosts: storage:&halfmoon
   become: true
+  run_once: true
+  any_errors_fatal: true
   environment: "{{ halfmoon_environment }}"
   gather_facts: false
   roles: [halfmoon]
@@ -64,14 +67,16 @@
       loop: "{{ replace_members | difference(replace_hosts) | zip(replace_hosts | difference(replace_members)) }}"
       vars:
         replace_members: "{{ (replace_listed.stdout | from_json).members }}"
-        replace_hosts: "{{ groups.storage | map('extract', hostvars, 'host_id') | map('int') }}"
+        replace_hosts: "{{ halfmoon_groups.storage | map('extract', hostvars, 'host_id') | map('int') }}"
 
 - name: Run the other nodes of the new hosts, and tell all nodes of the metadata store's new member
   ansible.builtin.import_playbook: nodes.yml
 
 - name: Forget the nodes that are gone
-  hosts: storage[0]
+  hosts: storage:&halfmoon
   become: true
+  run_once: true
+  any_errors_fatal: true
   environment: "{{ halfmoon_environment }}"
   gather_facts: false
   roles: [halfmoon]

@@ -1,12 +1,13 @@
 # Makes a new cluster from a backup, on hosts without a cluster. Name the backup with `-e backup_source=`,
 # using the location that backup.yml has printed. If the backup is in a directory, all storage hosts need that
-# directory. If it is in a bucket, set `backup_environment` as for backup.yml. For a trial, add
-# `-e restore_paused=true`.
+# directory. If it is in a bucket, set `backup_environment` as for backup.yml. If the backup has
+# unfinished calls or schedules, they wait for `halfmoon wake on`. For a trial, add `-e restore_paused=true`.
 - name: Check everything before anything changes
   hosts: halfmoon
   become: true
   gather_facts: false
   any_errors_fatal: true
+  vars: {halfmoon_needed_hosts: "{{ groups.halfmoon }}"}
   roles: [halfmoon]
   tasks:
     - name: Check that the backup is named
@@ -48,3 +49,15 @@
 
 - name: Make the cluster
   ansible.builtin.import_playbook: site.yml
+
+- name: Say what is restored
+  hosts: storage:&halfmoon
+  gather_facts: false
+  tasks:
+    - name: Show the time of the backup, and what is left to do
+      ansible.builtin.debug:
+        msg: >-
+          {{ restore_done.backup }} has the cluster as it was at {{ restore_done.time }}.{{
+          ' The cluster is paused. Calls and schedules wait for `halfmoon wake on`.' if restore_done.paused | default(false) else '' }}
+      run_once: true
+      when: restore_done is defined

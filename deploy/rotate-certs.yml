@@ -47,7 +47,7 @@
       when: not ansible_check_mode
 
 - name: Replace the certificates of the metadata store, one member after the other
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   serial: 1
   gather_facts: false

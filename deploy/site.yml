@@ -15,14 +15,14 @@
   roles: [halfmoon, program, {role: credentials, when: halfmoon_authentication | bool}]
 
 - name: Run the metadata store
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   any_errors_fatal: true
   gather_facts: false
   roles: [halfmoon, etcd]
 
 - name: Give new settings to the metadata store, one member after the other
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   serial: 1
   any_errors_fatal: true
@@ -35,7 +35,7 @@
 
 # This play restores data only if `backup_source` is set, as restore.yml requires.
 - name: Restore the data of a backup
-  hosts: storage
+  hosts: storage:&halfmoon
   become: true
   any_errors_fatal: true
   gather_facts: false
@@ -66,13 +66,8 @@
               - --data-dir=/var/lib/halfmoon/storage
               - "--members={{ halfmoon_founders | map('extract', hostvars, 'host_id') | join(',') }}"
 
-        - name: Say what is restored
-          ansible.builtin.debug:
-            msg: >-
-              {{ restore_done.backup }} has the cluster as it was at {{ restore_done.time }}.{{
-              ' Calls and schedules wait for `halfmoon wake on`.' if restore_done.paused | default(false) else '' }}
-          vars: {restore_done: "{{ backup_ran.stdout | from_json }}"}
-          when: inventory_hostname == halfmoon_founders | first
+        - name: Remember what is restored
+          ansible.builtin.set_fact: {restore_done: "{{ backup_ran.stdout | from_json }}"}
 
         # Root has filled the directory, because the user of the node may not be able to read the backup.
         - name: Make the storage node the owner of its files
@@ -80,8 +75,10 @@
             {path: /var/lib/halfmoon/storage, owner: halfmoon-storage, group: halfmoon, recurse: true, follow: false}
 
 - name: Found the cluster
-  hosts: storage[0]
+  hosts: storage:&halfmoon
   become: true
+  run_once: true
+  any_errors_fatal: true
   environment: "{{ halfmoon_environment }}"
   gather_facts: false
   roles: [halfmoon]
@@ -103,15 +100,17 @@
       failed_when: founded.rc != 0 and (founded_members | length == 0 or founded_members | difference(founded_hosts) | length > 0)
       vars:
         founded_members: "{{ founded.stderr | regex_findall('with the storage nodes .([0-9, ]+)') | join | regex_findall('[0-9]+') }}"
-        founded_hosts: "{{ groups.storage | map('extract', hostvars, 'host_id') | map('string') | list }}"
+        founded_hosts: "{{ halfmoon_groups.storage | map('extract', hostvars, 'host_id') | map('string') | list }}"
       when: not ansible_check_mode
 
 - name: Run the nodes
   ansible.builtin.import_playbook: nodes.yml
 
 - name: Add members, if the inventory asks for more
-  hosts: storage[0]
+  hosts: storage:&halfmoon
   become: true
+  run_once: true
+  any_errors_fatal: true
   environment: "{{ halfmoon_environment }}"
   gather_facts: false
   roles: [halfmoon]
@@ -131,7 +130,7 @@
           changed_when: true
           loop: "{{ members_listed.stdout | default('{}') | from_json | halfmoon_to_add(members_ids, halfmoon_members | int) }}"
           vars:
-            members_ids: "{{ groups.storage | map('extract', hostvars, 'host_id') | map('int') | list }}"
+            members_ids: "{{ halfmoon_groups.storage | map('extract', hostvars, 'host_id') | map('int') | list }}"
 
 - name: Finish the cluster
   ansible.builtin.import_playbook: finish.yml

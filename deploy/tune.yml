@@ -1,7 +1,13 @@
 # Keeps the processors of the nodes' hosts at full speed, and out of deep sleep. Messages arrive sooner, and the
 # hosts take more power. No node restarts. `-e undo_tuning=true` brings the earlier settings back.
+- name: Check the inventory
+  hosts: halfmoon
+  gather_facts: false
+  vars: {halfmoon_only_checks: true}
+  roles: [halfmoon]
+
 - name: Tune the hosts, or undo that
-  hosts: storage:sequencer:engine
+  hosts: storage:sequencer:engine:&halfmoon
   become: true
   gather_facts: false
   tasks:

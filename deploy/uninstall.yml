@@ -1,7 +1,13 @@
 # Stops the cluster and removes the program. The data stays, and a later run of site.yml brings the cluster
 # back as it was. With `-e delete_data=true`, the data is deleted, too.
+- name: Check everything before anything changes
+  hosts: halfmoon
+  become: true
+  gather_facts: false
+  roles: [halfmoon]
+
 - name: Stop the engines
-  hosts: engine
+  hosts: engine:&halfmoon
   become: true
   gather_facts: false
   roles: [halfmoon]
@@ -20,7 +26,7 @@
       loop: "{{ ['sequencer', 'storage'] | intersect(group_names) }}"
 
 - name: Stop the metadata store
-  hosts: etcd
+  hosts: etcd:&halfmoon
   become: true
   gather_facts: false
   tasks:

@@ -50,8 +50,14 @@
       vars:
         upgrade_versions: "{{ upgrade_lanes.stdout_lines | default([]) | map('split', ', ') }}"
 
+    - name: Refuse to upgrade only some nodes, if they could not talk with the others
+      ansible.builtin.assert:
+        quiet: true
+        that: not halfmoon_full_stop or groups.halfmoon | difference(ansible_play_hosts_all) | length == 0
+        fail_msg: "Nodes of the two releases cannot talk with each other. Run the playbook without --limit."
+
 - name: Stop the engines, if all nodes have to stop
-  hosts: engine
+  hosts: engine:&halfmoon
   become: true
   gather_facts: false
   tasks:

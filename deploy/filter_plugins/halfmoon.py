@@ -4,8 +4,6 @@ import re
 import socket
 from typing import Any
 
-from ansible.errors import AnsibleFilterError
-
 # A storage node that works may be this many records behind the others for a moment.
 BEHIND_MAX = 10_000
 # The most engines of a host. The sequencer sends every record to each engine, and each one keeps the log.
@@ -19,8 +17,6 @@ def engine_count(wanted: int | str, installed: int, processors: int | str) -> in
     text = str(wanted).strip().lower()
     if text == "auto":
         return installed or min(max(int(processors) // PROCESSORS_PER_ENGINE, 1), ENGINES_MAX)
-    if not text.isdecimal() or not 1 <= int(text) <= ENGINES_MAX:
-        raise AnsibleFilterError(f"halfmoon_engines is {wanted}, and has to be auto, or 1 to {ENGINES_MAX}")
     return int(text)
 
 
@@ -137,12 +133,18 @@ def with_port(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
+def at(places: list[str], names: list[str]) -> list[str]:
+    """Those of the URLs, or of the texts HOST:PORT, whose host has one of these names."""
+    return [place for place in places if place.split("//")[-1].rpartition(":")[0].strip("[]") in names]
+
+
 class FilterModule:
     """Names the filters for Ansible."""
 
     def filters(self):
         return {
             "halfmoon_addresses_of": addresses_of,
+            "halfmoon_at": at,
             "halfmoon_certificates": certificates,
             "halfmoon_engine_count": engine_count,
             "halfmoon_engine_names": engine_names,

@@ -7,6 +7,7 @@ mod benchmarks;
 mod day_two;
 mod disasters;
 mod guard;
+mod inventories;
 mod later;
 mod machines;
 mod operator;

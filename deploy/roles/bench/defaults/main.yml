@@ -10,7 +10,8 @@ bench_stuck: "{{ ansible_play_hosts_all | map('extract', hostvars) | map(attribu
 
 # `bench all` also measures the transport to another host, and `bench transport` measures nothing else.
 bench_other_host: >-
-  {{ groups.storage | reject('eq', inventory_hostname) | first | default('') if bench_arguments[0] in ['all', 'transport'] else '' }}
+  {{ halfmoon_groups.storage | select('in', bench_hosts) | reject('eq', inventory_hostname) | first | default('')
+  if bench_arguments[0] in ['all', 'transport'] else '' }}
 bench_other_end: "{{ hostvars[bench_other_host].address | halfmoon_with_port(bench_port) if bench_other_host else '' }}"
 bench_cluster_arguments: >-
   {{ ['--cluster=' ~ halfmoon_meta, '--output=report'] + (['--token=@token'] if halfmoon_authentication | bool else []) }}

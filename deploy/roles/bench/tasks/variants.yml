@@ -4,7 +4,6 @@
     - name: Check the variants
       ansible.builtin.assert:
         that:
-          - bench_variants is mapping and bench_variants.values() | reject('mapping') | list == []
           - bench_variants | map('string') | reject('match', '[a-zA-Z0-9][a-zA-Z0-9_.+-]*$') | list == []
           - bench_arguments[0] != 'transport'
         fail_msg: >-

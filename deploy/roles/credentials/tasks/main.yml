@@ -11,6 +11,9 @@
       register: credentials_made
       changed_when: (credentials_made.stdout | from_json).made
 
+    - name: Claim its directory
+      ansible.builtin.import_role: {name: halfmoon, tasks_from: claim}
+
     - name: Make a certificate for the administrator
       ansible.builtin.command:
         argv: ["{{ halfmoon_command }}", cert, issue, "{{ halfmoon_pki }}", admin, --json]

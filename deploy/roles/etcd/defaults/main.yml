@@ -17,7 +17,7 @@ etcd_joins: false
 # All members, as etcd names them: name=URL.
 etcd_peers: >-
   {%- set peers = [] -%}
-  {%- for host in groups.etcd -%}
+  {%- for host in halfmoon_groups.etcd -%}
   {%- set _ = peers.append(host ~ '=' ~ etcd_scheme ~ '://' ~ hostvars[host].address | halfmoon_with_port(2380)) -%}
   {%- endfor -%}
   {{ peers }}

@@ -22,10 +22,10 @@
 
 - name: Remember whether this member works
   ansible.builtin.set_fact:
-    etcd_works: "{{ etcd_listed.stdout_lines | default([]) | length > groups.etcd | length // 2 }}"
+    etcd_works: "{{ etcd_listed.stdout_lines | default([]) | length > halfmoon_groups.etcd | length // 2 }}"
 
 - name: Begin anew
-  when: groups.etcd | map('extract', hostvars, 'etcd_works') | map('bool') | select | list | length == 0
+  when: halfmoon_groups.etcd | map('extract', hostvars, 'etcd_works') | map('bool') | select | list | length == 0
   block:
     - name: Set the data of the member aside
       when: etcd_member.stat.exists

@@ -15,9 +15,9 @@
 - name: Remove the lost member, and announce the new one
   when: inventory_hostname == etcd_first and etcd_joiners | length > 0
   vars:
-    etcd_first: "{{ groups.etcd | select('in', ansible_play_hosts) | difference(etcd_joiners) | first }}"
+    etcd_first: "{{ halfmoon_groups.etcd | select('in', ansible_play_hosts) | difference(etcd_joiners) | first }}"
     etcd_joiners: >-
-      {{ groups.etcd | map('extract', hostvars) | rejectattr('etcd_member.stat.exists')
+      {{ halfmoon_groups.etcd | map('extract', hostvars) | rejectattr('etcd_member.stat.exists')
       | map(attribute='inventory_hostname') }}
   environment: "{{ etcd_environment }}"
   block:
@@ -27,7 +27,7 @@
       changed_when: true
       # Each line has the id, state, name and addresses of a member.
       loop: "{{ etcd_listed.stdout_lines }}"
-      when: item.split(', ').2 not in groups.etcd
+      when: item.split(', ').2 not in halfmoon_groups.etcd
 
     - name: Announce the new member
       ansible.builtin.command:

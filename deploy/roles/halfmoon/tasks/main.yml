@@ -1,26 +1,26 @@
-# Every play has this role, and the first one runs these tasks.
-- name: Find out how many engines the host has, and is to have
-  when: halfmoon_engines_here is not defined
+# Every play has this role, and the first one runs these tasks. A play may set `halfmoon_needed_hosts`, without
+# which it would do only part of its work. With `halfmoon_only_checks`, no host is asked.
+- name: Check the inventory
+  any_errors_fatal: true
+  when: halfmoon_is_checked is not defined
   block:
-    - name: Count the host's processors, and list its addresses and the settings of its nodes
-      ansible.builtin.shell: |
-        nproc
-        echo "addresses $(hostname --all-ip-addresses)"
-        ls /etc/halfmoon
-        ls /etc/systemd/system/halfmoon@*.service.d/pinning.conf
-        grep --only-matching '^forward =' /etc/halfmoon/engine.toml || true
-      register: halfmoon_found
-      changed_when: false
-      check_mode: false
+    - name: Include the checks
+      ansible.builtin.include_tasks: inventory.yml
 
-    - name: Remember the engines of the host
-      ansible.builtin.set_fact:
-        halfmoon_engines_installed: "{{ halfmoon_files }}"
-        halfmoon_public_addresses: "{{ halfmoon_public_name | halfmoon_addresses_of | intersect(halfmoon_found.stdout_lines[1].split()) }}"
-        halfmoon_has_forwarded: "{{ 'forward =' in halfmoon_found.stdout_lines }}"
-        halfmoon_pinning_files: "{{ halfmoon_found.stdout_lines | select('search', '/pinning[.]conf$') | list }}"
-        halfmoon_engines_here: >-
-          {{ halfmoon_engines | halfmoon_engine_count(halfmoon_files | length, halfmoon_found.stdout_lines[0])
-          if 'engine' in group_names else 0 }}
-      vars:
-        halfmoon_files: "{{ halfmoon_found.stdout_lines | select('match', 'engine[2-8]?[.]toml$') | map('splitext') | map('first') | list }}"
+    - name: Check it only once
+      ansible.builtin.set_fact: {halfmoon_is_checked: true}
+
+- name: Check that no host is left out that this playbook needs
+  ansible.builtin.assert:
+    quiet: true
+    that: halfmoon_left_out | length == 0
+    fail_msg: "This playbook needs {{ halfmoon_left_out | join(', ') }}. Run it without --limit."
+  run_once: true
+  any_errors_fatal: true
+  when: halfmoon_needed_hosts is defined
+  vars:
+    halfmoon_left_out: "{{ halfmoon_needed_hosts | reject('in', ansible_play_hosts_all) | list }}"
+
+- name: Look at the host
+  ansible.builtin.include_tasks: host.yml
+  when: halfmoon_engines_here is not defined and halfmoon_only_checks is not defined

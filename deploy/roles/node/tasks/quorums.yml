@@ -4,7 +4,7 @@
   when: not ansible_check_mode and not upgrade_despite_absent | default(false) | bool
   vars:
     node_stopping_numbers: "{{ node_stopping | reject('eq', 'etcd') | map('extract', halfmoon_numbers) | list }}"
-    node_other_etcds: "{{ groups.etcd | default([]) | reject('eq', inventory_hostname) | list }}"
+    node_other_etcds: "{{ halfmoon_groups.etcd | reject('eq', inventory_hostname) | list }}"
     node_etcd_files: "{{ '/etc/halfmoon/tls/etcd' if halfmoon_authentication | bool else '' }}"
   block:
     - name: Wait until enough other nodes work
@@ -29,7 +29,7 @@
         ETCDCTL_KEY: "{{ node_etcd_files and node_etcd_files ~ '/key.pem' }}"
       register: node_etcds
       changed_when: false
-      failed_when: (node_etcds.stdout ~ node_etcds.stderr).count(' is healthy') <= groups.etcd | length // 2
+      failed_when: (node_etcds.stdout ~ node_etcds.stderr).count(' is healthy') <= halfmoon_groups.etcd | length // 2
       until: node_etcds is succeeded
       retries: "{{ node_quorum_tries }}"
       delay: 1

@@ -1,53 +1,32 @@
 # These checks find mistakes before anything changes on a host.
-- name: Check the host's line in the inventory
-  ansible.builtin.assert:
-    quiet: true
-    that:
-      - host_id is defined
-      - host_id | string is match('^[1-9][0-9]?$')
-      - address is defined
-      - address is match('^[0-9a-fA-F.:]+$')
-    fail_msg: >-
-      The line of {{ inventory_hostname }} in the inventory needs an IP address and a host_id from 1 to 99, as in
-      `{{ inventory_hostname }}: {address: 10.0.0.1, host_id: 1}`. It has the address
-      {{ address | default('(none)') }} and the host_id {{ host_id | default('(none)') }}.
-
-- name: Check the host's number
-  ansible.builtin.assert:
-    quiet: true
-    that: preflight_same | length == 0
-    fail_msg: >-
-      {{ inventory_hostname }} has the same host_id as {{ preflight_same | join(', ') }}, which is
-      {{ host_id }}. Give one of them a host_id that no host has had.
-  vars:
-    preflight_same: >-
-      {{ groups.halfmoon | difference([inventory_hostname]) | map('extract', hostvars)
-      | selectattr('host_id', 'defined') | selectattr('host_id', 'eq', host_id)
-      | map(attribute='inventory_hostname') }}
-
 - name: Check the groups
   ansible.builtin.assert:
     quiet: true
     that:
-      - groups.storage | length >= 3 or groups.storage | length == 1
-      - groups.sequencer | length >= 1
-      - groups.engine | length >= 1
-      - groups.etcd | default([]) | length in [0, 1, 3, 5, 7]
+      - halfmoon_groups.storage | length >= 3 or halfmoon_groups.storage | length == 1
+      - halfmoon_groups.sequencer | length >= 1
+      - halfmoon_groups.engine | length >= 1
+      - halfmoon_groups.etcd | length in [0, 1, 3, 5, 7]
     fail_msg: >-
-      The inventory has {{ groups.storage | length }} hosts in the group storage, {{ groups.sequencer | length }}
-      in sequencer, {{ groups.engine | length }} in engine and {{ groups.etcd | default([]) | length }} in etcd.
+      The inventory has {{ halfmoon_groups.storage | length }} hosts in the group storage,
+      {{ halfmoon_groups.sequencer | length }} in sequencer, {{ halfmoon_groups.engine | length }} in engine
+      and {{ halfmoon_groups.etcd | length }} in etcd.
       A cluster needs 3 in storage, 2 in sequencer, 1 in engine, and 3 or 5 in etcd. For trials, 1 each will do.
+  run_once: true
+
+- name: Check that the cluster has a metadata store
+  ansible.builtin.assert:
+    quiet: true
+    that: halfmoon_meta is not search(':///halfmoon$')
+    fail_msg: "The group halfmoon has no host in the group etcd. Add some, or name an etcd that you have with halfmoon_meta."
   run_once: true
 
 - name: Check the number of members
   ansible.builtin.assert:
     quiet: true
-    that:
-      - halfmoon_members | string is match('^[1-7]$')
-      - groups.storage | length >= halfmoon_members | int or (groups.storage | length == 1 and halfmoon_members | int == 3)
+    that: halfmoon_groups.storage | length >= halfmoon_members | int or (halfmoon_groups.storage | length == 1 and halfmoon_members | int == 3)
     fail_msg: >-
-      halfmoon_members is {{ halfmoon_members }}, and the group storage has {{ groups.storage | length }} hosts. It has
-      to be a number from 1 to 7, and needs that many hosts.
+      halfmoon_members is {{ halfmoon_members }}, and the group storage has {{ halfmoon_groups.storage | length }} hosts. It needs that many.
   run_once: true
 
 - name: Check the host's address
@@ -165,8 +144,8 @@
 - name: Check the schedule of backups
   ansible.builtin.assert:
     quiet: true
-    that: backup_schedule | length == 0 or (backup_target is defined and backup_keep | int >= 1)
-    fail_msg: "backup_schedule needs a backup_target, and a backup_keep of 1 or more."
+    that: backup_schedule | length == 0 or backup_target is defined
+    fail_msg: "backup_schedule needs a backup_target."
   run_once: true
 
 - name: Listen on the ports of nodes for a moment

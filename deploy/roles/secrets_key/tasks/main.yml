@@ -16,7 +16,7 @@
       changed_when: false
       no_log: true
       delegate_to: "{{ item }}"
-      loop: "{{ groups.engine }}"
+      loop: "{{ halfmoon_groups.engine }}"
 
     - name: Refuse to choose among several keys of secrets
       ansible.builtin.assert:

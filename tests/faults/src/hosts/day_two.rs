@@ -6,6 +6,7 @@ use std::fs;
 
 use halfmoon_api::nodes::{NodeRole, Nodes};
 
+use super::inventories;
 use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
@@ -27,6 +28,10 @@ pub(super) fn run_all(
     operator.deploy(&arguments.functions.join(COUNTING))?;
     steps.take("site.yml gives a host three engines, and then two", || {
         change_engines(machines, playbooks, operator)
+    })?;
+    steps.take("--limit loses no node", || inventories::check_limit(playbooks, operator))?;
+    steps.take("two inventories in one folder keep their secrets and hosts apart", || {
+        inventories::share_a_folder(machines, playbooks, operator)
     })?;
     steps.take("reboot.yml under load", || reboot(machines, playbooks, operator))?;
     steps.take("replace-authority.yml under load", || replace_authority(playbooks, operator))?;

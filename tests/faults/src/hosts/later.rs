@@ -112,8 +112,12 @@ pub(super) fn run_all(
         for (old, new) in [HOSTS[0], HOSTS[1], NEW].into_iter().zip(RESTORED) {
             playbooks.replace_host(old, new)?;
         }
-        playbooks.must_play("restore.yml", &["-e", "backup_source=/srv/backups"])?;
+        let restored = playbooks.must_play("restore.yml", &["-e", "backup_source=/srv/backups"])?;
         let operator = operator.with_hosts(&RESTORED);
+        // The backup was made under load, so it may have unfinished calls.
+        let was_paused = !operator.run(&["wake", "on"])?.contains("not paused");
+        let says_so = restored.output.contains("wait for `halfmoon wake on`");
+        anyhow::ensure!(was_paused == says_so, "paused: {was_paused}; {}", restored.output);
         operator.check_next_count("2")?;
         operator.short_demo()
     })?;
@@ -158,7 +162,7 @@ fn install_by_hand(
 }
 
 /// The process ids of all nodes and of etcd.
-fn processes(machines: &Machines) -> anyhow::Result<Vec<String>> {
+pub(super) fn processes(machines: &Machines) -> anyhow::Result<Vec<String>> {
     let show = "systemctl show --property=MainPID 'halfmoon@*' etcd";
     HOSTS.iter().map(|number| machines.run_on(*number, show)).collect()
 }

@@ -64,10 +64,14 @@ impl Playbooks {
         Ok(playbooks)
     }
 
+    /// The folder of the inventory.
+    pub(super) fn inventory(&self) -> PathBuf {
+        self.folder.join("inventory")
+    }
+
     /// Takes the example `cloud` as the inventory, and gives its hosts the names and addresses of this run.
     pub(super) fn use_cloud(&self) -> anyhow::Result<()> {
-        let (cloud, inventory) =
-            (self.folder.join("deploy/inventories/cloud"), self.folder.join("inventory"));
+        let (cloud, inventory) = (self.folder.join("deploy/inventories/cloud"), self.inventory());
         let own_variables = fs::read_to_string(inventory.join(VARIABLES))?;
         for file in [HOSTS, VARIABLES] {
             fs::copy(cloud.join(file), inventory.join(file))?;
@@ -99,7 +103,7 @@ impl Playbooks {
 
     /// Makes the playbooks install this package from now on.
     pub(super) fn use_package(&self, package: &Path) -> anyhow::Result<()> {
-        let file = self.folder.join("inventory").join(VARIABLES);
+        let file = self.inventory().join(VARIABLES);
         let mut text = String::new();
         for line in fs::read_to_string(&file)?.lines() {
             if !line.starts_with("halfmoon_package:") {
@@ -112,7 +116,7 @@ impl Playbooks {
 
     /// Adds lines to the variables of the inventory.
     pub(super) fn add_variables(&self, lines: &str) -> anyhow::Result<()> {
-        let file = self.folder.join("inventory").join(VARIABLES);
+        let file = self.inventory().join(VARIABLES);
         Ok(File::options().append(true).open(file)?.write_all(lines.as_bytes())?)
     }
 
@@ -127,7 +131,7 @@ impl Playbooks {
 
     /// Replaces text in a file of the inventory, as an operator edits it.
     pub(super) fn edit(&self, file: &str, changes: &[(&str, &str)]) -> anyhow::Result<()> {
-        let file = self.folder.join("inventory").join(file);
+        let file = self.inventory().join(file);
         let mut text = fs::read_to_string(&file)?;
         for (old, new) in changes {
             anyhow::ensure!(text.contains(old), "the inventory has no {old}");
@@ -141,7 +145,7 @@ impl Playbooks {
         let options =
             format!("{} -o ControlMaster=auto -o ControlPersist=60s", SSH_OPTIONS.join(" "));
         vec![
-            ("ANSIBLE_INVENTORY", self.folder.join("inventory").display().to_string()),
+            ("ANSIBLE_INVENTORY", self.inventory().display().to_string()),
             ("ANSIBLE_REMOTE_USER", USER.to_owned()),
             ("ANSIBLE_PRIVATE_KEY_FILE", self.key.display().to_string()),
             ("ANSIBLE_HOST_KEY_CHECKING", "False".to_owned()),

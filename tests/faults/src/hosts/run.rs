@@ -12,7 +12,7 @@ use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
 use super::zones::Zones;
-use super::{benchmarks, day_two, disasters, later, planned};
+use super::{benchmarks, day_two, disasters, inventories, later, planned};
 use crate::rdma::Image;
 
 /// The hosts of the example inventory.
@@ -249,12 +249,10 @@ pub(super) fn check_unchanged(playbooks: &Playbooks) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that `site.yml` refuses two mistakes that would do harm later: two hosts with the same `host_id`,
-/// and a port that another program uses.
+/// Checks that `site.yml` refuses mistakes that would do harm later: wrong variables, and a port that another
+/// program uses.
 fn check_mistakes(machines: &Machines, playbooks: &Playbooks) -> anyhow::Result<()> {
-    playbooks.edit(playbook::HOSTS, &[("host_id: 3", "host_id: 2")])?;
-    playbooks.must_refuse("site.yml", "host3 has the same host_id as host2")?;
-    playbooks.edit(playbook::HOSTS, &[("10.0.0.3, host_id: 2", "10.0.0.3, host_id: 3")])?;
+    inventories::check_variables(playbooks)?;
 
     machines.run_on(HOSTS[0], "systemd-run --unit=other python3 -m http.server 7101")?;
     playbooks.must_refuse("site.yml", "Port 7101 is in use by python3")?;

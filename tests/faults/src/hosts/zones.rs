@@ -11,7 +11,7 @@ use crate::delay::{self, DelayLine, delayed, spell};
 use crate::run::must_run;
 
 /// The numbers of all hosts that a run may have.
-const NUMBERS: std::ops::RangeInclusive<u8> = 1..=11;
+const NUMBERS: std::ops::RangeInclusive<u8> = 1..=12;
 /// The file that changes the round trip while hosts are kept.
 const ROUND_TRIP_FILE: &str = "round-trip-ms";
 
