@@ -262,6 +262,11 @@ fn a_cluster_of_the_seventh_release_opens_with_its_patches_and_its_programs_in_c
 }
 
 #[test]
+fn a_cluster_of_the_eighth_release_opens_with_its_stored_patches_and_its_sleepers() {
+    check_format(8);
+}
+
+#[test]
 fn a_backup_of_the_second_release_is_restored_with_all_its_data() {
     check_backup(2);
 }
@@ -289,6 +294,11 @@ fn a_backup_of_the_sixth_release_is_restored_with_its_results() {
 #[test]
 fn a_backup_of_the_seventh_release_is_restored_with_its_patches() {
     check_backup(7);
+}
+
+#[test]
+fn a_backup_of_the_eighth_release_is_restored_with_its_stored_patches() {
+    check_backup(8);
 }
 
 fn check_backup(version: u32) {

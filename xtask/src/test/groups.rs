@@ -62,6 +62,7 @@ impl Group {
                 "_of_the_fourth_release_",
                 "_of_the_fifth_release_",
                 "_of_the_sixth_release_",
+                "_of_the_seventh_release_",
             ],
             Self::Simulator => &[
                 "a_seed_runs_the_same_way_twice",
