@@ -374,7 +374,7 @@ pub(crate) struct Config {
     #[arg(long, default_value_t = PORT, env = "HALFMOON_PORT")]
     pub(crate) port: u16,
 
-    /// Address of an engine, as host:port [default: found in the data directory].
+    /// Address of an engine, as a URL or as host:port [default: found in the data directory].
     #[arg(long, env = "HALFMOON_SERVER")]
     pub(crate) server: Option<String>,
 
@@ -401,8 +401,8 @@ pub(crate) struct EngineChoice {
 /// The cluster that a command talks to.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Target {
-    /// Address of an engine, as host:port or as a URL. Several are separated by commas, and tried in turn
-    /// [default: found in the metadata].
+    /// Address of an engine, as a URL or as host:port, which means HTTPS with --ca or --tls-dir. Several are
+    /// separated by commas, and tried in turn [default: found in the metadata].
     #[arg(long, env = "HALFMOON_SERVER")]
     pub(crate) server: Option<String>,
 

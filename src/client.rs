@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use halfmoon_api::{Client, Error, ErrorCode, NotSent, Request};
-use halfmoon_cluster::output::print;
+use halfmoon_cluster::output::{print, show};
 use halfmoon_cluster::{Layout, engine_server};
 use halfmoon_meta::nodes;
-use serde_json::Value;
+use serde_json::value::RawValue;
 use tokio::runtime::Runtime;
 
 use crate::cli::Target;
@@ -144,16 +144,16 @@ fn explain<T>(request: &Request<T>, answer: Result<T, Error>) -> anyhow::Result<
 }
 
 /// Sends a request, and prints the lines that describe its answer. With `--json`, prints the answer as the
-/// engine has given it, because an engine of another release may have other keys.
+/// engine has given it, with the keys of another release, and with all digits of its numbers.
 pub(crate) fn print_answer<T>(
     target: &Target,
     request: Request<T>,
     describe: impl FnOnce(&T) -> Vec<String>,
 ) -> anyhow::Result<()> {
     if target.json {
-        print(&send(target, &request.answer_as::<Value>())?.to_string());
+        print(send(target, &request.answer_as::<Box<RawValue>>())?.get());
     } else {
-        describe(&send(target, &request)?).iter().for_each(|line| print(line));
+        describe(&send(target, &request)?).iter().for_each(|line| show(line));
     }
     Ok(())
 }

@@ -48,10 +48,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Makes a client for a list of engines, separated by commas. Each is `host:port`, or a URL that begins
-    /// with `http://` or `https://`. Names are resolved now, which blocks, and again when an engine fails. A
-    /// name that cannot be resolved is skipped, unless that leaves none. The client connects when it sends
-    /// its first request.
+    /// Makes a client for a list of engines, separated by commas. Each is a URL that begins with `http://` or
+    /// `https://`, or else `host:port`. That means HTTPS if the credentials have an authority. Names are
+    /// resolved now, which blocks, and again when an engine fails. A name that cannot be resolved is skipped,
+    /// unless that leaves none. The client connects when it sends its first request.
     ///
     /// If engines have an address for administration, their other address takes only calls, and questions
     /// about a call.
@@ -114,13 +114,20 @@ impl Client {
 
         let (mut tried, mut reason) = (Vec::new(), NotSent::NoServer);
         let mut has_looked_up = broken!(ClientKeepsOldAddress);
-        while let Some((index, is_last)) = next_untried(&servers, first, &tried) {
+        let mut slow = None;
+        loop {
             // An engine that is too old or not trusted runs, so this says more than one that is down.
             let has_met_one = matches!(reason, NotSent::Insecure { .. } | NotSent::TooOld { .. });
-            let patience = match is_last && !has_met_one {
-                true if servers.len() == 1 => Patience::Sole,
-                true => Patience::Long,
-                false => Patience::Short,
+            let (index, patience) = match next_untried(&servers, first, &tried) {
+                Some((index, true)) if servers.len() == 1 && !has_met_one => {
+                    (index, Patience::Sole)
+                }
+                Some((index, true)) if !has_met_one => (index, Patience::Long),
+                Some((index, _)) => (index, Patience::Short),
+                None => match slow.take().and_then(|slow| position_of(&slow, &servers)) {
+                    Some(index) if !has_met_one => (index, Patience::Unprobed),
+                    Some(_) | None => return Err(Error::NotSent(reason).into()),
+                },
             };
             let server = Arc::clone(&servers[index]);
             let failure = match self.ask((index, &server), request, patience).await {
@@ -140,6 +147,9 @@ impl Client {
                 prefer(index + usize::from(failure.error.is_of_engine()));
                 return Err(failure);
             };
+            if why.is_silent_probe() {
+                slow.get_or_insert_with(|| Arc::clone(&server));
+            }
             if !has_met_one {
                 if matches!(why, NotSent::TooOld { .. }) {
                     prefer(index);
@@ -148,7 +158,6 @@ impl Client {
             }
             tried.push(server);
         }
-        Err(Error::NotSent(reason).into())
     }
 
     /// The engine for a request that is spread. Requests with one key meet at one engine, which runs the
@@ -202,8 +211,12 @@ fn next_untried(
 ) -> Option<(usize, bool)> {
     let mut untried = (first..first + servers.len())
         .map(|index| index % servers.len())
-        .filter(|index| !tried.iter().any(|server| Arc::ptr_eq(server, &servers[*index])));
+        .filter(|index| position_of(&servers[*index], tried).is_none());
     Some((untried.next()?, untried.next().is_none()))
+}
+
+fn position_of(server: &Arc<http::Client>, servers: &[Arc<http::Client>]) -> Option<usize> {
+    servers.iter().position(|other| Arc::ptr_eq(other, server))
 }
 
 /// A client of one engine that speaks HTTP and needs no token.

@@ -16,11 +16,13 @@ use halfmoon_wire::broken;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
-use hyper::header::{AUTHORIZATION, HOST, HeaderValue, MAX_FORWARDS, SERVER, VIA};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_LENGTH, HOST, HeaderValue, MAX_FORWARDS, SERVER, USER_AGENT, VIA,
+};
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-pub(crate) use patience::Patience;
 use patience::{FRESH_FOR, PROBE_EVERY, Watch};
+pub(crate) use patience::{Patience, SilentProbe};
 pub use stopwatch::Stopwatch;
 use stopwatch::{Timed, Timing};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -37,6 +39,8 @@ const IDLE_MAX: usize = 512;
 const ANSWER_MAX_BYTES: usize = 128 * 1024 * 1024;
 /// The most bytes of a body that an error quotes.
 const QUOTED_MAX_BYTES: usize = 1024;
+/// The name of the client. Without one, an engine may take the request of a proxy for that of a browser.
+const AGENT: HeaderValue = HeaderValue::from_static("halfmoon");
 /// The longest timeout. It is as good as none, and can be added to any time.
 const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -258,7 +262,7 @@ impl Client {
                 Ok(Err(error)) => break error,
                 Err(_) => break RequestError::Timeout(timeout),
             };
-            self.trust_for(FRESH_FOR);
+            self.trust_for(if patience == Patience::Unprobed { PROBE_EVERY } else { FRESH_FOR });
             // The right answer may still come, so the connection is not used again.
             if let Err(why) = check(&reply) {
                 break RequestError::Foreign { reply: Box::new(reply), why };
@@ -303,6 +307,7 @@ impl Client {
         let mut connection = self.connect(patience, user.watch).await?;
         let trusted_until = *self.trusted_until();
         let is_trusted = self.server.https.is_some()
+            || patience == Patience::Unprobed
             || trusted_until.is_some_and(|until| Instant::now() < until)
                 && !broken!(ClientProbesEachConnection);
         if may_probe && !is_trusted && !broken!(ClientSendsNoProbe) {
@@ -321,14 +326,16 @@ impl Client {
     /// because a proxy may refuse the request, or hang up.
     async fn probe(&self, connection: &mut Connection, patience: Patience) -> io::Result<bool> {
         let request = Request::options("*").header(HOST, self.server.host.as_str());
-        let request = request.header(MAX_FORWARDS, 0).body(Full::default());
+        let request =
+            request.header(USER_AGENT, AGENT).header(MAX_FORWARDS, 0).body(Full::default());
         let answered = async {
             let request = request.map_err(RequestError::Malformed)?;
             let response = connection.sender.send_request(request).await;
             receive(response.map_err(RequestError::Unknown)?).await?;
             Ok::<_, RequestError>(connection.sender.ready().await.is_ok())
         };
-        patience.step(async { Ok(answered.await.unwrap_or(false)) }).await
+        let stays_open = patience.step(async { Ok(answered.await.unwrap_or(false)) }).await;
+        stays_open.map_err(|error| io::Error::new(error.kind(), SilentProbe))
     }
 
     fn trusted_until(&self) -> MutexGuard<'_, Option<Instant>> {
@@ -349,15 +356,21 @@ impl Client {
             .method(call.method)
             .uri([&self.server.prefix, call.path].concat())
             .header(HOST, self.server.host.as_str());
-        if let Some(authorization) = &self.server.authorization {
-            request = request.header(AUTHORIZATION, authorization);
-        }
-
         for (name, value) in call.headers {
             request = request.header(*name, value.as_bytes());
         }
 
-        request.body(Full::new(call.body)).map_err(RequestError::Malformed)
+        let len = call.body.len();
+        let mut request = request.body(Full::new(call.body)).map_err(RequestError::Malformed)?;
+        // hyper would leave out the length of an empty body, and some proxies refuse such a POST.
+        if request.method() == Method::POST {
+            request.headers_mut().insert(CONTENT_LENGTH, len.into());
+        }
+        request.headers_mut().entry(USER_AGENT).or_insert(AGENT);
+        if let Some(authorization) = &self.server.authorization {
+            request.headers_mut().entry(AUTHORIZATION).or_insert_with(|| authorization.clone());
+        }
+        Ok(request)
     }
 
     fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
@@ -455,7 +468,8 @@ async fn begin_http(
 fn explain(error: &rustls::Error) -> String {
     use CertificateError::{BadSignature, UnknownIssuer};
     if matches!(error, rustls::Error::InvalidMessage(_)) {
-        "the server does not speak HTTPS there, perhaps HTTP".to_owned()
+        "the server does not speak HTTPS there, perhaps HTTP; if so, begin its address with http://"
+            .to_owned()
     } else if matches!(error, rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature)) {
         "its certificate is from an authority that this client does not trust; name the cluster's `ca.pem` \
          (commands take --ca, or a directory that has it with --tls-dir)"

@@ -25,6 +25,7 @@ PROBE = "*"
 
 @dataclass
 class Request:
+    method: str
     path: str
     headers: dict[str, str]
     body: str
@@ -51,6 +52,8 @@ class Server:
         # The input of each call, and the number of its connection.
         self.calls: list[tuple[str, int]] = []
         self.probes = 0
+        # The requests that have got the fixed answer.
+        self.answered: list[Request] = []
         self.answer, self._kind, self._trouble = answer, kind, ""
         # Each connection, with its last answer.
         self._connections: dict[socket.socket, bytes] = {}
@@ -107,6 +110,8 @@ class Server:
                         refusal = '{"error":{"code":"unavailable","message":"","hint":""}}'
                         connection.sendall(_plain("503 No", refusal).encode())
                     continue
+                if self._kind == "queuing" and request.path == PROBE:
+                    continue
                 if self._kind == "strict" and request.path == PROBE:
                     connection.shutdown(socket.SHUT_RDWR)
                     return
@@ -122,6 +127,7 @@ class Server:
         if request.path == "/v1/openapi.json":
             return _plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
         if self.answer:
+            self.answered.append(request)
             return _fill(self.answer, request)
         if self._trouble == "moves and shows a page":
             self.lost.append(request.path)
@@ -211,7 +217,7 @@ def _read_request(reader: BinaryIO) -> Request | None:
         name, _, value = line.partition(": ")
         headers[name.lower()] = value
     body = reader.read(int(headers.get("content-length", 0)))
-    return Request(first.split()[1], headers, body.decode(errors="replace"))
+    return Request(first.split()[0], first.split()[1], headers, body.decode(errors="replace"))
 
 
 def _plain(head: str, body: str) -> str:

@@ -39,6 +39,11 @@ def test_a_client_checks_the_certificate_and_sends_its_token(
             assert [client.call("divide", by) for by in (2, 4)] == [0.5, 0.25]
         assert asyncio.run(call_async(server, ca)) == [0.5, 0.25]
 
+        # With an authority, an address without a scheme means HTTPS.
+        bare = server.removeprefix("https://")
+        assert hm.Client(bare, token=token, ca=ca).call("divide", 2) == 0.5
+        assert succeed("invoke", "divide", 2, f"--server={bare}", f"--ca={ca}", f"--token={token}") == "0.5\n"
+
         with pytest.raises(hm.ApiError, match="401"):
             hm.Client(server, token="wrong", ca=ca).call("divide", 2)
         with pytest.raises(hm.Unavailable, match="CERTIFICATE_VERIFY_FAILED"):

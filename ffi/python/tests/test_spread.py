@@ -32,9 +32,9 @@ def test_the_cases_of_all_clients_hold(name: str) -> None:
                 spread.note_failure(**step["failure"])
 
 
-def requests_of(cluster: Cluster, key: str, *statuses: int, **headers: str) -> list[Request]:
+def requests_of(cluster: Cluster, key: str, *statuses: int) -> list[Request]:
     """The requests of a call whose engines answer like this. Nothing is sent."""
-    exchange = cluster.call("f", b"", key, headers, None)
+    exchange = cluster.call("f", b"", key, None, None)
     requests: list[Any] = [next(exchange)]
     refusal = b'{"error": {"code": "unavailable", "message": ""}}'
     requests += [exchange.send(Answer(status, {}, refusal)) for status in statuses]
@@ -68,8 +68,3 @@ def test_a_call_avoids_an_engine_that_failed(monkeypatch: pytest.MonkeyPatch) ->
     refused, _ = requests_of(cluster, "k", 503)
     (later,) = requests_of(cluster, "k")
     assert later.server != refused.server
-
-
-def test_the_query_repeats_headers_that_a_proxy_may_strip() -> None:
-    (own,) = requests_of(Cluster(SERVERS, None, None, 60), "k", **{"Halfmoon-Cursor": "3"})
-    assert b"/keys/6b/invoke?halfmoon-cursor=3 " in own.encode("1")[0]

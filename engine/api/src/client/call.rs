@@ -8,6 +8,7 @@ use halfmoon_wire::broken;
 use tokio::time::{Instant, sleep};
 
 use super::error::{Failure, Proxy};
+use super::request::DEADLINE_DEFAULT;
 use super::{Client, Error, NotSent, Outcome, Request};
 use crate::ErrorCode;
 
@@ -39,7 +40,7 @@ impl Client {
             Some(namespace) => &format!("{namespace}.{function}"),
             None => function,
         };
-        let request = Request::invoke(function, input).key(key);
+        let request = Request::invoke(function, input).key(key).deadline(DEADLINE_DEFAULT);
 
         let (mut retries, mut may_have_begun, mut id) = (Retries::new(), false, None);
         loop {

@@ -109,6 +109,11 @@ impl Credentials {
         super::servers::parse_servers(list, self)
     }
 
+    /// Whether the client was given an authority to trust.
+    pub(super) const fn has_authority(&self) -> bool {
+        self.authorities.is_some()
+    }
+
     /// A server that speaks HTTP.
     pub(super) fn http(&self, address: SocketAddr) -> Server {
         Server { authorization: self.authorization.clone(), ..Server::from(address) }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use hyper::StatusCode;
 use hyper::header::RETRY_AFTER;
 
-use crate::http::{Reply, RequestError};
+use crate::http::{Reply, RequestError, SilentProbe};
 use crate::{ErrorAnswer, ErrorCode, Problem, header};
 
 /// The longest pause that an answer may ask for.
@@ -109,6 +109,13 @@ pub enum NotSent {
     /// The request cannot be written as HTTP. The text says why.
     #[error("malformed request: {0}")]
     Malformed(String),
+}
+
+impl NotSent {
+    pub(super) fn is_silent_probe(&self) -> bool {
+        let Self::Unreachable { cause, .. } = self else { return false };
+        cause.get_ref().is_some_and(|cause| cause.is::<SilentProbe>())
+    }
 }
 
 /// An answer that is an error.

@@ -61,12 +61,19 @@ impl http::Client {
     pub(super) async fn check_keys(
         &self,
         function: &str,
+        headers: &[(String, String)],
         refusal: &Reply,
         patience: Patience,
     ) -> Result<(), Failure> {
-        let namespace = function.split_once('.').map_or("default", |(namespace, _)| namespace);
-        let function = format!("{namespace}.{CHECK}");
-        let check = Request::invoke(&function, "").key(CHECK).timeout(CHECK_WITHIN);
+        let namespace = function.find('.').map_or("", |dot| &function[..=dot]);
+        let function = format!("{namespace}{CHECK}");
+        // A proxy may need the headers of the call, and they may say that the body is JSON.
+        let check = (headers.iter())
+            .filter(|(name, _)| !name.eq_ignore_ascii_case(header::DEADLINE_MS))
+            .fold(Request::invoke(&function, "0"), |check, (name, value)| {
+                check.header(name, value)
+            });
+        let check = check.key(CHECK).timeout(CHECK_WITHIN);
         pause_for_proxy(refusal).await;
         let reply = self.send_to(None, &check, patience).await?;
 

@@ -25,8 +25,8 @@ use crate::functions::{
 use crate::history::History;
 use crate::http::{self, Call, Patience, Reply, RequestError};
 use crate::invocations::{
-    CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, ResumeQuery, RetryQuery,
-    Selection, ShowQuery, TimeQuery,
+    CancelQuery, Handled, Invocation, Invocations, KeyQuery, ListQuery, Output, Progress,
+    ResumeQuery, RetryQuery, Selection, ShowQuery, TimeQuery,
 };
 use crate::logs::{Logs, LogsQuery};
 use crate::nodes::Nodes;
@@ -209,7 +209,7 @@ impl Request<Outcome> {
     /// Sets how long the engine waits for the end of the call; the default is 30 s. The call goes on after
     /// that. This also sets the timeout.
     pub fn deadline(self, deadline: Duration) -> Self {
-        self.header(header::DEADLINE_MS, deadline.as_millis())
+        self.header(header::DEADLINE_MS, deadline.as_millis().max(1))
             .timeout(deadline.saturating_add(DEADLINE_MARGIN))
     }
 
@@ -239,9 +239,9 @@ impl Request<Invocation> {
     /// most.
     pub fn await_invocation(id: &str, within: Duration) -> Self {
         let wait_ms = Some(u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-        let path =
-            with_query(&path::fill(path::INVOCATION, id), &ShowQuery { exact: false, wait_ms });
-        Self::new(Method::GET, path, is_invocation, json)
+        let query = ShowQuery { exact: true, wait_ms };
+        let path = with_query(&path::fill(path::INVOCATION, id), &query);
+        Self::new(Method::GET, path, is_invocation, exact_invocation)
             .timeout(within.saturating_add(ANSWER_WITHIN))
     }
 
@@ -580,7 +580,7 @@ impl http::Client {
         {
             let reply = self.send_to(Some(key), request, patience).await;
             let Some(refusal) = refusal_of_path(&reply) else { return Ok(reply?) };
-            Box::pin(self.check_keys(function, refusal, patience)).await?;
+            Box::pin(self.check_keys(function, &request.headers, refusal, patience)).await?;
         }
         Ok(self.send_to(None, request, patience).await?)
     }
@@ -628,6 +628,17 @@ fn with_query(path: &str, query: &impl Serialize) -> String {
 
 fn json<T: DeserializeOwned>(reply: &Reply) -> serde_json::Result<T> {
     serde_json::from_slice(&reply.body)
+}
+
+/// Reads an invocation whose result has come as a text. Otherwise, earlier engines would round its numbers.
+fn exact_invocation(reply: &Reply) -> serde_json::Result<Invocation> {
+    let mut invocation: Invocation = json(reply)?;
+    if let Progress::Finished { end: Ok(output), .. } = &mut invocation.progress
+        && let Output::Text(text) = output
+    {
+        *output = text.as_bytes().into();
+    }
+    Ok(invocation)
 }
 
 fn outcome(reply: &Reply) -> serde_json::Result<Outcome> {

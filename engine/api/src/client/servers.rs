@@ -144,7 +144,8 @@ fn resolve_each<'a>(
 
 /// The parts of an entry.
 struct Url<'a> {
-    is_https: bool,
+    /// `None`: the entry has no scheme.
+    is_https: Option<bool>,
     /// The host and the port, as they were written.
     authority: &'a str,
     host: &'a str,
@@ -174,12 +175,16 @@ fn split(server: &str) -> Result<Url<'_>, SetupError> {
     let port = port.filter(|_| !prefix.contains(['?', '#', ' ']));
     let port =
         port.ok_or_else(|| SetupError::Address { server: server.to_owned(), source: None })?;
-    Ok(Url { is_https: default_port == Some(443), authority: rest, host, port, prefix })
+    Ok(Url { is_https: default_port.map(|port| port == 443), authority: rest, host, port, prefix })
 }
 
 /// Resolves one server. One name may have several addresses.
 fn resolve(server: &str, credentials: &Credentials) -> Result<Vec<Server>, SetupError> {
     let Url { is_https, authority, host, port, prefix } = split(server)?;
+    // Whoever names an authority expects TLS, and the token must not go out without it.
+    let is_https = is_https.unwrap_or(credentials.has_authority());
+    let usual_port = if is_https { ":443" } else { ":80" };
+    let authority = authority.strip_suffix(usual_port).unwrap_or(authority);
     let addresses = (host, port)
         .to_socket_addrs()
         .map_err(|error| SetupError::Address { server: server.to_owned(), source: Some(error) })?;

@@ -3,8 +3,9 @@
 //! A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
 //!
 //! - P1. A server accepts a connection. The system of a process that hangs does that, too. So the server
-//!   also has to begin TLS, or else to answer a *probe*. A probe asks only the next hop, so the limits of a
-//!   proxy do not count it. It goes to a new server if there are others, and rarely to one after a pause.
+//!   also has to begin TLS, or else to answer a *probe*. It goes to a new server if there are others, and
+//!   rarely to one after a pause. A busy proxy may queue a probe. So if no other server can be reached, the
+//!   first one whose probe was silent gets the request after all.
 //! - P2. A connection that has been idle is not used again. A NAT may have forgotten it.
 //! - P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
 //! - P4. If one connection has failed, or its engine cannot serve, the idle ones to its server are closed. A
@@ -47,9 +48,16 @@ pub(crate) enum Patience {
     Long,
     /// The same, but there are none.
     Sole,
+    /// All servers have been tried, and this one has only been slow with its probe. It gets no further one.
+    Unprobed,
     /// Only the timeout of the request counts, and there are no probes. Benchmarks need that.
     Unlimited,
 }
+
+/// A server has accepted a connection, but has not answered its probe in time.
+#[derive(Debug, thiserror::Error)]
+#[error("timed out")]
+pub(crate) struct SilentProbe;
 
 /// What the system watches on a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -66,7 +74,7 @@ impl Patience {
     pub(super) async fn step<T>(self, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
         let limit = match self {
             Self::Short => SHORT,
-            Self::Long | Self::Sole => LONG,
+            Self::Long | Self::Sole | Self::Unprobed => LONG,
             Self::Unlimited => return step.await,
         };
         tokio::time::timeout(limit, step).await?
@@ -75,10 +83,8 @@ impl Patience {
     pub(super) const fn watch(self, body_len: usize) -> Watch {
         match self {
             Self::Unlimited => Watch::Nothing,
-            Self::Short | Self::Long | Self::Sole if body_len > BUFFERED_MAX_BYTES => {
-                Watch::KeepAlives
-            }
-            Self::Short | Self::Long | Self::Sole => Watch::Everything,
+            _ if body_len > BUFFERED_MAX_BYTES => Watch::KeepAlives,
+            Self::Short | Self::Long | Self::Sole | Self::Unprobed => Watch::Everything,
         }
     }
 }

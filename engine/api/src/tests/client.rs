@@ -78,17 +78,6 @@ fn client_of(addresses: [SocketAddr; 2]) -> Client {
 }
 
 #[tokio::test]
-async fn the_query_repeats_what_a_call_must_not_lose_in_a_proxy() {
-    let (listener, address) = listen().await;
-    let request =
-        Request::invoke("f", "").cursor(7).linearizable().header(crate::header::START_AT, "9+1");
-    let client = Client::from(address);
-    let (_, sent) = tokio::join!(client.send(&request), answer(&listener, "200 OK", ""));
-    let query = "?halfmoon-cursor=7&halfmoon-consistency=linearizable&halfmoon-start-at=9%2B1 ";
-    assert!(sent.contains(query), "{sent}");
-}
-
-#[tokio::test]
 async fn requests_go_below_the_path_of_their_server() {
     let (listener, address) = listen().await;
     let client = Client::new(&format!("http://{address}/a/b:c/"), &Credentials::default()).unwrap();
@@ -117,7 +106,7 @@ fn names_and_queries_are_encoded() {
         (shown(&Request::invocation("7a")), "GET /v1/invocations/7a", true),
         (
             shown(&Request::await_invocation("7a", Duration::from_secs(2))),
-            "GET /v1/invocations/7a?wait_ms=2000",
+            "GET /v1/invocations/7a?exact=true&wait_ms=2000",
             true,
         ),
         (shown(&Request::functions()), "GET /v1/functions", false),
@@ -229,6 +218,38 @@ async fn a_timeout_is_unknown_only_if_a_connection_came_about() {
     let client = Client::new(&format!("https://{address}"), &credentials).unwrap();
     let error = client.send(&Request::status().timeout(timeout)).await.unwrap_err();
     assert!(matches!(error, Error::NotSent(NotSent::Unreachable { .. })), "{error:?}");
+}
+
+/// The client of Python runs the same cases.
+#[test]
+fn with_an_authority_an_address_without_a_scheme_means_https() {
+    let directory = tempfile::tempdir().unwrap();
+    let authority = authority_in(directory.path());
+    let cases: Vec<(String, bool, String)> =
+        serde_json::from_str(include_str!("addresses.json")).unwrap();
+    for (address, has_authority, expected) in cases {
+        let credentials = Credentials::new(None, has_authority.then_some(&*authority)).unwrap();
+        let url = |server: &crate::http::Server| {
+            let scheme = if server.https.is_some() { "https" } else { "http" };
+            format!("{scheme}://{}{}", server.host, server.prefix)
+        };
+        let servers = credentials.servers(&address);
+        assert_eq!(servers.map_or("refused".to_owned(), |all| url(&all[0])), expected, "{address}");
+    }
+}
+
+#[tokio::test]
+async fn an_awaited_result_is_asked_for_as_a_text_and_read_as_json() {
+    let (listener, address) = listen().await;
+    let (client, request) =
+        (Client::from(address), Request::await_invocation("7a", Duration::ZERO));
+    let result = "[123456789012345678901]";
+    let body = format!(
+        r#"{{"id":"7a","status":"finished","state":"finished","result_text":"{result}"}}"#
+    );
+    let shown = tokio::join!(client.send(&request), answer(&listener, "200 OK", &body)).0.unwrap();
+    let Progress::Finished { end, .. } = shown.progress else { panic!("{shown:?}") };
+    assert_eq!(end, Ok(result.as_bytes().into()));
 }
 
 /// Writes the certificate of a new authority. Returns its file.

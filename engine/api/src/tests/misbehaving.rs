@@ -18,6 +18,7 @@
 //! then be unknown.
 
 mod nginx;
+mod requests;
 mod routes;
 mod server;
 

@@ -31,8 +31,9 @@ class Settings:
         """
         Args:
             servers: The addresses of engines, in a list or separated by commas. The default is the setting
-                `server`, or else `http://localhost:8080`. As for the command, a setting is a variable such as
-                `HALFMOON_SERVER`, or else a key in the file of settings.
+                `server`, or else `localhost:8080`. As for the command, a setting is a variable such as
+                `HALFMOON_SERVER`, or else a key in the file of settings. An address without a scheme means
+                HTTPS if the client has a `ca`.
             token: The token, or `@` and its file. The default is the setting `token`.
             ca: A file with the certificate of the cluster's authority. The default is the setting `ca`, or
                 `ca.pem` in `tls_dir`, or else the authorities of the system.
@@ -43,9 +44,10 @@ class Settings:
         """
         settings = _settings.Settings()
         servers, spread = servers or settings.server(), settings.spread() if spread is None else spread
-        self._cluster = Cluster(servers, settings.token(token), namespace, retry_for, spread=spread)
+        token, ca = settings.token(token), ca or settings.ca()
+        self._cluster = Cluster(servers, token, namespace, retry_for, spread=spread, has_authority=bool(ca))
         is_secure = any(server.is_secure for server in self._cluster.servers)
-        self._open(ssl.create_default_context(cafile=ca or settings.ca()) if is_secure else None)
+        self._open(ssl.create_default_context(cafile=ca) if is_secure else None)
 
     def _open(self, tls: ssl.SSLContext | None) -> None:
         raise NotImplementedError

@@ -10,7 +10,7 @@ import time
 import uuid
 import zlib
 from collections.abc import Generator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 from urllib.parse import quote
 
@@ -77,10 +77,10 @@ class Cluster:
         retry_for: Duration,
         *,
         spread: bool = False,
+        has_authority: bool = False,
     ) -> None:
-        self.servers = [
-            Server.parse(it) for it in (servers.split(",") if isinstance(servers, str) else servers)
-        ]
+        addresses = servers.split(",") if isinstance(servers, str) else servers
+        self.servers = [Server.parse(it, has_authority=has_authority) for it in addresses]
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
         self._namespace = namespace
         self._retry_for_s = to_timedelta(retry_for).total_seconds()
@@ -149,7 +149,7 @@ class Cluster:
         if key is not None and id is None:
             path = f"/v1/functions/{self._name(function)}/invocation?key={quote(key, safe='')}"
         elif id is not None and key is None:
-            path = f"/v1/invocations/{quote(id, safe='')}"
+            path = f"/v1/invocations/{_in_path(id)}"
         else:
             raise TypeError("find takes either key= or id=")
         answer = yield from self._send("GET", path, is_invocation, {}, b"")
@@ -169,7 +169,7 @@ class Cluster:
         yield from self._send("POST", path, is_resolved, {}, value)
 
     def _name(self, name: str) -> str:
-        return quote(f"{self._namespace}.{name}" if self._namespace and "." not in name else name, safe="")
+        return _in_path(f"{self._namespace}.{name}" if self._namespace and "." not in name else name)
 
     def _send(
         self,
@@ -190,6 +190,8 @@ class Cluster:
         wait_s, end = (None, math.inf) if wait_until is None else (WAIT_MAX_S, wait_until)
         timeout_s = GRACE_S + (WAIT_MAX_S if wait_s is None and method != "GET" else 0)
         is_sole, until = len(self.servers) == 1, end
+        # The servers of this round whose probes were silent.
+        slow: list[int] = []
         if self._spread:
             # Requests with one key meet at one engine, which runs the function once for all of them.
             index = self._spread.choose(zlib.crc32((key or path).encode()))
@@ -198,7 +200,7 @@ class Cluster:
             request = Request(
                 server, method, path, headers, body, timeout_s, form, is_last, is_sole, wait_s, until
             )
-            answer = yield from self._ask(index, request)
+            answer = yield from self._ask_in_turn(index, request, slow)
             if isinstance(answer, Answer) and answer.status in (200, 202):
                 return answer
             if isinstance(answer, Answer):
@@ -221,6 +223,18 @@ class Cluster:
                     raise Unknown(answer.why, key) if may_have_begun else Unavailable(answer.why)
                 yield min(pause_s * random.uniform(0.5, 1.0), left_s)
                 pause_s = min(pause_s * 2, PAUSE_MAX_S)
+
+    def _ask_in_turn(self, index: int, request: Request, slow: list[int]) -> Exchange[Answer | NoAnswer]:
+        """Sends a request to one engine. If that is the last one and does not get it, a slow one does."""
+        answer = yield from self._ask(index, request)
+        if isinstance(answer, NoAnswer) and answer.is_silent_probe:
+            slow.append(index)
+        if request.is_last and slow:
+            index, slow[:] = slow[0], []
+            if isinstance(answer, NoAnswer) and not answer.was_sent and not answer.is_distrusted:
+                request = replace(request, server=self.servers[index], is_unprobed=True)
+                return (yield from self._ask(index, request))
+        return answer
 
     def _ask(self, index: int, request: Request) -> Exchange[Answer | NoAnswer]:
         """Sends a request to one engine."""
@@ -279,6 +293,13 @@ def _result_of(status: dict[str, Any]) -> bytes:
         return str(status["result_text"]).encode()
     # An engine of an earlier release parses a result that is JSON.
     return bytes(status["result_bytes"]) if "result_bytes" in status else encode_json(status.get("result"))
+
+
+def _in_path(name: str) -> str:
+    # Engines drop empty parts of a path. Without its name, the request would be another one.
+    if not name:
+        raise ValueError("the name or id is empty")
+    return quote(name, safe="")
 
 
 def _key_or_new(key: str | None) -> str:

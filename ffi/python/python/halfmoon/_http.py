@@ -3,8 +3,9 @@
 A call may take minutes, so the time of its answer says nothing. These things take no time, and do:
 
 P1. A server accepts a connection. The system of a process that hangs does that, too. So the server also has
-    to begin TLS, or else to answer a *probe*. A probe asks only the next hop, so the limits of a proxy do not
-    count it. It goes to a new server if there are others, and rarely to one after a pause.
+    to begin TLS, or else to answer a *probe*. It goes to a new server if there are others, and rarely to one
+    after a pause. A busy proxy may queue a probe. So if no other server can be reached, the first one whose
+    probe was silent gets the request after all.
 P2. A connection that has been idle is not used again. A NAT may have forgotten it.
 P3. The server's system acknowledges what the client's system sends, which includes keep-alives.
 P4. If one connection has failed, or its engine cannot serve, the idle ones to its server are closed. A
@@ -20,7 +21,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
-from urllib.parse import quote, urlsplit
+from urllib.parse import urlencode, urlsplit
 
 from halfmoon._answers import REQUEST_ID, Answer, Form, Judge
 from halfmoon._connection import Address, AsyncSockets, BlockingSockets, Connection, Sockets
@@ -39,6 +40,10 @@ PROBE_EVERY_S = 60.0
 BRIEF_S = 1.0
 # The most idle connections to one engine. An engine takes 4096 from all its clients.
 IDLE_MAX = 256
+# The name of the client. Without one, an engine may take the request of a proxy for that of a browser.
+AGENT = "halfmoon"
+# The reasons with which OpenSSL says that a server does not speak TLS.
+NO_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 
 
 @dataclass(frozen=True)
@@ -50,10 +55,11 @@ class Server:
     prefix: str
 
     @staticmethod
-    def parse(address: str) -> "Server":
+    def parse(address: str, *, has_authority: bool = False) -> "Server":
+        """Whoever names an authority expects TLS, and the token must not go out without it."""
         address = address.strip()
-        url = urlsplit(address if "://" in address else f"http://{address}")
-        if url.scheme not in ("http", "https") or not url.hostname:
+        url = urlsplit(address if "://" in address else f"{'https' if has_authority else 'http'}://{address}")
+        if url.scheme not in ("http", "https") or not url.hostname or url.query or url.fragment:
             raise ValueError(f"{address!r} is no address of an engine, such as http://localhost:8080")
         is_secure = url.scheme == "https"
         return Server(url.hostname, url.port or (443 if is_secure else 80), is_secure, url.path.rstrip("/"))
@@ -67,17 +73,15 @@ class Server:
         if not host.isascii():
             host = host.replace(self.host, self.host.encode("idna").decode())
         lines = [f"{method} {path if path == '*' else self.prefix + path} HTTP/1.1"]
-        lines += [f"{k}: {v}" for k, v in {"host": host, "content-length": len(body), **headers}.items()]
+        # Some proxies refuse a POST without a length, and others a GET with one.
+        length = {"content-length": len(body)} if method == "POST" else {}
+        lines += [f"{k}: {v}" for k, v in {"host": host, "user-agent": AGENT, **headers, **length}.items()]
         return "\r\n".join([*lines, "", ""]).encode() + body
 
 
 KEY = "idempotency-key"
-# A proxy may strip these headers of a call, so the query repeats them, under these names.
-_IN_QUERY = {
-    "halfmoon-consistency": "halfmoon-consistency",
-    "halfmoon-cursor": "halfmoon-cursor",
-    KEY: "idempotency_key",
-}
+# A proxy may strip these headers of a call, so the query repeats them.
+_ALSO_IN_QUERY = ("halfmoon-start-at", "halfmoon-consistency", "halfmoon-cursor")
 
 
 @dataclass(frozen=True)
@@ -98,26 +102,31 @@ class Request:
     wait_s: float | None = None
     end: float = math.inf
     has_key_in_path: bool = False
+    # Whether all servers have been tried, and this one has only been slow with its probe.
+    is_unprobed: bool = False
 
     def encode(self, id: str) -> tuple[bytes, float]:
         """The bytes of the request if it is sent now, and the seconds for its answer."""
         path, headers, wait_s = self.path, self.headers | {REQUEST_ID: id}, 0.0
-        repeated = {
-            it: f"{to}={quote(headers[it], safe='')}" for it, to in _IN_QUERY.items() if it in headers
-        }
+        query = {name: headers[name] for name in _ALSO_IN_QUERY if name in headers}
         if self.has_key_in_path:
             function, _, verb = path.rpartition("/")
             path = f"{function}/keys/{headers[KEY].encode().hex()}/{verb}"
-            del repeated[KEY]
-        if repeated and path.startswith("/v1/functions/"):
-            path += "?" + "&".join(repeated.values())
+        elif KEY in headers:
+            query["idempotency_key"] = headers[KEY]
         if self.wait_s is not None:
             wait_s = max(min(self.wait_s, self.end - time.monotonic()), 0.0)
             if self.method == "GET":
-                path += f"&wait_ms={math.ceil(wait_s * 1000)}"
+                query["wait_ms"] = str(math.ceil(wait_s * 1000))
             else:
                 headers["halfmoon-deadline-ms"] = str(max(math.ceil(wait_s * 1000), 1))
+        if query:
+            path += ("&" if "?" in path else "?") + urlencode(query)
         return self.server.encode(self.method, path, headers, self.body), self.timeout_s + wait_s
+
+
+class SilentProbeError(TimeoutError):
+    """A server has accepted a connection, but has not answered its probe in time."""
 
 
 @dataclass(frozen=True)
@@ -132,14 +141,17 @@ class NoAnswer:
     status: int | None = None
     # Whether such an answer will not count later either.
     is_distorted: bool = False
+    is_silent_probe: bool = False
 
     @staticmethod
     def of(request: Request, error: Exception, *, was_sent: bool) -> "NoAnswer":
-        is_distrusted = isinstance(error, ssl.SSLCertVerificationError)
-        advice = "; name the cluster's authority with ca= or HALFMOON_CA" if is_distrusted else ""
-        return NoAnswer(
-            f"{request.server}: {str(error) or type(error).__name__}{advice}", was_sent, is_distrusted
-        )
+        advice = ""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            advice = "; name the cluster's authority with ca= or HALFMOON_CA"
+        elif not was_sent and getattr(error, "reason", None) in NO_TLS:
+            advice = "; if the server speaks only HTTP, begin its address with http://"
+        why = f"{request.server}: {str(error) or type(error).__name__}{advice}"
+        return NoAnswer(why, was_sent, bool(advice), is_silent_probe=isinstance(error, SilentProbeError))
 
 
 class Connections:
@@ -172,7 +184,7 @@ class Connections:
         if answer.status is None:
             self._trusted_until[server].pop(connection.address, None)
         else:
-            self._trust(server, connection.address, FRESH_FOR_S)
+            self._trust(server, connection.address, PROBE_EVERY_S if request.is_unprobed else FRESH_FOR_S)
         if isinstance(answer, NoAnswer) or answer.status == 503:
             # The name may lead elsewhere by now, and a late answer must not meet the next request.
             self._failed_at[server][connection.address] = time.monotonic()
@@ -224,15 +236,16 @@ class Connections:
             try:
                 step_s = LONG_S if request.is_last and number == len(ordered) else SHORT_S
                 connection = await self._open(server, address, step_s)
-                if not may_probe or time.monotonic() < trusted.get(address, -math.inf):
+                if not may_probe or request.is_unprobed or time.monotonic() < trusted.get(address, -math.inf):
                     return connection
                 stays_open = await _probe(connection, server, step_s)
                 self._trust(server, address, PROBE_EVERY_S if address in trusted else FRESH_FOR_S)
                 return connection if stays_open else await self._open(server, address, step_s)
             except (OSError, ValueError) as error:
                 self._failed_at[server][address] = time.monotonic()
-                # A server that is not trusted runs, so this says more than one that is down.
-                reason = reason if isinstance(reason, ssl.SSLCertVerificationError) else error
+                # A server that is not trusted or slow runs, so this says more than one that is down.
+                if not isinstance(reason, ssl.SSLCertVerificationError | SilentProbeError):
+                    reason = error
         raise reason
 
     async def _open(self, server: Server, address: Address, step_s: float) -> Connection:
@@ -322,7 +335,7 @@ async def _probe(connection: Connection, server: Server, timeout_s: float) -> bo
         stays_open = connection.is_usable()
     except (OSError, ValueError) as error:
         if isinstance(error, TimeoutError):
-            raise
+            raise SilentProbeError("timed out") from None
     finally:
         if not stays_open:
             connection.close()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-DEFAULT_SERVER = "http://localhost:8080"
+DEFAULT_SERVER = "localhost:8080"
 YES = ("true", "t", "yes", "y", "on", "1")
 NO = ("false", "f", "no", "n", "off", "0")
 

@@ -29,6 +29,8 @@ pub(super) enum Kind {
     Engine,
     /// The same behind a proxy that hangs up on probes.
     Strict,
+    /// The same behind a proxy that never gets round to probes.
+    Queuing,
     Refusing,
     /// It drops all packets.
     Silent,
@@ -75,16 +77,21 @@ struct State {
     /// The connections before this one get no answers.
     answers_from: usize,
     is_strict: bool,
+    is_queuing: bool,
+    /// The requests that have got the fixed answer.
+    answered: Vec<Request>,
     /// The paths of the requests that no engine has answered.
     lost: Vec<String>,
     calls: usize,
     probes: usize,
 }
 
+#[derive(Clone)]
 pub(super) struct Request {
+    pub(super) method: String,
     pub(super) path: String,
     pub(super) headers: BTreeMap<String, String>,
-    body: String,
+    pub(super) body: String,
 }
 
 impl Server {
@@ -96,6 +103,7 @@ impl Server {
         let state = Arc::new(Mutex::new(State {
             answers_from,
             is_strict: kind == Kind::Strict,
+            is_queuing: kind == Kind::Queuing,
             ..State::default()
         }));
         if kind == Kind::Silent {
@@ -150,6 +158,10 @@ impl Server {
         self.state.lock().unwrap().lost.clone()
     }
 
+    pub(super) fn answered(&self) -> Vec<Request> {
+        self.state.lock().unwrap().answered.clone()
+    }
+
     pub(super) fn probes(&self) -> usize {
         self.state.lock().unwrap().probes
     }
@@ -201,7 +213,9 @@ fn serve(
         state.probes += usize::from(is_probe);
         let answer = if let Some(answer) = &state.answer {
             if request.path != "/v1/openapi.json" {
-                return stream.write_all(fill(answer, &request).as_bytes());
+                let answer = fill(answer, &request);
+                state.answered.push(request);
+                return stream.write_all(answer.as_bytes());
             }
             plain("200 OK\r\nhalfmoon-lane-version: 1000", "{}")
         } else if number < state.answers_from && state.trouble == Some(Trouble::Refuses) {
@@ -214,6 +228,8 @@ fn serve(
             state.lost.push(request.path);
             // A call that is lost fails the test, which need not wait for its timeout.
             if is_probe { continue } else { return Ok(()) }
+        } else if is_probe && state.is_queuing {
+            continue;
         } else if is_probe && state.is_strict {
             return Ok(());
         } else if is_probe {
@@ -258,13 +274,15 @@ impl Request {
 
 pub(super) fn read_request(reader: &mut BufReader<&TcpStream>) -> Option<Request> {
     let mut lines = reader.by_ref().lines().map_while(Result::ok);
-    let path = lines.next()?.split(' ').nth(1)?.to_owned();
+    let first = lines.next()?;
+    let mut words = first.split(' ').map(str::to_owned);
+    let (method, path) = (words.next()?, words.next()?);
     let header =
         |line: String| line.split_once(": ").map(|(k, v)| (k.to_lowercase(), v.to_owned()));
     let headers: BTreeMap<_, _> = lines.map_while(header).collect();
     let mut body = vec![0; headers.get("content-length").map_or(0, |len| len.parse().unwrap())];
     reader.read_exact(&mut body).ok()?;
-    Some(Request { path, headers, body: String::from_utf8(body).unwrap() })
+    Some(Request { method, path, headers, body: String::from_utf8(body).unwrap() })
 }
 
 pub(super) fn plain(head: &str, body: &str) -> String {
