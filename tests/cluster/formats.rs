@@ -262,7 +262,7 @@ fn a_cluster_of_the_seventh_release_opens_with_its_patches_and_its_programs_in_c
 }
 
 #[test]
-fn a_cluster_of_the_eighth_release_opens_with_its_stored_patches_and_its_sleepers() {
+fn a_cluster_of_the_eighth_release_opens_and_parks_none_of_its_sleepers() {
     check_format(8);
 }
 
@@ -297,7 +297,7 @@ fn a_backup_of_the_seventh_release_is_restored_with_its_patches() {
 }
 
 #[test]
-fn a_backup_of_the_eighth_release_is_restored_with_its_stored_patches() {
+fn a_backup_of_the_eighth_release_is_restored_with_its_sleepers() {
     check_backup(8);
 }
 
