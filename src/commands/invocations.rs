@@ -3,6 +3,7 @@
 mod history;
 mod many;
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use halfmoon_api::history::History;
@@ -12,10 +13,11 @@ use halfmoon_api::invocations::{
 };
 use halfmoon_api::{Error, ErrorCode, Outcome, Request};
 use halfmoon_cluster::output::with_causes;
-use serde_json::{Value, from_value};
+use serde_json::value::{RawValue, to_raw_value};
+use serde_json::{Value, from_str, from_value};
 
 use super::print;
-use super::text::{gist, printable};
+use super::text::{gist, json_on_one_line, printable};
 use crate::cli::{
     ChosenInvocations, Invocations, InvocationsCommand, InvocationsList, InvocationsShow, Target,
     VersionName,
@@ -170,7 +172,7 @@ fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
     };
     let history_of = |id: &str| send(target, &Request::history(id).answer_as::<Value>());
 
-    let mut shown: Value = match send(target, &request.answer_as()) {
+    let mut shown: BTreeMap<String, Box<RawValue>> = match send(target, &request.answer_as()) {
         Ok(shown) => shown,
         // Engines may have the steps of a call for longer than its result.
         Err(error) if code_of(&error) == Some(&ErrorCode::UnknownInvocation) && !target.json => {
@@ -182,7 +184,13 @@ fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
         Err(error) => return Err(error),
     };
 
-    let invocation: Invocation = from_value(shown.clone())?;
+    // The result comes as a text, so that no engine rounds its numbers.
+    let text = shown.get("result_text").map(|text| from_str::<String>(text.get())).transpose()?;
+    if let Some(json) = text.and_then(|text| json_on_one_line(text.as_bytes())) {
+        shown.remove("result_text");
+        shown.insert("result".to_owned(), json);
+    }
+    let invocation: Invocation = from_str(&serde_json::to_string(&shown)?)?;
     let mut lines = describe(&invocation);
     match history_of(&invocation.id) {
         Ok(history) => {
@@ -193,7 +201,7 @@ fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
                 lines.insert(1, format!("function: {name}"));
             }
             lines.extend(history::describe(&parsed));
-            shown["history"] = history;
+            shown.insert("history".to_owned(), to_raw_value(&history)?);
         }
         // The token may only call functions, or the address takes only calls, or the engine is older.
         Err(error)
@@ -202,7 +210,7 @@ fn show(options: &InvocationsShow) -> anyhow::Result<ExitCode> {
     }
 
     if target.json {
-        print(&shown.to_string());
+        print(&serde_json::to_string(&shown)?.replace(['\n', '\r'], " "));
     } else {
         lines.iter().for_each(|line| print(&printable(line)));
     }

@@ -11,11 +11,12 @@ use halfmoon_api::{Error, ErrorCode, Outcome, Request, Returned};
 use halfmoon_cluster::output;
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::Serialize;
+use serde_json::value::RawValue;
 
 use crate::cli::Invoke;
 use crate::client::{send, send_to_any};
 use crate::commands::print;
-use crate::commands::text::bytes_text;
+use crate::commands::text::{bytes_text, json_on_one_line};
 
 /// The exit code if the function has not ended. The function goes on, and its result can be asked for later.
 const STILL_RUNNING: u8 = 75;
@@ -27,8 +28,11 @@ const PAUSE_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 3600);
 #[derive(Serialize)]
 struct Printed<'a> {
     id: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<Box<RawValue>>,
+    /// A result that is not JSON.
     #[serde(flatten)]
-    result: Option<Output>,
+    other: Option<Output>,
     status: &'static str,
 }
 
@@ -69,8 +73,9 @@ pub(crate) fn run(options: &Invoke) -> anyhow::Result<ExitCode> {
 
 fn print_result(options: &Invoke, returned: &Returned) -> anyhow::Result<ExitCode> {
     if options.target.json {
-        let result = Some(Output::from(&returned.result[..]));
-        print(&serde_json::to_string(&Printed { id: &returned.id, result, status: "finished" })?);
+        let (id, result) = (&*returned.id, json_on_one_line(&returned.result));
+        let other = result.is_none().then(|| Output::exact(&returned.result));
+        print(&serde_json::to_string(&Printed { id, result, other, status: "finished" })?);
     } else if std::io::stdout().is_terminal() {
         output::show(&bytes_text(&returned.result));
     } else {
@@ -94,7 +99,12 @@ fn is_text(result: &[u8]) -> bool {
 fn print_running(options: &Invoke, invocation: &Invocation) -> anyhow::Result<ExitCode> {
     let id = &invocation.id;
     if options.target.json {
-        print(&serde_json::to_string(&Printed { id, result: None, status: "running" })?);
+        print(&serde_json::to_string(&Printed {
+            id,
+            result: None,
+            other: None,
+            status: "running",
+        })?);
     } else {
         print(&format!("running as {id}"));
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use halfmoon_api::Request;
 use halfmoon_api::functions::{Function, Functions, Schedule, Schedules};
-use halfmoon_api::status::{Lane, Log, Root, Status, Suspended, Transports};
+use halfmoon_api::status::{Clients, Lane, Log, Root, Status, Suspended, Transports};
 use halfmoon_cluster::output::{print, with_causes};
 use halfmoon_cluster::supervisor::{self, DownNode};
 use halfmoon_cluster::{Layout, lanes};
@@ -130,6 +130,25 @@ fn describe_lane(lane: &Lane) -> String {
     }
 }
 
+/// Says whose requests an engine takes, and what is encrypted. Releases before 0.9.0 do not tell.
+fn describe_protection(status: &Status) -> Option<String> {
+    let clients = match status.clients.as_ref()? {
+        Clients::WithToken => "requests need a token",
+        Clients::OwnUser => "serves only its own user and root",
+        Clients::Anybody => "serves anybody who reaches it",
+        other => other.as_str(),
+    };
+    let lanes = match (status.tls?, status.rdma_allowed?) {
+        (false, _) => "lanes are not encrypted".to_owned(),
+        (true, false) => "all lanes are encrypted, and none uses RDMA".to_owned(),
+        (true, true) => {
+            let lanes = status.transport.rdma.lanes;
+            format!("lanes over RDMA ({lanes}) are not encrypted, and all others are")
+        }
+    };
+    Some(format!("{clients}; {lanes}"))
+}
+
 /// Describes how much of the log is not trimmed, and names the invocation that has long kept it from being
 /// trimmed, if there is one.
 fn describe_log_size(log: &Log) -> String {
@@ -166,6 +185,7 @@ fn describe(status: &Status, shows_lanes: bool) -> Vec<String> {
     ));
     lines.push(describe_log_size(&status.log));
     lines.push(format!("durability {}; {}", status.durability, status.backend));
+    lines.extend(describe_protection(status));
     if shows_lanes {
         lines.push(describe_transports(&status.transport));
         lines.extend(status.transport.lanes.iter().map(describe_lane));
@@ -306,6 +326,13 @@ mod tests {
         let status = from_value(answer).unwrap();
         assert_eq!(describe(&status, true), expected);
         assert_eq!(describe(&status, false), [&expected[..4], &expected[7..]].concat());
+
+        let protection = |rdma_allowed| {
+            let (clients, tls) = (Some(Clients::WithToken), Some(true));
+            describe_protection(&Status { clients, tls, rdma_allowed, ..status.clone() }).unwrap()
+        };
+        assert!(protection(Some(true)).contains("a token; lanes over RDMA (5) are not encrypted"));
+        assert!(protection(Some(false)).contains("all lanes are encrypted"));
 
         let roots = (0..100).rev().map(|cursor| Root { cursor, ..Root::default() }).collect();
         let lines = describe_roots(&Status { roots, ..Status::default() });

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use halfmoon_api::invocations::Output;
 pub(crate) use halfmoon_cluster::output::printable;
+use serde_json::value::RawValue;
 
 /// The last moment that can be written as a date, in ms since 1970.
 const DATE_MAX_MS: u64 = 253_402_300_799_999;
@@ -13,6 +15,11 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
         format!("{}{}", chunk.valid(), chunk.invalid().escape_ascii())
     };
     bytes.utf8_chunks().map(text).collect()
+}
+
+/// A result with all digits of its numbers, if it is JSON. No text in JSON has a line end.
+pub(crate) fn json_on_one_line(result: &[u8]) -> Option<Box<RawValue>> {
+    RawValue::from_string(Output::as_written(result)?.get().replace(['\n', '\r'], " ")).ok()
 }
 
 /// An error on one line. Of a traceback of Python, that is the exception at its end.

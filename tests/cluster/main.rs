@@ -20,6 +20,7 @@ mod full_log;
 mod incompatible;
 mod inspection;
 mod large_values;
+mod leaks;
 mod long_calls;
 mod machines;
 mod manual_cluster;

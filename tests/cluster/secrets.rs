@@ -37,7 +37,7 @@ fn call(engine: SocketAddr, function: &str, input: &str) -> String {
 }
 
 /// The files at or below `path` that have one of these texts.
-fn files_with(path: &Path, texts: &[&str]) -> Vec<PathBuf> {
+pub fn files_with(path: &Path, texts: &[&str]) -> Vec<PathBuf> {
     let mut grep = Command::new("grep");
     grep.args(["--recursive", "--files-with-matches", "--fixed-strings", "--devices=skip"]);
     let found = grep.env("LC_ALL", "C").arg(texts.join("\n")).arg(path).output().unwrap();

@@ -68,7 +68,7 @@ pub struct History {
     /// The input, if it is JSON.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "even_null")]
     pub input: Option<Value>,
-    /// The input, if it is other text in UTF-8.
+    /// The input, if it is other text in UTF-8, or JSON with a number that 64 bits do not hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub input_text: Option<String>,
     /// The input, if it is not UTF-8.
@@ -140,6 +140,10 @@ pub struct Step {
     /// The beginning of its error, if it has ended with one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+    /// The namespaces that the step tells of, apart from the invocation's own. Its detail, result and error
+    /// need a token that is valid there.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub namespaces: Vec<String>,
 }
 
 /// An engine that has not answered.
@@ -154,6 +158,6 @@ pub struct SilentEngine {
 }
 
 /// Parses a key that is there. `null` is a value like any other.
-pub(crate) fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
+fn even_null<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Value>, D::Error> {
     Value::deserialize(from).map(Some)
 }

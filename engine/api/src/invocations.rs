@@ -1,9 +1,11 @@
 //! Invocations: the state of one, and lists of them.
 
 mod flat;
+mod numbers;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 pub(crate) use self::flat::FlatInvocation;
 use crate::Problem;
@@ -126,7 +128,7 @@ pub enum Output {
     /// The result is JSON.
     #[serde(rename = "result")]
     Json(Value),
-    /// The result is other text in UTF-8.
+    /// The result is other text in UTF-8, or JSON with a number that a [`Value`] would round.
     #[serde(rename = "result_text")]
     Text(String),
     /// The result is not UTF-8.
@@ -141,11 +143,19 @@ impl Output {
         let text = std::str::from_utf8(result);
         text.map_or_else(|_| Self::Bytes(result.to_vec()), |text| Self::Text(text.to_owned()))
     }
+
+    /// The result as the function has written it, if it is JSON.
+    #[must_use]
+    pub fn as_written(result: &[u8]) -> Option<&RawValue> {
+        // A raw value alone may be nested more deeply than its readers allow.
+        serde_json::from_slice::<Value>(result).and(serde_json::from_slice(result)).ok()
+    }
 }
 
 impl From<&[u8]> for Output {
     fn from(result: &[u8]) -> Self {
-        serde_json::from_slice(result).map_or_else(|_| Self::exact(result), Self::Json)
+        let json = serde_json::from_slice(result).ok().filter(|_| numbers::all_fit(result));
+        json.map_or_else(|| Self::exact(result), Self::Json)
     }
 }
 
@@ -154,7 +164,7 @@ impl From<&[u8]> for Output {
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct ShowQuery {
-    /// Gives a result that is JSON as `result_text`. So it keeps the order of its keys, and all digits.
+    /// Gives a result that is JSON as `result_text`, for clients whose parser would round its numbers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub exact: bool,
     /// Waits this long for the invocation to end or to be parked, in ms, and a minute at most.

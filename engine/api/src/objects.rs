@@ -40,7 +40,7 @@ struct FlatObject<'a> {
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     #[cfg_attr(test, schemars(with = "Option<serde_json::Value>"))]
     value: Option<Cow<'a, RawValue>>,
-    /// The value, if it is other text.
+    /// The value, if it is other text. An engine writes the value `null` here, too.
     #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
     text: Option<Cow<'a, str>>,
     /// Any other value, in base64.
@@ -49,13 +49,16 @@ struct FlatObject<'a> {
 }
 
 /// Reads a key that is there. `null` does not count as a missing key, which would delete the object.
-fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(from: D) -> Result<Option<T>, D::Error> {
+pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
     T::deserialize(from).map(Some)
 }
 
-/// A value as JSON within one line, if its bytes come back the same from there.
+/// A value as JSON within one line, if its bytes come back the same from there. Many clients leave out a key
+/// that is `null`. If they wrote such an object again, they would delete it.
 fn as_json(text: &str) -> Option<&RawValue> {
-    let json: &RawValue = serde_json::from_str(text).ok()?;
+    let json = serde_json::from_str::<Option<&RawValue>>(text).ok()??;
     (json.get().len() == text.len() && !text.contains(char::is_control)).then_some(json)
 }
 
@@ -200,6 +203,7 @@ pub struct Size {
 /// Objects to write. They are not a transaction: others may see some of them earlier than the rest.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
 pub struct Batch {
     /// The objects, 10,000 at most. Of several with the same key, the last one counts.
     #[cfg_attr(test, schemars(with = "Vec<FlatObject<'_>>"))]
@@ -245,7 +249,7 @@ mod tests {
                 Some(br#"{"b": 1.50,"a":1e400}"#),
                 r#"{"key":"k","value":{"b": 1.50,"a":1e400}}"#,
             ),
-            (b"k", Some(b"null"), r#"{"key":"k","value":null}"#),
+            (b"k", Some(b"null"), r#"{"key":"k","text":"null"}"#),
             (b"k", Some(b" 1"), r#"{"key":"k","text":" 1"}"#),
             (b"k", Some(b"[\n1]"), r#"{"key":"k","text":"[\n1]"}"#),
             (b"", Some(b""), r#"{"key":"","text":""}"#),
@@ -259,6 +263,8 @@ mod tests {
             assert_eq!(serde_json::to_string(&object).unwrap(), line);
             assert_eq!(serde_json::from_str::<Object>(line).unwrap(), object);
         }
+        let null: Object = serde_json::from_str(r#"{"key":"k","value":null}"#).unwrap();
+        assert_eq!(null.value.unwrap(), b"null");
     }
 
     #[test]

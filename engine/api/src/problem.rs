@@ -53,7 +53,7 @@ words! {
         SnapshotGone = "snapshot_gone",
         /// The body is over its limit.
         TooLarge = "too_large",
-        /// The body is compressed JSON.
+        /// The body has a `Content-Encoding`.
         UnsupportedEncoding = "unsupported_encoding",
         /// The function has returned this error. It is the answer of the call.
         FunctionFailed = "function_failed",

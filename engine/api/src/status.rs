@@ -26,6 +26,18 @@ words! {
     }
 }
 
+words! {
+    /// Whose requests an engine takes.
+    Clients {
+        /// Those who have a token.
+        WithToken = "with_token",
+        /// The user who runs the engine, and root.
+        OwnUser = "own_user",
+        /// Anybody who reaches its port.
+        Anybody = "anybody",
+    }
+}
+
 /// The answer to a health check that has passed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -96,6 +108,12 @@ pub struct Status {
     /// Whether lanes over TCP are encrypted. Those over RDMA never are.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tls: Option<bool>,
+    /// Whether the engine's lanes may use RDMA. Releases before 0.9.0 do not say it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rdma_allowed: Option<bool>,
+    /// Whose requests the engine takes. Releases before 0.9.0 do not say it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clients: Option<Clients>,
     /// The protections of the sandbox, each as a text.
     pub sandbox: Vec<String>,
 }

@@ -21,6 +21,7 @@ use halfmoon_wire::limits::KEY_MAX_BYTES;
 use halfmoon_wire::payload::Provenance;
 
 use super::answer::Problem;
+use super::parameters::Takes;
 use super::sites::{AllowedHosts, OtherSite};
 use super::tokens::{Grant, Right, Tokens};
 use super::{Context, headers};
@@ -83,6 +84,9 @@ pub enum AccessDenied {
     /// The node has no tokens, and a browser has sent the request for another site.
     #[error(transparent)]
     OtherSite(#[from] OtherSite),
+    /// The node belongs to `halfmoon dev`, has no tokens, and runs as another user than the caller.
+    #[error("without tokens, `halfmoon dev` serves only its own user and root")]
+    OtherUser,
 }
 
 impl AccessDenied {
@@ -94,7 +98,8 @@ impl AccessDenied {
             Self::LacksRight { .. }
             | Self::OtherNamespace { .. }
             | Self::NotEverywhere { .. }
-            | Self::OtherSite(_) => ErrorCode::Forbidden,
+            | Self::OtherSite(_)
+            | Self::OtherUser => ErrorCode::Forbidden,
         }
     }
 
@@ -104,7 +109,11 @@ impl AccessDenied {
             Self::LacksRight { name, .. }
             | Self::OtherNamespace { name, .. }
             | Self::NotEverywhere { name } => Some(name),
-            Self::NoToken | Self::NotBearer | Self::UnknownToken | Self::OtherSite(_) => None,
+            Self::NoToken
+            | Self::NotBearer
+            | Self::UnknownToken
+            | Self::OtherSite(_)
+            | Self::OtherUser => None,
         }
     }
 }
@@ -124,6 +133,7 @@ impl From<AccessDenied> for Problem {
                 "`halfmoon token list` shows what each token allows"
             }
             AccessDenied::OtherSite(_) => "with --tokens, a node takes requests under any name",
+            AccessDenied::OtherUser => "with --tokens, it serves everybody who has a token",
         };
         Self::new(denied.code(), denied).hint(hint)
     }
@@ -206,13 +216,6 @@ impl Caller {
         function.is_ok_and(|function| self.check_namespace(function.namespace()).is_ok())
     }
 
-    /// Removes the name of a busy object from a text, unless the caller may read objects.
-    pub(super) fn hide_objects_in(&self, text: &mut String) {
-        if self.check_right(Right::Deploy).is_err() {
-            halfmoon_roots::hide_busy_object(text);
-        }
-    }
-
     /// The namespaces that the caller may see; `None` means all.
     pub(super) fn namespaces(&self) -> Option<&[String]> {
         self.grant.as_ref()?.namespaces.as_deref()
@@ -262,6 +265,7 @@ pub(super) struct Guard {
     /// The address on which the gateway listens.
     address: IpAddr,
     required_right: RequiredRight,
+    pub(super) takes: Arc<Takes>,
     /// Whether requests to this route are written to the audit log, with their callers and results.
     is_audited: bool,
 }
@@ -271,11 +275,12 @@ impl Guard {
         context: &Context,
         address: IpAddr,
         required_right: RequiredRight,
+        takes: Takes,
         is_audited: bool,
     ) -> Self {
         let (tokens, allowed_hosts) =
             (context.tokens.clone(), context.allowed_hosts.clone().into());
-        Self { tokens, allowed_hosts, address, required_right, is_audited }
+        Self { tokens, allowed_hosts, address, required_right, takes: takes.into(), is_audited }
     }
 
     /// Finds out who has sent a request with these headers, unless it is refused.
@@ -309,12 +314,15 @@ pub(super) async fn guard(
     mut request: Request,
     next: Next,
 ) -> Response {
-    let audited = guard.is_audited.then(|| AuditedRequest::new(&request));
+    let audited = guard.is_audited.then(|| AuditedRequest::new(&request, &guard.takes));
     let (caller_name, response) = match guard.admit(request.headers()) {
         Ok(caller) => {
             let name = caller.name().to_owned();
             request.extensions_mut().insert(caller);
-            (Some(name), next.run(request).await)
+            match guard.takes.check(request).await {
+                Ok(request) => (Some(name), next.run(request).await),
+                Err(problem) => (Some(name), problem.into_response()),
+            }
         }
         Err(denied) => (denied.token_name().cloned(), Problem::from(denied).into_response()),
     };
@@ -334,8 +342,8 @@ struct AuditedRequest {
 }
 
 impl AuditedRequest {
-    fn new(request: &Request) -> Self {
-        let path = request.uri().to_string();
+    fn new(request: &Request, takes: &Takes) -> Self {
+        let path = takes.for_log(request.uri());
         let origin = request.extensions().get::<Origin>();
         Self {
             path: path.get(..LOGGED_PATH_MAX_BYTES).unwrap_or(&path).to_owned(),

@@ -1,5 +1,7 @@
 //! The answers to requests: results, "still running", and errors that say what the client can do.
 
+use std::collections::BTreeMap;
+
 use axum::body::Body;
 use axum::http::header::{ALLOW, CONTENT_TYPE, LOCATION, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
@@ -11,6 +13,7 @@ use halfmoon_roots::command::{Appends, Ended, Invoked, NotDone};
 use halfmoon_wire::{InstanceId, SeqNum};
 use serde::Serialize;
 use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 
 pub(super) const INSTANCE: HeaderName = HeaderName::from_static(header::INSTANCE);
 pub(super) const CURSOR: HeaderName = HeaderName::from_static(header::CURSOR);
@@ -132,6 +135,18 @@ pub(super) fn document(status: StatusCode, document: &impl Serialize) -> Respons
     let value = serde_json::to_value(document).expect("the types of the API are JSON");
     let json = HeaderValue::from_static("application/json");
     (status, [(CONTENT_TYPE, json)], format!("{value}\n")).into_response()
+}
+
+/// The document of a finished invocation, with this JSON as its result. [`document`] would write that anew,
+/// and so round its numbers.
+pub(super) fn with_result(invocation: &Invocation, result: Box<RawValue>) -> Response {
+    let written = serde_json::to_string(invocation).and_then(|text| {
+        let mut keys: BTreeMap<&str, Box<RawValue>> = serde_json::from_str(&text)?;
+        keys.insert("result", result);
+        serde_json::to_string(&keys)
+    });
+    let json = HeaderValue::from_static("application/json");
+    ([(CONTENT_TYPE, json)], written.expect("the types of the API are JSON") + "\n").into_response()
 }
 
 /// The answer to an invocation.

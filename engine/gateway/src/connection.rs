@@ -24,6 +24,7 @@ mod socket;
 
 use std::convert::Infallible;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,9 +47,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::accept::{connections_max, until_last_request, until_stopped};
-use super::access::Origin;
+use super::access::{AccessDenied, Origin};
 use super::handler::Handler;
-use super::secure;
+use super::{IsOtherUser, secure};
 pub(super) use activity::Activity;
 use activity::Phase;
 use socket::{RequestBody, Socket};
@@ -128,18 +129,23 @@ pub(super) struct Service {
     pub(super) handler: Handler,
     /// The certificates for TLS. `None` means that the connection is not encrypted.
     pub(super) certificates: Option<Certificates>,
+    pub(super) is_other_user: Option<IsOtherUser>,
 }
 
 /// Serves a connection's requests until either side ends it.
 pub(super) async fn serve(
     stream: TcpStream,
-    service: Service,
+    mut service: Service,
     limits: Limits,
     activity: Arc<Activity>,
     mut stopped: watch::Receiver<bool>,
 ) {
     if let Err(error) = set_options(&stream) {
         tracing::debug!(%error, "cannot set up a connection");
+    }
+
+    if service.is_other_user.is_some_and(|is_other_user| is_other_user(stream.as_fd())) {
+        service.handler = service.handler.refusing(AccessDenied::OtherUser.into());
     }
 
     let stream = Arc::new(stream);
@@ -208,7 +214,7 @@ async fn begin_tls(socket: Socket, service: Service, limits: &Limits) -> Option<
 
     let begun = async {
         if !secure::is_tls(&socket.stream).await? {
-            return Ok((Client::Plain(socket), service.handler.needing_tls()));
+            return Ok((Client::Plain(socket), service.handler.refusing(secure::needs_tls())));
         }
         let acceptor = TlsAcceptor::from(certificates.current().https_server());
         let socket = acceptor.accept(socket).await?;

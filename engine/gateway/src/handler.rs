@@ -24,9 +24,10 @@ use super::access::{Guard, Origin};
 use super::answer::Problem;
 use super::ending::{self, EngineState};
 use super::invoke::{self, CallRequest};
+use super::parameters::Takes;
 use super::room::Room;
 use super::routes::{self, RouteSet};
-use super::{Context, answer, secure};
+use super::{Context, answer};
 
 /// The paths of calls: what comes before and after the function's name, and what the client waits for.
 static CALL_PATHS: LazyLock<[((&str, &str), Wait); 2]> = LazyLock::new(|| {
@@ -58,14 +59,17 @@ impl Handler {
         engine_state: watch::Receiver<EngineState>,
     ) -> Self {
         let router = routes::router(context.clone(), room.clone(), route_set, address);
-        let guard = Guard::new(context, address, routes::RIGHT_TO_CALL, false);
+        // All paths of calls take the same.
+        let takes = Takes::of(&Method::POST, path::INVOKE);
+        let guard = Guard::new(context, address, routes::RIGHT_TO_CALL, takes, false);
         let calls = Calls { context: context.clone(), room: room.clone(), guard };
         Self { router, calls: Some(Arc::new(calls)), engine_state }
     }
 
-    /// A handler that answers every request with an error: the client has to use TLS.
-    pub(super) fn needing_tls(self) -> Self {
-        Self { router: secure::refuse_all(), calls: None, ..self }
+    /// A handler that answers every request with this error.
+    pub(super) fn refusing(self, problem: Problem) -> Self {
+        let router = Router::new().fallback(move || std::future::ready(problem.clone()));
+        Self { router, calls: None, ..self }
     }
 
     /// Answers a request that comes from `origin`.
@@ -120,12 +124,13 @@ impl Handler {
 
 impl Calls {
     async fn answer(&self, request: Request, function: FunctionName, wait: Wait) -> Response {
-        match self.guard.admit(request.headers()) {
+        let caller = self.guard.admit(request.headers()).map_err(Problem::from);
+        match caller.and_then(|caller| self.guard.takes.check_head(&request).map(|()| caller)) {
             Ok(caller) => {
                 let call = CallRequest { function: Ok(function), request, caller: &caller, wait };
                 invoke::run(&self.context, &self.room, call).await
             }
-            Err(denied) => Problem::from(denied).into_response(),
+            Err(problem) => problem.into_response(),
         }
     }
 }

@@ -85,10 +85,6 @@ impl Key {
             let why = format!("{name} was sent twice, with different values");
             return Err(Problem::bad_request(why));
         }
-        // The parser replaces bytes that are not UTF-8, so different keys would become one.
-        if first.contains(char::REPLACEMENT_CHARACTER) {
-            return Err(Problem::bad_request(format!("{name} is not UTF-8")));
-        }
         Self::parse(name, first.as_bytes().trim_ascii()).map(Some)
     }
 
@@ -122,13 +118,18 @@ fn from_hex(digits: &str) -> Option<Vec<u8>> {
     digits.as_bytes().chunks(2).map(byte).collect()
 }
 
-/// Checks the length of an idempotency key. `place` says where the request has it.
+/// Checks an idempotency key. `place` says where the request has it.
 pub(super) fn check_key(place: impl Display, key: Vec<u8>) -> Result<Vec<u8>, Problem> {
     if key.is_empty() || key.len() > IDEMPOTENCY_KEY_MAX_BYTES {
         return Err(Problem::bad_request(format!(
             "{place} has {} bytes; 1 to {IDEMPOTENCY_KEY_MAX_BYTES} are allowed",
             key.len()
         )));
+    }
+    // Another client would send the same text in other bytes, and so make a second call.
+    if str::from_utf8(&key).is_err() {
+        return Err(Problem::bad_request(format!("{place} is not UTF-8"))
+            .hint("many clients write headers in Latin-1; keys in ASCII work with all"));
     }
     Ok(key)
 }

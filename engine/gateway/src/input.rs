@@ -4,7 +4,6 @@
 use std::time::Duration;
 
 use axum::extract::Request;
-use axum::http::header::CONTENT_ENCODING;
 use halfmoon_api::ErrorCode;
 use halfmoon_wire::limits::INPUT_MAX_BYTES;
 use serde::de::IgnoredAny;
@@ -22,7 +21,6 @@ pub(super) const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 /// Reads the body of a request as a function's input.
 pub(super) async fn read(request: Request, share: Share<'_>) -> Result<ReceivedBody, Problem> {
     let declares_json = headers::declares_json(request.headers());
-    let encoding = request.headers().get(CONTENT_ENCODING).cloned();
     let mut body = receive_at_most(request, share, INPUT_MAX_BYTES).await.map_err(with_advice)?;
     if !declares_json {
         return Ok(body);
@@ -36,16 +34,7 @@ pub(super) async fn read(request: Request, share: Share<'_>) -> Result<ReceivedB
         return Ok(body);
     }
 
-    let Some(problem) = json_problem(&body.bytes) else { return Ok(body) };
-    match encoding {
-        Some(encoding) if encoding != "identity" => {
-            let encoding = String::from_utf8_lossy(encoding.as_bytes());
-            let message = format!("the body is not JSON but {encoding}");
-            Err(Problem::new(ErrorCode::UnsupportedEncoding, message)
-                .hint("send it without a Content-Encoding"))
-        }
-        Some(_) | None => Err(problem),
-    }
+    json_problem(&body.bytes).map_or(Ok(body), Err)
 }
 
 /// Finds out why a body is not JSON. Returns `None` if it is.

@@ -142,7 +142,9 @@ async fn try_show(
 ) -> Result<Response, Problem> {
     let id = whole_id(context, requester, id).await?;
     let (engine, function, why) = match find(context, requester, id).await? {
-        Location::ThisEngine(status) => return Ok(answer_status(context, id, status, query)),
+        Location::ThisEngine(status) => {
+            return Ok(answer_status(context, requester, id, status, query));
+        }
         Location::OtherEngine(peer) => {
             let path = path_of(path::INVOCATION, id) + if query.exact { "?exact=true" } else { "" };
             match context.peers.ask(peer, Method::GET, &path, &requester.headers).await {
@@ -154,9 +156,9 @@ async fn try_show(
     };
 
     // The engine that has the invocation cannot be asked. It is shown as running, with the reason.
-    let trouble = Some(no_answer(engine, &why));
+    let trouble = Some(no_answer(engine, &why).into());
     let status = RootStatus::Running { function, attempts: 0, here: false, trouble };
-    Ok(answer_status(context, id, status, query))
+    Ok(answer_status(context, requester, id, status, query))
 }
 
 fn no_answer(engine: NodeId, why: &PeerError) -> String {
@@ -169,8 +171,8 @@ pub(super) async fn resume(
     query: Result<Query<ResumeQuery>, QueryRejection>,
     requester: Requester,
 ) -> Result<Response, Problem> {
-    let version = query.ok().and_then(|Query(query)| query.version);
-    try_resume(&context, &id, version, &requester).await
+    let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
+    try_resume(&context, &id, query.version, &requester).await
 }
 
 async fn try_resume(
@@ -303,7 +305,7 @@ async fn try_cancel(
     // the log. The invocation's engine finds it there, or else its heir does.
     let end = match ask_to_change(context, |reply| command(id, reply)).await? {
         Cancelled::Ended(status) => {
-            return Ok(answer_status(context, id, status, ShowQuery::default()));
+            return Ok(answer_status(context, requester, id, status, ShowQuery::default()));
         }
         Cancelled::Unknown => return Err(unknown(id)),
         Cancelled::NotDone(why) => return Err(Problem::not_done(why, ErrorCode::BadRequest)),
@@ -314,8 +316,13 @@ async fn try_cancel(
     let Ok(Ok(Invoked::Ended { ended, cursor, .. })) = timeout(CANCEL_WITHIN, end).await else {
         return Ok(answer::invocation(id, Invoked::Running));
     };
-    let mut response =
-        answer_status(context, id, RootStatus::Ended { ended, cursor }, ShowQuery::default());
+    let mut response = answer_status(
+        context,
+        requester,
+        id,
+        RootStatus::Ended { ended, cursor },
+        ShowQuery::default(),
+    );
     *response.status_mut() = StatusCode::ACCEPTED;
     Ok(response)
 }
@@ -338,7 +345,7 @@ async fn try_dismiss(
     find(context, requester, id).await?;
     match ask_to_change(context, |reply| Command::Dismiss(id, reply)).await? {
         Ok(ended @ RootStatus::Ended { .. }) => {
-            Ok(answer_status(context, id, ended, ShowQuery::default()))
+            Ok(answer_status(context, requester, id, ended, ShowQuery::default()))
         }
         Ok(status) => Err(not_failed(id, status)),
         Err(why) => Err(Problem::not_done(why, ErrorCode::BadRequest)),
@@ -364,7 +371,10 @@ pub(super) async fn retry(
     let may_start = repeat_effects || Box::pin(effects::check(&context, &requester, id)).await?;
     let command = if may_start { Command::Restart } else { Command::FindRestart };
     match ask_to_change(&context, |reply| command(id, reply)).await? {
-        Restarted::Started(outcome) => Ok(answer::invocation(id, outcome)),
+        Restarted::Started(mut outcome) => {
+            requester.caller.withhold_in_outcome(&mut outcome);
+            Ok(answer::invocation(id, outcome))
+        }
         Restarted::NotFailed(status) => Err(not_failed(id, status)),
         Restarted::Gone => {
             let why = format!(
@@ -402,15 +412,19 @@ fn unknown(id: InstanceId) -> Problem {
 /// The answer to a request for a root's status. The HTTP status is 200 even if the root has failed.
 fn answer_status(
     context: &Context,
+    requester: &Requester,
     id: InstanceId,
-    status: RootStatus,
+    mut status: RootStatus,
     query: ShowQuery,
 ) -> Response {
+    requester.caller.withhold_in_status(&mut status);
+    // A result that is JSON is put into the document as it is.
+    let mut json = None;
     let progress = match status {
         RootStatus::Unknown => return unknown(id).into_response(),
         RootStatus::Unavailable(why) => return Problem::unavailable(why).into_response(),
         RootStatus::Running { function, attempts, here, trouble } => {
-            Progress::Running { function, attempts, here, trouble }
+            Progress::Running { function, attempts, here, trouble: trouble.map(Into::into) }
         }
         RootStatus::Elsewhere { engine, function } => {
             let trouble = Some(format!("engine {engine} has it"));
@@ -426,8 +440,17 @@ fn answer_status(
         }
         RootStatus::Ended { ended, cursor } => {
             let end = match ended {
-                Ended::Returned(result) if query.exact => Ok(Output::exact(&result)),
-                Ended::Returned(result) => Ok(Output::from(&result[..])),
+                Ended::Returned(result) => {
+                    json = (!query.exact)
+                        .then(|| Output::as_written(&result))
+                        .flatten()
+                        .map(ToOwned::to_owned);
+                    Ok(if json.is_some() {
+                        Output::Json(().into())
+                    } else {
+                        Output::exact(&result)
+                    })
+                }
                 Ended::Failed(message) => Err(answer::failed(message).error),
                 Ended::InDoubt(message) => Err(answer::in_doubt(message).error),
                 Ended::Cancelled => Err(answer::cancelled().error),
@@ -437,8 +460,11 @@ fn answer_status(
         }
     };
 
-    let mut response =
-        answer::document(StatusCode::OK, &Invocation { id: id.to_string(), progress });
+    let invocation = Invocation { id: id.to_string(), progress };
+    let mut response = match json {
+        Some(json) => answer::with_result(&invocation, json),
+        None => answer::document(StatusCode::OK, &invocation),
+    };
     answer::set_header(response.headers_mut(), answer::INSTANCE, &id.to_string());
     response
 }

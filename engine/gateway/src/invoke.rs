@@ -162,15 +162,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
         answer => answer,
     };
 
-    let outcome = match answer {
-        Ok(Invoked::Unknown(mut similar)) => {
-            similar.retain(|name| caller.may_see(name));
-            Invoked::Unknown(similar)
-        }
-        Ok(Invoked::Overloaded(mut why)) => {
-            caller.hide_objects_in(&mut why);
-            Invoked::Overloaded(why)
-        }
+    let mut outcome = match answer {
         // The root's Init is not durable yet. If this engine stops, no other one knows of the root.
         Ok(Invoked::Running) if wait == Wait::Accepted => Invoked::not_taken(),
         Err(Unanswered::Late) => Invoked::not_taken(),
@@ -194,6 +186,7 @@ pub(super) async fn run(context: &Context, room: &Room, call: CallRequest<'_>) -
     } else if matches!(outcome, Invoked::Overloaded(_)) {
         count(&context.metrics.requests_refused_total);
     }
+    caller.withhold_in_outcome(&mut outcome);
     let mut response = answer::invocation(id, outcome);
     if let Some(timing) = timing {
         answer::set_header(response.headers_mut(), SERVER_TIMING, &timing);

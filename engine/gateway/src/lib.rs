@@ -15,6 +15,7 @@ mod answer;
 mod ask;
 mod connection;
 mod deploy;
+mod discretion;
 mod ending;
 mod handler;
 mod headers;
@@ -26,6 +27,7 @@ mod metadata;
 mod nodes;
 mod objects;
 mod page;
+mod parameters;
 mod peers;
 mod prefix;
 mod queues;
@@ -44,6 +46,7 @@ mod webhooks;
 
 use std::net::SocketAddr;
 use std::num::NonZero;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,6 +86,9 @@ const ADMIN_CONNECTIONS_MAX: usize = 256;
 /// How long clients may take to read their last answers when the gateway ends.
 pub const LAST_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
+/// Tells whether the peer of a connection is neither the engine's user nor root.
+pub type IsOtherUser = fn(BorrowedFd<'_>) -> bool;
+
 /// The parts of the engine that the gateway needs.
 #[derive(Clone)]
 pub struct Context {
@@ -106,6 +112,8 @@ pub struct Context {
     pub nodes: NodeLister,
     /// The tokens that requests need. `None` means that they need none.
     pub tokens: Option<Arc<Tokens>>,
+    /// Set if other users of this machine are refused.
+    pub is_other_user: Option<IsOtherUser>,
     /// The further names under which browsers may use an engine without tokens.
     pub allowed_hosts: AllowedHosts,
     /// The certificates for HTTPS. `None` means that HTTP is not encrypted.
@@ -179,7 +187,9 @@ impl Gateway {
             let routes = (route_set, address.ip());
             let room = Room::new(&context, limits.connections);
             let handler = Handler::new(&context, &room, routes, state_receiver.clone());
-            let service = Service { handler, certificates: context.certificates.clone() };
+            let (certificates, is_other_user) =
+                (context.certificates.clone(), context.is_other_user);
+            let service = Service { handler, certificates, is_other_user };
             let stopped = stopped.clone();
             runtime.spawn(accept::accept_connections(listener, service, limits, stopped));
             Ok::<_, GatewayError>(address)

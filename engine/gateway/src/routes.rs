@@ -20,6 +20,7 @@ use super::access::RequiredRight::{self, Any, Everywhere, InNamespace, Nothing, 
 use super::access::{self, Caller, Guard};
 use super::answer::{self, Problem};
 use super::ask::ask_for_list;
+use super::parameters::Takes;
 use super::room::Room;
 use super::tokens::Right;
 use super::{
@@ -132,7 +133,8 @@ pub(super) fn router(context: Context, room: Room, route_set: RouteSet, address:
         }
 
         let is_audited = method == POST && !is_call;
-        let guard = Guard::new(&context, address, required_right, is_audited);
+        let guard =
+            Guard::new(&context, address, required_right, Takes::of(&method, path), is_audited);
         let guard = middleware::from_fn_with_state(guard, access::guard);
         router = router.route(path, handler().route_layer(guard));
     }

@@ -47,7 +47,7 @@ pub(super) async fn set(
     InPath(name): InPath,
     request: Request,
 ) -> Result<Response, Problem> {
-    let removal = removal_of(&caller, &name, &request)?;
+    let removal = removal_of(&caller, &name)?;
     let body = input::receive_at_most(request, room.of_operator(), VALUE_MAX_BYTES).await?;
     if body.bytes.is_empty() {
         return Err(Problem::bad_request("the value of the secret is empty"));
@@ -59,23 +59,15 @@ pub(super) async fn remove(
     State(context): State<Arc<Context>>,
     Extension(caller): Extension<Caller>,
     InPath(name): InPath,
-    request: Request,
 ) -> Result<Response, Problem> {
-    let removal = removal_of(&caller, &name, &request)?;
-    make(&context, removal).await
+    make(&context, removal_of(&caller, &name)?).await
 }
 
 /// The change that removes the secret NAME or NAMESPACE.NAME, if the caller may change it.
-fn removal_of(caller: &Caller, name: &str, request: &Request) -> Result<Change, Problem> {
+fn removal_of(caller: &Caller, name: &str) -> Result<Change, Problem> {
     let (namespace, name) = name.split_once('.').unwrap_or((DEFAULT_NAMESPACE, name));
     names::check(namespace).and(names::check(name)).map_err(Problem::bad_request)?;
     caller.check_namespace(namespace)?;
-
-    // With `?namespace=`, a secret would otherwise go to the wrong namespace unnoticed.
-    if request.uri().query().is_some() {
-        return Err(Problem::bad_request("this request takes no query")
-            .hint("a secret is called NAME or NAMESPACE.NAME"));
-    }
     Ok(Change { namespace: namespace.to_owned(), name: name.to_owned(), value: None })
 }
 

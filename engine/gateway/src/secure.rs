@@ -2,7 +2,6 @@
 
 use std::io;
 
-use axum::Router;
 use halfmoon_api::ErrorCode;
 use tokio::net::TcpStream;
 
@@ -22,8 +21,7 @@ pub async fn is_tls(stream: &TcpStream) -> io::Result<bool> {
     Ok(first == [TLS_HANDSHAKE])
 }
 
-/// A router that answers every request with an error: the client has to use TLS.
-pub(super) fn refuse_all() -> Router {
-    let refuse = || async { Problem::new(ErrorCode::NeedsTls, NEEDS_TLS) };
-    Router::new().fallback(refuse)
+/// The error for a client that has to use TLS.
+pub(super) fn needs_tls() -> Problem {
+    Problem::new(ErrorCode::NeedsTls, NEEDS_TLS)
 }

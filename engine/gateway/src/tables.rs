@@ -30,7 +30,7 @@ pub(super) async fn set(
 ) -> Result<Response, Problem> {
     let name = full_name(&caller, &table)?;
 
-    let query = query.map(|Query(query)| query).unwrap_or_default();
+    let Query(query) = query.map_err(|error| Problem::bad_request(error.body_text()))?;
     let protocol = query.protocol.as_str().to_ascii_lowercase();
     let prefer = query.prefer.unwrap_or_default().as_str().to_ascii_lowercase();
     let policy = parse_policy(&protocol, &prefer)?;

@@ -4,6 +4,7 @@ mod access;
 mod calls;
 mod connections;
 mod invocations;
+mod parameters;
 mod requests;
 mod secure;
 
@@ -183,6 +184,7 @@ fn context(commands: Arc<Commands>, scratch: &Path) -> Context {
         peers: Peers::default(),
         nodes: NodeLister::new(|| Ok(halfmoon_api::nodes::Nodes::default())),
         tokens: None,
+        is_other_user: None,
         allowed_hosts: AllowedHosts::default(),
         certificates: None,
     }

@@ -100,7 +100,7 @@ pub(super) async fn run(
         }
         (answer, _) => answer,
     };
-    let outcome = match answer {
+    let mut outcome = match answer {
         Ok(Invoked::KeyReused) if names_event => {
             let first = outcome_of_first(&context, id, deadline).await;
             if has_right { first } else { status_only(first) }
@@ -115,6 +115,7 @@ pub(super) async fn run(
         count(&context.metrics.requests_refused_total);
     }
     let must_not_come_again = !keyed && may_have_effects(&outcome);
+    caller.inspect(|caller| caller.withhold_in_outcome(&mut outcome));
     let mut response = respond(id, outcome, has_right);
     if must_not_come_again && response.status() >= StatusCode::BAD_REQUEST {
         accept(&mut response, id, &function);
@@ -286,9 +287,6 @@ fn unpack(result: &[u8]) -> Option<Response> {
 /// What a sender is told of a call without an answer. It would take a 202 for a delivery, and so gets an
 /// error. Without the right, it gets no text of a function or an engine.
 fn as_error(mut outcome: Invoked, has_right: bool) -> Invoked {
-    if let Invoked::Overloaded(why) = &mut outcome {
-        halfmoon_roots::hide_busy_object(why);
-    }
     match &mut outcome {
         Invoked::Accepted | Invoked::Running | Invoked::Retrying(_) | Invoked::KnownAs(_) => {
             return Invoked::Unsure("the call has not ended yet".to_owned());

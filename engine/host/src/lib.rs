@@ -201,6 +201,9 @@ pub trait Worker {
     /// returns false.
     fn reply_value(&self, id: u64, value: &Value, kind: ValueAnswer) -> Result<bool, WorkerLost>;
 
+    /// Notes that the function is about to get this secret. The host masks it in errors and lines.
+    fn note_secret(&self, _value: &[u8]) {}
+
     /// Notes that the function has come to where it was when its root was suspended. What it logs or prints
     /// from now on is new.
     fn end_replay(&self) {}

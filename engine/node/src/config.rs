@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use halfmoon_gateway::tokens::Tokens;
-use halfmoon_gateway::{AllowedHosts, NodeLister};
+use halfmoon_gateway::{AllowedHosts, IsOtherUser, NodeLister};
 use halfmoon_host::metrics::OfHost;
 use halfmoon_meta::MetaStore;
 use halfmoon_rdma::Choice;
@@ -40,6 +40,8 @@ pub struct Config {
     pub admin: Option<SocketAddr>,
     /// The tokens that HTTP requests need. `None` means that they need none.
     pub tokens: Option<Arc<Tokens>>,
+    /// Set if the engine takes no HTTP requests from other users of this machine.
+    pub is_other_user: Option<IsOtherUser>,
     /// The further names under which browsers may use an engine without tokens.
     pub allowed_hosts: AllowedHosts,
     /// The certificates with which the engine serves HTTPS. `None` means that it serves HTTP.
@@ -108,6 +110,7 @@ impl Config {
             http,
             admin: None,
             tokens: None,
+            is_other_user: None,
             allowed_hosts: AllowedHosts::default(),
             certificates: None,
             advertise: None,

@@ -1,6 +1,6 @@
 //! The part of an engine's status that is about its workers and lanes.
 
-use halfmoon_api::status::{self, Lane, Status, Transports, Worker};
+use halfmoon_api::status::{self, Clients, Lane, Status, Transports, Worker};
 use halfmoon_transport::{PeerLane, Traffic, TransportTraffic};
 use halfmoon_workers::workers::{WorkerStatus, Workers};
 
@@ -11,6 +11,8 @@ pub(crate) struct Constants {
     pub(crate) backend: String,
     pub(crate) polling: &'static str,
     pub(crate) has_tls: bool,
+    pub(crate) is_rdma_allowed: bool,
+    pub(crate) clients: Clients,
     /// The protections of the sandbox, each as a text.
     pub(crate) sandbox: Vec<String>,
 }
@@ -41,6 +43,8 @@ pub(crate) fn complete(
         status.processor = Some(only as u64);
     }
     status.tls = Some(constants.has_tls);
+    status.rdma_allowed = Some(constants.is_rdma_allowed);
+    status.clients = Some(constants.clients.clone());
     status.sandbox = constants.sandbox.clone();
 }
 

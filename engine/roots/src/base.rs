@@ -22,6 +22,7 @@ mod not_done;
 pub(crate) mod ops;
 pub(crate) mod scratch;
 pub mod secrets;
+pub mod sources;
 pub(crate) mod stopwatch;
 pub mod stores;
 pub(crate) mod tail_lease;

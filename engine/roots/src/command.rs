@@ -22,7 +22,7 @@ use crate::calls::history::{self, Known};
 pub use crate::calls::listing::Search;
 pub use crate::calls::messages::{
     Cancelled, Choice, Consistency, Filter, Invoke, Invoked, ListedRoot, Listing, Resolve,
-    Resolved, Restarted, Resumed, Retry, RootStatus, State, Wait, Waves,
+    Resolved, Restarted, Resumed, Retry, RootStatus, State, Trouble, Wait, Waves,
 };
 use crate::calls::{
     Calls, checking, listing, queues, requests, roots, schedules, sleepers, usage, webhooks,

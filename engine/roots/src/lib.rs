@@ -50,10 +50,9 @@ pub mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use base::busy_objects::hide_busy_object;
 pub use base::scratch::Scratch;
 pub use base::tail_lease::{TAIL_LEASE_NS, TailLease};
-pub use base::{Parts, secrets, stores, trace};
+pub use base::{Parts, secrets, sources, stores, trace};
 pub use calls::admission::AWAKE_MAX;
 pub use calls::health::MachineTrouble;
 pub use calls::{MOVE_AFTER_NS, history, webhooks};

@@ -273,7 +273,7 @@ pub fn describe(engine: &Engine) -> Status {
         attempts: root.attempts(),
         cursor: root.horizon.get().0,
         parked: root.parked(),
-        trouble: root.trouble(calls.base.now_ns()),
+        trouble: root.trouble(calls.base.now_ns()).map(Into::into),
     });
 
     let (mut waiting_for_workers, mut stalled) = (BTreeMap::new(), 0);

@@ -10,6 +10,7 @@
 //! - The engine copies what a worker has sent before it parses or stores it, because the worker can change
 //!   the original. Only long values that are written to tables go to storage straight from the worker's
 //!   memory.
+//! - The errors and lines of a worker have no secret that its namespace has got here (module `masks`).
 //! - A worker that breaks a rule or a time limit, or dies, costs only the attempts that it ran.
 
 #![forbid(unsafe_code)]
@@ -21,6 +22,7 @@ pub mod descendants;
 pub mod libraries;
 pub mod lines;
 pub mod manifest_reader;
+mod masks;
 mod own_time;
 pub mod pool;
 mod process_stat;

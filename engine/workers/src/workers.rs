@@ -35,8 +35,8 @@ mod views;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use halfmoon_channel::{Doorbell, Inbox, SendError};
@@ -51,6 +51,7 @@ use tokio::sync::oneshot;
 
 use crate::blame::Blame;
 use crate::lines::{Author, Lines};
+use crate::masks::Masks;
 use crate::pool::{Action, Pool, PoolConfig, Ticket, WorkerId};
 use crate::spawner::{Event, Spawner};
 use ahead::Ahead;
@@ -153,6 +154,8 @@ pub struct Workers {
     /// See [`Self::limit_locked_arenas`].
     locked_max_bytes: Cell<Option<usize>>,
     views: Rc<AllViews>,
+    /// The masks of each namespace that has workers.
+    masks: RefCell<BTreeMap<String, Weak<Masks>>>,
 
     inbox: RefCell<Inbox>,
     spawner: Box<dyn Spawner>,
@@ -196,6 +199,7 @@ impl Workers {
             withdrawn_regions: RefCell::default(),
             locked_max_bytes: Cell::new(None),
             views: AllViews::new(Arc::clone(&metrics)),
+            masks: RefCell::default(),
             inbox: RefCell::new(Inbox::default()),
             spawner,
             doorbell,

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Choice {
     /// RDMA between nodes that both have a hardware adapter, Unix sockets within a machine, and TCP between
-    /// all others.
+    /// all others. RDMA is not encrypted, so a process with certificates does not use it.
     #[default]
     Auto,
     /// TCP only.
@@ -17,6 +17,18 @@ pub enum Choice {
     /// nodes have an adapter, but the first write over RDMA does not arrive in time, the lane is dialled
     /// again for half a minute before it uses TCP.
     Rdma,
+}
+
+impl Choice {
+    /// Whether lanes may use RDMA. Beside certificates, the operator has to name it.
+    #[must_use]
+    pub const fn allows_rdma(self, has_certificates: bool) -> bool {
+        match self {
+            Self::Auto => !has_certificates,
+            Self::Tcp => false,
+            Self::Rdma => true,
+        }
+    }
 }
 
 /// How lanes use adapters.

@@ -185,8 +185,11 @@ impl Rdma {
     }
 
     pub(crate) fn on(host: Host, reactor: SharedReactor, choice: Choice) -> Self {
-        let listed = host.listed();
-        let (mut devices, mut no_adapter) = match open_devices(&host, choice) {
+        let (listed, tcp) = (host.listed(), Tcp::of_process(reactor.clone()));
+        let may_use_rdma = choice.allows_rdma(tcp.is_encrypted());
+        let opened =
+            if may_use_rdma { open_devices(&host, choice) } else { Err(NoRdma::NotWanted) };
+        let (mut devices, mut no_adapter) = match opened {
             Ok(devices) => (devices, None),
             Err(why) => (Vec::new(), Some(why)),
         };
@@ -225,7 +228,7 @@ impl Rdma {
         };
 
         Self {
-            tcp: Tcp::of_process(reactor.clone()).with_unix_sockets(sockets),
+            tcp: tcp.with_unix_sockets(sockets),
             reactor,
             user,
             choice,
@@ -410,9 +413,6 @@ impl Rdma {
 
 /// Opens the adapters that may be used. Logs one line that names them, or says why there are none.
 fn open_devices(host: &Host, choice: Choice) -> Result<Vec<Arc<Device>>, NoRdma> {
-    if choice == Choice::Tcp {
-        return Err(NoRdma::NotWanted);
-    }
     let all = host.open().map_err(|why| {
         tracing::info!(%why, "RDMA is not available, so lanes use TCP");
         NoRdma::NoLibrary

@@ -17,6 +17,7 @@ mod socket;
 mod tcp;
 mod tls;
 mod unix;
+pub mod users;
 
 pub use tcp::Tcp;
 pub use unix::UnixSockets;

@@ -4,7 +4,7 @@
 //! next ones.
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,6 +29,7 @@ use crate::offer::OFFER_VERSION;
 use crate::socket;
 use crate::tls::{Refusals, Tls};
 use crate::unix::{self, UnixSockets};
+use crate::users;
 
 /// How long a peer has to connect and greet.
 const GREETING_TIME: Duration = Duration::from_secs(5);
@@ -109,6 +110,12 @@ impl Tcp {
         }
     }
 
+    /// Whether the lanes use TLS.
+    #[must_use]
+    pub const fn is_encrypted(&self) -> bool {
+        self.handshakes.is_some()
+    }
+
     /// Sets which lanes within this machine use Unix sockets.
     #[must_use]
     pub const fn with_unix_sockets(mut self, which: UnixSockets) -> Self {
@@ -174,6 +181,10 @@ impl Tcp {
     /// Accepts all connections that wait at a listener.
     fn accept(&mut self, listener: Arc<OwnedFd>) {
         while let Some(socket) = socket::accept(&listener, &mut self.reserve) {
+            if !self.is_encrypted() && users::is_kept_out(socket.as_fd()) {
+                tracing::debug!("a peer is refused: it is another user of this machine, or gone");
+                continue;
+            }
             self.free_a_lane();
             match self.add(socket, Origin::Accepted) {
                 Some(lane) => {

@@ -80,6 +80,7 @@ impl InProcess {
                 suspect_ms,
                 is_supervised: false,
                 is_on_one_machine: true,
+                is_of_dev: true,
             };
 
             let group = if matches!(role, RoleName::Engine) { &mut engines } else { &mut others };

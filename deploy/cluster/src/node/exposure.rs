@@ -19,8 +19,11 @@ pub(crate) fn check(options: &Run, info: &ClusterInfo) -> anyhow::Result<()> {
         has_certificate: Certificates::chosen().is_some(),
     };
     let is_required = info.authentication == Authentication::Required;
-    let is_of_dev = options.one_machine && options.until_stdin_ends;
-    if is_required && !is_of_dev && options.role == RoleName::Engine && !protection.has_tokens {
+    if is_required
+        && !options.is_of_dev()
+        && options.role == RoleName::Engine
+        && !protection.has_tokens
+    {
         anyhow::bail!(
             "this engine would take HTTP requests from any client that reaches it, and its cluster requires \
              authentication: name a file of tokens with --tokens (`halfmoon token` makes one)"

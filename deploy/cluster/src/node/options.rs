@@ -194,3 +194,10 @@ pub struct Run {
     #[command(flatten)]
     pub settings: NodeSettings,
 }
+
+impl Run {
+    /// Whether `dev`, `demo` or `bench` has started the node.
+    pub(crate) const fn is_of_dev(&self) -> bool {
+        self.one_machine && self.until_stdin_ends
+    }
+}

@@ -14,6 +14,7 @@ use halfmoon_meta::{
     nodes,
 };
 use halfmoon_rdma::Choice;
+use halfmoon_tcp::users;
 use halfmoon_tls::Certificates;
 use halfmoon_wire::{NodeId, Role};
 
@@ -89,6 +90,7 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
         suspect_ms: options.suspect_ms,
         is_supervised: options.until_stdin_ends,
         is_on_one_machine: options.one_machine,
+        is_of_dev: options.is_of_dev(),
     };
 
     check_before_start(options, &role_options, &*meta)?;
@@ -272,6 +274,8 @@ pub(crate) struct RoleOptions {
     pub(crate) is_supervised: bool,
     /// Whether all nodes of the cluster share this machine.
     pub(crate) is_on_one_machine: bool,
+    /// Whether `dev`, `demo` or `bench` has started the node. It then keeps other users out.
+    pub(crate) is_of_dev: bool,
 }
 
 /// Runs a role until it is asked to stop, or fails.
@@ -281,6 +285,9 @@ pub(crate) fn run_role(
     meta: Arc<dyn MetaStore>,
     stop: Arc<AtomicBool>,
 ) -> anyhow::Result<()> {
+    if options.is_of_dev {
+        users::keep_others_out();
+    }
     let process_metrics = Arc::new(ProcessMetrics {
         role: role.into(),
         node: options.node,
@@ -415,6 +422,7 @@ fn run_engine(
     config.advertise = options.advertise;
     config.admin = options.admin;
     config.forward = options.forward;
+    config.is_other_user = (options.is_of_dev && tokens.is_none()).then_some(users::is_other_user);
     config.tokens = tokens;
     config.secrets_key =
         options.settings.secrets_key.as_deref().map(secrets_key::read).transpose()?;

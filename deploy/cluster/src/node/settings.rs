@@ -56,9 +56,10 @@ const LANE_VERSIONS: std::ops::RangeInclusive<i64> =
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Settings of nodes")]
 pub struct NodeSettings {
-    /// The transport between nodes. `auto`: RDMA where both nodes have an adapter, Unix sockets within a
-    /// machine, and TCP elsewhere. `tcp`: only TCP. `rdma`: RDMA, also on software adapters, and TCP
-    /// elsewhere; nodes then listen on the address of this machine's adapter.
+    /// The transport between nodes. `auto`: RDMA where both nodes have an adapter and no certificate, Unix
+    /// sockets within a machine, and TCP elsewhere. `tcp`: only TCP. `rdma`: RDMA, which is not encrypted,
+    /// also on software adapters, and TCP elsewhere; nodes then listen on the address of this machine's
+    /// adapter.
     #[arg(long, value_enum, ignore_case = true, default_value_t = Transport::Auto,
         env = "HALFMOON_TRANSPORT")]
     pub transport: Transport,
@@ -185,7 +186,7 @@ pub struct NodeSettings {
     pub metrics_dir: Option<PathBuf>,
 
     /// The file with the tokens that HTTP requests need; `halfmoon token` makes them. Without such a file,
-    /// any client that reaches the port may send any request.
+    /// any client that reaches the port may send any request; `dev` then serves only its user and root.
     #[arg(long, env = "HALFMOON_TOKENS", value_name = "FILE", value_parser = paths::path())]
     pub tokens: Option<PathBuf>,
 
@@ -448,7 +449,7 @@ impl SandboxName {
 /// The transport between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Transport {
-    /// RDMA where both nodes can use it, Unix sockets within a machine, and TCP elsewhere.
+    /// RDMA where both nodes can use it and have no certificate, Unix sockets within a machine, and TCP elsewhere.
     Auto,
     /// Only TCP.
     Tcp,

@@ -11,10 +11,13 @@ use std::time::Duration;
 
 use tracing::{Level, Metadata};
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::MakeWriter;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+use tracing_subscriber::fmt::{FormatFields, MakeWriter};
 
 use self::queue::Queue;
+use crate::output::printable;
 
 /// How long a process that ends waits for the reader of its last lines.
 const FLUSH_WITHIN: Duration = Duration::from_secs(2);
@@ -48,6 +51,7 @@ pub fn start(verbose: u8, info: bool, filter: Option<&str>, node: Option<String>
     let node = node.map_or_else(String::new, |node| format!("{node} "));
     let is_journal = is_journal();
     let lines = tracing_subscriber::fmt()
+        .fmt_fields(OnOneLine)
         .with_ansi(io::stderr().is_terminal() && !no_color)
         .with_env_filter(EnvFilter::new(filter.unwrap_or(level)))
         .with_writer(Lines { node, is_journal })
@@ -160,6 +164,18 @@ pub fn parse_filter(filter: &str) -> Result<String, String> {
     match EnvFilter::builder().parse(&filter) {
         Ok(_) => Ok(filter),
         Err(error) => Err(wrong(&error)),
+    }
+}
+
+/// Escapes the control characters in the message and the fields of an event. They may quote a user, whose
+/// text would otherwise pass for further lines of the node.
+struct OnOneLine;
+
+impl<'a> FormatFields<'a> for OnOneLine {
+    fn format_fields<R: RecordFields>(&self, mut to: Writer<'a>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        to.write_str(&printable(&text))
     }
 }
 

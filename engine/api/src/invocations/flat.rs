@@ -1,11 +1,11 @@
 //! An invocation as JSON has it: one object, whose keys depend on the state.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::value::{RawValue, to_raw_value};
 
 use super::{Invocation, Output, Progress};
 use crate::Problem;
-use crate::history::even_null;
+use crate::objects::present;
 
 /// A key that only some states have, and that may be `null` in them.
 type Nullable<T> = Option<Option<T>>;
@@ -52,9 +52,10 @@ pub(crate) struct FlatInvocation {
     /// If finished: the position in the log at which the invocation has ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<u64>,
-    /// If finished: the result, if it is JSON.
-    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "even_null")]
-    result: Option<Value>,
+    /// If finished: the result, if it is JSON. It stands here as the function has written it.
+    #[serde(skip_serializing_if = "Option::is_none", deserialize_with = "present")]
+    #[cfg_attr(test, schemars(with = "Option<serde_json::Value>"))]
+    result: Option<Box<RawValue>>,
     /// If finished: the result, if it is other text in UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     result_text: Option<String>,
@@ -111,7 +112,7 @@ impl From<Invocation> for FlatInvocation {
             Progress::Finished { cursor, end } => {
                 let finished = Self { cursor: Some(cursor), ..with("finished", Some("finished")) };
                 match end {
-                    Ok(Output::Json(json)) => Self { result: Some(json), ..finished },
+                    Ok(Output::Json(json)) => Self { result: to_raw_value(&json).ok(), ..finished },
                     Ok(Output::Text(text)) => Self { result_text: Some(text), ..finished },
                     Ok(Output::Bytes(bytes)) => Self { result_bytes: Some(bytes), ..finished },
                     Err(error) => Self { error: Some(error), ..finished },
@@ -126,7 +127,7 @@ impl From<FlatInvocation> for Invocation {
     fn from(flat: FlatInvocation) -> Self {
         let (function, trouble) = (flat.function.flatten(), flat.trouble.flatten());
         let attempts = flat.attempts.unwrap_or(0);
-        let output = (flat.result.map(Output::Json))
+        let output = (flat.result.map(|json| Output::from(json.get().as_bytes())))
             .or(flat.result_text.map(Output::Text))
             .or(flat.result_bytes.map(Output::Bytes));
 

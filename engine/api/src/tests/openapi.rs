@@ -34,7 +34,8 @@ const ABOUT: &str = "Every engine of a Halfmoon cluster serves this API. Later r
     right that the token needs. If an engine has an address for administration, its other address takes only \
     the requests that need the right `invoke` or `resolve`, or none. Any request may have the header \
     `halfmoon-request-id`. Its answer then has the header `halfmoon-in-reply-to: ID; status=200; length=17`, \
-    which tells it from a proxy's answer.";
+    which tells it from a proxy's answer. A request that changes something is refused if it has a parameter \
+    or a body that this document does not name. Only a webhook takes any.";
 
 /// The errors with which a call may end, or fail to begin.
 const OF_CALLS: &[ErrorCode] = &[
@@ -49,13 +50,15 @@ const OF_CALLS: &[ErrorCode] = &[
     Unknown,
 ];
 
-/// The schema of an enum of words. It names the known words, and allows others.
+/// The schema of an enum of words. It names the known words, and allows others. Generators make a plain
+/// string of it, and would make an awkward class of a choice between an enum and a string.
 pub(crate) fn schema_of_words(about: &str, known: &[(&str, &str)]) -> Schema {
     let words: Vec<&str> = known.iter().map(|(word, _)| *word).collect();
     let list: String = known.iter().map(|(word, means)| format!("\n- `{word}`:{means}")).collect();
     let schema = json!({
         "description": format!("{}\n{list}", about.trim()),
-        "anyOf": [{ "type": "string", "enum": words }, { "type": "string" }],
+        "type": "string",
+        "examples": words,
     });
     serde_json::from_value(schema).unwrap()
 }
@@ -85,11 +88,14 @@ impl Document {
         summary: &str,
     ) -> Operation<'_> {
         let mut object = json!({ "operationId": name, "summary": summary, "x-right": right });
-        let mut errors = vec![NeedsTls, Unavailable];
+        let mut errors = vec![NeedsTls, Unavailable, Forbidden];
+        if method == "post" {
+            errors.extend([BadRequest, UnsupportedEncoding]);
+        }
         match right {
             "none" => object["security"] = json!([]),
-            "invoke" | "resolve" => errors.extend([Unauthorized, Forbidden]),
-            _ => errors.extend([Unauthorized, Forbidden, NoSuchPath]),
+            "invoke" | "resolve" => errors.push(Unauthorized),
+            _ => errors.extend([Unauthorized, NoSuchPath]),
         }
         Operation { document: self, method, path, object, parameters: Vec::new(), errors }
     }
@@ -310,6 +316,20 @@ fn require_written_keys(schema: &mut Value) {
     }
 }
 
+/// Gives each integer a format that OpenAPI defines, and that holds all of its values. Generators take any
+/// other for 32 bits.
+fn set_formats_of_integers(part: &mut Value) {
+    let is_integer = |kind: &Value| kind == "integer" || kind[0] == "integer";
+    if part.get("type").is_some_and(is_integer) {
+        let is_short = matches!(part["format"].as_str(), Some("uint8" | "uint16" | "int32"));
+        part["format"] = if is_short { "int32" } else { "int64" }.into();
+    } else if let Some(object) = part.as_object_mut() {
+        object.values_mut().for_each(set_formats_of_integers);
+    } else if let Some(array) = part.as_array_mut() {
+        array.iter_mut().for_each(set_formats_of_integers);
+    }
+}
+
 fn add_calls(document: &mut Document) {
     document
         .request(("post", path::INVOKE), "invoke", "invoke", "Call a function")
@@ -511,6 +531,7 @@ fn add_deployments(document: &mut Document) {
     document
         .request(("post", path::DEPLOY_CHECK), "deploy_check", "deploy", "Try calls on a binary")
         .query::<DeployQuery>()
+        .query::<crate::functions::ProgramQuery>()
         .variables()
         .body("The binary, 256 MiB at most.", true, &["application/octet-stream"])
         .answer::<crate::functions::DeployCheck>(200, "The sample. Nothing is deployed.")
@@ -674,6 +695,7 @@ fn generate() -> Value {
 
     let mut schemas = json!(document.schemas.definitions());
     schemas.as_object_mut().unwrap().values_mut().for_each(require_written_keys);
+    [&mut schemas, &mut document.paths].into_iter().for_each(set_formats_of_integers);
     json!({
         "openapi": "3.1.0",
         "info": { "title": "Halfmoon", "version": "1", "description": ABOUT },

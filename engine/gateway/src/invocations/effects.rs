@@ -12,6 +12,7 @@ use super::{Requester, history};
 use crate::Context;
 use crate::answer::Problem;
 use crate::ask::ask;
+use crate::discretion::OF_OTHER_NAMESPACE;
 
 /// The most effects that a refusal names. The history has the others.
 const NAMED_MAX: usize = 10;
@@ -69,7 +70,9 @@ fn objection(history: &History, stopped: bool) -> Option<String> {
 fn is_effect(step: &Step, all: &[Step]) -> bool {
     match step.kind {
         StepKind::Write | StepKind::Delete => step.error.is_none(),
-        StepKind::Transaction => step.detail.starts_with("writes "),
+        StepKind::Transaction => {
+            step.detail.starts_with("writes ") || step.detail == OF_OTHER_NAMESPACE
+        }
         // A callee has steps of its own. They may be missing unless it has an end.
         StepKind::Call => {
             let count =

@@ -27,6 +27,7 @@ pub(crate) async fn history(
     if context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)? {
         let mut known = ask(&context, |reply| Command::Trails(id, reply)).await?;
         known.retain(may_see);
+        known.steps_mut().for_each(|step| requester.caller.withhold_in_step(step));
         return Ok(answer::document(StatusCode::OK, &known));
     }
 
@@ -58,6 +59,7 @@ pub(super) async fn gather(
     }
 
     known.retain(|function| requester.caller.may_see(function));
+    known.steps_mut().for_each(|step| requester.caller.withhold_in_step(step));
     match (known.into_history(), unanswered.first()) {
         (Some(history), _) => Ok(History { unanswered, ..history }),
         (None, Some(SilentEngine { engine, why })) => Err(Problem::unavailable(format!(

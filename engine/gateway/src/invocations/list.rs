@@ -66,7 +66,8 @@ pub(super) async fn gather(
 ) -> Result<Invocations, Problem> {
     let mut filter = parse_filter(query, requester)?;
     if context.peers.is_from_peer(&requester.headers).map_err(Problem::unavailable)? {
-        let Listing { listed, more, .. } = list_here(context, &filter, time).await?;
+        let Listing { mut listed, more, .. } = list_here(context, &filter, time).await?;
+        listed.iter_mut().for_each(|row| requester.caller.withhold_in_row(row));
         return Ok(Invocations { invocations: listed, more, unanswered: Vec::new() });
     }
 
@@ -76,6 +77,7 @@ pub(super) async fn gather(
     let mut list = with_missed(context, &filter, parts).await?;
     // An engine of an earlier release lists calls of any time.
     list.more |= search_for(time).choose(&mut list.invocations, filter.limit);
+    list.invocations.iter_mut().for_each(|row| requester.caller.withhold_in_row(row));
     Ok(list)
 }
 

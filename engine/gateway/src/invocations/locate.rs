@@ -41,10 +41,6 @@ pub(super) async fn find(
     }
 
     check_status(context, requester, id, &status).await?;
-    let mut status = status;
-    if let RootStatus::Running { trouble: Some(trouble), .. } = &mut status {
-        requester.caller.hide_objects_in(trouble);
-    }
     match status {
         RootStatus::Elsewhere { engine, function } if !is_from_peer => {
             Ok(match context.peers.find(engine).await {

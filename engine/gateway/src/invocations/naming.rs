@@ -75,7 +75,8 @@ pub(super) async fn whole_id(
 pub(super) fn ids_beginning_with(digits: &str) -> Result<RangeInclusive<u128>, Problem> {
     let filled = |with: &str| {
         let rest = with.repeat(ID_DIGITS.checked_sub(digits.len())?);
-        let is_hexadecimal = digits.bytes().all(|digit| digit.is_ascii_hexdigit());
+        let is_hexadecimal =
+            !digits.is_empty() && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
         u128::from_str_radix(&[digits, &rest].concat(), 16).ok().filter(|_| is_hexadecimal)
     };
     filled("0").zip(filled("f")).map(|(first, last)| first..=last).ok_or_else(|| not_an_id(digits))

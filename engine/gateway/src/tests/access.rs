@@ -6,7 +6,7 @@ use halfmoon_api::functions::{Function, Functions, KeptVersion, Schedule, Schedu
 use halfmoon_api::queues::{Queue, Queues};
 use halfmoon_api::tables::{Table, Tables};
 use halfmoon_meta::{FileStore, MetaStore};
-use halfmoon_roots::command::Listing;
+use halfmoon_roots::command::{Listing, Retry, Trouble};
 use halfmoon_wire::NodeId;
 
 use super::super::access::RequiredRight;
@@ -388,4 +388,66 @@ fn without_tokens_a_page_of_another_site_reaches_only_webhooks_and_health_checks
     let token = token_file.add("page", Right::Metrics, None);
     let fixture = Fixture::start(token_file.setup(), find_no_webhook);
     assert_eq!(fixture.send("GET", "/metrics", &format!("{foreign}{token}"), "").status, 200);
+}
+
+#[test]
+fn the_text_of_a_failed_attempt_needs_the_right_to_read_in_all_of_its_namespaces() {
+    let token_file = TokenFile::new();
+    let tokens = [("caller", Some("shop")), ("shop", Some("shop")), ("root", None)].map(
+        |(name, namespace)| {
+            token_file.add(
+                name,
+                if name == "caller" { Right::Invoke } else { Right::Admin },
+                namespace,
+            )
+        },
+    );
+
+    for (text, may_read) in
+        [("iban", [false, true, true]), ("[in bank] iban", [false, false, true])]
+    {
+        let (function, error) = (|| "shop.f".to_owned(), || text.to_owned());
+        let retry = Retry {
+            function: None,
+            attempts: 1,
+            error: error(),
+            next_in_ms: None,
+            ends_in_ms: None,
+        };
+        let trouble = Some(Trouble { in_short: "waits".to_owned(), in_full: Some(error()) });
+        for (status, outcome) in [
+            (RootStatus::Retrying(retry.clone()), Invoked::Retrying(retry)),
+            (
+                RootStatus::Parked { function: function(), attempts: 1, error: error() },
+                Invoked::Parked { error: error() },
+            ),
+            (
+                RootStatus::Running { function: None, attempts: 1, here: true, trouble },
+                Invoked::GaveUp { error: error() },
+            ),
+            (
+                RootStatus::Waiting { function: function(), what: error(), next_in_ms: None },
+                Invoked::GaveUp { error: error() },
+            ),
+        ] {
+            let fixture = Fixture::start(token_file.setup(), move |command| {
+                if let Command::Status(_, reply) = command {
+                    reply.send(status.clone()).unwrap();
+                } else if let Command::Invoke(_, reply) = command {
+                    reply.send(outcome.clone()).unwrap();
+                } else if let Command::Keep(_, reply) = command {
+                    reply.send(Invoked::Accepted).unwrap();
+                } else {
+                    answer_for_shop(command);
+                }
+            });
+            for (method, path) in
+                [("GET", "/v1/invocations/7"), ("POST", "/v1/functions/shop.f/invoke")]
+            {
+                let bodies =
+                    tokens.each_ref().map(|token| fixture.send(method, path, token, "").body);
+                assert_eq!(bodies.each_ref().map(|it| it.contains("iban")), may_read, "{bodies:?}");
+            }
+        }
+    }
 }

@@ -325,10 +325,13 @@ fn the_key_in_the_query_counts_if_the_header_is_missing() {
     };
     let of_header = id("idempotency_key=other", "idempotency-key: a b+ü\r\n");
     assert!(of_header.is_some());
-    for same in ["idempotency_key=a+b%2B%C3%BC", "x=1&idempotency_key=%20%22a%20b%2B%C3%BC%22"] {
+    for same in [
+        "idempotency_key=a+b%2B%C3%BC",
+        "halfmoon-cursor=1&idempotency_key=%20%22a%20b%2B%C3%BC%22",
+    ] {
         assert_eq!(id(same, ""), of_header, "{same}");
     }
-    assert_eq!(id("key=a", ""), None);
+    assert_eq!(id("", ""), None);
     for refused in ["", "%FF", "a&idempotency_key=b"] {
         assert_eq!(send(&format!("idempotency_key={refused}"), "").code(), "bad_request");
     }

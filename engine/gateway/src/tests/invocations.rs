@@ -16,7 +16,7 @@ fn the_status_of_a_root_is_shown() {
             function: Some("f".into()),
             attempts: 2,
             here: true,
-            trouble: Some("no answer".into()),
+            trouble: Some("no answer".to_owned().into()),
         },
         RootStatus::Parked { function: "f".into(), attempts: 10, error: "crashed".into() },
         RootStatus::Ended { ended: Ended::Returned(b"[1]".to_vec().into()), cursor: SeqNum(5) },

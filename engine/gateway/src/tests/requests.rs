@@ -134,7 +134,7 @@ fn surplus_slashes_in_a_path_are_ignored() {
     for path in [
         "/v1/functions/travel.search/invoke/",
         "//v1/functions/travel.search/invoke",
-        "/v1/functions//travel.search/invoke//?x=1",
+        "/v1/functions//travel.search/invoke//?halfmoon-cursor=1",
         "/v1/functions/travel%2Esearch/invoke",
         "http://x/v1/functions/travel.search/invoke/",
     ] {

@@ -32,7 +32,12 @@ pub(super) fn find(
         && !matches!(text.first(), Some(b'{' | b'['));
     let key = if is_form || text.is_empty() {
         let mut fields = form_urlencoded::parse(text);
-        fields.find(|(name, _)| name == path).map(|(_, value)| value.into_owned())
+        let key = fields.find(|(name, _)| name == path).map(|(_, value)| value.into_owned());
+        // The parser replaces bytes that are not UTF-8, so different events would become one.
+        if key.as_ref().is_some_and(|key| key.contains(char::REPLACEMENT_CHARACTER)) {
+            return Err(Problem::bad_request(format!("the field {path} is not UTF-8")));
+        }
+        key
     } else {
         Field(Some(path)).deserialize(&mut serde_json::Deserializer::from_slice(text)).map_err(
             |error| {

@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use halfmoon_api::status::Clients;
 use halfmoon_channel::Doorbell;
 use halfmoon_client::{Driver, MetaDirectory, Options};
 use halfmoon_gateway::{Addresses, Context, Gateway, Peers};
@@ -149,6 +150,7 @@ impl Node {
             peers: peers(&config, cluster.id()),
             nodes: config.nodes.clone(),
             tokens: config.tokens.clone(),
+            is_other_user: config.is_other_user,
             allowed_hosts: config.allowed_hosts.clone(),
             certificates: config.certificates.clone(),
         };
@@ -303,6 +305,12 @@ fn constants(
         backend: format!("{:?}", reactor.backend()).to_lowercase(),
         polling: config.reactor.polling.name(),
         has_tls: config.certificates.is_some(),
+        is_rdma_allowed: config.transport.allows_rdma(config.certificates.is_some()),
+        clients: match (&config.tokens, config.is_other_user) {
+            (Some(_), _) => Clients::WithToken,
+            (None, Some(_)) => Clients::OwnUser,
+            (None, None) => Clients::Anybody,
+        },
         sandbox: sandbox.protections().iter().map(ToString::to_string).collect(),
     }
 }

@@ -142,19 +142,11 @@ impl Drop for ObjectWait {
     }
 }
 
-/// What stands between a text and the object that it names.
-const BUSY_OBJECT: &str = "; the busy object is ";
-
 /// Adds the name of an object to a text about calls that wait for it.
 pub(crate) fn with_busy_object(text: &str, object: &Object) -> String {
     let key = std::str::from_utf8(&object.key).map_or_else(
         |_| object.key.escape_ascii().to_string(),
         |key| key.escape_debug().to_string(),
     );
-    format!("{text}{BUSY_OBJECT}\"{key}\" in the table {}", object.table)
-}
-
-/// Cuts that name off, for somebody who may not see objects.
-pub fn hide_busy_object(text: &mut String) {
-    text.truncate(text.find(BUSY_OBJECT).unwrap_or(text.len()));
+    format!("{text}; the busy object is \"{key}\" in the table {}", object.table)
 }

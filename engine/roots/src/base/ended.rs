@@ -1,7 +1,7 @@
 //! How a root has ended, in the form for clients.
 
 use bytes::Bytes;
-use halfmoon_channel::ErrorKind;
+use halfmoon_channel::{ErrorKind, tries};
 use halfmoon_host::value::Value;
 use halfmoon_protocol::call::Status;
 use halfmoon_wire::broken;
@@ -22,6 +22,14 @@ pub enum Ended {
 }
 
 impl Ended {
+    /// The function's error, if it passes on that of a side effect that was given up. That one quotes the
+    /// last try.
+    pub fn with_failed_try(&mut self) -> Option<&mut String> {
+        let Self::InDoubt(error) = self else { return None };
+        let without_name_and_cause = tries::given_up(Some(b""), Some(""));
+        error.contains(ErrorKind::split_text(&without_name_and_cause).0).then_some(error)
+    }
+
     /// The end with an error that is marked with its kind.
     pub(crate) fn with_error(marked: &[u8]) -> Self {
         let (error, kind) = ErrorKind::split(marked);

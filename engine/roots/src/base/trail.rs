@@ -22,7 +22,7 @@ use halfmoon_registry::manifest::Version;
 use smallvec::SmallVec;
 
 use crate::base::ops::EngineOps;
-use crate::base::{Base, Ended};
+use crate::base::{Base, Ended, sources};
 
 /// The most steps in a trail. A longer one has the first half of them, and the latest.
 pub(crate) const STEPS_MAX: usize = 256;
@@ -161,7 +161,9 @@ impl Trail {
 
     /// Notes that an attempt of the root has failed.
     pub(crate) fn note_failure(&mut self, attempt: u32, why: &str, at_ns: u64) {
-        let (kind, detail) = (StepKind::Failure, Detail::of_failure(why));
+        let (namespaces, why) = sources::split(why);
+        let detail = namespaces.into_iter().fold(Detail::of_failure(why), Detail::with_source);
+        let kind = StepKind::Failure;
         self.push(Step { number: attempt, ..Step::of_root(kind, detail, at_ns) });
         self.is_eventful = true;
     }
@@ -291,6 +293,12 @@ impl Detail {
             Some(Self::of(&[exception, "\n", FRAME, place].map(str::as_bytes)))
         });
         gist.unwrap_or_else(|| Self::of(&[why.as_bytes()]))
+    }
+
+    /// Adds one of the step's [`sources`].
+    pub(crate) fn with_source(self, namespace: &str) -> Self {
+        let detail = Self::of(&[sources::add(namespace, "").as_bytes(), &self.bytes]);
+        Self { is_cut: detail.is_cut || self.is_cut, ..detail }
     }
 
     /// The first `max_bytes` of a text.

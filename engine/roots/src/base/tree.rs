@@ -2,7 +2,7 @@
 //! this engine: what the tree waits for, and which of its effects may still be under way.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
@@ -49,6 +49,9 @@ pub(crate) struct Tree {
     pub(crate) flights: Flights,
     /// What has failed in the present attempt. The root's life gets this when the attempt is over.
     pub(crate) blame: RefCell<Option<Box<Blame>>>,
+    /// The other namespaces in which callees have lost that attempt. They are the
+    /// [sources](super::sources) of its error.
+    pub(crate) lost_in: RefCell<BTreeSet<String>>,
     /// How long the session that is being polled has just waited for records of its earlier steps, in ns.
     pub(crate) rereading_ns: Cell<u64>,
     /// When a callee has last ended, in ns.

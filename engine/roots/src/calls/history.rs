@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::ops::Halt;
 use crate::base::trail::{ROOT, Requested, Trail};
-use crate::base::{Base, Look};
+use crate::base::{Base, Look, sources};
 use crate::calls::listing::{Search, age_ms};
 use crate::calls::messages::{Filter, ListedRoot, RootStatus, State};
 use crate::calls::roots::{self, Newest, Root};
@@ -269,9 +269,12 @@ impl Part {
             let outcome = step.outcome.as_deref();
             let text_if =
                 |is_error| outcome.filter(|it| it.is_error == is_error).map(|it| it.text.to_text());
+            let detail = step.detail.to_text();
+            let (namespaces, detail) = sources::split(&detail);
             let shown = Step {
                 kind: step.kind.clone(),
-                detail: step.detail.to_text(),
+                detail: detail.to_owned(),
+                namespaces: namespaces.into_iter().map(str::to_owned).collect(),
                 at_ms: trail.unix_ns(base, step.at_ns) / 1_000_000,
                 at_us: Some(trail.unix_ns(base, step.at_ns) / 1000),
                 depth: step.depth,
@@ -373,6 +376,12 @@ impl Known {
         let is_wanted = |part: &Part| part.request.function.as_deref().is_some_and(&is_wanted);
         self.request.take_if(|part| !is_wanted(part));
         self.parts.retain(is_wanted);
+    }
+
+    /// All steps that are known.
+    pub fn steps_mut(&mut self) -> impl Iterator<Item = &mut Step> {
+        let parts = self.request.iter_mut().chain(&mut self.parts);
+        parts.flat_map(|part| part.steps.iter_mut().map(|(.., step)| step))
     }
 
     /// The history of the call that has the root's id now. `None`: nothing is known of it.

@@ -162,7 +162,7 @@ pub(crate) fn passes(filter: &Filter, root: &ListedRoot) -> bool {
 pub(crate) fn row(status: RootStatus) -> ListedRoot {
     let plain = |(state, error)| ListedRoot { state, error, ..ListedRoot::default() };
     match status {
-        RootStatus::Running { trouble, .. } => plain((State::Running, trouble)),
+        RootStatus::Running { trouble, .. } => plain((State::Running, trouble.map(Into::into))),
         RootStatus::Elsewhere { .. } | RootStatus::Unknown => plain((State::Running, None)),
         RootStatus::Unavailable(why) => plain((State::Running, Some(why))),
         RootStatus::Waiting { what, next_in_ms, .. } => {

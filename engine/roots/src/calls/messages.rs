@@ -164,6 +164,27 @@ pub struct Retry {
     pub ends_in_ms: Option<u64>,
 }
 
+/// Why a root that is under way has not ended yet.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Trouble {
+    /// The reason, without anything that a function has read or written.
+    pub in_short: String,
+    /// The reason with a key or an error, if there is one. It has its [sources](crate::sources).
+    pub in_full: Option<String>,
+}
+
+impl From<String> for Trouble {
+    fn from(in_short: String) -> Self {
+        Self { in_short, in_full: None }
+    }
+}
+
+impl From<Trouble> for String {
+    fn from(trouble: Trouble) -> Self {
+        trouble.in_full.unwrap_or(trouble.in_short)
+    }
+}
+
 /// The state of a root, as far as it is known.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RootStatus {
@@ -179,7 +200,7 @@ pub enum RootStatus {
         /// Whether this engine runs the root.
         here: bool,
         /// Why the root's last attempt did not end, or what the present one waits for, where known.
-        trouble: Option<String>,
+        trouble: Option<Trouble>,
     },
     /// The root's attempts fail, and this engine tries it again.
     Retrying(Retry),

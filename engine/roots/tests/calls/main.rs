@@ -572,7 +572,7 @@ impl TestEngine {
     fn trouble(&mut self, id: InstanceId) -> Option<String> {
         let status = self.status(id);
         let RootStatus::Running { trouble, .. } = status else { panic!("{status:?}") };
-        trouble
+        trouble.map(Into::into)
     }
 
     fn status(&mut self, id: InstanceId) -> RootStatus {

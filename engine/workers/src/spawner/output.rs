@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::io::Read as _;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io, mem};
 
 use halfmoon_api::logs::LineLevel;
@@ -14,6 +14,7 @@ use halfmoon_crash::SUMMARY;
 use rustix::event::{PollFd, PollFlags, Timespec};
 
 use crate::lines::{Author, Lines, lock};
+use crate::masks::{Masks, Text};
 
 /// The most bytes of one line. Longer ones are cut.
 const LINE_MAX_BYTES: usize = 2048;
@@ -50,6 +51,8 @@ enum Source {
 pub struct Label {
     shared: Arc<Mutex<Printed>>,
     lines: Arc<Lines>,
+    /// Those of the worker's namespace, from its first invocation on.
+    pub(crate) masks: Arc<OnceLock<Arc<Masks>>>,
 }
 
 #[derive(Default)]
@@ -137,7 +140,7 @@ impl Source {
 
 impl Label {
     pub(crate) fn new(lines: Arc<Lines>) -> Self {
-        Self { shared: Arc::default(), lines }
+        Self { shared: Arc::default(), lines, masks: Arc::default() }
     }
 
     /// The store that gets the worker's lines.
@@ -320,7 +323,10 @@ impl Output {
 
     /// Logs the line, unless the function has printed too much.
     fn log_line(&mut self, label: &Label) {
-        let lines = label.lines();
+        let (lines, masks) = (label.lines(), label.masks.get().filter(|_| !self.line.is_empty()));
+        if let Some(masked) = masks.and_then(|masks| masks.masked(&self.line, Text::Cut)) {
+            self.line = masked;
+        }
         if matches!(self.source, Source::Unknown) && !self.line.is_empty() {
             label.note_last_line(&String::from_utf8_lossy(&self.line));
         }

@@ -1,11 +1,11 @@
 //! A worker that a session has acquired to run an invocation.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use super::process::{RunningInvocation, WorkerProcess};
 use super::values::ValueReply;
 use super::{Admission, PendingRequest, Workers};
 use crate::lines::Author;
+use crate::masks::Masks;
 use crate::pool::{Ticket, WorkerId};
 
 /// A worker, for one invocation.
@@ -48,6 +49,8 @@ pub(crate) struct AcquiredWorker {
     /// The message whose long value is being copied.
     loading: RefCell<Option<LoadingMessage>>,
     has_panicked: Cell<bool>,
+    /// Those of the invocation's namespace, once it runs.
+    masks: OnceCell<Arc<Masks>>,
 }
 
 type LoadingMessage = Pin<Box<dyn Future<Output = Result<Message, memory::OutOfBounds>>>>;
@@ -93,6 +96,16 @@ impl Host for Workers {
 }
 
 impl Workers {
+    /// The masks for another worker of a namespace.
+    #[cold]
+    fn masks_of(&self, namespace: &str) -> Arc<Masks> {
+        let mut all = self.masks.borrow_mut();
+        all.retain(|_, masks| masks.strong_count() > 0);
+        let masks = all.get(namespace).and_then(Weak::upgrade).unwrap_or_default();
+        all.insert(namespace.to_owned(), Arc::downgrade(&masks));
+        masks
+    }
+
     /// Waits for a worker.
     async fn acquire_worker(
         self: &Rc<Self>,
@@ -160,6 +173,7 @@ impl AcquiredWorker {
             arena,
             loading: RefCell::default(),
             has_panicked: Cell::new(false),
+            masks: OnceCell::new(),
         }
     }
 
@@ -185,6 +199,8 @@ impl AcquiredWorker {
         };
 
         // The label changes first, because the function may print at once.
+        let masks = process.label.masks.get_or_init(|| self.workers.masks_of(function.namespace()));
+        self.masks.get_or_init(|| Arc::clone(masks));
         let instance = Arc::new(Author::of(invocation));
         process.label.begin(&instance, process.invocations.len());
         process.channel.invoke_in(slot, &invoke)?;
@@ -253,6 +269,11 @@ impl AcquiredWorker {
         })
     }
 
+    fn masked(&self, mut message: Message) -> Message {
+        self.masks.get().inspect(|masks| masks.hide_in(&mut message));
+        message
+    }
+
     /// Calls `act` with the worker's process. If the worker breaks a rule, it is killed.
     fn with_process(
         &self,
@@ -313,11 +334,14 @@ impl Worker for AcquiredWorker {
             if let Some(message) = &mut *loading {
                 let loaded = ready!(message.as_mut().poll(context));
                 *loading = None;
+                let loaded = loaded.map(|message| self.masked(message));
                 return Poll::Ready(loaded.map_err(|error| WorkerLost::Broke(error.to_string())));
             }
 
             match self.try_next() {
-                Some(Ok(NextMessage::Complete(message))) => return Poll::Ready(Ok(message)),
+                Some(Ok(NextMessage::Complete(message))) => {
+                    return Poll::Ready(Ok(self.masked(message)));
+                }
                 Some(Ok(NextMessage::Long(message))) => {
                     *loading = Some(Box::pin(message.load(&self.workers, self.id)));
                 }
@@ -357,6 +381,10 @@ impl Worker for AcquiredWorker {
             self.answer(process, id, &arena_full())
         })?;
         Ok(has_room)
+    }
+
+    fn note_secret(&self, value: &[u8]) {
+        self.masks.get().inspect(|masks| masks.add(value));
     }
 
     fn end_replay(&self) {

@@ -219,7 +219,8 @@ impl WorkerProcess {
             let Some(invocation) = self.invocations.get_mut(&slot) else { continue };
             let message = match WorkerMessage::copy(request) {
                 WorkerMessage::Handled => continue,
-                WorkerMessage::Log(level, text) => {
+                WorkerMessage::Log(level, mut text) => {
+                    self.label.masks.get().inspect(|masks| masks.hide(&mut text));
                     log(level, &invocation.instance, &text, &self.label);
                     continue;
                 }

@@ -67,7 +67,7 @@ pub(super) async fn wait_outside(calls: &Calls, root: &Root) -> Setback {
             "more calls of {} want one object than it can serve in time",
             root.function_name()
         );
-        return Setback::QueueFull(with_busy_object(&why, &object));
+        return Setback::QueueFull(why);
     }
     rest::start_over_at_end(base, root);
     Setback::Waited

@@ -202,6 +202,24 @@ impl Setback {
     pub(super) fn failed(error: impl ToString) -> Self {
         Self::Failed { error: error.to_string(), after_ns: None }
     }
+
+    /// The error of the attempt, if it has one.
+    pub(super) const fn error_mut(&mut self) -> Option<&mut String> {
+        match self {
+            Self::Failed { error: why, .. }
+            | Self::Outage(why)
+            | Self::Machine(why)
+            | Self::NoRoom(why)
+            | Self::SharedWorker { why, .. }
+            | Self::Fault(why) => Some(why),
+            Self::StartOver
+            | Self::Moved
+            | Self::Waited
+            | Self::TooEarly(_)
+            | Self::QueueFull(_)
+            | Self::Stopping => None,
+        }
+    }
 }
 
 /// What the decision after a setback depends on, besides the root's life.

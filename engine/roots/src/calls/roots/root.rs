@@ -27,9 +27,9 @@ use super::life::{Action, CALLER_TIMEOUT_NS, Event, Life, RetryPlan};
 use crate::base::busy_objects::with_busy_object;
 use crate::base::horizons::Horizon;
 use crate::base::tree::{Awaited, Tree};
-use crate::base::{Base, Ended, trace};
+use crate::base::{Base, Ended, sources, trace};
 use crate::calls::admission::Kind;
-use crate::calls::messages::{Invoke, Invoked, Retry, RootStatus, Wait};
+use crate::calls::messages::{Invoke, Invoked, Retry, RootStatus, Trouble, Wait};
 use crate::calls::queues::Entry;
 use crate::calls::seats::Seat;
 use crate::calls::webhooks::fingerprint;
@@ -404,7 +404,7 @@ impl Root {
     /// Why the root has not ended yet, as far as this engine knows. Other transactions may change the same
     /// objects, the log or the state store may owe an answer, no worker may be free, or the last attempt may
     /// have broken off.
-    pub(crate) fn trouble(&self, now_ns: u64) -> Option<String> {
+    pub(crate) fn trouble(&self, now_ns: u64) -> Option<Trouble> {
         let reserved_ns = self.tree.present_reservation_wait_ns(now_ns);
         if reserved_ns >= WAITS_SHOWN_NS {
             let reserved_s = reserved_ns / 1_000_000_000;
@@ -412,17 +412,27 @@ impl Root {
                 "other transactions change the same objects: the invocation has waited {reserved_s} s for \
                  its turn"
             );
-            let named = self.tree.contention.awaited().map(|it| with_busy_object(&text, &it));
-            return named.or(Some(text));
+            let in_full = self.tree.contention.awaited().map(|object| {
+                let named = with_busy_object(&text, &object);
+                match object.table.split('/').next() {
+                    Some(source) if source != self.function_name().namespace() => {
+                        sources::add(source, &named)
+                    }
+                    Some(_) | None => named,
+                }
+            });
+            return Some(Trouble { in_short: text, in_full });
         }
 
         let Some((since_ns, awaited)) = self.long_wait(now_ns) else {
             let life = self.life.borrow();
-            let of_rate =
-                life.is_paced().then_some("its next attempt waits for the rate of its queue");
-            return of_rate.or(life.trouble()).map(str::to_owned);
+            if life.is_paced() {
+                return Some("its next attempt waits for the rate of its queue".to_owned().into());
+            }
+            let (in_short, in_full) = ("an attempt has broken off".to_owned(), life.trouble()?);
+            return Some(Trouble { in_short, in_full: Some(in_full.to_owned()) });
         };
-        Some(match awaited {
+        let waits = match awaited {
             Awaited::Store => {
                 let waits_s = (now_ns - since_ns) / 1_000_000_000;
                 format!("the log or the state store has not answered for {waits_s} s")
@@ -437,7 +447,8 @@ impl Root {
             Awaited::WorkerOfCallee => {
                 "waits for a worker, for a function that it calls".to_owned()
             }
-        })
+        };
+        Some(waits.into())
     }
 
     /// What the root has waited for longer than is normal, and since when.

@@ -12,8 +12,8 @@ use super::dismiss::answer_when_leaving;
 use super::life::{Action, Circumstances, Event, Setback};
 use super::rest::{self, is_cancelled};
 use super::{Origin, Root, invoke, moves, suspension};
-use crate::base::Base;
 use crate::base::limits::Limits;
+use crate::base::{Base, sources};
 use crate::calls::Calls;
 use crate::calls::admission::FAILING_FROM;
 use crate::calls::messages::Invoked;
@@ -130,8 +130,15 @@ pub(super) fn can_be_dropped(base: &Base, root: &Root) -> bool {
 }
 
 /// Does what the root's life asks for after an attempt has broken off. `None`: the root stays here.
-async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Option<Exit> {
-    let (id, attempt) = (root.id, root.attempts());
+async fn after_setback(calls: &Rc<Calls>, root: &Root, mut setback: Setback) -> Option<Exit> {
+    let (id, attempt, lost_in) = (root.id, root.attempts(), root.tree.lost_in.take());
+    if let Some(error) = setback.error_mut() {
+        for namespace in lost_in {
+            *error = sources::add(&namespace, error);
+        }
+        root.tree.trail.borrow_mut().note_failure(attempt, error, calls.base.now_ns());
+    }
+
     match &setback {
         Setback::Failed { error, .. } | Setback::NoRoom(error) => note_failure(calls, root, error),
         Setback::Outage(why) | Setback::Machine(why) | Setback::SharedWorker { why, .. } => {
@@ -144,16 +151,6 @@ async fn after_setback(calls: &Rc<Calls>, root: &Root, setback: Setback) -> Opti
         | Setback::QueueFull(_)
         | Setback::Stopping
         | Setback::Fault(_) => {}
-    }
-
-    if let Setback::Failed { error: why, .. }
-    | Setback::Outage(why)
-    | Setback::Machine(why)
-    | Setback::NoRoom(why)
-    | Setback::SharedWorker { why, .. }
-    | Setback::Fault(why) = &setback
-    {
-        root.tree.trail.borrow_mut().note_failure(attempt, why, calls.base.now_ns());
     }
 
     let mut event = Event::BrokeOff(setback, circumstances(calls, root));

@@ -25,6 +25,7 @@ use super::{AttemptLost, Plan, Session, Unanswered, Watch, run, wait_and_send_in
 use crate::base::journal::{CallResult, Pin, Recorded, Slot, Way};
 use crate::base::limits::Limits;
 use crate::base::ops::EngineOps;
+use crate::base::sources;
 use crate::base::tree::{Awaited, Tree};
 use crate::calls::Calls;
 
@@ -269,7 +270,8 @@ impl Session {
         callers.push(self.plan.function.name.clone());
         let limits =
             Limits::own(&self.calls.base, &callee.name).filter(|_| !broken!(CalleeLimitsIgnored));
-        let watch = Rc::new(self.plan.watch.of_callee(limits));
+        let watch =
+            Rc::new(self.plan.watch.of_callee(limits, sources::of(&callee.name, &callers[0])));
         let plan = Plan {
             function: callee,
             slot,
@@ -455,7 +457,7 @@ async fn run_callee(
             }
             result => {
                 plan.watch.forget_rerun();
-                return result;
+                return result.inspect_err(|_| plan.watch.note_loss(&tree));
             }
         }
     }

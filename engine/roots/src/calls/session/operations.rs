@@ -285,6 +285,7 @@ impl Session {
                 {
                     self.worker.journal(|recorder| recorder.note_secret(name, sealed));
                 }
+                self.worker.note_secret(&value);
                 self.worker.reply_value(id, &value.into(), ValueAnswer::Value).map(drop)?
             }
             Err(why) => self.refuse(id, Refusal::NotAllowed, cut_text(&why))?,

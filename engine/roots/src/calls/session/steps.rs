@@ -14,6 +14,7 @@ use halfmoon_wire::{FunctionName, InstanceId};
 
 use super::Plan;
 use crate::base::journal::Recorded;
+use crate::base::sources;
 use crate::base::trail::{Detail, Outcome, ROOT, Step};
 use crate::base::tree::Tree;
 
@@ -27,6 +28,9 @@ pub(super) struct Steps {
     /// The place of the instance in its tree.
     instance: u64,
     depth: u32,
+    /// The namespace of the function, and that of its caller, unless they are that of the root.
+    source: Option<String>,
+    source_of_caller: Option<String>,
     /// The number of steps that the function has begun.
     count: Cell<u32>,
     /// The steps before this number are in the trail, because an earlier attempt has made them.
@@ -65,11 +69,14 @@ enum Wanted {
 
 impl Steps {
     pub(super) fn new(tree: &Rc<Tree>, executor: &Executor, instance: u64, plan: &Plan) -> Self {
+        let source_of = |function| Some(sources::of(function, plan.callers.first()?)?.to_owned());
         Self {
             tree: Rc::clone(tree),
             executor: executor.clone(),
             instance,
             depth: u32::try_from(plan.callers.len()).unwrap_or(u32::MAX),
+            source: source_of(&plan.function.name),
+            source_of_caller: plan.callers.last().and_then(source_of),
             count: Cell::new(0),
             first_new: if instance == ROOT { tree.trail.borrow().next_of_root } else { 0 },
             transaction: RefCell::default(),
@@ -306,6 +313,9 @@ impl Steps {
     }
 
     fn step(&self, kind: StepKind, detail: Detail, at_ns: u64) -> Step {
+        // The end of a function is what its caller gets.
+        let source = if kind == StepKind::End { &self.source_of_caller } else { &self.source };
+        let detail = source.as_deref().into_iter().fold(detail, Detail::with_source);
         Step { depth: self.depth, instance: self.instance, ..Step::of_root(kind, detail, at_ns) }
     }
 }

@@ -263,6 +263,7 @@ impl Instance<'_> {
         let sealed = sealed.or_else(|| self.journal(|recorder| recorder.replayed_secret(name)));
         let value = secrets::open(self.base(), namespace, name, sealed.as_deref())
             .map_err(Obstacle::Differs)?;
+        self.worker.note_secret(&value);
         self.reply(id, value.into(), ValueAnswer::Value)
     }
 

@@ -48,6 +48,8 @@ const LOOK_EVERY_NS: u64 = 500_000_000;
 pub(crate) struct Watch {
     /// The limits of the function, or of its nearest caller that declares some. `None`: those of the root.
     pub(super) limits: Option<Limits>,
+    /// The function's namespace, unless it is that of the root.
+    source: Option<String>,
     /// The function's time limit, in ms.
     limit_ms: Cell<u64>,
     deadline_ns: Cell<u64>,
@@ -117,9 +119,15 @@ pub(super) const fn is_progress(operation: &Operation) -> bool {
 
 impl Watch {
     /// The watch of a callee that begins now, and declares these limits.
-    pub(super) fn of_callee(&self, limits: Option<Limits>) -> Self {
+    pub(super) fn of_callee(&self, limits: Option<Limits>, source: Option<&str>) -> Self {
         let (has_progressed, is_undoing) = (self.has_progressed.clone(), self.is_undoing.clone());
-        Self { limits: limits.or(self.limits), has_progressed, is_undoing, ..Self::default() }
+        let (limits, source) = (limits.or(self.limits), source.map(str::to_owned));
+        Self { limits, source, has_progressed, is_undoing, ..Self::default() }
+    }
+
+    /// Notes that the error of the tree's attempt may come from this function.
+    pub(super) fn note_loss(&self, tree: &Tree) {
+        tree.lost_in.borrow_mut().extend(self.source.clone());
     }
 
     /// Frees what a function has left for a further run, because there is none.
@@ -349,6 +357,7 @@ impl Watch {
         let mut blame = Blame::new(error.clone(), after_ns, limits, self.has_progressed());
         blame.is_of_undo = self.is_undoing.get();
         tree.note_blame(blame);
+        self.note_loss(tree);
         AttemptLost::Blamed(error)
     }
 }
