@@ -103,8 +103,8 @@ pub(crate) struct Ledger {
     unfinished: BTreeMap<InstanceId, String>,
     /// The position of the last commit of each such run.
     commits: BTreeMap<InstanceId, SeqNum>,
-    /// The highest number that a client was told of each counter.
-    acknowledged: BTreeMap<u8, i64>,
+    /// The highest number that a client was told of each counter, and the cursor of that reply.
+    acknowledged: BTreeMap<u8, (i64, SeqNum)>,
     /// The highest time in the log, in ns since 1970.
     time_ns: u64,
     /// How long most members are set to keep results at least, in ns.
@@ -277,7 +277,12 @@ impl Ledger {
 
     /// The task of a root that is sent from now on, and reads this counter.
     pub(crate) fn peek(&self, counter: u8) -> Task {
-        Task::Peek { at_least: self.acknowledged.get(&counter).copied().unwrap_or(0) }
+        Task::Peek { at_least: self.acknowledged.get(&counter).map_or(0, |(number, _)| *number) }
+    }
+
+    /// A counter with an acknowledged increment whose reply is from after this position.
+    pub(crate) fn incremented_after(&self, position: SeqNum) -> Option<u8> {
+        self.acknowledged.iter().find(|(_, (_, at))| *at > position).map(|(counter, _)| *counter)
     }
 
     /// Notes that a client asks for a root, or that another root has started it.
@@ -447,8 +452,8 @@ impl Ledger {
 
         self.judge_content(id, task, reply);
         for (counter, number) in task.increments(reply) {
-            let highest = self.acknowledged.entry(counter).or_default();
-            *highest = number.max(*highest);
+            let highest = self.acknowledged.entry(counter).or_insert((number, cursor));
+            *highest = (number, cursor).max(*highest);
         }
         let (started, task) = task.started_root(reply)?;
         self.add_root(started, task);

@@ -3,6 +3,7 @@
 
 mod features;
 mod greed;
+mod lagging;
 mod outside;
 mod patient;
 mod repairs;
@@ -662,6 +663,38 @@ impl FunctionWork {
 
         Workers::new(process.clone(), judge, most_tries, gate, provider, board, random)
     }
+
+    fn start_clients(self: &Rc<Self>, process: &EngineProcess, engine: &Rc<Engine>) {
+        if !self.is_stopped.get() || !self.is_deployed.get() {
+            let deployer = self.client(process, engine, DEPLOYER);
+            let spawned = process.executor.spawn(deployer.deploy());
+            assert!(spawned.is_ok(), "an engine has few clients");
+        }
+
+        let clients = self.plan.clients + PATIENT_CLIENTS;
+        for number in 0..clients {
+            let client = self.client(process, engine, number);
+            let spawned = process.executor.spawn(client.run(number >= self.plan.clients));
+            assert!(spawned.is_ok(), "an engine has few clients");
+        }
+
+        let outsider = self.client(process, engine, clients + 1).use_tables_from_outside();
+        assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
+
+        let reader = self.client(process, engine, clients + 2).peek_while_behind();
+        assert!(process.executor.spawn(reader).is_ok(), "an engine has few clients");
+
+        for (&feature, number) in self.plan.features.iter().zip(clients + 3..) {
+            if (process.number == 0 || features::is_everywhere(feature)) && !self.is_stopped.get() {
+                let user = self.client(process, engine, number).use_feature(feature, process.node);
+                assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");
+            }
+        }
+
+        let mut nudger = self.client(process, engine, clients);
+        nudger.counted = None;
+        assert!(process.executor.spawn(nudger.nudge_orders()).is_ok(), "an engine has few clients");
+    }
 }
 
 impl Work for FunctionWork {
@@ -717,32 +750,7 @@ impl Work for FunctionWork {
 
         self.engines.borrow_mut().insert(process.number, Rc::downgrade(&engine));
 
-        if !self.is_stopped.get() || !self.is_deployed.get() {
-            let deployer = self.client(process, &engine, DEPLOYER);
-            let spawned = process.executor.spawn(deployer.deploy());
-            assert!(spawned.is_ok(), "an engine has few clients");
-        }
-
-        let clients = self.plan.clients + PATIENT_CLIENTS;
-        for number in 0..clients {
-            let client = self.client(process, &engine, number);
-            let spawned = process.executor.spawn(client.run(number >= self.plan.clients));
-            assert!(spawned.is_ok(), "an engine has few clients");
-        }
-
-        let outsider = self.client(process, &engine, clients + 1).use_tables_from_outside();
-        assert!(process.executor.spawn(outsider).is_ok(), "an engine has few clients");
-
-        for (&feature, number) in self.plan.features.iter().zip(clients + 2..) {
-            if (process.number == 0 || features::is_everywhere(feature)) && !self.is_stopped.get() {
-                let user = self.client(process, &engine, number).use_feature(feature, process.node);
-                assert!(process.executor.spawn(user).is_ok(), "an engine has few clients");
-            }
-        }
-
-        let mut nudger = self.client(process, &engine, clients);
-        nudger.counted = None;
-        assert!(process.executor.spawn(nudger.nudge_orders()).is_ok(), "an engine has few clients");
+        self.start_clients(process, &engine);
         Some(engine)
     }
 
