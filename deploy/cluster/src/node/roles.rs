@@ -79,7 +79,13 @@ fn run_until_asked(options: &Run) -> anyhow::Result<()> {
     let role_options = RoleOptions {
         node: NodeId(options.node),
         data_dir: options.data_dir.clone(),
-        listen: listen(options.listen, options.settings.transport)?,
+        listen: match options.role {
+            // An engine has no such address, so it needs no adapter to start.
+            RoleName::Engine => ANY,
+            RoleName::Sequencer | RoleName::Storage => {
+                listen(options.listen, options.settings.transport)?
+            }
+        },
         advertise: options.advertise,
         http: options.http,
         admin: options.admin,
