@@ -10,6 +10,7 @@ use std::sync::{Arc, PoisonError};
 use serde_json::Value;
 
 use crate::long_calls::open_gate;
+use crate::sleepers::run;
 use crate::support::{Dev, HALFMOON, Scratch, Shared, block_on, example, halfmoon, post, text};
 use crate::waiting::{until, until_exists};
 
@@ -82,7 +83,7 @@ fn a_backup_under_load_restores_all_acknowledged_calls_and_no_partial_ones() {
     let (data, target) = (scratch.path("data"), scratch.path("backups"));
     let dev = Dev::start_with(&data, &SMALL_SEGMENTS);
     dev.deploy(&example("each_kind"));
-    dev.deploy(&example("unruly"));
+    run(&dev, &["deploy", &example("unruly"), "--replace", "--keep"]);
     let gate = scratch.path("gate");
 
     let (before, during) = block_on(async {

@@ -105,9 +105,9 @@ fn a_log_file_that_cannot_be_written_stops_neither_nodes_nor_commands() {
     assert!(dev.stop());
 
     // A command that cannot print its error still ends with the right exit code.
-    let status = std::process::Command::new(*HALFMOON)
+    let status = Command::new(*HALFMOON)
         .args(["status", "--server", "nowhere"])
-        .stderr(std::fs::File::options().write(true).open(full).unwrap())
+        .stderr(File::options().write(true).open(full).unwrap())
         .status();
     assert_eq!(status.unwrap().code(), Some(1));
 }

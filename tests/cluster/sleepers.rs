@@ -98,7 +98,7 @@ fn a_restored_cluster_wakes_nothing_until_it_is_told_to() {
         let dev = Dev::start_with(&data, &["--engines", "2"]);
         dev.deploy(&example("order"));
         let paid = order(&dev, "1A").await;
-        dev.deploy(&example("unruly"));
+        run(&dev, &["deploy", &example("unruly"), "--replace", "--keep"]);
         let far = json(&dev, &["invoke", "free_seat", r#""1A""#, "--at", "10years"]);
         until_state(&dev, far["id"].as_str().unwrap(), "waiting").await;
         backup(&backups, &data);
