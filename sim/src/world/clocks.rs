@@ -1,5 +1,7 @@
 //! Clocks and settings that differ between nodes, and what the status has to say about them.
 
+use halfmoon_wire::SeqNum;
+
 use super::{Event, World};
 use crate::disk::Crash;
 use crate::host::sequencer::SequencerHost;
@@ -53,8 +55,9 @@ pub(super) fn is_difference(problem: &str) -> bool {
     problem.contains("clock") || problem.contains(" differ in ")
 }
 
-/// How far the time of the log may be behind the right clocks, in ns.
-fn lag_ns(plan: &Plan) -> u64 {
+/// How far the time of the log may be behind the right clocks, in ns. `begins_without_clock`: the clock of a
+/// member is weeks off before the log has a record, so only the two others can tell the time.
+fn lag_ns(plan: &Plan, begins_without_clock: bool) -> u64 {
     if plan.clocks != Clocks::SomeWrong {
         return 0;
     }
@@ -62,7 +65,7 @@ fn lag_ns(plan: &Plan) -> u64 {
     let down_ns =
         if plan.faults.is_empty() { 0 } else { plan.faults_ns + plan.lasts_ns + 2 * SECOND };
     let may_lack_clock = plan.members == 1 || plan.replacements > 0 || plan.snapshots.is_some();
-    down_ns + if may_lack_clock { NEARLY_RIGHT_NS } else { 0 }
+    down_ns + if may_lack_clock || begins_without_clock { NEARLY_RIGHT_NS } else { 0 }
 }
 
 impl WallClocks {
@@ -114,7 +117,8 @@ impl WallClocks {
     }
 
     /// Lets the clock with this index step, drift, or be right again.
-    fn disturb(&mut self, index: usize, now: u64) {
+    /// Returns whether no other clock can agree with it now.
+    fn disturb(&mut self, index: usize, now: u64) -> bool {
         let (Machine { clock, usual_ns, may, .. }, random) =
             (&self.machines[index], &mut self.random);
         let sign = [-1, 1][random.index(2)];
@@ -126,7 +130,9 @@ impl WallClocks {
             (MayBe::Anything, 4) => (sign * random.below(100 * SECOND).cast_signed(), 0),
             (MayBe::Anything, _) => (sign * (2 * DAY).cast_signed(), 0),
         };
+        tracing::debug!(index, error_ns, drift_ppm, "a clock is set");
         clock.set(now, error_ns, drift_ppm);
+        *may == MayBe::Alone && error_ns != *usual_ns
     }
 
     /// Sets all clocks ahead of the true time by this much. Those that may be anything stay far off.
@@ -149,6 +155,7 @@ impl World {
         if plan.spread_ns > 0 {
             clocks.spread(plan.spread_ns);
         }
+        let mut is_one_alone = false;
         match plan.clocks {
             Clocks::SomeWrong => {
                 clocks.choose_wrong(plan, self.storage.len());
@@ -158,7 +165,7 @@ impl World {
                     if may_disagree
                         || clocks.machines[index].may == MayBe::Anything && plan.members > 1
                     {
-                        clocks.disturb(index, 0);
+                        is_one_alone |= clocks.disturb(index, 0);
                     }
                 }
             }
@@ -169,7 +176,7 @@ impl World {
             Clocks::AllJump | Clocks::Right => {}
         }
         if plan.clocks != Clocks::AllJump {
-            self.work.history().borrow_mut().expect_true_time(plan.spread_ns, lag_ns(plan));
+            self.expect_true_time(is_one_alone);
         }
 
         if let Some(OddSetting::OfMinority { keep_ns }) = self.plan.odd_setting {
@@ -185,6 +192,11 @@ impl World {
             let after_ns = self.clocks.random.below(self.plan.faults_ns);
             self.schedule(self.plan.settle_ns + after_ns, Event::RaiseSetting);
         }
+    }
+
+    fn expect_true_time(&self, begins_without_clock: bool) {
+        let lag_ns = lag_ns(&self.plan, begins_without_clock);
+        self.work.history().borrow_mut().expect_true_time(self.plan.spread_ns, lag_ns);
     }
 
     fn schedule_disturbance(&mut self, after: u64) {
@@ -207,7 +219,10 @@ impl World {
             Clocks::Right => {}
             Clocks::SomeWrong => {
                 let index = clocks.random.index(clocks.machines.len());
-                clocks.disturb(index, now);
+                if clocks.disturb(index, now) && self.work.history().borrow().end() == SeqNum::ZERO
+                {
+                    self.expect_true_time(true);
+                }
             }
             Clocks::AllJump => {
                 let ahead_ns = clocks.random.below(self.plan.jumps_ns);
