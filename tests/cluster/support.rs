@@ -182,9 +182,11 @@ impl Dev {
         self.engines[0].to_string()
     }
 
-    /// Makes the functions of a binary available.
+    /// Makes the functions of a binary available. The programs of these tests share some names, and the
+    /// later one gets them.
     pub fn deploy(&self, binary: &str) {
-        let output = halfmoon(&["deploy", binary, "--server", &self.server()]);
+        let output =
+            halfmoon(&["deploy", binary, "--replace", "--keep", "--server", &self.server()]);
         assert!(output.status.success(), "{}", text(&output.stderr));
     }
 
