@@ -13,7 +13,8 @@ use halfmoon_roots::sources;
 use super::access::Caller;
 use super::tokens::Right;
 
-const FAILED: &str = "an attempt has failed; its error needs the right `deploy` in the namespace where it has failed";
+const FAILED: &str =
+    "an attempt has failed; its error needs the right `deploy` where it has failed";
 const IN_DOUBT: &str =
     "a side effect is given up, and may have happened; its last error needs the right `deploy`";
 const WAITS: &str = "waits; a token with the right `deploy` sees for what";

@@ -18,6 +18,7 @@ use base64::prelude::BASE64_STANDARD_NO_PAD;
 use halfmoon_channel::ErrorKind;
 use halfmoon_host::ids::fingerprint;
 use halfmoon_host::operation::{Finished, Message, Operation};
+use halfmoon_host::sync::give_way;
 
 use crate::lines::lock;
 use escapes::View;
@@ -36,6 +37,10 @@ const ENCODED_MAX_BYTES: usize = 4096;
 const PATTERNS_MAX: usize = 256 * 1024;
 /// How often escapes are undone, as for an address in JSON.
 const LAYERS_MAX: usize = 2;
+/// So many bytes of an error are searched at a time. That takes about a millisecond.
+const SECTION_BYTES: usize = 16 * 1024;
+/// The search of a section goes on for so many bytes. A piece fits into them, with all of its escapes.
+const OVERLAP_BYTES: usize = 4 * 1024;
 
 /// The masks of one namespace, for as long as it has a worker on this engine.
 #[derive(Default)]
@@ -77,11 +82,10 @@ impl Masks {
     }
 
     /// Masks the error in a message, if it has one.
-    #[inline]
-    pub(crate) fn hide_in(&self, message: &mut Message) {
+    pub(crate) async fn hide_in(&self, message: &mut Message) {
         match message {
             Message::Finish(Finished::Failed(error)) => {
-                if let Some(masked) = self.masked_error(&error.bytes(), Text::Whole) {
+                if let Some(masked) = self.masked_error(&error.bytes(), Text::Whole).await {
                     *error = masked.into();
                 }
             }
@@ -92,7 +96,7 @@ impl Masks {
                 _,
                 Operation::FailNextWait { why: error } | Operation::NotUndone { error, .. },
             ) => {
-                if let Some(masked) = self.masked_error(error, Text::Cut) {
+                if let Some(masked) = self.masked_error(error, Text::Cut).await {
                     *error = masked;
                 }
             }
@@ -107,13 +111,33 @@ impl Masks {
         }
     }
 
-    /// [`Self::masked`] for an error, which keeps its kind.
-    fn masked_error(&self, marked: &[u8], kind_of_text: Text) -> Option<Vec<u8>> {
+    /// [`Self::masked`] for an error, which keeps its kind. It may have megabytes, so other tasks run between
+    /// its sections. Otherwise, the engine could lose its lease.
+    async fn masked_error(&self, marked: &[u8], kind_of_text: Text) -> Option<Vec<u8>> {
+        if lock(&self.0).is_empty() {
+            return None;
+        }
         let (error, kind) = ErrorKind::split(marked);
-        self.masked(error, kind_of_text).map(|error| kind.mark(error))
+        let mut is_secret = vec![false; error.len()];
+        for start in (0..error.len()).step_by(SECTION_BYTES) {
+            let section = start..error.len().min(start + SECTION_BYTES + OVERLAP_BYTES);
+            let view = View::of(&error[section.clone()]);
+            search(
+                &lock(&self.0),
+                &view,
+                kind_of_text,
+                LAYERS_MAX,
+                &mut is_secret[section.clone()],
+            );
+            if section.end == error.len() {
+                break;
+            }
+            give_way().await;
+        }
+        replace(error, is_secret).map(|error| kind.mark(error))
     }
 
-    /// A text with masks in the places of secrets. `None` if it has none.
+    /// A short text with masks in the places of secrets. `None` if it has none.
     pub(crate) fn masked(&self, text: &[u8], kind: Text) -> Option<Vec<u8>> {
         let generations = lock(&self.0);
         if generations.is_empty() {
@@ -121,9 +145,17 @@ impl Masks {
         }
         let mut is_secret = vec![false; text.len()];
         search(&generations, &View::of(text), kind, LAYERS_MAX, &mut is_secret);
-        drop(generations);
-        is_secret.contains(&true).then(|| replace(text, is_secret))
+        replace(text, is_secret)
     }
+}
+
+/// Whether [`Masks::hide_in`] has anything to look at in a message.
+pub(crate) const fn has_error(message: &Message) -> bool {
+    matches!(
+        message,
+        Message::Finish(Finished::Failed(_) | Finished::Crashed(_) | Finished::Retry { .. })
+            | Message::Ask(_, Operation::FailNextWait { .. } | Operation::NotUndone { .. })
+    )
 }
 
 /// Marks the bytes of a text in which this view of it has a secret, or a view with fewer escapes.
@@ -139,8 +171,12 @@ fn search(all: &[Generation], view: &View<'_>, kind: Text, layers: usize, is_sec
     }
 }
 
-/// Puts a mask in the place of each run of secret bytes. It takes whole characters.
-fn replace(text: &[u8], mut is_secret: Vec<bool>) -> Vec<u8> {
+/// Puts a mask in the place of each run of secret bytes. It takes whole characters. `None`: there is no
+/// such byte.
+fn replace(text: &[u8], mut is_secret: Vec<bool>) -> Option<Vec<u8>> {
+    if !is_secret.contains(&true) {
+        return None;
+    }
     let continues_character = |at: &usize| text[*at] & 0xc0 == 0x80;
     for at in (1..text.len()).rev().filter(continues_character) {
         is_secret[at - 1] |= is_secret[at];
@@ -158,7 +194,7 @@ fn replace(text: &[u8], mut is_secret: Vec<bool>) -> Vec<u8> {
         }
         at += run.len();
     }
-    masked
+    Some(masked)
 }
 
 /// Makes bytes equal that encodings exchange: capitals, a plus for a space, and the two alphabets of base64.

@@ -44,7 +44,7 @@ fn slip(ctx: &mut Ctx, way: &[u8]) -> Result<Vec<u8>> {
     let fail = || Err(Error::retry(&quote));
     match way {
         b"error" => Err(Error::app(quote)),
-        b"long error" => Err(Error::app(quote.repeat(30_000))),
+        b"long error" => Err(Error::app(quote.repeat(5000))),
         b"expected" => Err(Error::expected(quote)),
         b"callee" => Ok(ctx.call("slip", "error")?.to_vec()),
         b"undo" => {

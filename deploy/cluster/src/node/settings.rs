@@ -449,7 +449,8 @@ impl SandboxName {
 /// The transport between nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Transport {
-    /// RDMA where both nodes can use it and have no certificate, Unix sockets within a machine, and TCP elsewhere.
+    /// RDMA where both nodes can use it and have no certificate, Unix sockets within a machine, and TCP
+    /// elsewhere.
     Auto,
     /// Only TCP.
     Tcp,

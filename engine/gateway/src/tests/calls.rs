@@ -248,8 +248,8 @@ fn a_binary_is_deployed_with_its_manifest() {
 #[test]
 fn a_change_that_may_have_been_made_is_unknown() {
     let fixture = Fixture::new(drop);
-    for path in ["/v1/deploy", "/v1/tables/t?protocol=auto"] {
-        let answer = fixture.send("POST", path, "", "\x7fELF code");
+    for (path, body) in [("/v1/deploy", "\x7fELF code"), ("/v1/tables/t?protocol=auto", "")] {
+        let answer = fixture.send("POST", path, "", body);
         assert_eq!((answer.status, answer.code().as_str()), (503, "unknown"), "{path}");
     }
 }

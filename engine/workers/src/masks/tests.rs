@@ -1,3 +1,5 @@
+use std::task::{Context, Poll, Waker};
+
 use super::*;
 
 const SECRET: &str = "p@ss w/ö\"r'd\\%41&😀+7Hq2";
@@ -11,6 +13,17 @@ fn masks_of(secrets: &[&str]) -> Masks {
 fn shown(masks: &Masks, text: &str, kind: Text) -> String {
     let masked = masks.masked(text.as_bytes(), kind);
     masked.map_or_else(|| text.to_owned(), |masked| String::from_utf8(masked).unwrap())
+}
+
+/// A function's own error with its masks, and how often other tasks could run meanwhile.
+fn masked_error(masks: &Masks, error: &[u8]) -> (Vec<u8>, usize) {
+    let (mut masking, mut pauses) = (std::pin::pin!(masks.masked_error(error, Text::Whole)), 0);
+    loop {
+        match masking.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Ready(masked) => return (masked.unwrap(), pauses),
+            Poll::Pending => pauses += 1,
+        }
+    }
 }
 
 #[test]
@@ -76,7 +89,15 @@ fn a_short_secret_is_masked_as_a_word_and_an_error_keeps_its_kind() {
     assert_eq!(shown(&masks, "4711y 4711x9y", Text::Whole), "4711y ******y");
 
     let error = |text: &str| ErrorKind::Expected.mark(text.into());
-    assert_eq!(masks.masked_error(&error("pin 4711"), Text::Whole), Some(error("pin ****")));
+    assert_eq!(masked_error(&masks, &error("pin 4711")), (error("pin ****"), 0));
+}
+
+#[test]
+fn other_tasks_run_while_a_long_error_is_masked() {
+    let error = format!("{SECRET:?} ").repeat(4000);
+    let (masked, pauses) = masked_error(&masks_of(&[SECRET]), error.as_bytes());
+    assert!(masked == "\"[secret]\" ".repeat(4000).as_bytes());
+    assert!(pauses >= error.len() / (SECTION_BYTES + OVERLAP_BYTES), "{pauses}");
 }
 
 #[test]

@@ -32,7 +32,7 @@ use super::process::{RunningInvocation, WorkerProcess};
 use super::values::ValueReply;
 use super::{Admission, PendingRequest, Workers};
 use crate::lines::Author;
-use crate::masks::Masks;
+use crate::masks::{Masks, has_error};
 use crate::pool::{Ticket, WorkerId};
 
 /// A worker, for one invocation.
@@ -46,7 +46,7 @@ pub(crate) struct AcquiredWorker {
     /// Notifies the session that there are messages, or that the worker is gone.
     notify: Rc<Notify>,
     arena: Rc<dyn Arena>,
-    /// The message whose long value is being copied.
+    /// The message whose long value is being copied, or whose error is being masked.
     loading: RefCell<Option<LoadingMessage>>,
     has_panicked: Cell<bool>,
     /// Those of the invocation's namespace, once it runs.
@@ -269,9 +269,18 @@ impl AcquiredWorker {
         })
     }
 
-    fn masked(&self, mut message: Message) -> Message {
-        self.masks.get().inspect(|masks| masks.hide_in(&mut message));
-        message
+    /// Masks the error of a message, once that is loaded.
+    #[cold]
+    fn masked(
+        &self,
+        load: impl Future<Output = Result<Message, memory::OutOfBounds>> + 'static,
+    ) -> LoadingMessage {
+        let masks = self.masks.get().cloned().unwrap_or_default();
+        Box::pin(async move {
+            let mut message = load.await?;
+            masks.hide_in(&mut message).await;
+            Ok(message)
+        })
     }
 
     /// Calls `act` with the worker's process. If the worker breaks a rule, it is killed.
@@ -334,16 +343,16 @@ impl Worker for AcquiredWorker {
             if let Some(message) = &mut *loading {
                 let loaded = ready!(message.as_mut().poll(context));
                 *loading = None;
-                let loaded = loaded.map(|message| self.masked(message));
                 return Poll::Ready(loaded.map_err(|error| WorkerLost::Broke(error.to_string())));
             }
 
             match self.try_next() {
-                Some(Ok(NextMessage::Complete(message))) => {
-                    return Poll::Ready(Ok(self.masked(message)));
+                Some(Ok(NextMessage::Complete(message))) if has_error(&message) => {
+                    *loading = Some(self.masked(std::future::ready(Ok(message))));
                 }
+                Some(Ok(NextMessage::Complete(message))) => return Poll::Ready(Ok(message)),
                 Some(Ok(NextMessage::Long(message))) => {
-                    *loading = Some(Box::pin(message.load(&self.workers, self.id)));
+                    *loading = Some(self.masked(message.load(&self.workers, self.id)));
                 }
                 Some(Err(lost)) => return Poll::Ready(Err(lost)),
                 None => ready!(self.notify.poll(context)),
