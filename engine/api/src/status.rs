@@ -131,7 +131,7 @@ pub struct Suspended {
     pub parked: u64,
     /// The number of invocations that failed while nobody waited, and that nobody has dealt with.
     pub failed: u64,
-    /// Whether the cluster was restored with `--paused`, and still waits for `halfmoon wake on`.
+    /// Whether the cluster has begun paused, and still waits for `halfmoon wake on`.
     pub paused: bool,
     /// Whether the numbers are complete. An engine counts for a while after its start.
     pub counted: bool,
