@@ -244,9 +244,8 @@ async fn an_awaited_result_is_asked_for_as_a_text_and_read_as_json() {
     let (client, request) =
         (Client::from(address), Request::await_invocation("7a", Duration::ZERO));
     let result = "[123456789012345678901]";
-    let body = format!(
-        r#"{{"id":"7a","status":"finished","state":"finished","result_text":"{result}"}}"#
-    );
+    let body =
+        format!(r#"{{"id":"7a","status":"finished","state":"finished","result_text":"{result}"}}"#);
     let shown = tokio::join!(client.send(&request), answer(&listener, "200 OK", &body)).0.unwrap();
     let Progress::Finished { end, .. } = shown.progress else { panic!("{shown:?}") };
     assert_eq!(end, Ok(result.as_bytes().into()));
