@@ -6,7 +6,6 @@ use std::fs;
 
 use halfmoon_api::nodes::{NodeRole, Nodes};
 
-use super::inventories;
 use super::machines::{Machines, address};
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
@@ -28,10 +27,6 @@ pub(super) fn run_all(
     operator.deploy(&arguments.functions.join(COUNTING))?;
     steps.take("site.yml gives a host three engines, and then two", || {
         change_engines(machines, playbooks, operator)
-    })?;
-    steps.take("--limit loses no node", || inventories::check_limit(playbooks, operator))?;
-    steps.take("two inventories in one folder keep their secrets and hosts apart", || {
-        inventories::share_a_folder(machines, playbooks, operator)
     })?;
     steps.take("reboot.yml under load", || reboot(machines, playbooks, operator))?;
     steps.take("replace-authority.yml under load", || replace_authority(playbooks, operator))?;
@@ -82,6 +77,9 @@ fn change_engines(
         anyhow::ensure!(engines == expected, "the engines are {engines:?}");
     }
     playbooks.edit(playbook::HOSTS, &[(&before, "host_id: 2}")])?;
+
+    let limited = playbooks.must_play("finish.yml", &["--limit=host3"])?;
+    anyhow::ensure!(limited.changes == 0, "the second engine is lost: {}", limited.output);
 
     let open = open_ports(machines, HOSTS[1])?;
     anyhow::ensure!(open.contains(&8081) && !open.contains(&8082), "open ports: {open:?}");

@@ -10,6 +10,7 @@ use super::later::processes;
 use super::machines::Machines;
 use super::operator::Operator;
 use super::playbook::{self, Playbooks};
+use super::run::Steps;
 
 /// The only host of the second cluster.
 const STAGING: u8 = 12;
@@ -55,8 +56,21 @@ pub(super) fn check_variables(playbooks: &Playbooks) -> anyhow::Result<()> {
     playbooks.edit(playbook::HOSTS, &[(twice, right)])
 }
 
+/// Takes the steps that need a cluster. They leave it as it was.
+pub(super) fn run_all(
+    machines: &mut Machines,
+    playbooks: &Playbooks,
+    operator: &Operator<'_>,
+    steps: &mut Steps,
+) -> anyhow::Result<()> {
+    steps.take("--limit loses no node", || check_limit(playbooks, operator))?;
+    steps.take("two inventories in one folder keep their secrets and hosts apart", || {
+        share_a_folder(machines, playbooks, operator)
+    })
+}
+
 /// Checks that a run with `--limit` forgets no node of another host, and does no half of a job.
-pub(super) fn check_limit(playbooks: &Playbooks, operator: &Operator<'_>) -> anyhow::Result<()> {
+fn check_limit(playbooks: &Playbooks, operator: &Operator<'_>) -> anyhow::Result<()> {
     let result = playbooks.must_play("site.yml", &["--limit=host3"])?;
     ensure!(result.changes == 0, "{}", result.output);
 
@@ -72,7 +86,7 @@ pub(super) fn check_limit(playbooks: &Playbooks, operator: &Operator<'_>) -> any
 
 /// Puts the inventory of the running cluster into a folder with that of a new one. The directory beside the
 /// folder is as releases before 0.9.0 have left it: it does not say whose it is.
-pub(super) fn share_a_folder(
+fn share_a_folder(
     machines: &mut Machines,
     playbooks: &Playbooks,
     operator: &Operator<'_>,
@@ -86,7 +100,6 @@ pub(super) fn share_a_folder(
     let [production, staging] = [production, staging].map(|file| format!("-i{}", file.display()));
 
     let (first, second) = (sites.with_extension("pki"), sites.with_extension("staging.pki"));
-    let settings = fs::read_to_string(operator.credentials("halfmoon.toml"))?;
     fs::remove_file(operator.credentials("inventory"))?;
     fs::rename(operator.credentials(""), &first)?;
     let secrets = |directory: &std::path::Path| -> anyhow::Result<Vec<Vec<u8>>> {
@@ -114,5 +127,5 @@ pub(super) fn share_a_folder(
 
     fs::remove_dir_all(sites)?;
     fs::rename(first, operator.credentials(""))?;
-    Ok(fs::write(operator.credentials("halfmoon.toml"), settings)?)
+    playbooks.must_play("finish.yml", &[]).map(drop)
 }

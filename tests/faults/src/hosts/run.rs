@@ -178,6 +178,9 @@ fn take_steps(
         steps.take("a refused host stays refused", || check_refused_host(machines, &playbooks))?;
     }
     steps.take("site.yml", || playbooks.must_play("site.yml", &[]))?;
+    if next.is_some() {
+        inventories::run_all(machines, &playbooks, &operator, steps)?;
+    }
     steps.take("commands work with the file of settings", || operator.check_settings_file())?;
     steps.take("site.yml stops without the authority", || {
         let elsewhere = operator.lose_credentials()?;
