@@ -79,7 +79,7 @@ mod tests {
         let words = format!("halfmoon {line}");
         let matches =
             Cli::command().try_get_matches_from(words.split(' ').map(|it| it.replace('_', " ")));
-        refuse_empty(&Cli::command(), &matches.unwrap())
+        refuse_empty(&Cli::command(), &matches?)
     }
 
     #[test]

@@ -132,12 +132,13 @@ fn describe_lane(lane: &Lane) -> String {
 
 /// Says whose requests an engine takes, and what is encrypted. Releases before 0.9.0 do not tell.
 fn describe_protection(status: &Status) -> Option<String> {
-    let clients = match status.clients.as_ref()? {
-        Clients::WithToken => "requests need a token",
-        Clients::OwnUser => "serves only its own user and root",
-        Clients::Anybody => "serves anybody who reaches it",
-        other => other.as_str(),
-    };
+    let known = [
+        (Clients::WithToken, "requests need a token"),
+        (Clients::OwnUser, "serves only its own user and root"),
+        (Clients::Anybody, "serves anybody who reaches it"),
+    ];
+    let clients = status.clients.as_ref()?;
+    let clients = known.iter().find(|it| it.0 == *clients).map_or(clients.as_str(), |it| it.1);
     let lanes = match (status.tls?, status.rdma_allowed?) {
         (false, _) => "lanes are not encrypted".to_owned(),
         (true, false) => "all lanes are encrypted, and none uses RDMA".to_owned(),

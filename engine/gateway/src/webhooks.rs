@@ -109,11 +109,7 @@ pub(super) async fn run(
         Err(Unanswered::Late | Unanswered::Stopped) => Invoked::Running,
         Err(Unanswered::QueueFull) => Invoked::Overloaded("too many requests wait".to_owned()),
     };
-    if matches!(outcome, Invoked::Ended { .. }) {
-        context.metrics.answered(began.elapsed());
-    } else if matches!(outcome, Invoked::Overloaded(_)) {
-        count(&context.metrics.requests_refused_total);
-    }
+    count_outcome(&context, &outcome, began);
     let must_not_come_again = !keyed && may_have_effects(&outcome);
     caller.inspect(|caller| caller.withhold_in_outcome(&mut outcome));
     let mut response = respond(id, outcome, has_right);
@@ -121,6 +117,14 @@ pub(super) async fn run(
         accept(&mut response, id, &function);
     }
     Ok(share.count(response).await)
+}
+
+fn count_outcome(context: &Context, outcome: &Invoked, began: Instant) {
+    if matches!(outcome, Invoked::Ended { .. }) {
+        context.metrics.answered(began.elapsed());
+    } else if matches!(outcome, Invoked::Overloaded(_)) {
+        count(&context.metrics.requests_refused_total);
+    }
 }
 
 /// Gives an error the status 202, so that its request does not come again.

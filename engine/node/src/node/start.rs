@@ -158,8 +158,7 @@ impl Node {
 
         let entry = node_entry(&config, incarnation, gateway.addresses());
         let constants = constants(&config, cluster.durability, &reactor.borrow(), &machine.sandbox);
-        let successor = SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
-            .map_err(system("start a thread"))?;
+        let successor = watch_for_successor(&config, incarnation)?;
 
         Ok(Self {
             publication: Publication::new(Arc::clone(&config.meta), entry, config.versions),
@@ -182,6 +181,14 @@ impl Node {
             phase: Phase::Serving,
         })
     }
+}
+
+fn watch_for_successor(
+    config: &Config,
+    incarnation: Incarnation,
+) -> Result<SuccessorWatch, RunError> {
+    SuccessorWatch::new(Arc::clone(&config.meta), config.node, incarnation)
+        .map_err(system("start a thread"))
 }
 
 fn make_commands(config: &Config, waker: impl Wake) -> Arc<Commands> {

@@ -35,6 +35,16 @@ install --group=halfmoon --mode=640 /srv/tokens /etc/halfmoon/tokens
 systemctl enable --now halfmoon@storage
 ";
 
+fn lock_out_certificate(playbooks: &Playbooks, operator: &Operator<'_>) -> anyhow::Result<()> {
+    let authority = operator.credentials("").display().to_string();
+    operator.run(&["cert", "issue", &authority, ALICE])?;
+    anyhow::ensure!(operator.is_accepted(ALICE)?, "a new certificate is refused");
+    operator.run(&["cert", "revoke", &authority, ALICE])?;
+    playbooks.must_play("site.yml", &[])?;
+    anyhow::ensure!(!operator.is_accepted(ALICE)?, "a revoked certificate is accepted");
+    Ok(())
+}
+
 /// Runs the further steps. `next` is the package to upgrade to.
 pub(super) fn run_all(
     arguments: &Arguments,
@@ -66,13 +76,7 @@ pub(super) fn run_all(
     })?;
 
     steps.take("site.yml locks out a stolen certificate", || {
-        let authority = operator.credentials("").display().to_string();
-        operator.run(&["cert", "issue", &authority, ALICE])?;
-        anyhow::ensure!(operator.is_accepted(ALICE)?, "a new certificate is refused");
-        operator.run(&["cert", "revoke", &authority, ALICE])?;
-        playbooks.must_play("site.yml", &[])?;
-        anyhow::ensure!(!operator.is_accepted(ALICE)?, "a revoked certificate is accepted");
-        Ok(())
+        lock_out_certificate(playbooks, operator)
     })?;
 
     steps.take("site.yml changes nothing after that", || check_unchanged(playbooks))?;
