@@ -128,6 +128,11 @@ impl WaitLedger {
         self.roots.get(&root).is_some_and(|root| root.rest == Some(State::Waiting))
     }
 
+    /// Whether a root is suspended until a person resumes or cancels it.
+    pub(crate) fn is_parked(&self, root: InstanceId) -> bool {
+        self.roots.get(&root).is_some_and(|root| root.rest == Some(State::Parked))
+    }
+
     pub(crate) fn has_late_choice(&self, root: InstanceId) -> bool {
         self.roots.get(&root).is_some_and(|root| root.has_late_choice)
     }

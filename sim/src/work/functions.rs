@@ -134,7 +134,7 @@ pub(crate) struct FunctionWork {
     programs: RefCell<BTreeMap<InstanceId, Program>>,
     /// Roots that were accepted, or started by other roots. Clients ask for their results by their ids.
     accepted: RefCell<BTreeSet<InstanceId>>,
-    /// The runs of orders that were cancelled, or whose promises were resolved.
+    /// The runs of orders and puts that were cancelled, or whose promises were resolved.
     nudged: RefCell<BTreeSet<(InstanceId, usize)>>,
     left_outside: RefCell<outside::Left>,
     /// The last process of each engine, by the number of the engine.

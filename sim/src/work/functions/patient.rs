@@ -99,7 +99,7 @@ impl Client {
         }
         let left = self.work.ledger.borrow().running_of(PUT).next();
         if let Some(root) = left.filter(|_| self.work.database.second.is_left_alone()) {
-            self.cancel(root).await;
+            self.end_put(root).await;
         }
 
         let scheduled = self.work.ledger.borrow().scheduled().next();
@@ -112,6 +112,17 @@ impl Client {
                     .expect("the name keeps the rules");
                 self.ask(|reply| Command::Undeploy(function, reply)).await;
             }
+        }
+    }
+
+    /// Cancels a put. If it was inherited, an earlier attempt may have written and noted an undo call. So it is
+    /// parked again if its table is adopted, and needs force.
+    async fn end_put(&mut self, root: InstanceId) {
+        let was_cancelled = self.work.nudged.borrow().contains(&(root, 0));
+        if was_cancelled && self.work.ledger.borrow().waits().is_parked(root) {
+            self.ask(|reply| Command::ForceCancel(root, reply)).await;
+        } else if self.cancel(root).await {
+            self.work.nudged.borrow_mut().insert((root, 0));
         }
     }
 
