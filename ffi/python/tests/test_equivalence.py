@@ -101,7 +101,8 @@ def release(cluster: Cluster, shift: int, *forms: str, has_pay: bool = True) -> 
         text = (APPS / "kinds.py").read_text().replace("SHIFT = 0", f"SHIFT = {shift}")
         source.write_text(text.replace("HAS_PAY = True", f"HAS_PAY = {has_pay}"))
         subprocess.run([sys.executable, "-m", "halfmoon.bundle", source, bundle], check=True)
-    return cluster.deploy(bundle, "default", "--prune", *(f"--env={it}" for it in forms))
+    flags = ["--prune", "--replace", "--forget-env"]
+    return cluster.deploy(bundle, "default", *flags, *(f"--env={it}" for it in forms))
 
 
 def run_batch(cluster: Cluster, provider: Provider, first: int) -> list[str]:
