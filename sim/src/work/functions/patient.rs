@@ -115,8 +115,8 @@ impl Client {
         }
     }
 
-    /// Cancels a put. If it was inherited, an earlier attempt may have written and noted an undo call. So it is
-    /// parked again if its table is adopted, and needs force.
+    /// Cancels a put. If it was inherited, an earlier attempt may have written and noted an undo call. So
+    /// it is parked again if its table is adopted, and needs force.
     async fn end_put(&mut self, root: InstanceId) {
         let was_cancelled = self.work.nudged.borrow().contains(&(root, 0));
         if was_cancelled && self.work.ledger.borrow().waits().is_parked(root) {
